@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use apimachinery::addresses::Block;
 use k8s_openapi::api::core::v1::Service;
 
 /// Where the ranges stood before there was a field for them.
@@ -10,10 +11,6 @@ const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges
 /// Those who are answered: everybody, or who is in one of these ranges.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Sources(Option<Vec<Block>>);
-
-/// All addresses whose first bits are those of this one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Block(IpAddr, u8);
 
 impl Sources {
     /// What a Service says.
@@ -25,33 +22,12 @@ impl Sources {
             _ => before().map(|text| text.split(',').collect()).unwrap_or_default(),
         };
         // What is no range lets nobody in.
-        Self((!texts.is_empty()).then(|| texts.into_iter().filter_map(Block::parse).collect()))
+        Self((!texts.is_empty()).then(|| texts.into_iter().filter_map(|text| Block::parse(text.trim())).collect()))
     }
 
     /// Whether `client` is answered.
     pub fn admit(&self, client: IpAddr) -> bool {
         self.0.as_ref().is_none_or(|blocks| blocks.iter().any(|block| block.contains(client)))
-    }
-}
-
-impl Block {
-    fn parse(text: &str) -> Option<Self> {
-        let (address, bits) = text.trim().split_once('/')?;
-        Some(Self(address.parse().ok()?, bits.parse().ok()?))
-    }
-
-    fn contains(self, address: IpAddr) -> bool {
-        let bits = u32::from(self.1);
-        match (self.0, address) {
-            // To shift all bits away leaves nothing that could differ.
-            (IpAddr::V4(own), IpAddr::V4(other)) => {
-                (own.to_bits() ^ other.to_bits()).checked_shr(32_u32.saturating_sub(bits)).unwrap_or(0) == 0
-            }
-            (IpAddr::V6(own), IpAddr::V6(other)) => {
-                (own.to_bits() ^ other.to_bits()).checked_shr(128_u32.saturating_sub(bits)).unwrap_or(0) == 0
-            }
-            _ => false,
-        }
     }
 }
 

@@ -2,6 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
+use apimachinery::addresses::Block;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::networking::v1::ServiceCIDR,
@@ -67,29 +68,9 @@ pub fn conditions(
     (conditions != present).then_some(conditions)
 }
 
-/// A block of addresses: its first, and how many bits all of them share.
-#[derive(Debug, Clone, Copy)]
-struct Block(IpAddr, u32);
-
-impl Block {
-    fn contains(self, address: IpAddr) -> bool {
-        let (own, other, all) = match (self.0, address) {
-            (IpAddr::V4(own), IpAddr::V4(other)) => (u128::from(own.to_bits()), u128::from(other.to_bits()), 32),
-            (IpAddr::V6(own), IpAddr::V6(other)) => (own.to_bits(), other.to_bits(), 128),
-            _ => return false,
-        };
-        let rest = u32::saturating_sub(all, self.1);
-        own.checked_shr(rest) == other.checked_shr(rest)
-    }
-}
-
 fn blocks(range: &ServiceCIDR) -> Vec<Block> {
     let texts = range.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
-    let parse = |text: &String| {
-        let (first, bits) = text.split_once('/')?;
-        Some(Block(first.parse().ok()?, bits.parse().ok()?))
-    };
-    texts.filter_map(parse).collect()
+    texts.filter_map(|text| Block::parse(text)).collect()
 }
 
 #[cfg(test)]

@@ -13,7 +13,10 @@ use k8s_openapi::{
 use kube::ResourceExt;
 use serde_json::{Value, json};
 
-use crate::framework::{Key, Severity};
+use crate::{
+    framework::{Key, Severity},
+    nodelifecycle::plan::readiness,
+};
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const NO_NODES: &str = "There are no available nodes for LoadBalancer";
@@ -36,12 +39,9 @@ impl Host {
         let offer = Offer::parse(node.annotations().get(OFFER)?)?;
         let status = node.status.as_ref()?;
         let address = status.addresses.iter().flatten().find(|address| address.type_ == "InternalIP")?;
-        let is_ready = status
-            .conditions
-            .iter()
-            .flatten()
-            .any(|condition| condition.type_ == "Ready" && condition.status == "True");
-        let is_usable = is_ready && !node.labels().contains_key(EXCLUDED) && node.metadata.deletion_timestamp.is_none();
+        let is_usable = readiness(node) == "True"
+            && !node.labels().contains_key(EXCLUDED)
+            && node.metadata.deletion_timestamp.is_none();
         Some(Self { name: node.name_any(), address: address.address.clone(), is_usable, offer })
     }
 }
