@@ -200,7 +200,8 @@ mod tests {
     fn balanced(name: &str, port: u16, is_given: bool) -> Service {
         let condition = json!({"type": CONDITION, "status": "True", "reason": "Ensured", "message": "",
                                "lastTransitionTime": "2026-01-01T00:00:00Z"});
-        let ingress = if is_given { json!([{"ip": NODE, "ipMode": "Proxy"}]) } else { json!([]) };
+        let ports = json!([{"port": port, "protocol": "TCP"}]);
+        let ingress = if is_given { json!([{"ip": NODE, "ipMode": "Proxy", "ports": ports}]) } else { json!([]) };
         from_value(json!({
             "metadata": {"namespace": "default", "name": name},
             "spec": {"type": "LoadBalancer", "ports": [{"port": port}]},

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use component_base::relay_datagrams;
+use component_base::{accept, relay_datagrams};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
     sync::watch,
@@ -123,7 +123,9 @@ impl Listeners {
                     turn: Arc::new(AtomicUsize::new(0)),
                     affinity: Arc::new(Affinity::default()),
                 };
-                tokio::spawn(accept(listener, acceptor))
+                tokio::spawn(accept(listener, move |client, peer| {
+                    tokio::spawn(acceptor.clone().serve(client, peer));
+                }))
             }),
             Protocol::Udp => bind(at).map(|socket| {
                 let (rule, forwarder, mut turn) = (rule.subscribe(), self.forwarder.clone(), 0_usize);
@@ -177,22 +179,6 @@ struct Acceptor {
     hold: Duration,
     turn: Arc<AtomicUsize>,
     affinity: Arc<Affinity>,
-}
-
-async fn accept(listener: TcpListener, acceptor: Acceptor) {
-    loop {
-        match listener.accept().await {
-            Ok((client, peer)) => {
-                let acceptor = acceptor.clone();
-                tokio::spawn(async move { acceptor.serve(client, peer).await });
-            }
-            Err(error) => {
-                // Out of descriptors, or a client that left before it was accepted: others may still come.
-                tracing::warn!(%error, "accept failed");
-                tokio::task::yield_now().await;
-            }
-        }
-    }
 }
 
 impl Acceptor {

@@ -112,19 +112,23 @@ pub fn rules(service: &Service, slices: &[&EndpointSlice], node: &str, node_ip: 
         if let Some(node_port) = port.node_port.filter(|number| *number > 0) {
             add(node_ip, node_port, external_local, &everybody);
         }
-        if is_balanced_by(service, node_ip) {
+        if is_balanced_by(service, port, node_ip) {
             add(node_ip, port.port, external_local, &sources);
         }
     }
     rules
 }
 
-/// Whether the cluster's own load balancer has this node answer. Others may name it too, and then answer themselves.
-fn is_balanced_by(service: &Service, node_ip: IpAddr) -> bool {
+/// Whether the cluster's own load balancer has this node answer at `port`. Others may name it too, and then answer themselves. A port
+/// that stands in the spec alone is not given yet, and may be another Service's.
+fn is_balanced_by(service: &Service, port: &ServicePort, node_ip: IpAddr) -> bool {
     let Some(status) = &service.status else { return false };
     let is_own = status.conditions.iter().flatten().any(|condition| condition.type_ == load_balancer::CONDITION);
-    let mut ingress = status.load_balancer.iter().flat_map(|balancer| balancer.ingress.iter().flatten());
-    is_own && ingress.any(|one| one.ip.as_ref().and_then(|ip| ip.parse().ok()) == Some(node_ip))
+    let ingress = status.load_balancer.iter().flat_map(|balancer| balancer.ingress.iter().flatten());
+    let here = ingress.filter(|one| one.ip.as_ref().and_then(|ip| ip.parse().ok()) == Some(node_ip));
+    let mut given = here.flat_map(|one| one.ports.iter().flatten());
+    let wanted = (port.port, protocol(port.protocol.as_deref()));
+    is_own && given.any(|given| (given.port, protocol(Some(&given.protocol))) == wanted)
 }
 
 /// A port's transport; SCTP has none here.
@@ -254,7 +258,7 @@ mod tests {
 
     #[test]
     fn a_load_balancer_is_served_at_the_address_of_the_node_that_it_names() {
-        let served = |ip: &str, condition: &str| {
+        let served = |ip: &str, port: u16, condition: &str| {
             let mut spec = http();
             spec["type"] = json!("LoadBalancer");
             spec["externalTrafficPolicy"] = json!("Local");
@@ -262,19 +266,20 @@ mod tests {
             let mut service = service(spec);
             let condition = json!({"type": condition, "status": "True", "reason": "Ensured", "message": "",
                                    "lastTransitionTime": "2026-01-01T00:00:00Z"});
-            let status =
-                json!({"loadBalancer": {"ingress": [{"ip": ip, "ipMode": "Proxy"}]}, "conditions": [condition]});
+            let ingress = json!([{"ip": ip, "ipMode": "Proxy", "ports": [{"port": port, "protocol": "TCP"}]}]);
+            let status = json!({"loadBalancer": {"ingress": ingress}, "conditions": [condition]});
             service.status = from_value(status).expect("a status");
             let far = json!([{"addresses": ["127.64.0.2"], "nodeName": "there"}]);
             rules(&service, &[&slice(far)], NODE, IpAddr::from([127, 0, 0, 1]))
         };
-        let rules = served("127.0.0.1", load_balancer::CONDITION);
+        let rules = served("127.0.0.1", 80, load_balancer::CONDITION);
         assert_eq!(rules[2].address.to_string(), "127.0.0.1:80");
         assert!(rules[2].endpoints.is_empty(), "the traffic policy is that of node ports");
         let client = IpAddr::from([192, 168, 0, 1]);
         assert!(!rules[2].sources.admit(client) && rules[1].sources.admit(client));
-        assert_eq!(served("127.0.0.2", load_balancer::CONDITION).len(), 2, "another node");
-        assert_eq!(served("127.0.0.1", "example.com/LoadBalancer").len(), 2, "another's load balancer");
+        assert_eq!(served("127.0.0.2", 80, load_balancer::CONDITION).len(), 2, "another node");
+        assert_eq!(served("127.0.0.1", 81, load_balancer::CONDITION).len(), 2, "it was given another port");
+        assert_eq!(served("127.0.0.1", 80, "example.com/LoadBalancer").len(), 2, "another's load balancer");
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::{
 
 use apimachinery::load_balancer::{CLASS, CONDITION, OFFER, Offer, port_name};
 use k8s_openapi::{
-    api::core::v1::{LoadBalancerIngress, Node, Service, ServicePort},
+    api::core::v1::{LoadBalancerIngress, Node, PortStatus, Service, ServicePort},
     apimachinery::pkg::apis::meta::v1::{Condition, Time},
 };
 use kube::ResourceExt;
@@ -20,6 +20,8 @@ use crate::{
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const NO_NODES: &str = "There are no available nodes for LoadBalancer";
+/// What is said of a port that a Service waits for.
+const TAKEN: &str = "of the nodes belongs to the Service";
 /// So many nodes that refuse are named.
 const NAMED_MAX: usize = 3;
 
@@ -106,11 +108,23 @@ fn addresses(service: &Service) -> Vec<&str> {
     given.filter_map(|one| one.ip.as_deref()).collect()
 }
 
+/// How the status names a port that was given.
+fn given(port: &ServicePort) -> PortStatus {
+    PortStatus { port: port.port, protocol: transport(port).to_owned(), error: None }
+}
+
+/// The ports at which a Service is answered for, and still wants to be.
+fn held(service: &Service) -> impl Iterator<Item = String> {
+    let own = ingress(service).first().filter(|_| is_wanted(service) && condition(service).is_some());
+    let all = own.and_then(|own| own.ports.as_deref()).unwrap_or_default();
+    ports(service).filter(move |port| all.contains(&given(port))).map(|port| name(port, port.port))
+}
+
 /// Decides for each of `services`; `None` for one that nobody here answers for, whatever it says now.
 ///
-/// A port of the nodes belongs to one Service. Who has it keeps it, so that nobody is cut off when an older Service turns into a
-/// load balancer; of those who wait the oldest gets it. `has_node_port` tells whose node port it is, and `near` on which nodes a
-/// Service has ready endpoints.
+/// A port of the nodes belongs to one Service. Who has it keeps it, also while no node can answer, so that nobody is cut off when an
+/// older Service turns into a load balancer or changes its ports; of those who wait the oldest gets it. `has_node_port` tells whose
+/// node port it is, and `near` on which nodes a Service has ready endpoints.
 pub fn plan(
     mut services: Vec<Arc<Service>>,
     hosts: &[Host],
@@ -119,9 +133,15 @@ pub fn plan(
 ) -> Vec<(Arc<Service>, Option<Balance>)> {
     services.sort_by_cached_key(|service| {
         let since = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        (addresses(service).is_empty(), since, Key::of(&**service))
+        let waits = condition(service).is_none_or(|condition| condition.message.contains(TAKEN));
+        (waits, since, Key::of(&**service))
     });
     let mut taken: BTreeMap<String, Key> = BTreeMap::new();
+    for service in &services {
+        for port in held(service) {
+            taken.entry(port).or_insert_with(|| Key::of(&**service));
+        }
+    }
     let mut decide = |service: &Service| {
         if hosts.is_empty() || !is_wanted(service) {
             return None;
@@ -129,8 +149,8 @@ pub fn plan(
         let key = Key::of(service);
         let wanted: Vec<String> = ports(service).map(|port| name(port, port.port)).collect();
         let other = |port: &String| {
-            let owner = taken.get(port).cloned().or_else(|| has_node_port(port)).filter(|owner| *owner != key)?;
-            Some(format!("port {port} of the nodes belongs to the Service {owner}"))
+            let owner = taken.get(port).cloned().into_iter().chain(has_node_port(port)).find(|owner| *owner != key)?;
+            Some(format!("port {port} {TAKEN} {owner}"))
         };
         if let Some(trouble) = wanted.iter().find_map(other) {
             return Some(Balance { addresses: Vec::new(), trouble });
@@ -215,6 +235,7 @@ pub fn patch(service: &Service, balance: Option<&Balance>, now: Time) -> Option<
             let one = |address: &String| LoadBalancerIngress {
                 ip: Some(address.clone()),
                 ip_mode: Some("Proxy".to_owned()),
+                ports: Some(ports(service).map(given).collect()),
                 ..Default::default()
             };
             balance.addresses.iter().map(one).collect::<Vec<_>>()
@@ -372,6 +393,21 @@ mod tests {
         let then = planned(&[has, older], &two());
         assert!(then["older"].as_ref().is_some_and(|balance| balance.trouble.ends_with("n/younger")));
         assert!(one(service("web", 1, 30_080, json!({})), &two()).trouble.ends_with("n/exposed"));
+    }
+
+    #[test]
+    fn a_port_is_lost_neither_to_an_older_service_that_changes_its_own_nor_while_no_node_answers() {
+        let settled = |service: Arc<Service>, hosts: &[Host]| patched(&service, Some(&one(service.clone(), hosts)), 3);
+        let keeps = |younger: Arc<Service>, older: Arc<Service>| {
+            planned(&[younger, older], &two())["older"]
+                .as_ref()
+                .is_some_and(|older| older.trouble.ends_with("n/younger"))
+        };
+        let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
+        let status = settled(service("older", 1, 8080, json!({})), &two()).status.clone();
+        assert!(keeps(settled(younger.clone(), &two()), Arc::new(Service { status, ..(*older).clone() })));
+        let ill = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
+        assert!(keeps(settled(younger, &ill), older));
     }
 
     #[test]
