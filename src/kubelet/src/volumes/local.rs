@@ -23,8 +23,8 @@ const ID_LENGTH: usize = 8;
 /// The volumes of this node.
 #[derive(Debug, Clone)]
 pub struct LocalVolumes {
-    /// Where they are, with the id; a node that never made any has none.
-    folder: Option<Arc<Path>>,
+    /// Where they are, with the id. A node that never made any has none, and one whose backup was put back late has several.
+    folders: Arc<[PathBuf]>,
     /// Whether there may be more.
     makes_more: bool,
 }
@@ -50,20 +50,19 @@ impl LocalVolumes {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
-        // A disk of its own has a `lost+found`.
-        found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_plain));
+        // A disk of its own has a `lost+found`, and people keep their things there.
+        found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_id) && path.is_dir());
         found.sort();
         if found.is_empty() && makes_more {
             found.push(root.join(entropy.suffix(ID_LENGTH)));
             files::make_private_folder(&found[0])?;
         }
-        let folder = found.first().map(fs::canonicalize).transpose()?;
-        Ok(Self { folder: folder.map(Arc::from), makes_more })
+        Ok(Self { folders: found.iter().map(fs::canonicalize).collect::<io::Result<_>>()?, makes_more })
     }
 
     /// Where new ones would be, if there may be any.
     pub fn offered(&self) -> Option<&str> {
-        self.folder.as_ref().filter(|_| self.makes_more)?.to_str()
+        self.folders.first().filter(|_| self.makes_more)?.to_str()
     }
 
     /// The folder of the volume that was promised at `path`; made, if nobody had it yet, for a pod whose files are that group's.
@@ -94,27 +93,33 @@ impl LocalVolumes {
         if !is_plain(name) {
             return Err(RemoveError::Name(name.to_owned()));
         }
-        let Some(all) = self.folder.clone() else { return Ok(()) };
-        let folder = all.join(name);
-        let removing = tokio::task::spawn_blocking(move || {
-            // What a container mounted in it is not in it.
-            mounts::detach_below(&folder)?;
-            [folder.with_extension(owned::FRESH), folder].iter().try_for_each(|folder| {
-                match fs::remove_dir_all(folder) {
-                    Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-                    _ => Ok(()),
-                }
-            })
-        });
+        let folders: Vec<PathBuf> = self.folders.iter().map(|all| all.join(name)).collect();
+        let removing = tokio::task::spawn_blocking(move || folders.into_iter().try_for_each(remove_folder));
         let removed = removing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         removed.map_err(|error| RemoveError::Disk(name.to_owned(), error))
     }
 
     fn find(&self, promised: &Path) -> Option<PathBuf> {
-        let all = self.folder.as_ref()?;
+        let id = promised.parent()?.file_name()?;
+        let all = self.folders.iter().find(|all| all.ends_with(id))?;
         let name = promised.file_name()?.to_str().filter(|name| is_plain(name))?;
-        (promised.parent()?.file_name()? == all.file_name()?).then(|| all.join(name))
+        // The disk may have gone since the start.
+        all.is_dir().then(|| all.join(name))
     }
+}
+
+fn remove_folder(folder: PathBuf) -> io::Result<()> {
+    // What a container mounted in it is not in it.
+    mounts::detach_below(&folder)?;
+    [folder.with_extension(owned::FRESH), folder].iter().try_for_each(|folder| match fs::remove_dir_all(folder) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
+    })
+}
+
+/// Whether a name may have been drawn: generated names have no vowels, nor digits that look like some, so no word or date is one.
+fn is_id(name: &str) -> bool {
+    name.len() == ID_LENGTH && is_plain(name) && !name.contains(|letter: char| "aeiou013-".contains(letter))
 }
 
 /// Whether a name is of one folder, and cannot lead anywhere else.
@@ -163,13 +168,29 @@ mod tests {
     async fn a_volume_whose_disk_was_replaced_is_not_an_empty_one() {
         let data = tempfile::tempdir().expect("a temporary folder");
         let root = data.path().join("volumes");
-        let promised = promised(&open(&root, true));
+        let running = open(&root, true);
+        let promised = promised(&running);
         fs::remove_dir_all(&root).expect("lost");
+        assert!(running.folder(&promised, None).await.is_err());
         fs::create_dir_all(root.join("lost+found")).expect("another disk");
         let volumes = open(&root, true);
         let why = volumes.folder(&promised, None).await.expect_err("it is lost");
         assert!(why.contains("not on this node any more"), "{why}");
         assert!(open(&data.path().join("none"), false).folder(&promised, None).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn volumes_are_found_beside_those_of_a_backup_and_what_people_keep_there_is_let_be() {
+        let data = tempfile::tempdir().expect("a temporary folder");
+        let [kept, first, second] =
+            ["20261225", "bbbbbbbb", "cccccccc"].map(|name| data.path().join(name).join("pvc-1"));
+        [&kept, &first, &second].iter().for_each(|folder| fs::create_dir_all(folder).expect("made"));
+        let volumes = open(data.path(), true);
+        for folder in [&first, &second] {
+            assert_eq!(volumes.folder(&folder.to_string_lossy(), None).await.as_ref(), Ok(folder));
+        }
+        volumes.remove("pvc-1").await.expect("removed");
+        assert!(kept.exists() && !second.exists());
     }
 
     #[tokio::test]
