@@ -1,5 +1,5 @@
-//! What the server does by its role: the leader ends leases whose time is over, forgets old history and lets learners vote;
-//! a server with peers keeps Raft's timers.
+//! What the server does by its role: the leader ends leases whose time is over, forgets history that is old or long
+//! and lets learners vote; a server with peers keeps Raft's timers.
 //!
 //! The time of a lease is measured by the leader's monotonic clock alone, and its end is a command in the log, so that
 //! all servers see it alike. Who becomes leader gives every lease its full time again: a lease may live longer than it
@@ -17,7 +17,7 @@ use tokio::{
 use tokio_util::time::{DelayQueue, delay_queue};
 
 use crate::{
-    RaftStore,
+    Limits, RaftStore,
     lease::{Ask, Question, Wish},
     machine::LeaseChange,
     types::{LeaderId, Raft},
@@ -94,17 +94,17 @@ const LOOK: Duration = Duration::from_millis(100);
 /// After how many looks a change of the members that stands still was left half done.
 const PATIENCE: u32 = 10;
 
-/// Runs until Raft ends. `history` is how long the past is kept.
+/// Runs until Raft ends. `limits` say how much of the past is kept.
 pub(crate) async fn run(
     store: RaftStore,
     mut changes: mpsc::UnboundedReceiver<LeaseChange>,
     mut asks: mpsc::UnboundedReceiver<Ask>,
-    history: Duration,
+    limits: Limits,
 ) {
     let (raft, keyspace) = (&store.raft, &store.keyspace);
-    let mut ages = interval_at(Instant::now() + history, history);
+    let mut ages = interval_at(Instant::now() + limits.history, limits.history);
     ages.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut old_enough = 0;
+    let (mut old_enough, mut size) = (0, keyspace.bytes());
     // Not a pause from whatever came last: where leases come and go all the time there is none.
     let mut look = interval(LOOK);
     look.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -171,6 +171,12 @@ pub(crate) async fn run(
                     } else if looks >= PATIENCE {
                         looks = 0;
                         store.finish_change().await;
+                    }
+                }
+                Ok(()) = size.changed(), if leads.is_some() => {
+                    let surplus = keyspace.revision().saturating_sub(limits.revisions);
+                    if surplus.saturating_sub(keyspace.compacted_revision()) >= limits.revisions {
+                        forget(raft, keyspace, surplus).await;
                     }
                 }
             }

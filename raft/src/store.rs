@@ -36,8 +36,9 @@ use crate::{
 
 /// The number of the server that began a cluster before servers had numbers on the disk.
 const FIRST_SERVER: u64 = 1;
-/// What is kept. The history is kube-apiserver's: clients resume watches and page through lists for that long.
-const LIMITS: Limits = Limits { per_snapshot: 5000, kept: 5000, history: Duration::from_secs(300) };
+/// What is kept. The history is kube-apiserver's: clients resume watches and page through lists for that long. Twice
+/// as many revisions as stand here, of objects of 4 kB, just fit into the usual quota.
+const LIMITS: Limits = Limits { per_snapshot: 5000, kept: 5000, history: Duration::from_secs(300), revisions: 250_000 };
 /// How many forgotten versions are taken off the disk in one step.
 const RECLAIM_AT_ONCE: usize = 4096;
 /// How long the requests of other servers may take when the store closes.
@@ -55,8 +56,10 @@ pub struct Limits {
     pub per_snapshot: u64,
     /// How many entries stay in the log for peers that are a little behind, or are just taking a snapshot.
     pub kept: u64,
-    /// How long a version stays readable at least after it was replaced.
+    /// How long a version stays readable at least after it was replaced, unless `revisions` says otherwise.
     pub history: Duration,
+    /// How many revisions are left of a history that has grown to twice as many, however young it is.
+    pub revisions: u64,
 }
 
 /// Which server of which cluster a store is, and how it reaches the others.
@@ -218,7 +221,8 @@ impl RaftStore {
             store.close().await;
             return Err(error);
         }
-        store.tasks.spawn("raft-duties", duties::run(store.clone(), lease_changes, asked, limits.history));
+        store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposed));
+        store.tasks.spawn("raft-duties", duties::run(store.clone(), lease_changes, asked, limits));
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
         guard::begin(&store, options.guard);
         store.tasks.spawn("raft-serving", serving::run(store.clone()));

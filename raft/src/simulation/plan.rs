@@ -95,6 +95,7 @@ impl Plan {
             per_snapshot: random.random_range(10..80),
             kept: random.random_range(2..30),
             history: Duration::from_millis(random.random_range(500..5000)),
+            revisions: 100,
         };
         Self {
             servers,

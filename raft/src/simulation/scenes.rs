@@ -13,7 +13,7 @@ use super::{
 };
 use crate::{RaftStore, store::Limits};
 
-const LIMITS: Limits = Limits { per_snapshot: 100, kept: 100, history: Duration::from_secs(5) };
+const LIMITS: Limits = Limits { per_snapshot: 100, kept: 100, history: Duration::from_secs(5), revisions: u64::MAX };
 /// How long anything may take, in milliseconds.
 const PATIENCE: u64 = 30_000;
 

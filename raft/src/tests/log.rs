@@ -97,6 +97,21 @@ async fn history_is_forgotten_when_it_is_old_and_then_it_is_quiet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn history_is_forgotten_when_it_is_long_however_young() {
+    let folder = tempfile::tempdir().unwrap();
+    let store = RaftStore::open_limited(folder.path(), alone(), Limits { revisions: 10, ..SHORT }).await.unwrap();
+    let mut compactions = store.keyspace.compactions();
+    for (reached, forgotten) in [(20, 10), (30, 20)] {
+        while store.revision() < reached {
+            put(&store, "a", "x").await.unwrap();
+        }
+        tokio::time::timeout(Duration::from_secs(30), compactions.changed()).await.expect("it is forgotten").unwrap();
+        assert_eq!(*compactions.borrow_and_update(), forgotten);
+    }
+    store.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_server_that_restarts_often_purges_its_log_as_well() {
     let folder = tempfile::tempdir().unwrap();
     for round in 0..4 {

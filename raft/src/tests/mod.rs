@@ -23,7 +23,7 @@ use storage::{KeyRange, Op, RangeRequest, Store, StoreError, Txn, TxnResponse};
 use crate::{Guard, NoPeers, Options, RaftStore, Server, store::Limits};
 
 /// So short that snapshots and purges happen in every test.
-const SHORT: Limits = Limits { per_snapshot: 40, kept: 5, history: Duration::from_secs(300) };
+const SHORT: Limits = Limits { per_snapshot: 40, kept: 5, history: Duration::from_secs(300), revisions: u64::MAX };
 
 /// A server that begins a cluster and stays alone.
 fn alone() -> Options {

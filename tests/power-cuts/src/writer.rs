@@ -59,7 +59,7 @@ async fn serve(orders: &Orders) -> Result<(), WriterError> {
         begin: true,
         guard: Guard::default(),
     };
-    let limits = Limits { per_snapshot: orders.log.0, kept: orders.log.1, history: HISTORY };
+    let limits = Limits { per_snapshot: orders.log.0, kept: orders.log.1, history: HISTORY, revisions: u64::MAX };
     let store = RaftStore::open_limited(&folder.database(), options, limits).await?;
     let (keys, leases) = tell(&store, orders).await?;
     let stop = Arc::new(AtomicBool::new(false));
