@@ -16,7 +16,7 @@ use openraft::{
 };
 use storage::{Command, Outcome, StoreError};
 use tokio::{
-    sync::watch,
+    sync::{oneshot, watch},
     time::{Instant, sleep, timeout, timeout_at},
 };
 
@@ -24,6 +24,7 @@ use crate::{
     Member, RaftStore,
     batch::Batch,
     network::{Answer, CallError, Lane, kind},
+    proposals::Proposal,
     types::LeaderId,
 };
 
@@ -90,11 +91,9 @@ impl RaftStore {
     /// Proposes a command here; with `leader`, only while this server leads as exactly that.
     pub(crate) async fn propose_here(&self, command: Command, leader: Option<LeaderId>) -> Result<Outcome, NotDone> {
         let (responder, done) = ProgressResponder::complete_only();
-        let mut write = self.raft.write(command).responder(responder);
-        if let Some(leader) = leader {
-            write = write.with_leader(leader);
-        }
-        write.await.map_err(|fatal| NotDone::Failed(self.failure.or(&fatal)))?;
+        let (_awaiting, awaited) = oneshot::channel();
+        let proposed = self.proposals.send((Proposal { command, leader, responder }, awaited)).await;
+        proposed.map_err(|_| NotDone::Failed(self.failure.get().unwrap_or_else(closes)))?;
         let done = if self.is_alone() {
             done.await
         } else {

@@ -5,6 +5,7 @@
 //! ```text
 //!  RaftStore            implements storage::Store: transactions are proposed, reads and watches go to the keyspace
 //!     ├─ forward        a write goes to the server that leads; a read asks it up to where to apply the log first
+//!     ├─ proposals      writes that come while others are being decided are decided together
 //!     ├─ membership     who belongs to the cluster; refuses what would lose the quorum
 //!     ├─ leader         tells who leads, and whether this server may act as the leader; `fence` holds whoever does to it
 //!     ├─ serving        clients are refused, and their watches end, where there is no quorum or the copy is wrong
@@ -47,6 +48,7 @@ mod member;
 mod membership;
 mod network;
 mod progress;
+mod proposals;
 mod records;
 mod serving;
 mod store;

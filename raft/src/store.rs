@@ -29,6 +29,7 @@ use crate::{
     log::{LOG, LogStore},
     machine::{Published, StateMachine},
     network::{self, Arriving, Identity, Local, Network, Peers},
+    proposals::{self, Awaited, Proposal},
     records::{self, DAMAGED, IDENTITY, INSTALLED, MEMBERSHIP, RAFT, VOTE},
     serving::{self, Serving},
     types::{LogId, Raft, StoredMembership, Vote},
@@ -93,6 +94,8 @@ pub struct RaftStore {
     pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
     /// To whoever measures leases.
     pub(crate) asks: mpsc::UnboundedSender<Ask>,
+    /// To whoever hands them to Raft.
+    pub(crate) proposals: mpsc::Sender<(Proposal, Awaited)>,
     pub(crate) reads: Reads,
     tasks: Tasks,
     /// Who uses the database: openraft for as long as it holds log or state machine, reads under way, and peers.
@@ -190,6 +193,7 @@ impl RaftStore {
         let raft = Raft::new(options.id, Arc::new(config(limits)), network, log, machine).await;
         let raft = raft.map_err(|error| failure.or(&error))?;
         let (asks, asked) = mpsc::unbounded_channel();
+        let (proposals, proposed) = mpsc::channel(proposals::WAITING);
         let (leadership, changing, tasks) = (Leadership::new(), Arc::default(), Tasks::new());
         let store = Self {
             raft,
@@ -201,6 +205,7 @@ impl RaftStore {
             serving: Serving::default(),
             changing,
             asks,
+            proposals,
             reads: Reads::default(),
             tasks,
             open,

@@ -35,6 +35,8 @@ const AT_ONCE: usize = 256;
 
 /// Serves one connection of server `from` until it ends; `Ok` when the other side ended it.
 pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, from: u64) -> Result<(), PeerError> {
+    // Every request takes it along: one count to raise, and not one for each of its parts.
+    let store = Arc::new(store);
     let local = &store.local;
     tokio::select! {
         welcomed = local.welcome(from, &mut stream) => welcomed?,
@@ -92,7 +94,7 @@ async fn send(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Fra
 
 /// One connection.
 struct Serving<'a> {
-    store: &'a RaftStore,
+    store: &'a Arc<RaftStore>,
     from: u64,
     answers: mpsc::Sender<Frame>,
     /// Streams of batches, by their number.
