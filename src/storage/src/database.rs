@@ -27,6 +27,8 @@ use crate::{Ballast, StoreError, tail};
 
 /// Memory for blocks read from disk, of all column families together. Little is read: the API server keeps the present.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
+/// What is compressed and read as one. Of RocksDB's 4 KiB each would hold one object, and gain nothing from its like beside it.
+const BLOCK_BYTES: usize = 16 << 10;
 /// One memtable of one column family.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
 /// All memtables together.
@@ -103,6 +105,11 @@ fn database_options() -> Options {
     options.set_max_total_wal_size(WAL_BYTES);
     options.set_max_background_jobs(2);
     options.set_max_open_files(256);
+    options.set_max_file_opening_threads(1);
+    // There are two writers, log and keyspace, and few cores: neither spins for the other, and keys that come in order are put
+    // behind the last without a search.
+    options.set_allow_concurrent_memtable_write(false);
+    options.set_enable_write_thread_adaptive_yield(false);
     options.set_skip_stats_update_on_db_open(true);
     // An idle store writes and wakes for nothing.
     options.set_stats_dump_period_sec(0);
@@ -124,7 +131,8 @@ fn family_options(cache: &Cache) -> Options {
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    table.set_bloom_filter(10.0, false);
+    // No Bloom filter: index and log are sought in, which asks none, and a version is fetched where it is known to be.
+    table.set_block_size(BLOCK_BYTES);
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);

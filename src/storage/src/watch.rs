@@ -101,10 +101,15 @@ impl Hub {
     /// Tells all watches; never waits.
     pub(crate) fn publish(&self, batches: &[WatchBatch]) {
         let Some(last) = batches.last() else { return };
+        let events = batches.iter().flat_map(|batch| &*batch.events);
+        let mut keys: Vec<&[u8]> = events.map(|event| &event.kv.key[..]).collect();
+        keys.sort_unstable();
         let mut state = self.state.lock();
         state.revision = last.revision;
         state.watches.retain(|_, watch| {
-            batches.iter().filter_map(|batch| select(batch, &watch.range)).all(|batch| watch.tell(batch))
+            // Most watches are of something else: the API server has one for every kind.
+            !holds_any(&watch.range, &keys)
+                || batches.iter().filter_map(|batch| select(batch, &watch.range)).all(|batch| watch.tell(batch))
         });
     }
 
@@ -171,6 +176,12 @@ fn aside<T>(read: impl FnOnce() -> T) -> T {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(read),
         _ => read(),
     }
+}
+
+/// Whether one of the `sorted` keys lies in `range`.
+fn holds_any(range: &KeyRange, sorted: &[&[u8]]) -> bool {
+    let first = sorted.partition_point(|key| *key < &range.start[..]);
+    sorted.get(first).is_some_and(|key| range.contains(key))
 }
 
 /// The part of a batch that lies in `range`.
@@ -260,6 +271,7 @@ impl Follower {
 #[cfg(test)]
 mod tests {
     use futures::StreamExt;
+    use proptest::{collection::vec, option, prop_assert_eq, proptest};
 
     use super::*;
     use crate::{Command, Op, Txn, keyspace::tests::open};
@@ -283,6 +295,18 @@ mod tests {
         assert_eq!(batch.revision, revision);
         let found: Vec<_> = batch.events.iter().map(|event| event.kv.key.clone()).collect();
         assert_eq!(found, keys);
+    }
+
+    proptest! {
+        #[test]
+        fn a_watch_is_passed_over_exactly_when_no_key_concerns_it(
+            keys in vec(vec(0u8..3, 0..3), 0..6), start in vec(0u8..3, 0..3), end in option::of(vec(0u8..3, 0..3)),
+        ) {
+            let range = KeyRange { start: start.into(), end: end.map(Into::into) };
+            let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
+            keys.sort_unstable();
+            prop_assert_eq!(holds_any(&range, &keys), keys.iter().any(|key| range.contains(key)));
+        }
     }
 
     #[tokio::test]
