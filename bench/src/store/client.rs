@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, LazyLock,
         atomic::{AtomicUsize, Ordering},
     },
     time::{Duration, Instant},
@@ -23,6 +23,7 @@ use etcd::pb::{
 use futures::future::{join_all, try_join_all};
 use hyper_util::rt::TokioIo;
 use rustls::{ClientConfig, pki_types::ServerName};
+use sha2::{Digest, Sha256};
 use tokio::{net::TcpStream, sync::mpsc};
 use tokio_rustls::TlsConnector;
 use tonic::{
@@ -212,7 +213,9 @@ impl Servant {
 }
 
 fn put(key: String) -> PutRequest {
-    PutRequest { key: key.into(), value: vec![b'x'; VALUE_BYTES].into(), ..PutRequest::default() }
+    static VALUE: LazyLock<Vec<u8>> =
+        LazyLock::new(|| (0..=u8::MAX).flat_map(|seed| Sha256::digest([seed])).take(VALUE_BYTES).collect());
+    PutRequest { key: key.into(), value: VALUE.as_slice().into(), ..PutRequest::default() }
 }
 
 /// One request of `client`; keys that are written are those of its load alone, which is the `own`-th.

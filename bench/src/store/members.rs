@@ -48,12 +48,13 @@ impl Members {
         }
     }
 
-    /// Memory, and what was written so far, of all together.
+    /// Memory, processor time and what was written so far, of all together.
     pub fn usage(&self) -> Usage {
         let mut all = Usage::default();
         for process in self.processes.iter().filter_map(Child::id) {
             let one = processes::usage_of(process);
             all.memory += one.memory;
+            all.ticks += one.ticks;
             all.written += one.written;
         }
         all

@@ -11,12 +11,14 @@
 //! - Both are asked by the same client in this program over the same protocol: gRPC over mutual TLS. Clients share up to
 //!   eight connections, which are spread over the members; and once more all go to the leader, the two ways in which etcd's own
 //!   figures are measured. The client takes processor time from what it measures, from both alike.
-//! - A put writes 1 KiB under a new key; a transaction creates a key if it is not there, as the API server does; a get reads
-//!   one key, a list a hundred, both linearizable.
+//! - A put writes 1 KiB under a new key: the same random bytes each time, as etcd's own benchmark does. A transaction creates a key
+//!   if it is not there, as the API server does; a get reads one key, a list a hundred, both linearizable.
 //! - Watchers: 1,000 watches of one key over eight streams; measured is from a put to the last of them that has heard.
 //! - Memory is the process's PSS after all loads. Bytes written are what the kernel counts for the process (`write_bytes`)
 //!   during the puts of 32 clients, by the number of puts: the log, the data and what compactions rewrite in that time. Of
 //!   several members both are the sum.
+//! - Processor time is that of all members, in the kernel too, without the client's. Where they share few cores with one another
+//!   and the client, it is what bounds the puts a second.
 //! - One load lasts ten seconds (`--store-seconds`), which evens out flushes but not the compactions of hours.
 
 mod certificates;
@@ -36,6 +38,7 @@ use crate::{
     Arguments,
     cluster::in_time,
     error::BenchError,
+    processes::TICKS_PER_SECOND,
     report::{Report, say},
 };
 
@@ -71,6 +74,8 @@ async fn one(
         let done = servant.load(Load::Put, clients, duration).await?;
         let after = members.usage();
         tell(report, name, "put", clients, &done);
+        let busy = (after.ticks - before.ticks) as f64 / TICKS_PER_SECOND / done.times.len() as f64;
+        report.one(format!("{name}: processor time for a put, {clients} clients"), "µs", busy * 1e6);
         if clients == 32 {
             let written = (after.written - before.written) as f64 / done.times.len() as f64;
             report.one(format!("{name}: written for a put of 1 KiB"), "bytes", written);
