@@ -59,8 +59,8 @@ pub(crate) async fn tell(
     mut heard: watch::Receiver<Instant>,
     to: Leadership,
 ) {
-    // Since when this server leads, and since when a quorum hears it.
-    let (mut leads_since, mut in_touch) = (None, Instant::now());
+    // When this server last belonged to a quorum.
+    let mut in_touch = Instant::now();
     loop {
         let (leads, alone, leader, mut all) = {
             let server = server.borrow_and_update();
@@ -79,14 +79,13 @@ pub(crate) async fn tell(
         }
         in_touch = in_touch.max(*heard.borrow_and_update());
         let cut_off = !alone && in_touch.elapsed() >= CUT_OFF;
-        leads_since = leads.and(leads_since.or_else(|| Some(Instant::now())));
-        // A new leader has heard nobody yet.
-        if leads_since.is_some_and(|since| since.elapsed() >= CUT_OFF) {
+        if leads.is_some() {
             mark_silent(id, &data, &mut all);
         }
+        // First: who acts as the new leader must not send clients to the one that was lost.
+        set(&to.members, all);
         set(&to.own, ready.map(|leads| leads.term));
         set(&to.leader, leader.filter(|_| !deaf));
-        set(&to.members, all);
         set(&to.cut_off, cut_off);
         let waits = leads.is_some() && ready.is_none() && !deaf;
         tokio::select! {
@@ -117,7 +116,7 @@ fn is_deaf(data: &DataMetrics) -> bool {
     data.borrow_watched().last_quorum_acked.is_none_or(|heard| heard.into_inner().elapsed() > DEAF)
 }
 
-/// Marks those that the leader, which this server is, has not heard for a while.
+/// Marks those that the leader, which this server is, has not heard for a while, or not yet.
 fn mark_silent(id: u64, data: &DataMetrics, members: &mut [Member]) {
     let data = data.borrow_watched();
     let Some(heartbeat) = &data.heartbeat else { return };

@@ -126,18 +126,32 @@ async fn a_leader_that_votes_alone_knows_whether_who_learns_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_new_leader_never_takes_the_lost_one_for_alive() {
+    let mut cluster = Cluster::of_three().await;
+    let lost = cluster.leader().await;
+    cluster.kill(lost).await;
+    let next = cluster.leader_of(lost % 3 + 1, |leader| leader.id != lost).await.id;
+    let mut own = cluster.stores[&next].leadership();
+    timeout(DEADLINE, own.wait_for(Option::is_some)).await.unwrap().unwrap();
+    assert!(cluster.stores[&next].members().iter().any(|member| member.id == lost && member.silent));
+    cluster.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_an_older_version_does_not_know_waits_until_all_servers_are_upgraded() {
-    let cluster = Cluster::of_three().await;
-    let old = Server { level: 0, ..server(2) };
+    let mut cluster = Cluster::of_three().await;
     let alarm = Alarm { member: 9, kind: AlarmKind::Corrupt };
-    let leader = &cluster.stores[&cluster.leader().await];
-    // As one that was there before versions said what they understand.
-    leader.change(Change::Update { id: 2, server: old }).await.unwrap();
-    let refused = leader.set_alarm(alarm, true).await;
-    // It may have said already that it is none.
-    if let Err(refused) = refused {
-        assert!(refused.to_string().contains("server 2 runs an older version"), "{refused}");
-    }
+    let leader = cluster.stores[&cluster.leader().await].clone();
+    let id = leader.id() % 3 + 1;
+    // As one that was there before versions said what they understand. While it runs it would say that it is none.
+    cluster.kill(id).await;
+    leader.change(Change::Update { id, server: Server { level: 0, ..server(id) } }).await.unwrap();
+    let mut members = leader.membership();
+    let known = members.wait_for(|members| members.iter().any(|member| member.server.level == 0));
+    timeout(DEADLINE, known).await.unwrap().unwrap();
+    let refused = leader.set_alarm(alarm, true).await.unwrap_err();
+    assert!(refused.to_string().contains(&format!("server {id} runs an older version")), "{refused}");
+    cluster.start(id).await;
     eventually(|| leader.set_alarm(alarm, true)).await;
     assert!(leader.members().iter().all(|member| member.server.level == crate::LEVEL));
     cluster.close().await;
