@@ -148,6 +148,28 @@ async fn a_snapshot_arrives_over_connections_none_of_which_carries_all_of_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_keeps_to_its_rate_and_holds_no_write_up() {
+    let guard = crate::Guard { snapshot_bytes_per_second: 2_000_000, ..crate::Guard::default() };
+    let mut cluster = Cluster::guarded(SHORT, guard).await;
+    let leader = cluster.stores[&1].clone();
+    for n in 0..200 {
+        put(&leader, format!("{n}"), "x".repeat(40_000)).await.unwrap();
+    }
+    leader.raft.wait(Some(DEADLINE)).metrics(|now| now.purged.is_some(), "the log does not reach back").await.unwrap();
+    let (learner, begun) = (cluster.start(2).await, Instant::now());
+    leader.add_learner(2, super::cluster::server(2)).await.unwrap();
+    let incoming = cluster.folder(2).join("incoming");
+    eventually(async || std::fs::read_dir(&incoming).ok().and_then(|mut files| files.next()).ok_or("none arrives"))
+        .await
+        .unwrap();
+    put(&leader, "meanwhile", "x").await.unwrap();
+    assert_eq!(learner.keyspace().revision(), 1, "it is still on its way");
+    assert_eq!(eventually(|| all(&learner)).await.len(), 201);
+    assert!(begun.elapsed() >= Duration::from_secs(4), "{:?}", begun.elapsed());
+    cluster.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_arrived_before_a_connection_broke_is_known_by_its_checksum_and_gone_on_from() {
     let cluster = Cluster::of_one(SHORT).await;
     let store = &cluster.stores[&1];

@@ -14,11 +14,8 @@ pub(super) fn check(store: &RaftStore) -> Check {
     let (applied, committed, last) = (index(data.last_applied), index(data.local_committed), index(data.last_log));
     // What is applied but was not said to be committed since the start is committed all the same.
     let committed = committed.max(applied);
-    if purged <= snapshot.max(applied)
-        && snapshot <= applied
-        && applied <= last.max(applied)
-        && committed <= last.max(applied)
-    {
+    // Whatever is applied is a snapshot here, also before Raft has asked for one.
+    if purged <= applied && snapshot <= applied && committed <= last {
         return Ok(());
     }
     Err(format!(
