@@ -4,6 +4,9 @@
 //! of the disk is taken beforehand, by a file that holds nothing. When the disk has less room than is good, the file is given
 //! up before the next write, and whoever watches is told: he sees to it that nothing more is written than has to be. The
 //! file is taken again before anything else when there is room again.
+//!
+//! Whoever filled the disk is likely to go on, and to take what is given up too. So only half of it goes at once, and of the rest
+//! what each write needs, just before it.
 
 use std::{
     fmt,
@@ -25,6 +28,8 @@ pub(crate) const NAME: &str = "ballast";
 const PART: u64 = 8;
 /// When there is less room than this part of the file beside it, it is given up.
 const MARK: u64 = 4;
+/// What a write may need beside its own bytes: the rest of its last block, and those in which the file system notes it.
+const OVERHEAD_BYTES: u64 = 16 << 10;
 
 /// The file; clones share it.
 #[derive(Clone, Default)]
@@ -88,12 +93,12 @@ impl Ballast {
         std::fs::create_dir_all(folder).map_err(|error| failed(folder, &error))?;
         let given_up = watch::Sender::new(true);
         let kept = Kept { path, bytes, free, changing: Mutex::new(()), given_up: given_up.clone() };
-        let there = std::fs::metadata(&kept.path).map_or(0, |file| file.len());
+        let there = kept.left();
         let room = (kept.free)().map_err(|error| failed(&kept.path, &error))?;
         if room >= kept.mark() && (there >= bytes || room - kept.mark() >= bytes - there) {
             kept.take()?;
         } else {
-            kept.give_up();
+            kept.give_up(there);
         }
         Ok(Self { kept: Some(Arc::new(kept)), given_up })
     }
@@ -114,7 +119,7 @@ impl Ballast {
             return Ok(true);
         }
         let room = (kept.free)().map_err(|error| failed(&kept.path, &error))?;
-        if room < kept.bytes + 2 * kept.mark() {
+        if room + kept.left() < kept.bytes + 2 * kept.mark() {
             return Ok(false);
         }
         kept.take()?;
@@ -124,23 +129,20 @@ impl Ballast {
     /// Called before `bytes` are written: gives it up when that could fail otherwise.
     pub(crate) fn before(&self, bytes: usize) {
         let Some(kept) = &self.kept else { return };
-        if *kept.given_up.borrow() {
-            return;
-        }
+        let margin = if *kept.given_up.borrow() { OVERHEAD_BYTES } else { kept.mark() };
         // They are written to the log, later to a table, and while tables are merged to another.
-        let needed = kept.mark() + 3 * bytes as u64;
-        // Whether there is room is said by the write itself where it cannot be asked.
-        if (kept.free)().is_ok_and(|room| room < needed) {
-            self.give_up();
-        }
+        self.make_room(margin + 3 * bytes as u64);
     }
 
-    /// Gives it up, for something that found no room.
-    pub(crate) fn give_up(&self) {
+    /// Gives up as much as the disk lacks to have `bytes` of room, as far as it goes.
+    pub(crate) fn make_room(&self, bytes: u64) {
         let Some(kept) = &self.kept else { return };
-        let _only = kept.changing.lock();
-        if !*kept.given_up.borrow() {
-            kept.give_up();
+        // Whether there is room is said by the write itself where it cannot be asked.
+        let lacking = || (kept.free)().map_or(0, |room| bytes.saturating_sub(room));
+        if lacking() > 0 {
+            let _only = kept.changing.lock();
+            // Another writer may have seen to it meanwhile.
+            kept.give_up(lacking());
         }
     }
 }
@@ -148,6 +150,11 @@ impl Ballast {
 impl Kept {
     fn mark(&self) -> u64 {
         self.bytes / MARK
+    }
+
+    /// How much of the file there is.
+    fn left(&self) -> u64 {
+        std::fs::metadata(&self.path).map_or(0, |file| file.len())
     }
 
     /// A disk that turns out to be full is no error: then it is given up.
@@ -166,17 +173,19 @@ impl Kept {
                 Ok(())
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-                self.give_up();
+                self.give_up(0);
                 Ok(())
             }
             Err(error) => Err(failed(&self.path, &error)),
         }
     }
 
-    fn give_up(&self) {
+    /// Cuts `bytes` off the file, and at least what is more than half of it.
+    fn give_up(&self, bytes: u64) {
+        let left = self.left().saturating_sub(bytes).min(self.bytes / 2);
         // It keeps its name: a folder may need room for one. When it cannot be cut the disk is broken, which whoever writes
         // next is told.
-        if let Err(error) = OpenOptions::new().write(true).open(&self.path).and_then(|file| file.set_len(0))
+        if let Err(error) = OpenOptions::new().write(true).open(&self.path).and_then(|file| file.set_len(left))
             && error.kind() != io::ErrorKind::NotFound
         {
             tracing::error!(path = %self.path.display(), %error, "the room that was kept cannot be given up");
@@ -233,8 +242,11 @@ mod tests {
         assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (BYTES, false));
         room.store(BYTES + BYTES / MARK, Ordering::Relaxed);
         ballast.before(1);
-        assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (0, true));
+        assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (BYTES / 2, true));
         assert!(!ballast.take_again().unwrap(), "it would be given up again at once");
+        room.store(BYTES / 2, Ordering::Relaxed);
+        ballast.before(1000);
+        assert_eq!(length(folder.path()), BYTES / 2 - OVERHEAD_BYTES - 3000, "somebody else took the first half");
         room.store(2 * BYTES, Ordering::Relaxed);
         assert!(ballast.take_again().unwrap());
         assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (BYTES, false));

@@ -199,7 +199,7 @@ impl Database {
                 // The disk was filled while tables were written in the background, and RocksDB takes nothing until it has
                 // written them after all. This write has not begun.
                 Err(error) if lacks_room_for_table(&error) && begun.elapsed() < TABLE_ROOM_MAX => {
-                    self.ballast.give_up()
+                    self.ballast.make_room(ALL_WRITE_BUFFERS_BYTES as u64);
                 }
                 written => return written.map_err(|error| self.explain(&error)),
             }
@@ -304,35 +304,84 @@ fn last_complaint(path: &Path) -> Option<String> {
 mod tests {
     use std::{
         io::{BufRead, BufReader, Write},
-        process::{Command, Stdio},
+        process::{Child, Command, Stdio},
     };
 
     use rocksdb::WriteOptions;
 
     use super::*;
 
+    /// A file system in memory, in a namespace of its own: nobody needs privileges to make it.
+    struct SmallDisk {
+        path: PathBuf,
+        holder: Child,
+        _folder: tempfile::TempDir,
+    }
+
+    impl SmallDisk {
+        fn new() -> Self {
+            let folder = tempfile::tempdir().unwrap();
+            let mount = "mount -t tmpfs -o size=32m none \"$0\" && echo mounted && exec cat";
+            let mut holder = Command::new("unshare")
+                .args(["--user", "--map-root-user", "--mount", "sh", "-c", mount])
+                .arg(folder.path())
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()
+                .unwrap();
+            let mut line = String::new();
+            BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
+            assert_eq!(line, "mounted\n");
+            let root = Path::new("/proc").join(holder.id().to_string()).join("root");
+            Self { path: root.join(folder.path().strip_prefix("/").unwrap()), holder, _folder: folder }
+        }
+
+        fn database(&self) -> Database {
+            let path = self.path.join("db");
+            let ballast = Ballast::hold(&path, 8 << 20).unwrap();
+            open_database(&path, &["more"]).unwrap().with_ballast(ballast)
+        }
+
+        /// Takes all the room that there is.
+        fn fill(&self) {
+            let mut filler = fs::File::options().create(true).append(true).open(self.path.join("filler")).unwrap();
+            for piece in [64 << 10, 4 << 10, 1] {
+                while filler.write_all(&vec![7; piece]).is_ok() {}
+            }
+        }
+    }
+
+    impl Drop for SmallDisk {
+        fn drop(&mut self) {
+            // Waiting closes its input, with which it ends.
+            self.holder.wait().unwrap();
+        }
+    }
+
+    /// Found by the nemesis: the room that was given up went to whoever was filling the disk, and the server ended.
+    #[test]
+    fn writes_go_on_beside_one_who_takes_all_room_that_is_given_up() {
+        let disk = SmallDisk::new();
+        let database = disk.database();
+        disk.fill();
+        database.ballast().before(0);
+        for key in 0..100_u32 {
+            disk.fill();
+            let mut batch = WriteBatch::default();
+            batch.put_cf(database.family("more"), key.to_le_bytes(), [7; 1000]);
+            database.write_synced(batch).unwrap();
+        }
+        drop(database);
+        disk.fill();
+        let database = disk.database();
+        assert!((0..100_u32).all(|key| database.get("more", &key.to_le_bytes()).unwrap().is_some()));
+    }
+
     /// A table that finds no room stops all writes in RocksDB: what is kept for that is given up, and they go on.
     #[test]
     fn a_disk_that_is_full_when_a_table_is_written_costs_time_and_no_write() {
-        // A file system in memory, in a namespace of its own: nobody needs privileges to make it.
-        let folder = tempfile::tempdir().unwrap();
-        let mount = "mount -t tmpfs -o size=32m none \"$0\" && echo mounted && exec cat";
-        let mut holder = Command::new("unshare")
-            .args(["--user", "--map-root-user", "--mount", "sh", "-c", mount])
-            .arg(folder.path())
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
-        let mut line = String::new();
-        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
-        assert_eq!(line, "mounted\n");
-        let disk = Path::new("/proc").join(holder.id().to_string()).join("root");
-        let disk = disk.join(folder.path().strip_prefix("/").unwrap());
-
-        let path = disk.join("db");
-        let ballast = Ballast::hold(&path, 8 << 20).unwrap();
-        let database = open_database(&path, &["more"]).unwrap().with_ballast(ballast);
+        let disk = SmallDisk::new();
+        let database = disk.database();
         let batch_of = |key: u32| {
             let mut batch = WriteBatch::default();
             // Nothing that could be compressed.
@@ -344,10 +393,7 @@ mod tests {
         let mut past_log = WriteOptions::default();
         past_log.disable_wal(true);
         (0..500).for_each(|key| database.raw().write_opt(batch_of(key), &past_log).unwrap());
-        let mut filler = fs::File::create(disk.join("filler")).unwrap();
-        for piece in [64 << 10, 4 << 10, 1] {
-            while filler.write_all(&vec![7; piece]).is_ok() {}
-        }
+        disk.fill();
         let refused = database.raw().flush_cf(database.family("more")).unwrap_err();
         assert!(lacks_room_for_table(&refused), "{refused}");
         assert!(!*database.ballast().given_up().borrow(), "nobody has noticed yet");
@@ -356,11 +402,8 @@ mod tests {
         database.write(batch_of(500)).unwrap();
         assert!(*database.ballast().given_up().borrow());
         drop(database);
-        let database = open_database(&path, &["more"]).unwrap();
+        let database = disk.database();
         assert!((0..=500_u32).all(|key| database.get("more", &key.to_le_bytes()).unwrap().is_some()));
-        drop(database);
-        drop(holder.stdin.take());
-        holder.wait().unwrap();
     }
 
     #[test]
