@@ -55,6 +55,18 @@ wasm_targets() {
     done
 }
 
+# Cargo goes by the age of files, and would take what another clone compiled later for the code of this one.
+own_code() {
+    [ -n "${CARGO_TARGET_DIR:-}" ] || return 0
+    local last=$CARGO_TARGET_DIR/clone
+    if [ -f "$last" ] && [ "$(<"$last")" != "$(pwd -P)" ]; then
+        say "forgetting what was compiled of $(<"$last"); dependencies stay"
+        for profile in dev release; do cargo clean --locked --quiet --workspace --profile "$profile"; done
+    fi
+    mkdir -p "$CARGO_TARGET_DIR"
+    pwd -P >"$last"
+}
+
 # A package of the Python registry, unpacked below .tools without touching the system's Python.
 python_package() {
     local package=$1 folder=.tools/python
@@ -101,11 +113,12 @@ etcd_tools() {
 }
 
 case ${1:-} in
-    build) packages build; wasm_targets; python_package ziglang ;;
+    build) packages build; wasm_targets; own_code; python_package ziglang ;;
     client) packages build; kubernetes_clients ;;
     test)
         packages test
         wasm_targets
+        own_code
         # Python's Kubernetes client, and what a CRI client is made of.
         for package in ziglang kubernetes grpcio protobuf; do python_package "$package"; done
         kubernetes_clients
