@@ -51,7 +51,7 @@ pub struct Member {
     /// Whether it is out of service, because its copy turned out to be wrong.
     #[serde(default)]
     pub corrupt: bool,
-    /// Whether the leader has not heard from it for a while; only the leader knows.
+    /// Whether it does not answer. A store knows that only while it leads.
     #[serde(default)]
     pub silent: bool,
 }

@@ -81,10 +81,21 @@ impl Cluster {
             );
         }
         let same = |other: &Server| other.peer_address == server.peer_address;
-        match self.nodes.iter().find(|(_, other)| same(other)) {
-            Some((other, _)) => Err(format!(
+        if let Some((other, _)) = self.nodes.iter().find(|(_, other)| same(other)) {
+            return Err(format!(
                 "{} is the address of server {other}: when that one was wiped, remove it first",
                 server.peer_address
+            ));
+        }
+        // Machines of one make are often called alike. But where none of that name answers, this is most likely the same machine
+        // with another address, and would learn for ever beside a vote that nobody casts.
+        let namesakes: BTreeSet<u64> =
+            self.nodes.iter().filter(|(_, other)| other.name == server.name).map(|(id, _)| *id).collect();
+        match namesakes.intersection(&self.voters).next().filter(|_| namesakes.is_disjoint(&self.alive)) {
+            Some(other) => Err(format!(
+                "{:?} is the name of server {other}, which does not answer: when that one was wiped, remove it first, else choose \
+                 another name",
+                server.name
             )),
             None => Ok(()),
         }

@@ -58,7 +58,7 @@ pub struct AgentOptions {
     /// The node's name; the machine's unless given
     #[arg(long, env = "CORACLE_NODE_NAME", value_name = "NAME", value_parser = values::name)]
     pub node_name: Option<String>,
-    /// The node's address, by which servers and other nodes reach it; found out where a node joins, else 127.0.0.1
+    /// The node's address, by which servers and other nodes reach it; unless given, the one from which it reaches the servers
     #[arg(long, env = "CORACLE_NODE_IP", value_name = "ADDRESS")]
     pub node_ip: Option<IpAddr>,
     /// Where the kubelet serves logs and metrics: port 10250 of the node's address unless given; port 0 takes a free one
@@ -136,7 +136,7 @@ impl Agent {
             }
             join.credentials = Some(credentials);
         }
-        let mut config = config(&self.options, &self.data_dir, join, address_towards).await?;
+        let mut config = config(&self.options, &self.data_dir, join).await?;
         config.pod_cidr.clone_from(&self.pod_cidr);
         config.remember_cluster = self.remember_cluster;
         config.dns_address = self.cluster_dns.unwrap_or(config.dns_address);
@@ -206,20 +206,15 @@ pub async fn config_of_own(
     signed: &::server::NodeCredentials,
 ) -> Result<::agent::Config, CliError> {
     let join = JoinConfig { credentials: Some(credentials(signed)?), ..join() };
-    config(options, data_dir, join, |_| Ipv4Addr::LOCALHOST.into()).await
+    config(options, data_dir, join).await
 }
 
-/// The configuration of an agent whose node joins, or has joined before; its address is found out by `address` unless given.
-async fn config(
-    options: &AgentOptions,
-    data_dir: &Path,
-    join: JoinConfig,
-    address: impl Fn(&[Address]) -> IpAddr,
-) -> Result<::agent::Config, CliError> {
+/// The configuration of an agent whose node joins, or has joined before.
+async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Result<::agent::Config, CliError> {
     let (eviction, image_gc) = options.eviction.read()?;
     let data_dir = Arc::new(DataDir::open(data_dir).map_err(AgentError::from)?);
     let identity = Arc::new(Identity::open(&data_dir, join).await.map_err(AgentError::from)?);
-    let node_ip = options.node_ip.unwrap_or_else(|| address(&identity.servers()));
+    let node_ip = options.node_ip.unwrap_or_else(|| address_towards(&identity.servers()));
     let facts = identity.facts().clone();
     let mut runtime_arguments = Vec::new();
     for registry in &options.insecure_registry {

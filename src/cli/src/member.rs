@@ -121,8 +121,17 @@ impl Member {
                 }
             },
             Self::Remove { id, reader, cluster } => {
+                // Before: it may be the one that is asked.
+                let members = list(&cluster).await?.members;
                 let answer = send(&cluster, Method::DELETE, &format!("/{id}")).await?;
                 reader.tell(&answer, &format!("server {id} is removed"));
+                let left: Vec<_> = members.iter().filter(|member| member.id != id).collect();
+                if left.len().is_multiple_of(2) && left.iter().all(|member| member.voter) {
+                    let voters = left.len();
+                    advise(&format!(
+                        "{voters} servers vote now, which bear no more failures than one less: add one, or remove another."
+                    ));
+                }
             }
             Self::Promote { id, force, reader, cluster } => {
                 let answer = send(&cluster, Method::POST, &format!("/{id}/promote?force={force}")).await?;
@@ -224,7 +233,6 @@ fn table(members: &Members) {
             (false, false) => "learner",
         };
         let (name, at) = (&member.server.name, &member.server.api_address);
-        // Only the leader knows.
         let silent = if member.silent { ", does not answer" } else { "" };
         say(&format!("{:<6}{name:<wide$}  {at:<address$}  {role}{silent}", member.id));
     }

@@ -40,7 +40,7 @@ impl Up {
         config.service_cidr = Some(self.server.service_cidr.clone());
         config.dns_address = dns_address(&self.server.service_cidr)?;
         config.cluster_domain = self.server.cluster_domain.clone();
-        config.pod_cidr = Some(server.pod_cidr_of_first_node()?);
+        config.pod_cidr = server.pod_cidr_of_first_node()?;
         config.end_runtime = true;
         let agent = match ::agent::Agent::start(config).await {
             Ok(agent) => agent,

@@ -20,6 +20,7 @@ use axum::{
     routing::{delete, get, post},
 };
 use component_base::SharedClock;
+use futures::future::join_all;
 use http::{Response, StatusCode};
 use raft::{Connect, Member, RaftStore, Server};
 use serde::{Deserialize, Serialize};
@@ -28,6 +29,7 @@ use storage::{Store, StoreError};
 use tokio::sync::watch;
 
 use crate::{
+    Network,
     invitation::{Invitation, InvitationError},
     join::{self, Admission, Application},
     peers::Peers,
@@ -52,6 +54,7 @@ pub struct Cluster {
     pub store: RaftStore,
     pub cluster: String,
     pub keys: PathBuf,
+    pub network: Network,
     /// The API that these paths are part of.
     pub api: watch::Receiver<Option<ApiServer>>,
     pub clock: SharedClock,
@@ -85,7 +88,15 @@ async fn admitted(
     application: Result<Json<Application>, JsonRejection>,
 ) -> Outcome {
     let Json(application) = application.map_err(|error| refused(400, "BadRequest", &error.body_text()))?;
-    let Application { name, address, level } = application;
+    let Application { name, address, level, network } = application;
+    if network.is_some_and(|network| network != cluster.network) {
+        let Network { cluster_cidr, service_cidr, domain, .. } = &cluster.network;
+        let why = format!(
+            "all servers of a cluster have the same network: start this one with --cluster-cidr {cluster_cidr} --service-cidr \
+             {service_cidr} --cluster-domain {domain}"
+        );
+        return Err(refused(409, "Conflict", &why));
+    }
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
         let why = format!("a server's address is HOST:PORT, not {address:?}");
         return Err(refused(400, "BadRequest", &why));
@@ -147,8 +158,20 @@ pub fn unanswered(members: &[Member], server: &Server) -> Option<u64> {
 }
 
 async fn list(State(cluster): State<Cluster>) -> Response<Body> {
-    let outdated = cluster.store.serves().err().map(|error| error.to_string());
-    answered(Ok(json!(Members { members: cluster.store.members(), outdated })))
+    let Cluster { store, peers, .. } = &cluster;
+    let outdated = store.serves().err().map(|error| error.to_string());
+    let mut members = store.members();
+    // Only the leader hears from all. Whoever restarts one server after the other has to be told by any.
+    let leads = store.leadership().borrow().is_some();
+    let unheard = members.iter_mut().filter(|member| !leads && member.id != store.id());
+    let calls: Vec<_> = unheard.map(|member| call_on(peers, member)).collect();
+    join_all(calls).await;
+    answered(Ok(json!(Members { members, outdated })))
+}
+
+/// Finds out whether a member answers.
+async fn call_on(peers: &Peers, member: &mut Member) {
+    member.silent = peers.connect(member.id, &member.server).await.is_err();
 }
 
 async fn remove(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::{ServerError, etcd_door, identity::Identity, reach, tls::der};
+use crate::{Network, ServerError, etcd_door, identity::Identity, reach, tls::der};
 
 /// Where servers ask.
 pub const PATH: &str = "/coracle/v1/join";
@@ -73,7 +73,7 @@ impl Join {
 }
 
 /// What a new server says of itself. A newer one may say more.
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Application {
     pub name: String,
@@ -81,6 +81,8 @@ pub struct Application {
     /// What it understands, see [`raft::LEVEL`].
     #[serde(default)]
     pub level: u32,
+    /// What it would give pods and Services when it leads; older versions do not say.
+    pub network: Option<Network>,
 }
 
 /// What a new server is given.
@@ -150,15 +152,14 @@ pub enum JoinError {
 /// When the cluster refuses. That no server answers is waited out.
 pub async fn join(
     join: &Join,
-    name: &str,
-    address: &str,
+    application: &Application,
     folder: &Path,
     keys: &Path,
     entropy: &dyn Entropy,
 ) -> Result<Identity, ServerError> {
     let token = join.token()?;
-    reach::check(address, join.servers.iter().filter_map(|server| authority(server)))?;
-    let admission = until_answered(&join.servers, entropy, |server| ask(server, &token, name, address)).await?;
+    reach::check(&application.address, join.servers.iter().filter_map(|server| authority(server)))?;
+    let admission = until_answered(&join.servers, entropy, |server| ask(server, &token, application)).await?;
     write(&admission.keys, keys)?;
     let identity = Identity { cluster: admission.cluster, id: admission.id, began: false, promised: false };
     identity.write(folder)?;
@@ -207,11 +208,10 @@ fn authority(server: &str) -> Option<&str> {
     authority.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok()).map(|_| authority)
 }
 
-async fn ask(server: &str, token: &JoinToken, name: &str, address: &str) -> Result<Admission, JoinError> {
+async fn ask(server: &str, token: &JoinToken, application: &Application) -> Result<Admission, JoinError> {
     let unanswered = |source| JoinError::Unanswered { server: server.to_owned(), source };
     let Some(authority) = authority(server) else { return Err(JoinError::Address(server.to_owned())) };
-    let application = Application { name: name.to_owned(), address: address.to_owned(), level: raft::LEVEL };
-    let body = serde_json::to_vec(&application);
+    let body = serde_json::to_vec(application);
     let request = Request::post(PATH)
         .header(header::HOST, authority)
         .header(header::CONTENT_TYPE, "application/json")
@@ -320,7 +320,7 @@ mod tests {
         let server = format!("https://{}", silent.local_addr().unwrap());
         let token = JoinToken::generate(&SeededEntropy::new(1), b"authority");
         let started = Instant::now();
-        let Err(error) = ask(&server, &token, "s2", "127.0.0.1:1").await else { panic!("nobody is there") };
+        let Err(error) = ask(&server, &token, &Application::default()).await else { panic!("nobody is there") };
         assert!(matches!(error, JoinError::Unanswered { .. }), "{error}");
         assert!(started.elapsed() < CONTACT * 2, "{:?}", started.elapsed());
     }

@@ -190,6 +190,8 @@ pub struct Server {
     config: Config,
     advertised: String,
     kubeconfig: PathBuf,
+    /// Whether it began the cluster, and did not join it.
+    began: bool,
     // Held for as long as the store is open: the lock ends with it.
     _data_dir: Arc<DataDir>,
 }
@@ -307,6 +309,7 @@ impl Server {
             store: store.clone(),
             cluster: identity.cluster.clone(),
             keys: pki_dir.clone(),
+            network: config.network.clone(),
             api,
             clock: config.clock.clone(),
             peers: peers.clone(),
@@ -350,7 +353,7 @@ impl Server {
         tasks.spawn("admin-kubeconfig", own.keep(written, store.clone(), config.clock.clone()));
         let leading = leading::lead(api, store.clone(), config.clone(), ca.clone(), tasks.clone());
         tasks.spawn_graceful("leading", leading);
-        Ok(Self { tasks, store, ca, config, advertised, kubeconfig, _data_dir: data_dir })
+        Ok(Self { tasks, store, ca, config, advertised, kubeconfig, began: identity.began, _data_dir: data_dir })
     }
 
     /// The API's URL.
@@ -372,12 +375,12 @@ impl Server {
         credentials::issue(&self.ca, &servers, name, self.config.clock.now())
     }
 
-    /// The addresses of the first node's pods.
+    /// The addresses of the first node's pods, if this server began the cluster: a node beside it need not wait to be told them.
     ///
     /// # Errors
     /// When the cluster's range is none.
-    pub fn pod_cidr_of_first_node(&self) -> Result<String, ServerError> {
-        Ok(self.config.network.node_range(0)?)
+    pub fn pod_cidr_of_first_node(&self) -> Result<Option<String>, ServerError> {
+        Ok(self.began.then(|| self.config.network.node_range(0)).transpose()?)
     }
 
     /// Returns when the store has failed for good, with the reason.
@@ -428,7 +431,15 @@ async fn identify(config: &Config, folder: &Path, keys: &Path, address: &str) ->
         return Ok(identity);
     }
     match &config.join {
-        Some(join) => join::join(join, &config.name, address, folder, keys, &*config.entropy).await,
+        Some(join) => {
+            let application = join::Application {
+                name: config.name.clone(),
+                address: address.to_owned(),
+                level: raft::LEVEL,
+                network: Some(config.network.clone()),
+            };
+            join::join(join, &application, folder, keys, &*config.entropy).await
+        }
         None => {
             let identity = Identity::first(&*config.entropy);
             identity.write(folder)?;

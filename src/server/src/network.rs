@@ -2,8 +2,11 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-/// Addresses and names inside the cluster.
-#[derive(Debug, Clone)]
+use serde::{Deserialize, Serialize};
+
+/// Addresses and names inside the cluster; alike on all its servers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct Network {
     /// Pods' addresses, CIDR.
     pub cluster_cidr: String,

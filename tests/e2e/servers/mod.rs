@@ -1,5 +1,9 @@
 //! Several servers, one cluster.
 
+mod failed_sync;
+mod membership;
+mod with_nodes;
+
 use std::{
     fs,
     path::PathBuf,
@@ -7,6 +11,7 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
+        mpsc,
     },
     thread::JoinHandle,
     time::Instant,
@@ -147,15 +152,20 @@ impl Servers {
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// Runs kubectl until it succeeds.
-    fn eventually(&self, server: usize, arguments: &[&str]) -> String {
+    /// Tries until it succeeds.
+    fn wait<T>(&self, attempt: impl Fn() -> Result<T, String>) -> T {
         let started = Instant::now();
         loop {
-            match self.kubectl(server, arguments) {
-                Ok(text) => return text,
-                Err(error) => assert!(started.elapsed() < DEADLINE, "{arguments:?}: {error}\n{}", self.logs()),
+            match attempt() {
+                Ok(done) => return done,
+                Err(why) => assert!(started.elapsed() < DEADLINE, "{why}\n{}", self.logs()),
             }
         }
+    }
+
+    /// Runs kubectl until it succeeds.
+    fn eventually(&self, server: usize, arguments: &[&str]) -> String {
+        self.wait(|| self.kubectl(server, arguments).map_err(|error| format!("{arguments:?}: {error}")))
     }
 
     /// Writes through `server` until told to stop; what was acknowledged.
@@ -201,6 +211,23 @@ impl Drop for Servers {
     }
 }
 
+/// How a process ends by itself.
+fn end_of(process: Child) -> Output {
+    let (id, (ended, end)) = (process.id(), mpsc::channel());
+    std::thread::spawn(move || ended.send(process.wait_with_output()));
+    let Ok(output) = end.recv_timeout(DEADLINE) else {
+        panic!("it runs on, and is killed: {:?}", Command::new("kill").args(["-9", &id.to_string()]).status())
+    };
+    output.expect("reaped")
+}
+
+/// Why a server does not start.
+fn refusal(mut command: Command) -> String {
+    let output = end_of(command.stderr(Stdio::piped()).spawn().expect("it runs"));
+    assert!(!output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stderr).into_owned()
+}
+
 #[test]
 fn three_servers_lose_nothing_when_one_is_killed_paused_or_wiped() {
     let mut servers = Servers::form(3);
@@ -238,9 +265,7 @@ fn three_servers_lose_nothing_when_one_is_killed_paused_or_wiped() {
     let wiped = (servers.leader() + 1) % 3;
     servers.kill(wiped);
     fs::remove_dir_all(servers.data(wiped).join("server/store")).expect("wiped");
-    let output = servers.command(wiped, None).output().expect("it runs");
-    assert!(!output.status.success());
-    let said = String::from_utf8_lossy(&output.stderr);
+    let said = refusal(servers.command(wiped, None));
     assert!(said.contains("lost"), "{said}");
     fs::remove_dir_all(servers.data(wiped)).expect("wiped");
     let member = servers.leader();
@@ -299,9 +324,8 @@ fn who_has_no_good_token_does_not_join() {
         (&unknown.join("."), "the token is not known"),
         (&other_cluster, "authority"),
     ] {
-        let output = servers.command(1, Some(token)).output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.contains(expected), "{token}: {expected:?} is not in {said:?}");
+        let said = refusal(servers.command(1, Some(token)));
+        assert!(said.contains(expected), "{token}: {expected:?} is not in {said:?}");
     }
     assert_eq!(servers.members(0).len(), 1);
 
@@ -312,9 +336,8 @@ fn who_has_no_good_token_does_not_join() {
     fs::write(&file, &server).expect("written");
     let mut command = other.command(0, None);
     command.args(["--join", &format!("https://127.0.0.1:{}", servers.ports[0]), "--token-file"]).arg(&file);
-    let output = command.output().expect("it runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains("of another cluster than the token"), "{said}");
+    let said = refusal(command);
+    assert!(said.contains("of another cluster than the token"), "{said}");
 }
 
 #[test]
@@ -410,9 +433,8 @@ fn a_server_that_was_added_by_name_joins_once_and_no_other_in_its_place() {
 
     // Another server does not come in with it, whatever it has for an address.
     let refused = |servers: &Servers, server: usize, why: &str| {
-        let output = servers.command(server, Some(&token)).output().expect("it runs");
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(!output.status.success() && said.contains(why), "{why:?} is not in {said:?}");
+        let said = refusal(servers.command(server, Some(&token)));
+        assert!(said.contains(why), "{why:?} is not in {said:?}");
     };
     for _ in 0..2 {
         servers.ports.push(free_port());
