@@ -21,7 +21,7 @@ struct Arguments {
     #[arg(long, default_value_t = 1)]
     seed: u64,
     /// How often the power of one disk goes
-    #[arg(long, default_value_t = 25)]
+    #[arg(long, default_value_t = 25, value_parser = clap::value_parser!(u64).range(1..))]
     cuts_per_life: u64,
     /// Only this life of the seed
     #[arg(long)]
@@ -85,8 +85,11 @@ impl Arguments {
     #[expect(clippy::print_stdout, clippy::print_stderr, reason = "it is what the program is for")]
     fn run(&self) -> ExitCode {
         let (begun, mut all, mut failures) = (Instant::now(), Tally::default(), 0);
-        let lives = self.life.map_or(0..self.cuts.div_ceil(self.cuts_per_life), |life| life..life + 1);
-        for life in lives {
+        for life in self.life.map_or(0..=u64::MAX, |life| life..=life) {
+            // Some starts end by a kill, which is no cut. A life that failed counts whole, so that there is an end.
+            if all.cuts + failures * self.cuts_per_life >= self.cuts {
+                break;
+            }
             let of_server = self.only_servers || (!self.no_servers && life % SERVERS_EVERY == SERVERS_EVERY - 1);
             let lived = if of_server { server::live(&self.server(life)) } else { live(&self.store(life)) };
             let what = if of_server { "server" } else { "store" };
