@@ -18,7 +18,7 @@ mod up;
 mod values;
 mod version;
 
-use std::{ffi::OsString, process::ExitCode};
+use std::{ffi::OsString, io::Write, process::ExitCode};
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use component_base::logs;
@@ -92,7 +92,16 @@ pub fn main() -> ExitCode {
     if let Some(code) = runtime::pod_helpers(std::env::args_os()) {
         return code;
     }
-    run(std::env::args_os())
+    exit(run(std::env::args_os()))
+}
+
+/// Ends the process without the destructors of C++'s statics. RocksDB has mutexes among them, and aborts when it finds one
+/// destroyed: in a thread that nobody waits for, and that happens to drop the last handle of the database.
+fn exit(code: ExitCode) -> ! {
+    // Whoever does not listen any more cannot be told so.
+    let _ = std::io::stdout().flush();
+    // SAFETY: it takes no pointer, and does not return.
+    unsafe { nix::libc::_exit(i32::from(code != ExitCode::SUCCESS)) }
 }
 
 fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {

@@ -1,7 +1,7 @@
 //! Several servers, one cluster.
 
+mod endings;
 mod etcdctl;
-mod failed_sync;
 mod membership;
 mod with_nodes;
 

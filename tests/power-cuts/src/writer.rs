@@ -44,8 +44,11 @@ pub enum WriterError {
 pub fn run(orders: &Orders) -> Result<(), WriterError> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let result = runtime.block_on(serve(orders));
-    // The threads of a store that failed may never end.
-    runtime.shutdown_background();
+    // The threads of a store that failed may never end. Those of one that closed are waited for: one of them may be dropping the
+    // database, which aborts in a process that is ending.
+    if result.is_err() {
+        runtime.shutdown_background();
+    }
     result
 }
 
