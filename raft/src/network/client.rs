@@ -2,7 +2,7 @@
 
 use std::{future::Future, io, pin::Pin, sync::Arc};
 
-use futures::{FutureExt, Stream, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, TryStreamExt, stream};
 use openraft::{
     OptionalSend, RaftNetworkFactory, RaftNetworkV2,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
@@ -13,22 +13,17 @@ use openraft::{
     },
 };
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::sync::Semaphore;
-use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     Answer, Lane, Peer, PeerError, Peers,
     link::CallError,
     message::{self, kind},
-    snapshot,
+    pipeline, snapshot,
 };
 use crate::{
     Image, Server, TypeConfig,
     types::{Append, Appended, Snapshot, Vote},
 };
-
-/// How many batches are under way to a server at once.
-const WINDOW: usize = 32;
 
 type Error = RPCError<TypeConfig>;
 type Replies<'s> = Pin<Box<dyn Stream<Item = Result<Appended, Error>> + Send + 's>>;
@@ -78,7 +73,7 @@ impl Client {
         }
     }
 
-    async fn append<S>(&self, mut input: S) -> Result<Replies<'static>, Error>
+    async fn append<S>(&self, input: S) -> Result<Replies<'static>, Error>
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
@@ -87,52 +82,7 @@ impl Client {
             return Err(Unreachable::from_string(why).into());
         }
         let link = self.peer.link(self.lane).await.map_err(|error| unreachable(&error))?;
-        let (conversation, replies) = link.stream().map_err(|error| broken(&error))?;
-        let conversation = Arc::new(conversation);
-        let window = Arc::new(Semaphore::new(WINDOW));
-        #[cfg(test)]
-        let (counted, asked) = tokio::sync::mpsc::unbounded_channel();
-        let sending = {
-            let (conversation, window) = (conversation.clone(), window.clone());
-            tokio::spawn(async move {
-                while let Some(append) = input.next().await {
-                    #[cfg(test)]
-                    let _ = counted.send(append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id));
-                    // It is never closed; and each answer gives one back.
-                    if let Ok(permit) = window.acquire().await {
-                        permit.forget();
-                    }
-                    if conversation.say(kind::APPEND, message::encode_append(&append)).await.is_err() {
-                        return;
-                    }
-                }
-                // When this fails the replies end as well.
-                let _ = conversation.say(kind::APPEND_END, Vec::new()).await;
-            })
-        };
-        let sending = AbortOnDropHandle::new(sending);
-        #[cfg(test)]
-        if crate::simulation::flawed(crate::simulation::Flaw::CountsTheAsked) {
-            let state = (asked, sending, replies);
-            return Ok(Box::pin(stream::unfold(state, |(mut asked, sending, replies)| async move {
-                let last = asked.recv().await?;
-                Some((Ok(Ok(last)), (asked, sending, replies)))
-            })));
-        }
-        let state = Some((replies, conversation, sending, window));
-        Ok(Box::pin(stream::unfold(state, |state| async move {
-            let (mut replies, conversation, sending, window) = state?;
-            let reply = match replies.recv().await {
-                Some(frame) if frame.kind == kind::APPEND_DONE => return None,
-                Some(frame) => {
-                    message::decode_appended(&frame.body).map_err(|error| NetworkError::from_string(error).into())
-                }
-                None => Err(NetworkError::from_string(conversation.why()).into()),
-            };
-            window.add_permits(1);
-            let more = reply.is_ok().then_some((replies, conversation, sending, window));
-            Some((reply, more))
-        })))
+        Ok(pipeline::open(&link, input).map_err(|error| broken(&error))?.err_into().boxed())
     }
 }
 
@@ -144,7 +94,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         append: Append,
         _option: RPCOption,
     ) -> Result<AppendEntriesResponse<TypeConfig>, Error> {
-        let last = append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id);
+        let last = pipeline::end_of(&append);
         let mut replies = self.append(stream::iter([append])).await?;
         let reply = replies.next().await;
         Ok(match reply.ok_or_else(|| NetworkError::from_string("it was not answered"))?? {

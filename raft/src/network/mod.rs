@@ -11,7 +11,7 @@
 //!  message    the bodies
 //!  link       a connection that was dialled: requests out, answers in; notices when the other side is gone
 //!  peer       the links to one server: a quick one (votes, heartbeats, reads) and one for what is large
-//!  client     what openraft asks of the network
+//!  client     what openraft asks of the network; `pipeline`: batches of entries under way, and their answers
 //!  server     the other end
 //!  snapshot   sending one, on a connection of its own; `receive`: taking one; `unsent`: what is sent once more
 //! ```
@@ -26,6 +26,7 @@ mod hello;
 mod link;
 mod message;
 mod peer;
+mod pipeline;
 mod receive;
 mod server;
 mod snapshot;

@@ -11,13 +11,16 @@ pub(crate) enum Flaw {
     LostSync,
     /// A leader that reads without asking whether it still leads.
     UncheckedRead,
+    /// An old answer that is taken for that to a later batch, as openraft does when left to itself.
+    MistakenAnswer,
 }
 
 impl Flaw {
-    pub(super) const ALL: [Self; 3] = [Self::CountsTheAsked, Self::LostSync, Self::UncheckedRead];
+    /// Those that a few seeds find. The other takes thousands, and has a scene.
+    pub(super) const FREQUENT: [Self; 3] = [Self::CountsTheAsked, Self::LostSync, Self::UncheckedRead];
 
     pub(super) fn of_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|flaw| format!("{flaw:?}") == name)
+        Self::FREQUENT.into_iter().find(|flaw| format!("{flaw:?}") == name)
     }
 }
 

@@ -3,10 +3,11 @@
 use std::{sync::Arc, thread, time::Duration};
 
 use openraft::async_runtime::watch::WatchReceiver;
-use storage::{Alarm, Store, StoreError};
+use storage::{Alarm, Op, Store, StoreError, Txn};
 use tokio::time::timeout;
 
 use super::{
+    flaw::{self, Flaw},
     host::{Host, STEP, Slot},
     net::Net,
     random,
@@ -41,6 +42,12 @@ impl Scene {
         self.now += STEP;
         self.net.deliver(self.now);
         self.hosts.iter_mut().for_each(Host::step);
+    }
+
+    fn step_to(&mut self, time: u64) {
+        while self.now < time {
+            self.step();
+        }
     }
 
     fn until<T>(&mut self, what: &str, look: impl Fn(&[Host]) -> Option<T>) -> T {
@@ -167,5 +174,42 @@ fn a_leader_that_goes_is_followed_by_who_has_most_of_the_log() {
         gone.expect("nothing is wrong");
         assert_eq!(scene.store(0).leader().borrow().as_ref().map(|leader| leader.id), Some(3));
         assert!(scene.now - begin < 500, "nobody led for {} ms", scene.now - begin);
+    });
+}
+
+/// Whether a leader that was replaced reads the past, when answers reach it that were given while it still led.
+fn reads_the_past_after_late_answers(mut scene: Scene) -> bool {
+    const LATE: u64 = 1200;
+    let put = |store: RaftStore| async move {
+        let op = Op::Put { key: "k".into(), value: "v".into(), lease: 0 };
+        store.txn(Txn { success: vec![op], ..Txn::default() }).await
+    };
+    scene.form();
+    scene.step_to(scene.now + 1000);
+    // The first answer commits the entry, which is told to the other server in an empty batch just before its answer comes.
+    scene.net.slow_down(1, 0, LATE);
+    scene.net.slow_down(2, 0, LATE + 10);
+    let begin = scene.now;
+    scene.hosts[0].spawn(|store| async move { drop(put(store).await) });
+    scene.step_to(begin + 20);
+    scene.net.block(0, 1);
+    scene.net.block(0, 2);
+    let heir = scene
+        .until("another leads", |hosts| (1..3).find(|host| hosts[*host].store().is_some_and(|store| store.leads())));
+    let written = scene.ask(heir, put).expect("two are a quorum").revision;
+    scene.step_to(begin + LATE - 20);
+    scene.ask(0, |store| async move { store.current_revision().await }).is_ok_and(|read| read < written)
+}
+
+/// Found by one seed of some thousands.
+#[test]
+fn an_answer_that_was_long_on_its_way_does_not_prove_that_a_server_still_leads() {
+    play(3, |scene| assert!(!reads_the_past_after_late_answers(scene)));
+    play(3, |scene| {
+        flaw::build_in(Some(Flaw::MistakenAnswer));
+        assert!(
+            reads_the_past_after_late_answers(scene),
+            "the scene misses its moment, or openraft needs no help any more"
+        );
     });
 }
