@@ -114,11 +114,11 @@ impl Servers {
 
     /// Waits until what a server that runs knows of the members satisfies `condition`.
     fn until(&self, what: &str, condition: impl Fn(&[Value]) -> bool) {
-        let started = Instant::now();
         let server = self.running().next().expect("one runs");
-        while !condition(&self.members(server)) {
-            assert!(started.elapsed() < DEADLINE, "not: {what}: {:?}\n{}", self.members(server), self.logs());
-        }
+        self.wait(|| {
+            let members = self.members(server);
+            if condition(&members) { Ok(()) } else { Err(format!("not: {what}: {members:?}")) }
+        });
     }
 
     fn logs(&self) -> String {
@@ -131,18 +131,13 @@ impl Servers {
 
     /// Which server leads, as one that runs knows.
     fn leader(&self) -> usize {
-        let started = Instant::now();
-        loop {
+        self.wait(|| {
             let members = self.running().flat_map(|server| self.members(server)).collect::<Vec<_>>();
             let leader = members.iter().find(|member| member["leader"] == true);
             let name = leader.and_then(|leader| leader["server"]["name"].as_str());
-            if let Some(server) = name.and_then(|name| name.strip_prefix('s')?.parse::<usize>().ok())
-                && self.processes[server].is_some()
-            {
-                return server;
-            }
-            assert!(started.elapsed() < DEADLINE, "nobody leads\n{}", self.logs());
-        }
+            let server = name.and_then(|name| name.strip_prefix('s')?.parse::<usize>().ok());
+            server.filter(|server| self.processes[*server].is_some()).ok_or_else(|| "nobody leads".to_owned())
+        })
     }
 
     fn kubectl(&self, server: usize, arguments: &[&str]) -> Result<String, String> {
@@ -379,16 +374,12 @@ fn a_server_that_comes_back_at_another_address_is_found_there_by_the_leader_that
     servers.ports[moved] = free_port();
     servers.start(moved, None);
     let address = format!("127.0.0.1:{}", servers.ports[moved]);
-    let started = Instant::now();
-    loop {
+    servers.wait(|| {
         let members = servers.members(leader);
         let found =
             members.iter().any(|member| member["server"]["peer_address"] == address && member["silent"] == false);
-        if found {
-            break;
-        }
-        assert!(started.elapsed() < DEADLINE, "{members:?}\n{}", servers.logs());
-    }
+        if found { Ok(()) } else { Err(format!("{members:?}")) }
+    });
     assert_eq!(servers.leader(), leader, "it did not take another leader to find it");
 }
 
@@ -441,21 +432,17 @@ fn verbs_turn_to_whichever_server_answers_and_people_to_the_one_they_choose() {
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let until = |look: &dyn Fn() -> String, good: &dyn Fn(&str) -> bool| {
-        let started = Instant::now();
-        loop {
+    let until = |servers: &Servers, look: &dyn Fn() -> String, good: &dyn Fn(&str) -> bool| {
+        servers.wait(|| {
             let text = look();
-            if good(&text) {
-                return text;
-            }
-            assert!(started.elapsed() < DEADLINE, "{text}");
-        }
+            if good(&text) { Ok(text) } else { Err(text) }
+        })
     };
     for server in 0..3 {
         let url = format!("https://127.0.0.1:{}", servers.ports[server]);
         // kubectl keeps what it does not know, and each server's own kubeconfig names all.
         let path = servers.data(server).join("admin.kubeconfig");
-        let own = until(&|| fs::read_to_string(&path).expect("a kubeconfig"), &|own| {
+        let own = until(&servers, &|| fs::read_to_string(&path).expect("a kubeconfig"), &|own| {
             own.matches("      - https://").count() == 3
         });
         assert!(own.contains(&format!("    server: {url}\n")), "{own}");
@@ -464,7 +451,7 @@ fn verbs_turn_to_whichever_server_answers_and_people_to_the_one_they_choose() {
     }
     kubectl(&["config", "use-context", "coracle"]);
     let facts = ["get", "configmap", "-n", "kube-public", "coracle-cluster", "-o", "jsonpath={.data.servers}"];
-    until(&|| kubectl(&facts), &|facts| facts.split(',').count() == 3);
+    until(&servers, &|| kubectl(&facts), &|facts| facts.split(',').count() == 3);
 
     servers.kill(0);
     let started = Instant::now();
@@ -476,7 +463,7 @@ fn verbs_turn_to_whichever_server_answers_and_people_to_the_one_they_choose() {
 
     // The last one tells what it knew, and that it may be different by now.
     servers.kill(1);
-    until(&|| String::from_utf8_lossy(&servers.verb(2, &["member", "list"]).stderr).into_owned(), &|said| {
+    until(&servers, &|| String::from_utf8_lossy(&servers.verb(2, &["member", "list"]).stderr).into_owned(), &|said| {
         said.contains("knew last")
     });
 }
