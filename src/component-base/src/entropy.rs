@@ -24,8 +24,13 @@ pub trait Entropy: Debug + Send + Sync + 'static {
     fn suffix(&self, length: usize) -> String {
         let mut bytes = vec![0; length];
         self.fill(&mut bytes);
-        bytes.iter().map(|byte| char::from(SUFFIX_ALPHABET[usize::from(*byte) % SUFFIX_ALPHABET.len()])).collect()
+        safe_letters(&bytes)
     }
+}
+
+/// A letter of generated names for each byte (Kubernetes' `SafeEncodeString`).
+pub fn safe_letters(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| char::from(SUFFIX_ALPHABET[usize::from(*byte) % SUFFIX_ALPHABET.len()])).collect()
 }
 
 /// Entropy that many components share.
