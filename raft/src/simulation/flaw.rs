@@ -20,7 +20,7 @@ impl Flaw {
     pub(super) const FREQUENT: [Self; 3] = [Self::CountsTheAsked, Self::LostSync, Self::UncheckedRead];
 
     pub(super) fn of_name(name: &str) -> Option<Self> {
-        Self::FREQUENT.into_iter().find(|flaw| format!("{flaw:?}") == name)
+        Self::FREQUENT.into_iter().chain([Self::MistakenAnswer]).find(|flaw| format!("{flaw:?}") == name)
     }
 }
 
