@@ -90,11 +90,8 @@ async fn admitted(
     let Json(application) = application.map_err(|error| refused(400, "BadRequest", &error.body_text()))?;
     let Application { name, address, level, network } = application;
     if network.is_some_and(|network| network != cluster.network) {
-        let Network { cluster_cidr, service_cidr, domain, .. } = &cluster.network;
-        let why = format!(
-            "all servers of a cluster have the same network: start this one with --cluster-cidr {cluster_cidr} --service-cidr \
-             {service_cidr} --cluster-domain {domain}"
-        );
+        let why =
+            format!("all servers of a cluster have the same network: start this one with {}", cluster.network.flags());
         return Err(refused(409, "Conflict", &why));
     }
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {

@@ -249,6 +249,7 @@ impl Server {
         let data_dir = Arc::new(DataDir::open(server_dir.join("store"))?);
         let mut identity = identify(&config, &server_dir, &pki_dir, &advertised).await?;
         identity.check_store(&data_dir.database())?;
+        config.network.hold(&server_dir)?;
         let ca = Arc::new(ClusterCa::open_or_create(&pki_dir, &*config.clock)?);
         let tokens = TokenSigner::open_or_create(&pki_dir.join("service-account.key"), ISSUER, config.entropy.clone())?;
         // Whoever joins gets it, whether it is used or not.

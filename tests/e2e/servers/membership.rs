@@ -93,3 +93,17 @@ fn a_server_with_another_network_is_told_the_clusters_and_keeps_its_token() {
     assert!(why.contains("--service-cidr 127.96.0.0/16"), "{why}");
     servers.start(1, Some(&token));
 }
+
+#[test]
+fn a_server_that_is_started_again_with_another_network_is_told_the_one_it_had() {
+    let mut servers = Servers::form(1);
+    servers.kill(0);
+    for other in ["--service-cidr=127.97.0.0/16", "--cluster-cidr=127.80.0.0/12", "--cluster-domain=edge.example"] {
+        let mut command = servers.command(0, None);
+        command.arg(other);
+        let why = refusal(command);
+        let before = "--cluster-cidr 127.64.0.0/12 --service-cidr 127.96.0.0/16 --cluster-domain cluster.local";
+        assert!(why.contains(before), "{other}: {why}");
+    }
+    servers.start(0, None);
+}
