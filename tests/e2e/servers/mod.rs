@@ -2,6 +2,7 @@
 
 mod endings;
 mod etcdctl;
+mod formats;
 mod membership;
 mod with_nodes;
 
@@ -35,16 +36,20 @@ impl Servers {
     fn form(count: usize) -> Self {
         let mut servers =
             Self { folder: tempfile::tempdir().expect("a folder"), ports: Vec::new(), processes: Vec::new() };
-        if count == 0 {
-            return servers;
+        if count > 0 {
+            servers.grow_to(count);
         }
-        servers.add(None);
-        let token = servers.token("server");
-        for _ in 1..count {
-            servers.add(Some(&token));
-        }
-        servers.until("all vote", |members| members.iter().filter(|member| member["voter"] == true).count() == count);
         servers
+    }
+
+    /// Starts the first server, on whatever its folder holds, and lets others join until `count` vote.
+    fn grow_to(&mut self, count: usize) {
+        self.add(None);
+        let token = self.token("server");
+        for _ in 1..count {
+            self.add(Some(&token));
+        }
+        self.until("all vote", |members| members.iter().filter(|member| member["voter"] == true).count() == count);
     }
 
     fn data(&self, server: usize) -> PathBuf {
