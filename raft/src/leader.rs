@@ -14,6 +14,7 @@ use tokio::{
 
 use crate::{
     Member,
+    absences::Absences,
     member::{member, members},
     types::{DataMetrics, LeaderId, ServerMetrics},
 };
@@ -61,6 +62,7 @@ pub(crate) async fn tell(
 ) {
     // When this server last belonged to a quorum.
     let mut in_touch = Instant::now();
+    let mut absences = Absences::default();
     loop {
         let (leads, alone, leader, mut all) = {
             let server = server.borrow_and_update();
@@ -82,6 +84,8 @@ pub(crate) async fn tell(
         if leads.is_some() {
             mark_silent(id, &data, &mut all);
         }
+        absences.of_servers(if leads.is_some() { &all } else { &[] });
+        absences.of_quorum(cut_off);
         // First: who acts as the new leader must not send clients to the one that was lost.
         set(&to.members, all);
         set(&to.own, ready.map(|leads| leads.term));

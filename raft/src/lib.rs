@@ -9,6 +9,7 @@
 //!     ├─ membership     who belongs to the cluster; refuses what would lose the quorum
 //!     ├─ leader         tells who leads, and whether this server may act as the leader; `fence` holds whoever does to it
 //!     ├─ serving        clients are refused, and their watches end, where there is no quorum or the copy is wrong
+//!     ├─ absences       the log is told once of a server or a quorum that is lost, and when it is back
 //!     │
 //!  openraft             decides the order of commands
 //!     ├─ LogStore       the log and the vote; a thread of its own writes, and syncs once for all that waited
@@ -31,6 +32,7 @@
 //!
 //! One server alone has no timers: it leads at once, sends no heartbeats, and an idle store writes nothing.
 
+mod absences;
 mod batch;
 mod disk;
 mod duties;

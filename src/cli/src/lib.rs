@@ -29,8 +29,8 @@ pub(crate) use context::CliError;
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version = version::VERSION, disable_help_subcommand = true)]
 struct Arguments {
-    /// What to log: a level, or levels by component (`info,kubelet=debug`)
-    #[arg(long, global = true, env = "CORACLE_LOG", default_value = "warn,openraft=error", value_name = "FILTER")]
+    /// What to log: a level, or levels by component (`info,kubelet=debug`); `openraft` logs only errors unless it is named
+    #[arg(long, global = true, env = "CORACLE_LOG", default_value = "warn", value_name = "FILTER")]
     log: String,
     /// How logs look
     #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]

@@ -34,8 +34,7 @@ pub struct InvalidFilter {
 /// # Errors
 /// When `filter` does not parse. A second call in one process changes nothing.
 pub fn init(format: Format, filter: &str) -> Result<(), InvalidFilter> {
-    let parsed = EnvFilter::try_new(filter).map_err(|source| InvalidFilter { filter: filter.to_owned(), source })?;
-    let registry = tracing_subscriber::registry().with(parsed);
+    let registry = tracing_subscriber::registry().with(parse(filter)?);
     // A process that was already given a subscriber (a test) keeps it.
     let layer = fmt::layer().with_writer(io::stderr);
     let _ = match format {
@@ -46,6 +45,14 @@ pub fn init(format: Format, filter: &str) -> Result<(), InvalidFilter> {
         Format::Text => registry.with(layer.with_ansi(false)).try_init(),
     };
     Ok(())
+}
+
+/// openraft warns of every heartbeat that a lost server misses, fifty lines a second: it says more than errors only to whoever
+/// names it.
+fn parse(filter: &str) -> Result<EnvFilter, InvalidFilter> {
+    // Of two directives for one target the later counts.
+    let directives = if filter == "off" { filter.to_owned() } else { format!("openraft=error,{filter}") };
+    EnvFilter::try_new(directives).map_err(|source| InvalidFilter { filter: filter.to_owned(), source })
 }
 
 /// Standard error, as the journal reads it.
@@ -93,6 +100,12 @@ impl Write for Prioritized {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn openraft_says_more_than_errors_only_where_it_is_named() {
+        let parsed = ["info", "info,openraft=debug", "off"].map(|filter| parse(filter).unwrap().to_string());
+        assert_eq!(parsed, ["openraft=error,info", "openraft=debug,info", "off"]);
+    }
 
     #[test]
     fn the_journal_is_told_how_bad_it_is() {

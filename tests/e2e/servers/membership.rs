@@ -107,3 +107,27 @@ fn a_server_that_is_started_again_with_another_network_is_told_the_one_it_had() 
     }
     servers.start(0, None);
 }
+
+#[test]
+fn the_log_tells_once_of_a_lost_server_and_a_lost_quorum_and_of_their_return() {
+    let mut servers = Servers::form(3);
+    let leader = servers.leader();
+    let [first, second] = [1, 2].map(|step| (leader + step) % 3);
+    // What a busy machine made it say so far does not count.
+    let before = fs::read_to_string(servers.log(leader)).expect("a log").len();
+    let says_once = |servers: &Servers, line: &str| {
+        let log = servers.wait(|| {
+            let log = fs::read_to_string(servers.log(leader)).expect("a log").split_off(before);
+            if log.contains(line) { Ok(log) } else { Err(format!("it does not say {line:?}")) }
+        });
+        assert!(log.matches(line).count() == 1 && !log.contains("WARN openraft"), "{log}");
+    };
+    let missed = format!("server {} does not answer", first + 1);
+    servers.kill(first);
+    says_once(&servers, &missed);
+    servers.kill(second);
+    says_once(&servers, "has no quorum");
+    says_once(&servers, &missed);
+    servers.start(first, None);
+    says_once(&servers, "has a quorum again");
+}

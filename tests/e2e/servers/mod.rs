@@ -65,7 +65,7 @@ impl Servers {
 
     fn command(&self, server: usize, token: Option<&str>) -> Command {
         let mut command = coracle();
-        command.args(["server", "--log", "info", "--server-name", &format!("s{server}"), "--data-dir"]);
+        command.env("CORACLE_LOG", "info").args(["server", "--server-name", &format!("s{server}"), "--data-dir"]);
         command.arg(self.data(server)).args(["--listen", &format!("127.0.0.1:{}", self.ports[server])]);
         if let Some(token) = token {
             let file = self.folder.path().join("token");
@@ -295,6 +295,7 @@ fn a_server_that_waits_for_the_others_ends_in_peace_when_it_is_told_to() {
     for round in 0..5 {
         let log = servers.folder.path().join(format!("alone-{round}.log"));
         let mut command = servers.command(0, None);
+        command.args(["--log", "openraft=info"]);
         let mut alone = command.stderr(fs::File::create(&log).expect("a log")).spawn().expect("it starts");
         let started = Instant::now();
         let said = || fs::read_to_string(&log).expect("readable");

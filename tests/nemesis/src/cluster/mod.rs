@@ -158,7 +158,14 @@ impl Cluster {
         let machine = self.machines.at(server_port(server));
         let start = self.starts[server].fetch_add(1, Ordering::Relaxed);
         let mut command = machine.command(&self.versions[start % self.versions.len()]);
-        command.args(["server", "--log", "info", "--server-name", &format!("s{}", server + 1), "--data-dir"]);
+        command.args([
+            "server",
+            "--log",
+            "info,openraft=info",
+            "--server-name",
+            &format!("s{}", server + 1),
+            "--data-dir",
+        ]);
         command.arg(self.data(server)).args(["--listen", &self.api_address(server).to_string()]);
         command.args(["--etcd-listen", &self.etcd_address(server).to_string()]);
         let formed = self.kubeconfig.lock().unwrap_or_else(PoisonError::into_inner).is_some();
