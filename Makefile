@@ -1,6 +1,6 @@
 # make run     builds Coracle, brings a cluster up and deploys the demo
 # make test    passes the tests
-# make release builds the program that machines live with: smaller and faster, after half an hour
+# make release builds the program that machines live with: fully optimised, after most of an hour on two cores
 # make verify  what a reviewer wants to know, reads only: format, lints, docs, dependency edges
 # make fix     rewrites what a tool can put right
 # make bench   measures the cluster that `make run` brought up, from another terminal
