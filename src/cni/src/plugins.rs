@@ -225,8 +225,6 @@ fn plugins(list: &Value) -> &[Value] {
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::PermissionsExt;
-
     use super::*;
 
     struct Node {
@@ -249,10 +247,13 @@ mod tests {
                 ("second", r#"echo "$input" | sed 's/.*"prevResult"://; s/}]}.*/}]}/'"#),
                 ("refuses", r#"echo '{"code": 7, "msg": "no", "details": "never"}'; [ $CNI_COMMAND = DEL ]"#),
             ] {
-                let path = programs.join(name);
+                let text = folder.path().join(name);
                 let note = format!("echo $CNI_COMMAND {name} $CNI_CONTAINERID $CNI_IFNAME >> {}", calls.display());
-                fs::write(&path, format!("#!/bin/sh\ninput=$(cat)\n{note}\n{answer}\n")).expect("written");
-                fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).expect("it can be run");
+                fs::write(&text, format!("#!/bin/sh\ninput=$(cat)\n{note}\n{answer}\n")).expect("written");
+                // Copied by another process: a child that another test is starting may have a copy of the descriptor that
+                // wrote it here, and a file that is open for writing is not run.
+                let installed = std::process::Command::new("install").arg(&text).arg(&programs).status();
+                assert!(installed.expect("install runs").success());
             }
             let plugins = Plugins::new(programs, settings);
             Self { folder, plugins }

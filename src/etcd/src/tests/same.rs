@@ -67,11 +67,9 @@ impl Drop for Etcd {
 
 impl Etcd {
     pub(super) async fn start(folder: &Path) -> Self {
-        let free = || {
-            let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-            format!("http://127.0.0.1:{port}")
-        };
-        let (client, peer) = (free(), free());
+        // Both are held until both are known, so that they differ.
+        let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+        let [client, peer] = free.map(|free| format!("http://{}", free.local_addr().unwrap()));
         let mut command = Command::new(tool("etcd"));
         command.arg("--data-dir").arg(folder).args(["--unsafe-no-fsync", "--log-level=error", "--name=default"]);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);

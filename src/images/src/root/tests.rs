@@ -138,7 +138,7 @@ async fn a_container_that_was_removed_with_its_folder_uses_nothing() {
     let (node, image) = Node::with_image(&[layer(&[E::File("a", "a")])]).await;
     let folder = node.container("c");
     node.store.mount_root(&image, &folder, None).expect("mounted");
-    umount2(&folder.join("rootfs"), MntFlags::empty()).expect("unmounted by hand");
+    umount2(&folder.join("rootfs"), MntFlags::MNT_DETACH).expect("unmounted by hand");
     fs::remove_dir_all(&folder).expect("removed");
     node.store.remove("a.b/c:v1", |_| None).expect("removed");
     assert_eq!(node.layers(), 0);

@@ -95,6 +95,7 @@ mod tests {
         reader.read_exact(&mut rest).expect("read");
         assert_eq!([read, rest].concat(), [b"hello".as_slice(), &long].concat());
         drop(reader);
+        crate::tests::hung_up(attached.as_fd());
         attached.say(b"anybody?");
         assert!(attached.gone && attached.waits_until().is_none());
     }

@@ -144,6 +144,7 @@ mod tests {
             assert!(!report.complete);
             // SAFETY: it was taken out of an owned descriptor above, and nobody uses it afterwards.
             drop(unsafe { OwnedFd::from_raw_fd(reporter.0) });
+            crate::tests::hung_up(report.as_fd());
             report.read();
             assert!(report.complete);
             (report.process, report.outcome())

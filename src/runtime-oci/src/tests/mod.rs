@@ -13,7 +13,7 @@ use std::{
     collections::BTreeMap,
     fs,
     io::Write,
-    os::unix::fs::symlink,
+    os::{fd::BorrowedFd, unix::fs::symlink},
     path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
@@ -21,6 +21,7 @@ use std::{
 
 use component_base::SystemClock;
 use cri::v1;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::{
     Config, Container, ContainerSpec, Exit, Image, LinuxError, LinuxRuntime, Pod, cgroup::Cgroup, mounts::mounted,
@@ -187,11 +188,19 @@ async fn ended(container: &Container) -> Exit {
     exit.expect("a container").clone().expect("it has ended")
 }
 
+/// Waits until the other end of a pipe is closed everywhere: a child that another test is starting has a copy of it.
+pub(crate) fn hung_up(pipe: BorrowedFd<'_>) {
+    let timeout = PollTimeout::try_from(DEADLINE).expect("it is short enough");
+    assert_eq!(poll(&mut [PollFd::new(pipe, PollFlags::empty())], timeout), Ok(1), "the other end stays open");
+}
+
 /// A file system with one program under many names.
 fn busybox(root: &Path) {
     fs::create_dir_all(root.join("bin")).expect("a folder");
     fs::create_dir_all(root.join("etc")).expect("a folder");
-    fs::copy("/bin/busybox", root.join("bin/busybox")).expect("busybox-static is installed");
+    // By another process: a file is not run while another test's child has the descriptor that wrote it.
+    let copied = std::process::Command::new("cp").arg("/bin/busybox").arg(root.join("bin")).status();
+    assert!(copied.expect("cp runs").success(), "busybox-static is installed");
     let names = "sh cat echo env grep head id ls mount pwd readlink seq sleep tail touch true unshare wc yes hostname dd \
                  stty tty";
     for name in names.split(' ') {

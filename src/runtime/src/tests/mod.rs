@@ -14,7 +14,7 @@ mod users;
 
 use std::{
     collections::{BTreeMap, HashMap},
-    io::{Read, Write},
+    io::{ErrorKind, Read, Write},
     net::{IpAddr, SocketAddr, TcpStream},
     path::{Path, PathBuf},
     sync::{
@@ -118,6 +118,14 @@ impl Node {
         let process = self.process.take().expect("taken here only");
         let ended = tokio::task::spawn_blocking(move || process.shutdown_timeout(DEADLINE));
         ended.await.expect("no panic");
+        // A child that another test is starting has copies of the sockets, which the end of a real process leaves to nobody.
+        for socket in ["runtime/cri.sock", "runtime/handoff.sock"].map(|name| self.path(name)) {
+            until("nobody listens", || async {
+                let refused = tokio::net::UnixStream::connect(&socket).await.err()?;
+                matches!(refused.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound).then_some(())
+            })
+            .await;
+        }
         Self::open(self.folder.clone(), self.cidr.clone(), self.config).await
     }
 

@@ -359,7 +359,8 @@ proptest! {
                 (path, content)
             })
             .collect();
-        nix::mount::umount(&target).expect("unmounted");
+        // Detached: a child that another test is starting may have a copy of a descriptor in there.
+        nix::mount::umount2(&target, nix::mount::MntFlags::MNT_DETACH).expect("unmounted");
         prop_assert_eq!(seen, model);
     }
 }
