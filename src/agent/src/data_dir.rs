@@ -1,21 +1,22 @@
 //! The agent's data directory, which one process uses at a time.
 
 use std::{
-    fs::{self, File},
-    io::{self, Read, Seek, Write},
+    fs, io,
     path::{Path, PathBuf},
 };
+
+use component_base::pid_file::{Holder, PidFile, PidFileError};
 
 /// Why a data directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another agent uses it.
-    #[error("data directory {path} is in use by process {pid}: stop it first, or choose another with --data-dir")]
+    #[error("data directory {path} is in use by {holder}: stop it first, or choose another with --data-dir")]
     InUse {
         /// The directory.
         path: PathBuf,
         /// Who uses it.
-        pid: String,
+        holder: Holder,
     },
     /// Sockets have no room in it.
     #[error("data directory {path} has too long a name for the sockets in it: choose a shorter one with --data-dir")]
@@ -42,7 +43,7 @@ const LONGEST_SOCKET: &str = "runtime/handoff.sock";
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    _lock: PidFile,
 }
 
 impl DataDir {
@@ -59,18 +60,10 @@ impl DataDir {
             return Err(DataDirError::Long { path: folder });
         }
         fs::create_dir_all(&folder).map_err(failed)?;
-        let lock = File::options().create(true).truncate(false).read(true).write(true).open(&path);
-        let mut lock = lock.map_err(failed)?;
-        if lock.try_lock().is_err() {
-            let mut pid = String::new();
-            lock.read_to_string(&mut pid).map_err(failed)?;
-            return Err(DataDirError::InUse { path: folder, pid: pid.trim().to_owned() });
-        }
-        let told = lock.set_len(0).and_then(|()| lock.rewind()).and_then(|()| write!(lock, "{}", std::process::id()));
-        match told {
-            // Who holds it is a courtesy, for which a full disk has no room.
-            Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(failed(error)),
-            _ => Ok(Self { path: folder, _lock: lock }),
+        match PidFile::take(&path) {
+            Ok(lock) => Ok(Self { path: folder, _lock: lock }),
+            Err(PidFileError::Held(holder)) => Err(DataDirError::InUse { path: folder, holder }),
+            Err(PidFileError::Io(source)) => Err(failed(source)),
         }
     }
 

@@ -14,6 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use component_base::pid_file::PidFile;
 use nix::{fcntl::OFlag, unistd::pipe2};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};
@@ -171,19 +172,22 @@ impl RuntimeProcess {
     }
 }
 
-/// The runtime that holds the root's lock and serves its socket, if there is one.
+/// The runtime that serves the socket, if there is one. The kernel says which process that is: its pid file may have had no
+/// room on the disk.
 fn adopt(command: &RuntimeCommand) -> Option<(AsyncFd<OwnedFd>, i32)> {
-    let pid: i32 = fs::read_to_string(command.root.join("runtime.pid")).ok()?.trim().parse().ok()?;
+    let serving = || {
+        let served = std::os::unix::net::UnixStream::connect(&command.socket).ok()?;
+        Some(nix::sys::socket::getsockopt(&served, nix::sys::socket::sockopt::PeerCredentials).ok()?.pid())
+    };
+    let pid = serving()?;
     let process = watch(pid).ok()?;
-    // A process id may have been given to another: the socket must be served too, and by that process.
-    let served = std::os::unix::net::UnixStream::connect(&command.socket).ok()?;
-    let peer = nix::sys::socket::getsockopt(&served, nix::sys::socket::sockopt::PeerCredentials).ok()?;
-    (peer.pid() == pid).then_some((process, pid))
+    // It may have ended before it was watched, and its id been given to another.
+    (serving() == Some(pid)).then_some((process, pid))
 }
 
 /// Whether a runtime has the folder, be it that it does not serve yet.
 fn has_runtime(root: &Path) -> bool {
-    File::open(root.join("runtime.pid")).is_ok_and(|file| file.try_lock_shared().is_err())
+    PidFile::is_held(&root.join("runtime.pid"))
 }
 
 fn watch(pid: i32) -> io::Result<AsyncFd<OwnedFd>> {

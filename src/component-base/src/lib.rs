@@ -19,6 +19,7 @@ pub mod local_volumes;
 pub mod logs;
 pub mod metrics;
 pub mod mounts;
+pub mod pid_file;
 pub mod rate;
 mod relay;
 pub mod tasks;

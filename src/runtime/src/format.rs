@@ -10,11 +10,12 @@
 //! ```
 
 use std::{
-    fs::{self, File},
-    io::{self, Read, Seek, Write},
+    fs, io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
+
+use component_base::pid_file::{Holder, PidFile, PidFileError};
 
 /// What this code reads and writes.
 const FORMAT: u32 = 1;
@@ -23,12 +24,12 @@ const FORMAT: u32 = 1;
 #[derive(Debug, thiserror::Error)]
 pub enum FolderError {
     /// Another runtime serves from it.
-    #[error("runtime folder {path} is in use by process {pid}: stop it first, or choose another with --root")]
+    #[error("runtime folder {path} is in use by {holder}: stop it first, or choose another with --root")]
     InUse {
         /// The folder.
         path: PathBuf,
         /// Who uses it.
-        pid: String,
+        holder: Holder,
     },
     /// A later version wrote it.
     #[error("runtime folder {path} has format {found:?}, and this version of coracle reads {FORMAT}: run a newer one")]
@@ -60,20 +61,15 @@ pub fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> 
 ///
 /// # Errors
 /// When another process has it, or a later version wrote it.
-pub fn take(root: &Path) -> Result<File, FolderError> {
+pub fn take(root: &Path) -> Result<PidFile, FolderError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(io_error("create", root))?;
     let path = root.join("runtime.pid");
-    let failed = |source| FolderError::Io { action: "lock", path: path.clone(), source };
-    let mut file = File::options().create(true).truncate(false).read(true).write(true).open(&path).map_err(failed)?;
-    if file.try_lock().is_err() {
-        let mut pid = String::new();
-        file.read_to_string(&mut pid).map_err(failed)?;
-        return Err(FolderError::InUse { path: root.to_owned(), pid: pid.trim().to_owned() });
-    }
+    let lock = PidFile::take(&path).map_err(|error| match error {
+        PidFileError::Held(holder) => FolderError::InUse { path: root.to_owned(), holder },
+        PidFileError::Io(source) => io_error("lock", &path)(source),
+    })?;
     check_format(root)?;
-    file.set_len(0).and_then(|()| file.rewind()).map_err(failed)?;
-    writeln!(file, "{}", std::process::id()).map_err(failed)?;
-    Ok(file)
+    Ok(lock)
 }
 
 fn check_format(root: &Path) -> Result<(), FolderError> {

@@ -1,11 +1,10 @@
 //! The runtime as a whole: opened, served, ended.
 
 use std::{
-    ffi::OsString, fs::File, future::Future, io, net::SocketAddr, os::fd::OwnedFd, path::PathBuf, sync::Arc,
-    time::Duration,
+    ffi::OsString, future::Future, io, net::SocketAddr, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration,
 };
 
-use component_base::{SharedClock, SharedEntropy};
+use component_base::{SharedClock, SharedEntropy, pid_file::PidFile};
 use cri::{SocketError, handoff::HandoffListener, server::ServeError, streaming::StreamingServer};
 use images::{Compiler, ImageError, Registries, Store};
 use runtime_oci::LinuxRuntime;
@@ -89,7 +88,7 @@ pub struct Runtime {
     listener: UnixListener,
     handoff: Option<HandoffListener>,
     streams: (Arc<StreamingServer>, TcpListener),
-    _lock: File,
+    _lock: PidFile,
 }
 
 impl Runtime {

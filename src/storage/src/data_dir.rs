@@ -5,16 +5,17 @@
 //! LOCK     held by the process that uses it; its pid inside, for people
 //! db/      RocksDB
 //! ```
-//!
-//! The lock is the kernel's (`flock`), so it goes with the process however that ends; the pid is only there to be named.
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
-    io::{self, Read, Seek, Write},
+    fs::{self, File},
+    io::{self, Write},
     path::{Path, PathBuf},
 };
 
-use component_base::files;
+use component_base::{
+    files,
+    pid_file::{Holder, PidFile, PidFileError},
+};
 
 /// The format that this version writes. The second has the generations of the keyspace: an older version could not open it.
 const FORMAT: u32 = 2;
@@ -24,12 +25,12 @@ const FORMAT_NAME: &str = "coracle-store";
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
     /// Another process uses it.
-    #[error("{} is in use by {}: stop that first, or choose another data directory", path.display(), holder(*pid))]
+    #[error("{} is in use by {holder}: stop that first, or choose another data directory", path.display())]
     Locked {
         /// The directory.
         path: PathBuf,
-        /// The process that holds it, where it wrote that down.
-        pid: Option<u32>,
+        /// Who holds it.
+        holder: Holder,
     },
     /// A newer version wrote it.
     #[error("{} has format {found}, this version reads up to {supported}: start a newer version", path.display())]
@@ -68,15 +69,11 @@ pub enum DataDirError {
     },
 }
 
-fn holder(pid: Option<u32>) -> String {
-    pid.map_or_else(|| "another process".to_owned(), |pid| format!("process {pid}"))
-}
-
 /// A data directory that this process holds until it is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
-    _lock: File,
+    _lock: PidFile,
 }
 
 impl DataDir {
@@ -107,31 +104,12 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDi
     move |source| DataDirError::Io { action, path: path.to_owned(), source }
 }
 
-fn lock(directory: &Path) -> Result<File, DataDirError> {
+fn lock(directory: &Path) -> Result<PidFile, DataDirError> {
     let path = directory.join("LOCK");
-    let mut file = OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(&path)
-        .map_err(failed("open", &path))?;
-    match file.try_lock() {
-        Ok(()) => {}
-        Err(TryLockError::WouldBlock) => {
-            let mut text = String::new();
-            // Who holds it is a courtesy: without it the error is still true.
-            let pid = file.read_to_string(&mut text).ok().and_then(|_| text.trim().parse().ok());
-            return Err(DataDirError::Locked { path: directory.to_owned(), pid });
-        }
-        Err(TryLockError::Error(source)) => return Err(failed("lock", &path)(source)),
-    }
-    let told = file.set_len(0).and_then(|()| file.rewind()).and_then(|()| writeln!(file, "{}", std::process::id()));
-    match told {
-        // A full disk has no room for a courtesy.
-        Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(failed("write", &path)(error)),
-        _ => Ok(file),
-    }
+    PidFile::take(&path).map_err(|error| match error {
+        PidFileError::Held(holder) => DataDirError::Locked { path: directory.to_owned(), holder },
+        PidFileError::Io(source) => failed("lock", &path)(source),
+    })
 }
 
 fn check_format(directory: &Path) -> Result<(), DataDirError> {
@@ -176,7 +154,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let first = DataDir::open(directory.path()).unwrap();
         let error = DataDir::open(directory.path()).unwrap_err();
-        assert!(matches!(error, DataDirError::Locked { pid: Some(pid), .. } if pid == std::process::id()), "{error}");
+        assert!(matches!(error, DataDirError::Locked { .. }), "{error}");
         assert!(error.to_string().contains(&format!("is in use by process {}: stop", std::process::id())), "{error}");
         drop(first);
         DataDir::open(directory.path()).unwrap();
