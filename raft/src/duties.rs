@@ -4,8 +4,12 @@
 //! The time of a lease is measured by the leader's monotonic clock alone, and its end is a command in the log, so that
 //! all servers see it alike. Who becomes leader gives every lease its full time again: a lease may live longer than it
 //! was granted for, never shorter. Also whoever becomes leader again: another may have led meanwhile, and kept leases alive.
+//! A lease whose end may be in the log is not kept alive: that entry can still be decided.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use futures::{FutureExt, StreamExt, future::join_all};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
@@ -18,8 +22,10 @@ use tokio_util::time::{DelayQueue, delay_queue};
 
 use crate::{
     Limits, RaftStore,
+    forward::NotDone,
     lease::{Ask, Question, Wish},
     machine::LeaseChange,
+    network::Answer,
     types::{LeaderId, Raft},
 };
 
@@ -28,6 +34,15 @@ use crate::{
 struct Deadlines {
     queue: DelayQueue<i64>,
     keys: HashMap<i64, delay_queue::Key>,
+    /// Those whose end was proposed, and nobody knows yet what came of it.
+    ending: HashSet<i64>,
+}
+
+/// A lease that is over but was not seen to end.
+struct NotEnded {
+    id: i64,
+    /// Whether its end may be in the log.
+    in_doubt: bool,
 }
 
 impl Deadlines {
@@ -39,6 +54,7 @@ impl Deadlines {
     }
 
     fn end(&mut self, id: i64) {
+        self.ending.remove(&id);
         if let Some(key) = self.keys.remove(&id) {
             self.queue.remove(&key);
         }
@@ -49,29 +65,37 @@ impl Deadlines {
         Some(self.queue.deadline(key).saturating_duration_since(Instant::now()))
     }
 
-    /// A lease is over but was not ended: that is tried again soon.
-    fn again(&mut self, id: i64) {
+    /// To end it is tried again soon.
+    fn again(&mut self, NotEnded { id, in_doubt }: NotEnded) {
+        if in_doubt {
+            self.ending.insert(id);
+        }
         let key = self.queue.insert(id, AGAIN);
         self.keys.insert(id, key);
     }
 
     /// Does what is wished.
-    fn answer(&mut self, keyspace: &Keyspace, Question { id, wish }: Question) -> Option<Duration> {
+    fn answer(&mut self, keyspace: &Keyspace, Question { id, wish }: Question) -> Result<Option<Duration>, Answer> {
         let lease = keyspace.lease(id).unwrap_or_else(|error| {
             tracing::error!(%error, "a lease cannot be read");
             None
-        })?;
+        });
+        let Some(lease) = lease else { return Ok(None) };
+        if self.ending.contains(&id) {
+            return Err(Answer::Unavailable(format!("lease {id} is over, and its end is being decided")));
+        }
         // One that was granted a moment ago may be news yet.
         if wish == Wish::KeepAlive || !self.keys.contains_key(&id) {
             self.begin(lease);
         }
         // The queue measures in whole milliseconds.
-        self.remaining(id).map(|remaining| remaining.min(Duration::from_secs(lease.ttl_seconds)))
+        Ok(self.remaining(id).map(|remaining| remaining.min(Duration::from_secs(lease.ttl_seconds))))
     }
 
     fn clear(&mut self) {
         self.queue.clear();
         self.keys.clear();
+        self.ending.clear();
     }
 
     /// All leases that are over; waits until there is one.
@@ -156,8 +180,8 @@ pub(crate) async fn run(
                     let leases = over.into_iter().filter_map(|id| keyspace.lease(id).ok().flatten());
                     leases.for_each(|lease| deadlines.begin(lease));
                 } else if let Some(leader) = leads {
-                    for id in end_leases(&store, leader, over).await {
-                        deadlines.again(id);
+                    for lease in end_leases(&store, leader, over).await {
+                        deadlines.again(lease);
                     }
                 },
                 _ = ages.tick(), if leads.is_some() => {
@@ -196,14 +220,14 @@ async fn forget(raft: &Raft, keyspace: &Keyspace, revision: u64) {
 }
 
 /// Ends leases while this server leads as it did when their time was measured; returns those that could not be ended.
-async fn end_leases(store: &RaftStore, leader: LeaderId, ids: Vec<i64>) -> Vec<i64> {
+async fn end_leases(store: &RaftStore, leader: LeaderId, ids: Vec<i64>) -> Vec<NotEnded> {
     let ends = ids.into_iter().map(|id| async move {
         match store.propose_here(Command::LeaseRevoke { id }, Some(leader)).await {
-            Ok(Outcome::Refused(Refusal::Disputed)) => Some(id),
+            Ok(Outcome::Refused(Refusal::Disputed)) => Some(NotEnded { id, in_doubt: false }),
             Ok(_) => None,
             Err(error) => {
                 tracing::warn!(lease = id, ?error, "a lease is over but cannot be ended yet");
-                Some(id)
+                Some(NotEnded { id, in_doubt: matches!(error, NotDone::Failed(_)) })
             }
         }
     });

@@ -31,7 +31,7 @@ use crate::{
 /// How long to wait for a leader: the time of two elections that came to nothing and a third.
 const LEADERLESS: Duration = Duration::from_secs(3);
 /// How long a proposal may be undecided.
-const UNDECIDED: Duration = Duration::from_secs(7);
+pub(crate) const UNDECIDED: Duration = Duration::from_secs(7);
 /// How long the leader may take to say up to where to read: it asks a quorum.
 const READ: Duration = Duration::from_secs(1);
 /// How long a server that leads no more may take to show that it is there, and so will answer yet.

@@ -34,12 +34,12 @@ pub(crate) struct Question {
     pub(crate) wish: Wish,
 }
 
-/// A wish, and who waits for its answer: how long the lease lives, or that there is none. It is dropped unanswered when
-/// another server measures leases.
+/// A wish, and who waits for its answer: how long the lease lives, that there is none, or why neither can be said. It is
+/// dropped unanswered when another server measures leases.
 #[derive(Debug)]
 pub(crate) struct Ask {
     pub(crate) question: Question,
-    pub(crate) answer: oneshot::Sender<Option<Duration>>,
+    pub(crate) answer: oneshot::Sender<Result<Option<Duration>, Answer>>,
 }
 
 impl RaftStore {
@@ -75,7 +75,7 @@ impl RaftStore {
         self.catch_up_here().await?;
         let (answer, lives) = oneshot::channel();
         self.asks.send(Ask { question, answer }).map_err(|_| Answer::Unavailable("the store closes".to_owned()))?;
-        lives.await.map_err(|_| Answer::Elsewhere(None))
+        lives.await.map_err(|_| Answer::Elsewhere(None))?
     }
 
     /// Answers another server.

@@ -12,7 +12,7 @@ use super::{
     net::Net,
     random,
 };
-use crate::{RaftStore, store::Limits};
+use crate::{RaftStore, forward::UNDECIDED, store::Limits};
 
 const LIMITS: Limits = Limits { per_snapshot: 100, kept: 100, history: Duration::from_secs(5), revisions: u64::MAX };
 /// How long anything may take, in milliseconds.
@@ -174,6 +174,26 @@ fn a_leader_that_goes_is_followed_by_who_has_most_of_the_log() {
         gone.expect("nothing is wrong");
         assert_eq!(scene.store(0).leader().borrow().as_ref().map(|leader| leader.id), Some(3));
         assert!(scene.now - begin < 500, "nobody led for {} ms", scene.now - begin);
+    });
+}
+
+#[test]
+fn a_lease_is_not_kept_alive_while_its_end_waits_in_the_log() {
+    const TTL: u64 = 3000;
+    play(3, |mut scene| {
+        scene.form();
+        let granted = scene.ask(0, |store| async move { store.lease_grant(Duration::from_millis(TTL)).await });
+        let (lease, over) = (granted.expect("there is a quorum"), scene.now + TTL);
+        // Two servers still confirm reads, but decide no entry while the disk of one stands still.
+        scene.hosts[2].pause();
+        scene.step_to(over - 20);
+        scene.hosts[0].disk.stall(UNDECIDED + Duration::from_secs(2));
+        scene.step_to(over + UNDECIDED.as_millis() as u64 + 200);
+
+        let kept = scene.ask(0, |store| async move { store.lease_keep_alive(lease).await });
+        let why = kept.expect_err("it would end before the time that was promised").to_string();
+        assert!(why.ends_with("is over, and its end is being decided"), "{why}");
+        scene.until("it ends", |hosts| hosts[0].store()?.keyspace().lease(lease).ok()?.is_none().then_some(()));
     });
 }
 
