@@ -6,7 +6,7 @@ use std::{
     pin::Pin,
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     task::{Context, Poll, ready},
     time::Duration,
@@ -65,6 +65,9 @@ struct Shared {
     start: Instant,
     /// When bytes were last seen to go through, in milliseconds since the start.
     alive: AtomicU64,
+    /// Whether something was asked since bytes came last. It counts also when whoever asked has given up, as Raft does with
+    /// heartbeats and votes long before a connection is silent.
+    asked: AtomicBool,
     number: AtomicU64,
     state: Mutex<State>,
     /// Something is owed now.
@@ -97,12 +100,23 @@ impl Shared {
         self.start.elapsed().saturating_sub(Duration::from_millis(self.alive.load(Ordering::Relaxed)))
     }
 
-    /// Counts an answer that will be owed. From when nothing was owed, the other side has its full time again.
-    fn owe(&self, state: &mut State) {
-        if state.owed == 0 {
+    /// Whether the other side has to give a sign of life.
+    fn is_awaited(&self) -> bool {
+        let state = self.state.lock();
+        state.owed > 0 || self.asked.load(Ordering::Relaxed)
+    }
+
+    /// Notes that something is asked. From when nothing was awaited, the other side has its full time again.
+    fn ask(&self, state: &State) {
+        if !self.asked.swap(true, Ordering::Relaxed) && state.owed == 0 {
             self.touch();
             self.owed.notify_one();
         }
+    }
+
+    /// Counts an answer that will be owed.
+    fn owe(&self, state: &mut State) {
+        self.ask(state);
         state.owed += 1;
     }
 
@@ -169,6 +183,7 @@ impl Link {
         let shared = Arc::new(Shared {
             start: Instant::now(),
             alive: AtomicU64::new(0),
+            asked: AtomicBool::new(false),
             number: AtomicU64::new(1),
             state: Mutex::new(state),
             owed: Notify::new(),
@@ -345,6 +360,7 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<'_, T> {
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.from).poll_read(context, buffer))?;
         self.shared.touch();
+        self.shared.asked.store(false, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
@@ -391,11 +407,12 @@ async fn write_long(
 /// Returns when the other side owes an answer and gives no sign of life.
 async fn watch_over(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
     // A full queue is tried again at the next look.
-    let ask = || queue.upgrade().is_some_and(|queue| queue.try_send(Frame::new(kind::PING, 0, Bytes::new())).is_ok());
+    let ping = || queue.upgrade().is_some_and(|queue| queue.try_send(Frame::new(kind::PING, 0, Bytes::new())).is_ok());
     loop {
-        if shared.state.lock().owed == 0 {
+        if !shared.is_awaited() {
             if timeout(IDLE, shared.owed.notified()).await.is_err() {
-                ask();
+                shared.ask(&shared.state.lock());
+                ping();
             }
             continue;
         }
@@ -404,9 +421,59 @@ async fn watch_over(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
             return format!("the other side owes an answer and said nothing for {} ms", silent.as_millis());
         }
         if silent >= ASK {
-            ask();
+            ping();
         }
         let next = if silent < ASK { ASK - silent } else { ASK.min(SILENCE - silent) };
         tokio::time::sleep(next.max(Duration::from_millis(10))).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{DuplexStream, duplex},
+        time::sleep,
+    };
+
+    use super::*;
+
+    /// A link, and its far end, which takes everything and says nothing.
+    fn link() -> (Link, DuplexStream) {
+        let (near, far) = duplex(1 << 20);
+        (Link::over(Box::new(near), &CancellationToken::new()), far)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_link_is_given_up_though_nobody_waits_for_long() {
+        let ((link, _far), begun) = (link(), Instant::now());
+        while link.is_whole() {
+            assert!(begun.elapsed() < SILENCE + ASK, "it is still taken for whole");
+            let _ = timeout(Duration::from_millis(100), link.ping()).await;
+        }
+        assert!(begun.elapsed() >= SILENCE, "{:?}", begun.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_link_is_given_up_though_nobody_uses_it() {
+        let (link, _far) = link();
+        sleep(IDLE + SILENCE + ASK).await;
+        assert!(!link.is_whole());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_link_stays_whose_other_side_is_there_and_only_slow_to_answer() {
+        let (link, mut far) = link();
+        tokio::spawn(async move {
+            while let Ok(Some(asked)) = frame::read(&mut far, LONGEST).await {
+                if asked.kind == kind::PING {
+                    frame::write(&mut far, &Frame::new(kind::PONG, asked.number, Bytes::new())).await.unwrap();
+                }
+            }
+        });
+        for _ in 0..100 {
+            assert!(timeout(Duration::from_millis(100), link.call(kind::VOTE, Bytes::new())).await.is_err());
+        }
+        sleep(4 * IDLE).await;
+        assert!(link.is_whole());
     }
 }
