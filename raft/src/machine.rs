@@ -46,6 +46,8 @@ pub(crate) enum LeaseChange {
 pub(crate) struct StateMachine {
     keyspace: Keyspace,
     applied: Applied,
+    /// How many bytes of entries were applied since the log could last be purged.
+    logged: u64,
     leases: mpsc::UnboundedSender<LeaseChange>,
     disk: Disk,
     failure: Failure,
@@ -106,7 +108,7 @@ impl StateMachine {
         crate::simulation::began(keyspace.database().path(), applied.last);
         published.tell(&applied);
         published.digests.restart(applied.index(), keyspace.digest());
-        Ok(Self { keyspace, applied, leases, disk, failure, published, _open: open })
+        Ok(Self { keyspace, applied, logged: 0, leases, disk, failure, published, _open: open })
     }
 
     /// The last entry that was applied.
@@ -263,6 +265,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if batch.is_empty() {
                 return Ok(());
             }
+            self.logged += bytes as u64;
             let (keyspace, leases, applied) = (self.keyspace.clone(), self.leases.clone(), self.applied.clone());
             let (published, failure) = (self.published.clone(), self.failure.clone());
             let applied = move || applied.apply(&keyspace, &leases, &published, &failure, batch);
@@ -270,7 +273,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         }
     }
 
-    async fn try_create_snapshot_builder(&mut self, _force: bool) -> Option<Built> {
+    /// Each snapshot purges the log, also of the entries that a server needs behind the one which it is taking: under steady
+    /// writes it would take one after the other for ever. So none is made meanwhile, until these entries weigh more than another
+    /// snapshot would.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Built> {
+        if !force && self.published.unsent.is_under_way() && self.logged < *self.keyspace.bytes().borrow() {
+            return None;
+        }
+        self.logged = 0;
         Some(self.get_snapshot_builder().await)
     }
 

@@ -55,7 +55,7 @@ const ELECTION: (u64, u64) = (200, 350);
 pub struct Limits {
     /// After how many entries a snapshot is taken and the log purged. A snapshot costs nothing.
     pub per_snapshot: u64,
-    /// How many entries stay in the log for peers that are a little behind, or are just taking a snapshot.
+    /// How many entries stay in the log for peers that are a little behind.
     pub kept: u64,
     /// How long a version stays readable at least after it was replaced, unless `revisions` says otherwise.
     pub history: Duration,

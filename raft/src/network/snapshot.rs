@@ -101,6 +101,8 @@ pub(crate) async fn send(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bo
 async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> Result<Vote, SendError> {
     let Snapshot { meta, snapshot: image } = snapshot;
     let link = peer.dial_alone(repair).await?;
+    // Only now: for a server that is not there no log is kept.
+    let _under_way = peer.local.unsent.transfer();
     let mut have = Have::default();
     if peer.server.level >= 1
         && let Answer::Done(body) = link.call(kind::SNAPSHOT_HAVE, message::json(&meta)).await?

@@ -1,5 +1,5 @@
 //! Snapshots that are being sent, or did not arrive as a whole: the next try is with the same, so that what is there already
-//! need not be sent again.
+//! need not be sent again. And while one is under way, the log behind it is needed.
 
 use std::{
     sync::{
@@ -11,6 +11,7 @@ use std::{
 
 use parking_lot::Mutex;
 use storage::keyspace::PinnedImage;
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
     Image,
@@ -26,6 +27,7 @@ pub(crate) struct Unsent {
     taken: Arc<Mutex<Option<Taken>>>,
     /// How many entries may follow the snapshot: the log has to hold them.
     followed_by: Arc<AtomicU64>,
+    transfers: TaskTracker,
 }
 
 /// A snapshot that may still be held.
@@ -55,6 +57,16 @@ impl Unsent {
         if let Image::Pinned(image) = &snapshot.snapshot {
             *self.taken.lock() = Some(Taken { meta: snapshot.meta.clone(), image: Arc::downgrade(image) });
         }
+    }
+
+    /// Counts a snapshot as under way for as long as the token is kept.
+    pub(super) fn transfer(&self) -> TaskTrackerToken {
+        self.transfers.token()
+    }
+
+    /// Whether some server is taking a snapshot from this one now.
+    pub(crate) fn is_under_way(&self) -> bool {
+        !self.transfers.is_empty()
     }
 
     /// The next one is to be a new one.

@@ -147,15 +147,48 @@ async fn a_snapshot_arrives_over_connections_none_of_which_carries_all_of_it() {
     cluster.close().await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_keeps_to_its_rate_and_holds_no_write_up() {
+/// One server whose log does not reach back, and whose snapshot takes four seconds.
+async fn slow_to_copy() -> Cluster {
     let guard = crate::Guard { snapshot_bytes_per_second: 2_000_000, ..crate::Guard::default() };
-    let mut cluster = Cluster::guarded(SHORT, guard).await;
-    let leader = cluster.stores[&1].clone();
+    let cluster = Cluster::guarded(SHORT, guard).await;
+    let leader = cluster.any();
     for n in 0..200 {
-        put(&leader, format!("{n}"), "x".repeat(40_000)).await.unwrap();
+        put(leader, format!("{n}"), "x".repeat(40_000)).await.unwrap();
     }
     leader.raft.wait(Some(DEADLINE)).metrics(|now| now.purged.is_some(), "the log does not reach back").await.unwrap();
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_server_catches_up_though_more_is_written_during_its_snapshot_than_the_log_usually_keeps() {
+    let mut cluster = slow_to_copy().await;
+    let leader = cluster.any().clone();
+    let learner = cluster.grow(2).await;
+    let writing = async {
+        loop {
+            put(&leader, "busy", "x").await.unwrap();
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    // It reads only when it has all that was acknowledged.
+    tokio::select! {
+        _ = eventually(|| all(&learner)) => {}
+        _ = writing => {}
+    }
+    // The log is purged again.
+    let reached = leader.progress().applied;
+    for _ in 0..2 * SHORT.per_snapshot {
+        put(&leader, "busy", "x").await.unwrap();
+    }
+    let waiting = leader.raft.wait(Some(DEADLINE));
+    waiting.metrics(|now| now.purged.is_some_and(|purged| purged.index >= reached), "purging").await.unwrap();
+    cluster.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_snapshot_keeps_to_its_rate_and_holds_no_write_up() {
+    let mut cluster = slow_to_copy().await;
+    let leader = cluster.any().clone();
     let (learner, begun) = (cluster.start(2).await, Instant::now());
     leader.add_learner(2, super::cluster::server(2)).await.unwrap();
     let incoming = cluster.folder(2).join("incoming");
