@@ -178,6 +178,7 @@ impl RaftStore {
             snapshot_rate: options.guard.snapshot_bytes_per_second,
             ailing: watch::Sender::default(),
             doubted: Notify::new(),
+            leaving: TaskTracker::new(),
             seen: guard::Seen::default(),
             heard: watch::Sender::new(Instant::now()),
             disk,

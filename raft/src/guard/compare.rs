@@ -33,7 +33,7 @@ const HASTE: u32 = 20;
 /// What a server asks another.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Question {
-    /// After which entries of the log.
+    /// After which entries of the log; with none, whether whoever is asked serves and will go on to.
     indexes: Vec<u64>,
     /// Whether whoever is asked had better compare too: it seems to be wrong.
     doubted: bool,
@@ -225,6 +225,9 @@ impl RaftStore {
     pub(crate) async fn digests_for_peer(&self, question: Question) -> Answer {
         if let Some(why) = self.local.service.out() {
             return Answer::Unavailable(why.to_string());
+        }
+        if question.indexes.is_empty() && !self.local.leaving.is_empty() {
+            return Answer::Unavailable("this server is about to leave service".to_owned());
         }
         if question.doubted {
             self.local.doubted.notify_one();

@@ -11,6 +11,7 @@ use tokio::{
     sync::watch,
     time::{sleep, timeout},
 };
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::{
     Guard,
@@ -91,12 +92,12 @@ async fn damaged(store: &RaftStore, damage: Damaged, service: &watch::Receiver<O
     let Damaged { why, readable } = damage;
     let (mut told, mut disputed) = (false, false);
     loop {
-        let spared = can_be_spared(store).await;
+        let spared = store.spared().await;
         if service.has_changed().unwrap_or(true) {
             // By a comparison: it is another copy by now, or will be.
             return;
         }
-        if spared {
+        if spared.is_some() {
             return store.leave_service(&why).await;
         }
         if !told {
@@ -131,11 +132,15 @@ async fn tell(store: &RaftStore, why: &str) {
     store.resign().await;
 }
 
-/// Whether the others can go on without this server, and give it another copy.
-async fn can_be_spared(store: &RaftStore) -> bool {
-    let members = store.members();
-    let Some(own) = members.iter().find(|member| member.id == store.id()) else { return false };
-    let others: Vec<&Member> = members.iter().filter(|member| member.voter && member.id != own.id).collect();
-    let voters = others.len() + usize::from(own.voter);
-    !own.voter || (others.len() > voters / 2 && serving(store, &others).await > voters / 2)
+impl RaftStore {
+    /// A token if the others can go on without this server, and give it another copy. From before they are asked until it is
+    /// dropped they cannot count on this one: else two that ask at once would both leave, and nobody could repair them.
+    pub(crate) async fn spared(&self) -> Option<TaskTrackerToken> {
+        let members = self.members();
+        let own = members.iter().find(|member| member.id == self.id())?;
+        let others: Vec<&Member> = members.iter().filter(|member| member.voter && member.id != own.id).collect();
+        let voters = others.len() + usize::from(own.voter);
+        let leaving = self.local.leaving.token();
+        (!own.voter || (others.len() > voters / 2 && serving(self, &others).await > voters / 2)).then_some(leaving)
+    }
 }

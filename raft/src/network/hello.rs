@@ -180,6 +180,8 @@ pub(crate) struct Local {
     pub(crate) ailing: watch::Sender<BTreeSet<u64>>,
     /// Told when another server says that this one's copy seems to be wrong.
     pub(crate) doubted: Notify,
+    /// Has a token while this server makes sure that it may leave service: nobody else is to count on it then.
+    pub(crate) leaving: TaskTracker,
     /// What its guard has seen.
     pub(crate) seen: Seen,
     /// When a leader was heard last.

@@ -303,6 +303,17 @@ async fn a_damaged_server_stays_while_the_others_are_no_majority_and_is_repaired
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn of_two_servers_that_want_to_leave_service_at_once_only_one_may() {
+    let cluster = Cluster::of_three().await;
+    let spared = async |id: u64| cluster.stores[&id].spared().await;
+    let (first, second) = tokio::join!(spared(1), spared(2));
+    assert!(first.is_none() || second.is_none(), "the third would be left without a quorum");
+    drop((first, second));
+    eventually(async || spared(1).await.map(drop).ok_or("it is still not spared")).await;
+    cluster.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_disk_that_others_suspect_is_read_before_its_time() {
     let folder = tempfile::tempdir().unwrap();
     let store = RaftStore::open_limited(folder.path(), Options { guard: IMPATIENT, ..alone() }, SHORT).await.unwrap();
