@@ -3,7 +3,7 @@
 pub mod plan;
 mod serving;
 
-use std::{sync::Arc, time::Duration};
+use std::{net::IpAddr, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
 use k8s_openapi::{
@@ -11,7 +11,7 @@ use k8s_openapi::{
     api::{
         authorization::v1::{ResourceAttributes, SubjectAccessReview, SubjectAccessReviewSpec},
         certificates::v1::{CertificateSigningRequest, CertificateSigningRequestCondition},
-        core::v1::Node,
+        core::v1::{Node, Service},
     },
     apimachinery::pkg::apis::meta::v1::Time,
 };
@@ -36,6 +36,7 @@ struct Controller {
     requests: Informer<CertificateSigningRequest>,
     objects: Objects<CertificateSigningRequest>,
     nodes: Informer<Node>,
+    services: Informer<Service>,
     signer: Arc<dyn CertificateSigner>,
     clock: SharedClock,
 }
@@ -65,6 +66,7 @@ pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
         client,
         requests,
         nodes,
+        services: context.informers.of::<Service>(),
         signer,
         clock: context.clock.clone(),
     });
@@ -105,7 +107,8 @@ impl Controller {
         let Ok(subject) = plan::subject(&csr.spec.request.0) else { return Ok(()) };
         let node = plan::node_of(&subject).and_then(|name| self.nodes.get(&Key::new("", name)));
         let permissions = plan::permissions(csr, &subject).into_iter();
-        for (permission, message) in permissions.chain(serving::permission(csr, &subject, node.as_deref())) {
+        let to_serve = serving::permission(csr, &subject, node.as_deref(), &self.api_addresses());
+        for (permission, message) in permissions.chain(to_serve) {
             if self.may(csr, permission).await? {
                 return self
                     .write(csr, "approval", condition("Approved", "AutoApproved", message, &self.clock), None)
@@ -113,6 +116,13 @@ impl Controller {
             }
         }
         Ok(())
+    }
+
+    /// Where pods reach the API.
+    fn api_addresses(&self) -> Vec<IpAddr> {
+        let service = self.services.get(&Key::new("default", "kubernetes"));
+        let addresses = service.as_ref().and_then(|service| service.spec.as_ref()?.cluster_ips.as_ref());
+        addresses.into_iter().flatten().filter_map(|address| address.parse().ok()).collect()
     }
 
     async fn may(&self, csr: &CertificateSigningRequest, subresource: &str) -> Result<bool, SyncError> {
