@@ -23,7 +23,7 @@ const AUTHORITY_DAYS: i64 = 3650 * 2;
 pub(crate) const AUTHORITY_SINCE: Timestamp = Timestamp::constant(1_767_225_600, 0);
 /// How long a leaf is good for.
 const LEAF_DAYS: i64 = 365;
-/// Since when what is signed on request is good: a little before now, for clocks that differ.
+/// Since when what is asked for by the second is good: a little before now, for clocks that differ.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
 
 /// Why there is no certificate.
@@ -148,7 +148,8 @@ impl ClusterCa {
     }
 
     /// Signs a certificate signing request (PEM): its subject, names and key as they stand, for `usages` as Kubernetes names them
-    /// and so many seconds, at most a year.
+    /// and so many seconds, at most a year. Without seconds it is good since yesterday, as all other leaves are: a node's
+    /// certificate is not lost when the server's clock, which kept local time, is set right.
     ///
     /// # Errors
     /// When it is malformed, or a usage is not one of clients and servers.
@@ -167,8 +168,8 @@ impl ClusterCa {
             let second = u64::try_from(second).unwrap_or_default();
             rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(second)
         };
-        params.not_before = moment(now.as_second().saturating_sub(BACKDATE.as_secs()));
         if let Some(seconds) = seconds {
+            params.not_before = moment(now.as_second().saturating_sub(BACKDATE.as_secs()));
             params.not_after = params.not_after.min(moment(now.as_second().saturating_add(seconds)));
         }
         params.is_ca = IsCa::NoCa;
@@ -323,6 +324,10 @@ mod tests {
         assert!(!certificate.is_ca());
         let extended = certificate.extended_key_usage().expect("readable").expect("there").value;
         assert!(extended.client_auth && !extended.server_auth);
+        let signed = ca.sign_request(&request, &usages(&["server auth"]), None, now).expect("signed");
+        let (_, pem) = x509_parser::pem::parse_x509_pem(signed.as_bytes()).expect("PEM");
+        let begins = pem.parse_x509().expect("a certificate").validity().not_before.timestamp();
+        assert_eq!(begins, now.as_second() - 86_400, "the clock may have been a time zone ahead");
         assert!(matches!(ca.sign_request(&request, &usages(&["cert sign"]), None, now), Err(PkiError::Usage(_))));
     }
 
