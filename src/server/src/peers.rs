@@ -3,11 +3,17 @@
 //!
 //! Each server has the authority's key, which it was given when it joined, and signs its own certificate with it at every
 //! start, and when that has become old. Its number stands in the certificate: who answers, or asks, is known before the first byte.
+//!
+//! design: certificates that never end would let a server take part whose clock is years off. It would show clients a certificate
+//! that they refuse and, as the leader, sign such for nodes. So it stays out, says why, and is back as soon as its clock is set.
 
 use std::{
     io,
     path::Path,
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc, OnceLock,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -18,7 +24,7 @@ use component_base::{
     tls::{Strangers, serving},
 };
 use raft::{Connect, Member, PeerStream, Server};
-use rustls::{ServerConfig, pki_types::ServerName};
+use rustls::{CertificateError, ServerConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, sync::watch};
 use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer, X509Certificate};
@@ -43,6 +49,8 @@ pub struct Peers {
     pub server: Arc<ServerConfig>,
     /// Who the members are, from when that is known.
     members: OnceLock<watch::Receiver<Vec<Member>>>,
+    /// Whether the log has been told that this clock is behind, since a server was last reached.
+    told_behind: AtomicBool,
 }
 
 impl Peers {
@@ -59,7 +67,12 @@ impl Peers {
         let client = tls::client(own.clone(), &believed, &[ALPN], clock)?;
         let mut server = serving(own, &believed, Strangers::StayOut, &[ALPN]).map_err(TlsError::from)?;
         server.time_provider = Arc::new(ClockTime(clock.clone()));
-        Ok(Self { client: TlsConnector::from(client), server: Arc::new(server), members: OnceLock::new() })
+        Ok(Self {
+            client: TlsConnector::from(client),
+            server: Arc::new(server),
+            members: OnceLock::new(),
+            told_behind: AtomicBool::new(false),
+        })
     }
 
     /// Finds servers where `members` say that they are now. A leader goes on asking for them where they were when it came to
@@ -73,6 +86,23 @@ impl Peers {
         let members = self.members.get().map(watch::Receiver::borrow);
         let member = members.as_ref().and_then(|members| members.iter().find(|member| member.id == id));
         member.map_or(told, |member| &member.server).peer_address.clone()
+    }
+
+    /// Where the certificate of server `id` is not good yet, says what that means and what to do; to the log once.
+    fn explained(&self, id: u64, error: io::Error) -> io::Error {
+        let Some(rustls::Error::InvalidCertificate(early @ CertificateError::NotValidYetContext { .. })) =
+            error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>())
+        else {
+            return error;
+        };
+        let why = format!(
+            "this machine's clock is more than a day behind that of server {id}, and they do not speak until the wrong one is \
+             set: {early}"
+        );
+        if !self.told_behind.swap(true, Ordering::Relaxed) {
+            tracing::error!("{why}");
+        }
+        io::Error::new(error.kind(), why)
     }
 }
 
@@ -94,7 +124,11 @@ impl Connect for Peers {
             self.client.connect(name, stream).await
         };
         match tokio::time::timeout(CONNECT, connect).await {
-            Ok(stream) => Ok(Box::new(stream?)),
+            Ok(Ok(stream)) => {
+                self.told_behind.store(false, Ordering::Relaxed);
+                Ok(Box::new(stream))
+            }
+            Ok(Err(error)) => Err(self.explained(id, error)),
             Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("server {id} does not answer at {address}"))),
         }
     }
@@ -106,9 +140,20 @@ mod tests {
     use jiff::SignedDuration;
     use rustls::pki_types::{CertificateDer, pem::PemObject};
     use tokio::net::TcpListener;
-    use tokio_rustls::TlsAcceptor;
+    use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
     use super::*;
+
+    async fn listening() -> (TcpListener, Server) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let server = Server { peer_address: listener.local_addr().unwrap().to_string(), ..Server::default() };
+        (listener, server)
+    }
+
+    async fn accept(listener: &TcpListener, own: &Peers) -> io::Result<TlsStream<TcpStream>> {
+        let (stream, _) = listener.accept().await?;
+        TlsAcceptor::from(own.server.clone()).accept(stream).await
+    }
 
     #[test]
     fn a_certificate_says_which_server_shows_it() {
@@ -144,19 +189,30 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_server_that_starts_at_1970_is_told_why_it_reaches_nobody_and_is_back_when_its_clock_is_set() {
+        let folder = tempfile::tempdir().unwrap();
+        let manual = Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH));
+        let (right, wrong): (SharedClock, SharedClock) = (Arc::new(SystemClock), manual.clone());
+        let (one, two) = (Peers::new(folder.path(), 1, &right).unwrap(), Peers::new(folder.path(), 2, &wrong).unwrap());
+        let (listener, server) = listening().await;
+        let meet = async || tokio::join!(two.connect(1, &server), accept(&listener, &one));
+        let why = meet().await.0.err().expect("refused").to_string();
+        assert!(why.starts_with("this machine's clock is more than a day behind that of server 1"), "{why}");
+        manual.set(right.now());
+        let (near, far) = meet().await;
+        assert!(near.is_ok() && far.is_ok());
+    }
+
+    #[tokio::test]
     async fn servers_know_one_another_after_years_without_a_restart_and_old_connections_go_on() {
         let folder = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(SystemClock.now()));
         let clock: SharedClock = manual.clone();
         let (one, two) = (Peers::new(folder.path(), 1, &clock).unwrap(), Peers::new(folder.path(), 2, &clock).unwrap());
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let server = Server { peer_address: listener.local_addr().unwrap().to_string(), ..Server::default() };
+        let (listener, server) = listening().await;
         let meet = async || {
-            let accepted = async {
-                let (stream, _) = listener.accept().await.unwrap();
-                TlsAcceptor::from(one.server.clone()).accept(stream).await.unwrap()
-            };
-            let (near, far) = tokio::join!(two.connect(1, &server), accepted);
+            let (near, far) = tokio::join!(two.connect(1, &server), accept(&listener, &one));
+            let far = far.unwrap();
             let shown = far.get_ref().1.peer_certificates().unwrap()[0].clone();
             assert_eq!(number(&shown), Some(2));
             (near.unwrap(), far, shown)
