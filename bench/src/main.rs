@@ -52,9 +52,9 @@ enum Measure {
     Start,
     /// From the loss of the leading of three servers to the next acknowledged write
     Failover,
-    /// The store alone, by etcd's API, beside a real etcd: see `bench/src/store/mod.rs` for how
+    /// The store alone, by etcd's API, beside a real etcd: see `docs/performance.md` for how
     Store,
-    /// Linux containers by CRI, beside containerd's and crun's: see `bench/src/containers/mod.rs` for how
+    /// Linux containers by CRI, beside containerd's and crun's: see `docs/performance.md` for how
     Containers,
     /// What `store` measures of ours, in a process of its own: the store and its door
     #[value(hide = true)]

@@ -1,23 +1,6 @@
 //! Linux containers beside containerd's, with runc and with crun, and beside crun alone.
 //!
-//! How it is measured:
-//! - Coracle's runtime and containerd are asked the same things over CRI by the same client, one after the other, with their
-//!   files on the same disk (`--store-folder`). crun alone makes one container of a folder, by its command line: what a
-//!   container costs at least.
-//! - All run the same program: busybox's shell, which writes its first word into a pipe in a volume and then sleeps. From
-//!   the first call until that word is read is "creation to running", which no answer that comes early makes shorter.
-//!   A pod is a sandbox with one container; both are made, and both deleted, with no time to end by itself.
-//! - Pods are in the node's network: CNI plug-ins would cost containerd more than Coracle's networks cost it. The profile
-//!   for system calls is each runtime's usual one; crun alone has none.
-//! - Many pods are begun sixteen at a time, as a busy kubelet does. Memory is what all processes of the machine have more
-//!   by then (PSS, so that what they share counts once), a pod: its program, who watches it, and what the runtime needs
-//!   for it. Kernel memory is not counted.
-//! - The image that is pulled has two layers of this machine's own files, compressed by gzip, and comes from this process
-//!   over loopback. Megabytes are of what is unpacked. Coracle has everything on the disk when it says so; containerd leaves
-//!   unpacked files to the kernel.
-//! - crun refuses machines that have both versions of control groups. So all of it runs where the second is not mounted
-//!   beside the first; a machine that has the second alone is taken as it is. containerd is told `restrict_oom_score_adj`,
-//!   which it needs without `CAP_SYS_RESOURCE`.
+//! How it is measured stands beside the figures, in `docs/performance.md`.
 
 mod alone;
 mod images;

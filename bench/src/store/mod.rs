@@ -1,25 +1,6 @@
 //! The store beside etcd.
 //!
-//! How it is measured:
-//! - Both are one member (or `--members`), each a process of its own, with their data on the same disk and every write synced
-//!   before it is acknowledged. They run one after the other in one run, on an empty folder each, the order of loads the same.
-//! - Ours is the store and its etcd door without an API server (`bench store-door`, this program itself), since etcd too has
-//!   none. etcd is started with its defaults.
-//! - Several members of ours are whole servers as a user starts them (`coracle server --etcd-listen`, the others with
-//!   `--join` and a token), API server, controllers and all; they have work and memory that etcd's have not. Members speak
-//!   mutual TLS to one another, here and there, all over loopback and on one disk.
-//! - Both are asked by the same client in this program over the same protocol: gRPC over mutual TLS. Clients share up to
-//!   eight connections, which are spread over the members; and once more all go to the leader, the two ways in which etcd's own
-//!   figures are measured. The client takes processor time from what it measures, from both alike.
-//! - A put writes 1 KiB under a new key: the same random bytes each time, as etcd's own benchmark does. A transaction creates a key
-//!   if it is not there, as the API server does; a get reads one key, a list a hundred, both linearizable.
-//! - Watchers: 1,000 watches of one key over eight streams; measured is from a put to the last of them that has heard.
-//! - Memory is the process's PSS after all loads. Bytes written are what the kernel counts for the process (`write_bytes`)
-//!   during the puts of 32 clients, by the number of puts: the log, the data and what compactions rewrite in that time. Of
-//!   several members both are the sum.
-//! - Processor time is that of all members, in the kernel too, without the client's. Where they share few cores with one another
-//!   and the client, it is what bounds the puts a second.
-//! - One load lasts ten seconds (`--store-seconds`), which evens out flushes but not the compactions of hours.
+//! How it is measured stands beside the figures, in `docs/performance.md`.
 
 mod certificates;
 mod client;
