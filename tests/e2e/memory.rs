@@ -75,7 +75,7 @@ fn a_node_that_starts_without_a_server_runs_the_pods_that_it_had() {
 fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
     let mut cluster = Cluster::split();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    let [known, forgotten] = ["known", "forgotten"].map(|name| {
+    let [known, forgotten, ends] = ["known", "forgotten", "forgotten-and-ends"].map(|name| {
         cluster.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  \
              containers: [{{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]}}]\n"
@@ -92,14 +92,18 @@ fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
     let path = cluster.data().join("agent/memory/answers");
     let text = fs::read_to_string(&path).expect("what is remembered");
     assert!(text.contains("\"default/forgotten\""));
-    fs::write(&path, text.replace("\"default/forgotten\"", "\"default/forgottem\"")).expect("damaged");
+    fs::write(&path, text.replace("\"default/forgotten", "\"default/forgottem")).expect("damaged");
     cluster.start_agent();
     // Whoever starts it again knows its pods, as far as they are remembered.
     assert!(http::get(known, "/exit/1").is_ok());
     http::get_until_ok(known, "/");
     assert_eq!(http::get(forgotten, "/").expect("an answer").code, 200);
+    // The runtime has listed it as running, and nobody looks after it yet.
+    assert!(http::get(ends, "/exit/1").is_ok());
     cluster.start();
     cluster.wait_for("condition=Ready", "pod/forgotten");
-    cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/known");
+    for pod in ["pod/known", "pod/forgotten-and-ends"] {
+        cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", pod);
+    }
     assert_eq!(container(&cluster), before);
 }

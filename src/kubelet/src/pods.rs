@@ -275,8 +275,12 @@ impl Pods {
             labels.filter_map(|all| all.get(labels::POD_UID)).next()
         };
         let Some(uid) = of_sandbox.map(|metadata| &metadata.uid).or_else(of_container).cloned() else { return };
-        if let Some(worker) = self.state.lock().workers.get(&uid) {
+        let mut state = self.state.lock();
+        if let Some(worker) = state.workers.get(&uid) {
             worker.mailbox.news(News::Event(Box::new(event)));
+        } else if let Some(observed) = state.unclaimed.get_mut(&uid) {
+            // Its worker will begin with this, and nobody tells of the event again.
+            observed.merge_event(&event, true);
         }
     }
 

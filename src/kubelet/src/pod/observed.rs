@@ -229,6 +229,24 @@ impl Observed {
         }
     }
 
+    /// Merges what an event tells. Only where the pod `is_to_run` can it tell of a new sandbox: else of one that is being removed.
+    pub fn merge_event(&mut self, event: &v1::ContainerEventResponse, is_to_run: bool) {
+        let sandbox_id = event.pod_sandbox_status.as_ref().map_or("", |sandbox| sandbox.id.as_str());
+        if let Some(sandbox) = &event.pod_sandbox_status
+            && (is_to_run || self.sandboxes.iter().any(|known| known.id == sandbox.id))
+        {
+            self.merge_sandbox(ObservedSandbox::from_cri(sandbox));
+        }
+        let removed = event.container_event_type() == v1::ContainerEventType::ContainerDeletedEvent;
+        for status in &event.containers_statuses {
+            if let Some(container) = ObservedContainer::from_cri(sandbox_id, status)
+                && !(removed && container.id == event.container_id)
+            {
+                self.merge_container(container);
+            }
+        }
+    }
+
     /// Replaces everything by a full list, keeping what was read from disk.
     pub fn replace(&mut self, mut news: Observed) {
         for container in &mut news.containers {

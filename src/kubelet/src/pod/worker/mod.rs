@@ -41,7 +41,7 @@ pub use mailbox::{Eviction, Mailbox, News};
 use self::{disk::Disk, ending::Stage, probing::ProbeTask, resizing::Resize};
 use super::{
     objects::{PodObjects, References},
-    observed::{Observed, ObservedContainer, Phase},
+    observed::{Observed, Phase},
     operations::{self, Done, Watched},
     traits::PodExt,
 };
@@ -269,23 +269,7 @@ impl Worker {
         }
         for news in mail.news {
             match news {
-                News::Event(event) => {
-                    let sandbox_id = event.pod_sandbox_status.as_ref().map_or("", |sandbox| sandbox.id.as_str());
-                    if let Some(sandbox) = &event.pod_sandbox_status
-                        // A sandbox that is being removed is not news of a new one.
-                        && (self.stage_is_running() || self.observed.sandboxes.iter().any(|known| known.id == sandbox.id))
-                    {
-                        self.observed.merge_sandbox(super::observed::ObservedSandbox::from_cri(sandbox));
-                    }
-                    let removed = event.container_event_type() == cri::v1::ContainerEventType::ContainerDeletedEvent;
-                    for status in &event.containers_statuses {
-                        if let Some(container) = ObservedContainer::from_cri(sandbox_id, status)
-                            && !(removed && container.id == event.container_id)
-                        {
-                            self.observed.merge_container(container);
-                        }
-                    }
-                }
+                News::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
                 News::Listed(observed) => {
                     self.observed.replace(*observed);
                     // The runtime is back: what it refused when it was away is tried at once.
