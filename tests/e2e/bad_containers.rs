@@ -200,8 +200,8 @@ fn containers_that_cannot_run_say_why() {
     let refusal = "Error: container has runAsNonRoot and image will run as root (pod: \"busybox_default(";
     let expected = cases.iter().map(|(name, _, text)| (*name, *text)).chain([("busybox", refusal)]);
     until_said(&cluster, &expected.collect::<Vec<_>>());
-    let reason = cluster.field("pod/busybox", ".status.containerStatuses[0].state.waiting.reason");
-    assert_eq!(reason, "CreateContainerConfigError");
+    let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
+    cluster.wait_for(waiting, "pod/busybox");
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
     linux::nothing_is_left(&cluster);
 }

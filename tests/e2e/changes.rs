@@ -9,9 +9,9 @@ use crate::{
 /// What of a Pod's only container is told.
 const STATUS: &str = ".status.containerStatuses[0]";
 
-/// What is told of the how-manieth ephemeral container.
-fn ephemeral_state(place: usize) -> String {
-    format!(".status.ephemeralContainerStatuses[{place}].state")
+/// What is told of an ephemeral container. By its name: `kubectl wait` gives up on a place that a list does not have yet.
+pub fn ephemeral_state(name: &str) -> String {
+    format!(r#".status.ephemeralContainerStatuses[?(@.name=="{name}")].state"#)
 }
 
 /// Of the only container of Pod `p`, in bytes.
@@ -29,13 +29,13 @@ fn a_running_pod_is_looked_into_resized_and_given_another_image() {
 
     let look = "tr '\\0' ' ' < /proc/1/cmdline";
     let options = ["--profile=general", "--image", &image, "--container"];
-    let debug = |place: usize, name, more: &[&str]| {
+    let debug = |name, more: &[&str]| {
         cluster.kubectl(&[["debug", "p"].as_slice(), &options, &[name], more, &["--", "sh", "-c", look]].concat());
-        cluster.wait_for(&format!("jsonpath={{{}.terminated.exitCode}}=0", ephemeral_state(place)), "pod/p");
+        cluster.wait_for(&format!("jsonpath={{{}.terminated.exitCode}}=0", ephemeral_state(name)), "pod/p");
         cluster.kubectl(&["logs", "p", "-c", name])
     };
-    assert_eq!(debug(0, "beside", &["--target=c"]).trim(), "sleep 100000", "it sees the other's processes");
-    assert_ne!(debug(1, "alone", &[]).trim(), "sleep 100000", "it sees its own");
+    assert_eq!(debug("beside", &["--target=c"]).trim(), "sleep 100000", "it sees the other's processes");
+    assert_ne!(debug("alone", &[]).trim(), "sleep 100000", "it sees its own");
 
     let resize = |cpu: &str, memory: &str| {
         let resources = format!(r#"{{"requests":{{"cpu":"{cpu}"}},"limits":{{"cpu":"{cpu}","memory":"{memory}"}}}}"#);
@@ -92,8 +92,9 @@ fn a_wasm_pod_is_looked_into_by_its_like_and_resized() {
     cluster.wait_for(&format!("jsonpath={{{STATUS}.started}}=true"), "pod/p");
     cluster.kubectl(&["debug", "p", "--image=coracle.local/probe:v1", "--container=like", "--", "probe", "exit", "0"]);
     cluster.kubectl(&["debug", "p", "--image", &image, "--container=linux", "--", "true"]);
-    cluster.wait_for(&format!("jsonpath={{{}.terminated.exitCode}}=0", ephemeral_state(0)), "pod/p");
-    cluster.wait_for(&format!("jsonpath={{{}.waiting.reason}}=CreateContainerError", ephemeral_state(1)), "pod/p");
+    cluster.wait_for(&format!("jsonpath={{{}.terminated.exitCode}}=0", ephemeral_state("like")), "pod/p");
+    cluster
+        .wait_for(&format!("jsonpath={{{}.waiting.reason}}=CreateContainerError", ephemeral_state("linux")), "pod/p");
     let patch = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"80Mi"}, "requests":{"memory":"80Mi"}}}]}}"#;
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=80Mi"), "pod/p");

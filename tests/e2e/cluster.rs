@@ -3,7 +3,6 @@
 use std::{
     fs::{self, File},
     io::{BufRead, BufReader},
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
     sync::mpsc,
@@ -13,18 +12,20 @@ use std::{
 
 use tempfile::TempDir;
 
-use crate::traces::Traces;
+use crate::{
+    sharing::{Slot, free_port},
+    traces::Traces,
+};
 
 /// Nothing here takes this long unless it hangs.
 pub const DEADLINE: Duration = Duration::from_secs(60);
-/// Clusters that may run at once on this machine, each with its own part of 127.0.0.0/8.
-const SLOTS: u8 = 16;
 
 /// A running cluster; ends with the test.
 pub struct Cluster {
     data: TempDir,
     port: u16,
     kubelet_port: u16,
+    /// Its part of the loopback network.
     slot: Slot,
     /// `coracle up`, or `coracle server` where the agent is a process of its own.
     process: Option<Child>,
@@ -34,35 +35,6 @@ pub struct Cluster {
     arguments: Vec<String>,
     /// What comes before it, in a mount namespace of its own.
     script: Option<String>,
-}
-
-/// A part of the loopback network that this test alone uses.
-struct Slot {
-    number: u8,
-    _lock: File,
-}
-
-impl Slot {
-    fn claim() -> Self {
-        let started = Instant::now();
-        loop {
-            for number in 0..SLOTS {
-                let path = std::env::temp_dir().join(format!("coracle-e2e-slot-{number}"));
-                // To lock a file it is enough to read it: it may be another user's.
-                let lock = File::open(&path).or_else(|_| File::create(&path)).expect("a lock file");
-                if lock.try_lock().is_ok() {
-                    return Self { number, _lock: lock };
-                }
-            }
-            assert!(started.elapsed() < DEADLINE * 10, "no free part of the loopback network");
-            thread::yield_now();
-        }
-    }
-}
-
-/// A port that is free now.
-pub fn free_port() -> u16 {
-    TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a free port").port()
 }
 
 /// The program under test, without this machine's own configuration.
@@ -101,7 +73,7 @@ impl Cluster {
             data: tempfile::tempdir().expect("a folder"),
             port: free_port(),
             kubelet_port: free_port(),
-            slot: Slot::claim(),
+            slot: Slot::claim("network"),
             process: None,
             agent: None,
             split,
@@ -120,6 +92,7 @@ impl Cluster {
         let mut cluster = Self::new(false);
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
+        cluster.until_it_takes_pods();
         cluster
     }
 
@@ -129,6 +102,7 @@ impl Cluster {
         cluster.script = Some(script.to_owned());
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
+        cluster.until_it_takes_pods();
         cluster
     }
 
@@ -152,7 +126,15 @@ impl Cluster {
             .expect("it runs");
         assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
         cluster.start_agent();
+        cluster.until_it_takes_pods();
         cluster
+    }
+
+    /// As in Kubernetes the node and the first service account come a moment after the API serves.
+    pub fn until_it_takes_pods(&self) {
+        for object in ["serviceaccount/default", "node/node"] {
+            self.wait_for("create", object);
+        }
     }
 
     /// Starts `coracle server` alone.
@@ -220,11 +202,16 @@ impl Cluster {
         agent.wait().expect("reaped");
     }
 
+    /// Sends the agent a signal, named as for `kill`.
+    pub fn signal_agent(&self, signal: &str) {
+        let pid = self.agent.as_ref().expect("it runs").id().to_string();
+        assert!(Command::new("kill").args([signal, &pid]).status().expect("kill runs").success());
+    }
+
     /// Tells the agent to end, and waits until it has.
     pub fn stop_agent(&mut self) {
-        let mut agent = self.agent.take().expect("it runs");
-        let told = Command::new("kill").arg(agent.id().to_string()).status();
-        assert!(told.expect("it runs").success() && agent.wait().expect("reaped").success());
+        self.signal_agent("-TERM");
+        assert!(self.agent.take().expect("it runs").wait().expect("reaped").success());
     }
 
     /// Shuts the agent's machine down, with all that runs there.

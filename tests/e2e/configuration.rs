@@ -4,7 +4,10 @@ use std::{fs, process::Output};
 
 use serde_json::Value;
 
-use crate::cluster::{coracle, free_port, start_and_wait};
+use crate::{
+    cluster::{coracle, start_and_wait},
+    sharing::free_port,
+};
 
 fn said(output: &Output) -> String {
     assert!(!output.status.success(), "it should have failed: {}", String::from_utf8_lossy(&output.stdout));

@@ -20,6 +20,7 @@ use tempfile::TempDir;
 use crate::{
     cluster::{Cluster, DEADLINE},
     cri_client, linux,
+    pods::until_told,
     registry::{Registry, digest},
     streams,
 };
@@ -208,7 +209,8 @@ fn pods_live_as_anywhere(wasm: &str) {
          ports: [{{name: http, containerPort: 8080}}]\n    \
          volumeMounts: [{{name: shared, mountPath: /shared, subPath: www}}]\n    \
          readinessProbe: {{httpGet: {{path: /, port: http}}, periodSeconds: 1}}\n    \
-         livenessProbe: {{exec: {{command: [test, -e, /shared/index.html]}}, periodSeconds: 1, failureThreshold: 1}}\n"
+         livenessProbe: {{exec: {{command: [test, -e, /shared/index.html]}}, periodSeconds: 1, timeoutSeconds: 30, \
+         failureThreshold: 1}}\n"
     ));
     cluster.wait_for("condition=Ready", "pod/web");
     let script = "until wget -q -O - http://web/; do sleep 0.1; done";
@@ -221,7 +223,11 @@ fn pods_live_as_anywhere(wasm: &str) {
     assert!(before.starts_with("containerd://"), "{before}");
     cluster.kill();
     cluster.start();
-    cluster.kubectl(&["exec", "web", "--", "true"]);
+    // The new kubelet serves before it has heard of its pods.
+    let begun = Instant::now();
+    while !cluster.try_kubectl(&["exec", "web", "--", "true"]).status.success() {
+        assert!(begun.elapsed() < DEADLINE, "the pod was never known again{}", cluster.last_logs());
+    }
     assert_eq!(id(&cluster), before, "it goes on");
     // Unhealthy once, and well again where the file is back.
     cluster.kubectl(&["exec", "web", "--", "rm", "/shared/index.html"]);
@@ -235,8 +241,5 @@ fn pods_live_as_anywhere(wasm: &str) {
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", "pod/wasm");
     let told = cluster.field("pod/wasm", ".status.containerStatuses[0].state.waiting.message");
     assert!(told.starts_with(why), "{told}");
-    let events = cluster.kubectl(&["events", "--for=pod/wasm"]);
-    for begin in [format!("Failed to pull image \"{wasm}\": {why}"), format!("Error: {why}")] {
-        assert!(events.contains(&begin), "{begin}: {events}");
-    }
+    until_told(&cluster, &[&format!("Failed to pull image \"{wasm}\": {why}"), &format!("Error: {why}")]);
 }

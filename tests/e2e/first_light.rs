@@ -1,14 +1,17 @@
 //! From a manifest to an answer.
 
+use std::{collections::BTreeSet, time::Instant};
+
 use crate::{
-    cluster::{Cluster, root},
+    cluster::{Cluster, DEADLINE, root},
     http,
+    sharing::free_node_port,
 };
 
-/// The demo of `wasm-examples`, its Service without the fixed node port that only one cluster can have.
+/// The demo of `wasm-examples`, its Service at a node port that no other cluster has.
 pub fn demo() -> String {
     let manifest = std::fs::read_to_string(root().join("wasm-examples/hello-http/hello-http.yaml")).expect("the demo");
-    manifest.lines().filter(|line| !line.contains("nodePort:")).map(|line| format!("{line}\n")).collect()
+    manifest.replace("nodePort: 30080", &format!("nodePort: {}", free_node_port()))
 }
 
 #[test]
@@ -32,7 +35,10 @@ fn a_service_is_reached_at_its_cluster_ip_and_balances_over_its_pods() {
     cluster.wait_for("condition=Available", "deployment/hello-http");
     let address = format!("{}:8080", cluster.field("service/hello-http", ".spec.clusterIP"));
     let address = address.parse().expect("an address");
-    let bodies: std::collections::BTreeSet<String> =
-        (0..8).map(|_| http::get(address, "/").expect("an answer").body).collect();
-    assert_eq!(bodies.len(), 2, "two pods name themselves: {bodies:?}");
+    // The proxy may hear of the second pod later than kubectl has.
+    let (mut bodies, begun) = (BTreeSet::new(), Instant::now());
+    while bodies.len() < 2 {
+        assert!(begun.elapsed() < DEADLINE, "two pods name themselves, but only: {bodies:?}");
+        bodies.insert(http::get_until_ok(address, "/").0.body);
+    }
 }

@@ -40,6 +40,7 @@ fn a_node_joins_by_a_token_runs_pods_and_needs_the_token_no_more() {
     let mut command = cluster.agent_command();
     command.args(["--node-name", "node", "--join", &cluster.url(), "--token-file"]).arg(&file);
     cluster.run_agent(command);
+    cluster.until_it_takes_pods();
     cluster.wait_for("condition=Ready", "node/node");
     cluster.import("hello-http.wasm", "coracle.local/hello-http:v1");
     cluster.apply(&demo());

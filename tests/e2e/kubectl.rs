@@ -5,7 +5,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-use crate::{cluster::Cluster, first_light::demo};
+use crate::{cluster::Cluster, first_light::demo, pods::until_told};
 
 /// A cluster with the demo running.
 fn with_demo() -> Cluster {
@@ -25,6 +25,8 @@ fn what_runs_can_be_looked_at() {
     let yaml = cluster.kubectl(&["get", "deployment", "hello-http", "-o", "yaml"]);
     assert!(yaml.contains("kind: Deployment") && yaml.contains("availableReplicas: 2"), "{yaml}");
     let pod = cluster.kubectl(&["get", "pods", "-o", "name"]).lines().next().expect("a pod").to_owned();
+    let name = pod.trim_start_matches("pod/");
+    until_told(&cluster, &[&format!("{name} Scheduled:"), &format!("{name} Started:"), "ScalingReplicaSet:"]);
     // Of several objects kubectl shows no events.
     let described = cluster.kubectl(&["describe", &pod]);
     assert!(described.contains("Started") && described.contains("Successfully assigned"), "{described}");

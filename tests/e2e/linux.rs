@@ -3,9 +3,10 @@
 use std::{collections::BTreeSet, io::Write, net::SocketAddr, process::Command, time::Instant};
 
 use crate::{
-    cluster::{Cluster, DEADLINE, free_port},
+    cluster::{Cluster, DEADLINE},
     containerd, http,
     registry::Registry,
+    sharing::free_port,
     traces::Traces,
 };
 

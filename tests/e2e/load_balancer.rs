@@ -8,9 +8,10 @@ use std::{
 };
 
 use crate::{
-    cluster::{Cluster, DEADLINE, free_port},
+    cluster::{Cluster, DEADLINE},
     http,
     pods::until_told,
+    sharing::free_port,
 };
 
 /// A cluster whose node has this address, with a Deployment that answers `probe`.

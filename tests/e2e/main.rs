@@ -33,6 +33,7 @@ mod power_cuts;
 mod pressure;
 mod registry;
 mod servers;
+mod sharing;
 mod static_pods;
 mod streams;
 mod traces;

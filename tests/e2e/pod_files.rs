@@ -4,6 +4,7 @@ use crate::{
     cluster::Cluster,
     http,
     linux::{cluster, cluster_by, nothing_is_left, pod},
+    pods::until_told,
 };
 
 const WAITING: &str = "jsonpath={.status.containerStatuses[0].state.waiting";
@@ -105,8 +106,7 @@ fn a_webassembly_pod_knows_its_aliases_and_one_with_unsafe_sysctls_is_not_taken(
     let status = ["reason", "message"].map(|field| cluster.field("pod/greedy", &format!(".status.{field}")));
     let why = "forbidden sysctl: \"kernel.msgmax\" not allowlisted";
     assert_eq!(status, ["SysctlForbidden".to_owned(), format!("Pod was rejected: {why}")]);
-    let events = cluster.kubectl(&["events", "--for", "pod/greedy"]);
-    assert!(events.contains(why), "{events}");
+    until_told(&cluster, &[&format!("greedy SysctlForbidden: {why}")]);
 
     cluster.wait_for("condition=Ready", "pod/named");
     let address = format!("{}:8080", cluster.field("pod/named", ".status.podIP")).parse().expect("an address");

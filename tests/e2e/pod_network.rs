@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use crate::{cluster::free_port, http, linux};
+use crate::{http, linux, sharing::free_port};
 
 #[test]
 fn pods_of_both_kinds_are_behind_one_service_and_find_it_by_name() {
@@ -62,7 +62,7 @@ fn a_guest_and_its_sidecar_speak_over_localhost() {
     cluster.apply(&linux::pod("mixed", &image, "Always", script, more));
     cluster.wait_for("condition=Ready", "pod/mixed");
     let at: SocketAddr = format!("{}:8080", cluster.field("pod/mixed", ".status.podIP")).parse().expect("an address");
-    assert_eq!(http::get(at, "/fetch/http/localhost:9090/").expect("an answer").body, "sidecar\n");
+    assert_eq!(http::get_until_ok(at, "/fetch/http/localhost:9090/").0.body, "sidecar\n");
     cluster.kubectl(&["delete", "pod", "mixed", "--timeout=60s"]);
     linux::nothing_is_left(&cluster);
 }

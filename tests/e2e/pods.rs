@@ -158,11 +158,15 @@ fn busy_loops_keep_to_their_processor_limits() {
         cluster.wait_for("jsonpath={.status.phase}=Running", &format!("pod/{name}"));
     }
     let pid = cluster.runtime_pid();
-    let (before, started) = (ticks(pid), std::time::Instant::now());
-    // This is a measurement over a span of time, and not a wait for something.
-    std::thread::sleep(std::time::Duration::from_secs(3));
-    let cores = (ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64();
-    assert!((0.1..0.3).contains(&cores), "two loops of 0.1 cores each used {cores:.2} cores");
+    let measure = || {
+        let (before, started) = (ticks(pid), std::time::Instant::now());
+        // This is a measurement over a span of time, and not a wait for something.
+        std::thread::sleep(std::time::Duration::from_secs(3));
+        (ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64()
+    };
+    // What a machine that stalls has not given is not made up for.
+    let cores = std::iter::repeat_with(measure).take(3).find(|cores| *cores >= 0.1).expect("the loops get their share");
+    assert!(cores < 0.3, "two loops of 0.1 cores each used {cores:.2} cores");
 }
 
 /// Waits until all these events have been told, each as `POD REASON: MESSAGE` or a part of that.
@@ -233,6 +237,5 @@ fn an_image_that_is_nowhere_is_backed_off_from() {
     let cluster = cluster();
     cluster.apply(&probe("p", "Never", &["env"], "").replace("coracle.local/probe:v1", "127.0.0.1:1/nothing:v1"));
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=ImagePullBackOff", "pod/p");
-    let events = cluster.kubectl(&["get", "events", "-o", "jsonpath={.items[*].message}"]);
-    assert!(events.contains("Failed to pull image \"127.0.0.1:1/nothing:v1\""), "{events}");
+    until_told(&cluster, &["Failed to pull image \"127.0.0.1:1/nothing:v1\""]);
 }

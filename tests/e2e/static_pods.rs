@@ -2,10 +2,7 @@
 
 use std::{fs, net::SocketAddr, path::Path};
 
-use crate::{
-    cluster::{Cluster, free_port},
-    http,
-};
+use crate::{cluster::Cluster, http, pods::until_told, sharing::free_port};
 
 /// Writes what says that `name` serves on that port of the node.
 fn say(folder: &Path, name: &str, port: u16) -> SocketAddr {
@@ -45,14 +42,8 @@ fn static_pods_run_without_a_server_and_are_shown_where_there_is_one() {
     assert_eq!(of_mirror(".status.containerStatuses[0].containerID"), container);
 
     fs::write(path.join("wrong.yaml"), "kind: Pod").expect("it is written");
-    let events = ["get", "events", "--watch", "--field-selector", "reason=InvalidStaticPod", "-o", "name"];
-    let mut watching = cluster.kubectl_command(&events).stdout(std::process::Stdio::piped()).spawn().expect("it runs");
-    let mut line = String::new();
-    let mut told = std::io::BufReader::new(watching.stdout.take().expect("piped"));
-    std::io::BufRead::read_line(&mut told, &mut line).expect("a line");
-    assert!(line.starts_with("event/"), "{line}");
-    watching.kill().expect("killed");
-    watching.wait().expect("reaped");
+    let wrong = format!("InvalidStaticPod: Could not process manifest file {}", path.join("wrong.yaml").display());
+    until_told(&cluster, &[&wrong]);
 
     // The machine starts where no server can be reached.
     cluster.kill();

@@ -7,9 +7,10 @@ use std::{
 };
 
 use crate::{
-    cluster::{Cluster, free_port, root},
+    cluster::{Cluster, root},
     http,
     linux::{self, pod},
+    sharing::free_port,
 };
 
 /// A Pod `p` with a shell that waits, in a cluster of its own; `None` where there can be no Linux containers.
@@ -260,7 +261,8 @@ fn ports_of_pods_of_both_kinds_are_forwarded() {
     let Some(image) = image else { return };
     let port = free_port();
     let script = format!("echo hello > /tmp/index.html; exec httpd -f -h /tmp -p {port}");
-    cluster.apply(&pod("linux", &image, "Always", &script, ""));
+    let listens = format!("    readinessProbe: {{tcpSocket: {{port: {port}}}, periodSeconds: 1}}\n");
+    cluster.apply(&pod("linux", &image, "Always", &script, &listens));
     cluster.wait_for("condition=Ready", "pod/linux");
     let forward = Forward::start(&cluster, "pod/linux", port);
     assert_eq!(http::get_until_ok(forward.address, "/").0.body, "hello\n");

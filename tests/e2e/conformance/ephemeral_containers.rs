@@ -1,7 +1,10 @@
 //! Containers that join a Pod which runs.
 
 use super::list::Rows;
-use crate::linux::{self, pod};
+use crate::{
+    changes::ephemeral_state,
+    linux::{self, pod},
+};
 
 #[test]
 fn containers_join_a_pod_that_runs() {
@@ -17,7 +20,7 @@ fn containers_join_a_pod_that_runs() {
     ] {
         let script = format!("echo {name}; exec sleep 100000");
         cluster.kubectl(&["debug", "p", &image, "--container", name, "--", "sh", "-c", &script]);
-        let started = format!("jsonpath={{.status.ephemeralContainerStatuses[{index}].state.running.startedAt}}");
+        let started = format!("jsonpath={{{}.running.startedAt}}", ephemeral_state(name));
         cluster.wait_for(&started, "pod/p");
         let names = cluster.field("pod/p", ".spec.ephemeralContainers[*].name");
         let said = cluster.kubectl(&["logs", "-f", "p", "-c", name, "--limit-bytes=5"]);

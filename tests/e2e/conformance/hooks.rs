@@ -8,6 +8,8 @@ const SERVER: &str = r"mkdir /tmp/cgi-bin
 printf '#!/bin/sh\necho $QUERY_STRING >> /tmp/heard\nprintf \42Content-type: text/plain\\r\\n\\r\\n\42\n' > /tmp/cgi-bin/hear
 chmod +x /tmp/cgi-bin/hear
 exec httpd -f -p 8080 -h /tmp";
+/// Does nothing, and ends as soon as it is told.
+const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 
 #[test]
 fn hooks_run_after_the_start_and_before_the_end() {
@@ -22,13 +24,15 @@ fn hooks_run_after_the_start_and_before_the_end() {
     let http = |what: &str| format!("{{httpGet: {{host: {server}, port: 8080, path: '/cgi-bin/hear?{what}'}}}}");
     let hooks = |start: String, stop: String| format!("lifecycle: {{postStart: {start}, preStop: {stop}}}");
     let more = format!(
-        "    {}\n  - {{name: http, image: '{image}', command: [sleep, '100000'], {}}}\n  \
+        "    {}\n  - {{name: http, image: '{image}', command: [sh, -c, '{IDLE}'], {}}}\n  \
          - {{name: wasm, image: 'coracle.local/probe-http:v1', {}}}\n",
         hooks(exec("start-exec"), exec("stop-exec")),
         hooks(http("start-http"), http("stop-http")),
         hooks(http("start-wasm"), http("stop-wasm")),
     );
-    cluster.apply(&pod("hooked", &image, "Always", "exec sleep 100000", &more));
+    // Hooks have no more time than their pod has to end.
+    let hooked = pod("hooked", &image, "Always", IDLE, &more);
+    cluster.apply(&hooked.replace("terminationGracePeriodSeconds: 1", "terminationGracePeriodSeconds: 30"));
     cluster.wait_for("condition=Ready", "pod/hooked");
     let heard = || cluster.kubectl(&["exec", "server", "--", "sort", "/tmp/heard"]);
     let started = heard();

@@ -5,7 +5,10 @@ use std::{process::Command, thread, time::Duration};
 use serde_json::Value;
 
 use super::Servers;
-use crate::cluster::{free_port, root, start_and_wait};
+use crate::{
+    cluster::{root, start_and_wait},
+    sharing::free_port,
+};
 
 /// Longer than Kubernetes waits between two renewals of any of its leases.
 const IDLE: Duration = Duration::from_secs(11);

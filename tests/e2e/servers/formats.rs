@@ -23,7 +23,7 @@ fn a_store_of_every_format_is_opened_and_handed_to_servers_that_join() {
         let sample = sample.expect("each format has a sample: scripts/sample-store.sh writes it");
         tar::Archive::new(GzDecoder::new(sample)).unpack(servers.data(0)).expect("unpacked");
         servers.grow_to(3);
-        servers.eventually(2, &["-n", "sample", "create", "configmap", "new", "--from-literal", "life=third"]);
+        servers.create(2, &["-n", "sample", "configmap", "new", "--from-literal", "life=third"]);
         let lives = "jsonpath={range .items[?(.data.life)]}{.metadata.name}={.data.life} {end}";
         for server in servers.running() {
             let there = servers.eventually(server, &["-n", "sample", "get", "configmaps", "-o", lives]);

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::Value;
 
 use super::{Servers, refusal};
-use crate::cluster::free_port;
+use crate::sharing::free_port;
 
 impl Servers {
     /// Runs `coracle member`; what it says beside its answer, or why it is refused.
@@ -17,7 +17,7 @@ impl Servers {
     }
 
     /// The same, once the leader has heard enough of all.
-    fn change(&self, server: usize, arguments: &[&str]) -> String {
+    pub(super) fn change(&self, server: usize, arguments: &[&str]) -> String {
         self.wait(|| self.member(server, arguments))
     }
 
@@ -38,7 +38,7 @@ impl Servers {
 #[test]
 fn one_server_becomes_three_and_five_and_one_again() {
     let mut servers = Servers::form(3);
-    servers.eventually(0, &["create", "configmap", "kept"]);
+    servers.create(0, &["configmap", "kept"]);
     let token = servers.token("server");
     servers.add(Some(&token));
     servers.wait(|| match servers.member(1, &["promote", "4"]).expect_err("four are no better than three") {
