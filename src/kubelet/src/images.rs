@@ -10,17 +10,16 @@ use std::{
 use base64::Engine;
 use component_base::SharedClock;
 use cri::{labels, v1};
-use futures::{FutureExt, future::Shared};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod, Secret};
 use parking_lot::Mutex;
 use serde::Deserialize;
-use tokio::sync::Notify;
 
 use crate::{
     backoff::Backoff,
     events::{Recorder, Severity},
     pod::{objects::PodObjects, traits::PodExt},
+    pulls::Pulls,
     volumes::image_volumes,
     wasm_image,
 };
@@ -39,7 +38,6 @@ pub struct ImageError {
     pub retry_in: Option<Duration>,
 }
 
-type Pull = Shared<futures::future::BoxFuture<'static, Result<String, String>>>;
 type BackoffKey = (String, String);
 
 /// Pulls images for containers.
@@ -48,9 +46,8 @@ pub struct Images {
     client: cri::Clients,
     recorder: Recorder,
     clock: SharedClock,
-    pulls: Arc<Mutex<HashMap<String, Pull>>>,
+    pulls: Pulls,
     backoff: Arc<Mutex<Failures>>,
-    pulled: Arc<Notify>,
 }
 
 #[derive(Default)]
@@ -62,12 +59,12 @@ struct Failures {
 impl Images {
     /// With the runtime's image service.
     pub fn new(client: cri::Clients, recorder: Recorder, clock: SharedClock) -> Self {
-        Self { client, recorder, clock, pulls: Arc::default(), backoff: Arc::default(), pulled: Arc::default() }
+        Self { pulls: Pulls::new(client.clone()), client, recorder, clock, backoff: Arc::default() }
     }
 
     /// Resolves when an image was pulled since this was last asked. One may ask at a time.
     pub async fn pulled(&self) {
-        self.pulled.notified().await;
+        self.pulls.pulled().await;
     }
 
     /// Makes sure that the container's image is there, by its pull policy. Returns how the runtime names it.
@@ -174,7 +171,7 @@ impl Images {
         let begun = Instant::now();
         let credentials = credentials(pod, objects, image);
         let pulled = tokio::select! {
-            pulled = self.pull(image, named, credentials, sandbox) => pulled,
+            pulled = self.pulls.pull(image, named, credentials, sandbox) => pulled,
             never = self.tell_progress(pod, container, named, image) => match never {},
         };
         match pulled {
@@ -245,67 +242,6 @@ impl Images {
         let request = v1::ImageStatusRequest { image, verbose: false };
         let answer = self.client.images.clone().image_status(request).await;
         answer.ok().and_then(|answer| answer.into_inner().image).map_or(0, |image| image.size)
-    }
-
-    /// Pulls with one credential after the other. Pods that want the same image with the same credentials at the same
-    /// time share one pull.
-    async fn pull(
-        &self,
-        image: &str,
-        named: &str,
-        credentials: Vec<v1::AuthConfig>,
-        sandbox: v1::PodSandboxConfig,
-    ) -> Result<(String, Duration), String> {
-        let begun = Instant::now();
-        let attempts: Vec<Option<v1::AuthConfig>> =
-            if credentials.is_empty() { vec![None] } else { credentials.into_iter().map(Some).collect() };
-        let mut errors = Vec::new();
-        for auth in attempts {
-            let key = format!("{image}\0{auth:?}");
-            let pull = self
-                .pulls
-                .lock()
-                .entry(key.clone())
-                .or_insert_with(|| self.start(image, named, auth, &sandbox))
-                .clone();
-            let pulled = pull.clone().await;
-            self.pulls.lock().remove(&key);
-            match pulled {
-                Ok(reference) => return Ok((reference, begun.elapsed())),
-                Err(error) => errors.push(error),
-            }
-        }
-        errors.dedup();
-        Err(match errors.as_slice() {
-            [one] => one.clone(),
-            many => format!("[{}]", many.join(", ")),
-        })
-    }
-
-    fn start(&self, image: &str, named: &str, auth: Option<v1::AuthConfig>, sandbox: &v1::PodSandboxConfig) -> Pull {
-        let mut client = self.client.images.clone();
-        let request = v1::PullImageRequest {
-            image: Some(v1::ImageSpec {
-                image: image.to_owned(),
-                user_specified_image: named.to_owned(),
-                annotations: sandbox.annotations.clone(),
-                ..Default::default()
-            }),
-            auth,
-            sandbox_config: Some(sandbox.clone()),
-        };
-        let pulled = self.pulled.clone();
-        // In a task of its own, so that it goes on when the pod that began it is deleted meanwhile.
-        let task = tokio::spawn(async move {
-            match client.pull_image(request).await {
-                Ok(answer) => {
-                    pulled.notify_one();
-                    Ok(answer.into_inner().image_ref)
-                }
-                Err(status) => Err(crate::rpc_error(&status)),
-            }
-        });
-        async move { task.await.unwrap_or_else(|error| Err(error.to_string())) }.boxed().shared()
     }
 }
 

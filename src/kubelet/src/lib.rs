@@ -29,6 +29,7 @@ mod node;
 mod pod;
 mod pods;
 mod probes;
+mod pulls;
 mod quantity;
 mod runtime_events;
 mod runtime_state;
