@@ -28,13 +28,13 @@ use std::{
 use apimachinery::load_balancer::Offer;
 use component_base::Tasks;
 use cri::handoff::HandoffClient;
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, stream};
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::{
     Api, Client,
     runtime::{WatchStreamExt, watcher},
 };
-use tokio::sync::watch;
+use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 pub use crate::forward::{Forwarded, Mesh};
@@ -44,6 +44,9 @@ use crate::{
     refusals::Refusals,
     table::{Change, Table},
 };
+
+/// A listener that could not bind is tried again; only a failure waits for this.
+const BIND_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
 /// What the proxy of one node needs to know.
 #[derive(Clone)]
@@ -66,25 +69,28 @@ pub struct Config {
 
 /// Runs the proxy until `tasks` stops.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let stop = tasks.stopping();
-    tasks.spawn_graceful("kube-proxy", async move { follow(config, stop).await });
-}
-
-/// Follows Services and EndpointSlices, and brings the listeners in line with each change.
-async fn follow(config: Config, stop: CancellationToken) {
     let services = watcher(Api::<Service>::all(config.client.clone()), watcher::Config::default())
         .default_backoff()
         .map(|event| event.map(Change::Service));
     let slices = watcher(Api::<EndpointSlice>::all(config.client.clone()), watcher::Config::default())
         .default_backoff()
         .map(|event| event.map(Change::Slice));
-    let mut changes = stream::select(services.boxed(), slices.boxed());
-    let mut proxy = Proxy::new(config);
+    let changes = stream::select(services.boxed(), slices.boxed());
+    tasks.spawn_graceful("kube-proxy", follow(Proxy::new(config), changes, tasks.stopping()));
+}
+
+/// Follows Services and EndpointSlices, and brings the listeners in line with each change.
+async fn follow(
+    mut proxy: Proxy,
+    mut changes: impl Stream<Item = watcher::Result<Change>> + Unpin,
+    stop: CancellationToken,
+) {
+    let mut retry = tokio::time::interval(BIND_AGAIN_AFTER);
+    retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let change = tokio::select! {
             () = stop.cancelled() => break,
-            // A listener that could not bind is tried again; only a failure waits for this.
-            () = tokio::time::sleep(Duration::from_secs(2)), if proxy.is_refused => None,
+            _ = retry.tick(), if proxy.is_refused => None,
             change = changes.next() => match change {
                 Some(Ok(change)) => Some(change),
                 Some(Err(error)) => {
@@ -225,6 +231,23 @@ mod tests {
         proxy.review();
         assert_eq!(told.borrow().refusal("TCP", port), None);
         assert!(!proxy.is_refused);
+    }
+
+    #[tokio::test]
+    async fn a_port_is_tried_again_however_often_other_things_change() {
+        let (mut proxy, _told) = proxy();
+        let holder = TcpListener::bind((NODE, 0)).expect("a free port");
+        let port = holder.local_addr().expect("bound").port();
+        proxy.apply(Change::Service(Event::Apply(balanced("web", port, true)))).await;
+        proxy.review();
+        drop(holder);
+        let restless = stream::repeat(()).then(|()| async {
+            tokio::time::sleep(BIND_AGAIN_AFTER / 10).await;
+            Ok(Change::Slice(Event::Apply(EndpointSlice::default())))
+        });
+        tokio::spawn(follow(proxy, restless.boxed(), CancellationToken::new()));
+        let served = async { while tokio::net::TcpStream::connect((NODE, port)).await.is_err() {} };
+        tokio::time::timeout(Duration::from_secs(60), served).await.expect("it is served");
     }
 
     #[tokio::test]
