@@ -107,3 +107,28 @@ fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
     }
     assert_eq!(container(&cluster), before);
 }
+
+#[test]
+fn pods_that_outlive_agent_and_server_find_services_and_are_found_at_once() {
+    let mut cluster = Cluster::split();
+    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.apply(
+        "apiVersion: v1\nkind: Service\nmetadata: {name: web}\nspec: {selector: {app: web}, ports: [{port: 8080}]}\n---\n\
+         apiVersion: v1\nkind: Pod\nmetadata: {name: web, labels: {app: web}}\nspec:\n  containers:\n  \
+         - name: c\n    image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n    \
+         readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 86400}\n",
+    );
+    cluster.wait_for("condition=Ready", "pod/web");
+    let at = |object, path| SocketAddr::new(cluster.field(object, path).parse().expect("an address"), 8080);
+    let (pod, service) = (at("pod/web", ".status.podIP"), at("service/web", ".spec.clusterIP"));
+    http::get_until_ok(service, "/");
+
+    cluster.kill();
+    cluster.stop_agent();
+    cluster.start_agent();
+    // Whoever hears that there is no such name does not ask again.
+    let resolved = http::get(pod, "/resolve/web.default.svc.cluster.local").expect("an answer");
+    assert_eq!(resolved.body, format!("{}\n", service.ip()));
+    // That it was ready is not remembered, and its probe's turn is far.
+    http::get_until_ok(service, "/");
+}

@@ -2,6 +2,10 @@
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
+use futures::{
+    FutureExt,
+    future::{BoxFuture, Shared},
+};
 use hickory_proto::{
     op::{Message, OpCode, ResponseCode},
     rr::DNSClass,
@@ -9,6 +13,7 @@ use hickory_proto::{
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{TcpListener, TcpStream, UdpSocket},
+    time::{Instant, timeout_at},
 };
 
 use crate::zone::{Lookup, Zone};
@@ -19,6 +24,8 @@ const PLAIN_DATAGRAM: usize = 512;
 const LARGEST_DATAGRAM: usize = 1232;
 /// How long one upstream server is waited for.
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
+/// For so long after the start questions wait until the zone is known, as with CoreDNS; later they fail at once.
+const FIRST_LIST: Duration = Duration::from_secs(5);
 /// How long a TCP client may be silent.
 const TCP_IDLE: Duration = Duration::from_secs(10);
 
@@ -56,7 +63,9 @@ impl Server {
         let failed = |source| DnsError::Bind { address, source };
         let udp = UdpSocket::bind(address).await.map_err(failed)?;
         let tcp = TcpListener::bind(udp.local_addr().map_err(failed)?).await.map_err(failed)?;
-        Ok(Self { udp: Arc::new(udp), tcp, answerer: Answerer { zone, upstream: upstream.into() } })
+        let (listed, patient_until) = (zone.clone().listed().boxed().shared(), Instant::now() + FIRST_LIST);
+        let answerer = Answerer { zone, listed, patient_until, upstream: upstream.into() };
+        Ok(Self { udp: Arc::new(udp), tcp, answerer })
     }
 
     /// Answers until it is dropped.
@@ -116,6 +125,9 @@ async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()>
 #[derive(Clone)]
 struct Answerer {
     zone: Zone,
+    /// Shared, because a store wakes only one of those who wait for it.
+    listed: Shared<BoxFuture<'static, ()>>,
+    patient_until: Instant,
     upstream: Arc<[SocketAddr]>,
 }
 
@@ -130,6 +142,10 @@ impl Answerer {
         let [query] = asked.queries.as_slice() else { return failed(answer, ResponseCode::FormErr) };
         if asked.metadata.op_code != OpCode::Query || query.query_class() != DNSClass::IN {
             return failed(answer, ResponseCode::NotImp);
+        }
+        // Whoever hears that there is no such name does not ask again.
+        if self.zone.contains(query.name()) && timeout_at(self.patient_until, self.listed.clone()).await.is_err() {
+            return failed(answer, ResponseCode::ServFail);
         }
         match self.zone.look_up(query.name(), query.query_type()) {
             Lookup::Elsewhere => return self.ask_upstream(question, answer, datagram).await,
@@ -212,8 +228,10 @@ mod tests {
     async fn serve() -> SocketAddr {
         let (services, mut writer) = reflector::store();
         let service = json!({"metadata": {"namespace": "default", "name": "web"}, "spec": {"clusterIP": "127.96.0.9"}});
-        writer.apply_watcher_event(&Event::Apply(serde_json::from_value(service).expect("a Service")));
-        let (slices, _) = reflector::store();
+        writer.apply_watcher_event(&Event::InitApply(serde_json::from_value(service).expect("a Service")));
+        writer.apply_watcher_event(&Event::InitDone);
+        let (slices, mut writer) = reflector::store();
+        writer.apply_watcher_event(&Event::InitDone);
         let zone = Zone::new("cluster.local", services, slices).expect("a name");
         let server = Server::bind(([127, 0, 0, 1], 0).into(), zone, Vec::new()).await.expect("loopback");
         let address = server.udp.local_addr().expect("bound");
@@ -245,6 +263,19 @@ mod tests {
         };
         assert_eq!(code("no.default.svc.cluster.local.").await, ResponseCode::NXDomain);
         assert_eq!(code("example.org.").await, ResponseCode::Refused);
+    }
+
+    #[tokio::test]
+    async fn a_server_that_never_heard_of_the_cluster_denies_none_of_its_names() {
+        let zone = Zone::new("cluster.local", reflector::store().0, reflector::store().0).expect("a name");
+        let server = Server::bind(([127, 0, 0, 1], 0).into(), zone, Vec::new()).await.expect("loopback");
+        let answerer = Answerer { patient_until: Instant::now(), ..server.answerer };
+        for (name, code) in
+            [("web.default.svc.cluster.local.", ResponseCode::ServFail), ("example.org.", ResponseCode::Refused)]
+        {
+            let answer = answerer.answer(&question(name), true).await.expect("answered");
+            assert_eq!(Message::from_vec(&answer).expect("a message").metadata.response_code, code);
+        }
     }
 
     #[tokio::test]

@@ -57,12 +57,24 @@ impl Zone {
         Record::from_rdata(self.domain.clone(), TTL, RData::SOA(soa))
     }
 
+    /// Resolves once Services and EndpointSlices have been listed; until then no name is known to be missing.
+    pub async fn listed(self) {
+        if tokio::try_join!(self.services.wait_until_ready(), self.slices.wait_until_ready()).is_err() {
+            std::future::pending().await
+        }
+    }
+
+    /// Whether `name` is in the cluster's domain.
+    pub fn contains(&self, name: &Name) -> bool {
+        self.domain.zone_of(name)
+    }
+
     /// Looks `name` up.
     pub fn look_up(&self, name: &Name, kind: RecordType) -> Lookup {
         if let Ok(net) = name.parse_arpa_name() {
             return self.reverse(name, net.addr());
         }
-        if !self.domain.zone_of(name) {
+        if !self.contains(name) {
             return Lookup::Elsewhere;
         }
         let own = usize::from(name.num_labels()).saturating_sub(usize::from(self.domain.num_labels()));

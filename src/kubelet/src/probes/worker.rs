@@ -36,9 +36,9 @@ pub struct Assignment {
     pub target: Target,
     /// How long the container has been running.
     pub running_for: Duration,
-    /// It ran before this kubelet did: the first look is spread over a period, so that a thousand adopted pods are
-    /// not all asked at once.
-    pub adopted: bool,
+    /// It ran before this kubelet did, and nothing waits for the outcome: the first look is spread over a period, so that a
+    /// thousand adopted pods are not all asked at once.
+    pub can_wait: bool,
     /// A number below one, for that.
     pub spread: f64,
 }
@@ -60,13 +60,13 @@ pub async fn run(
     let (successes_wanted, failures_wanted) =
         (threshold(work.probe.success_threshold, 1), threshold(work.probe.failure_threshold, 3));
     let delay = seconds(work.probe.initial_delay_seconds, 0).saturating_sub(work.running_for);
-    sleep(if work.adopted { delay + period.mul_f64(work.spread) } else { delay }).await;
+    sleep(if work.can_wait { delay + period.mul_f64(work.spread) } else { delay }).await;
     if work.kind != ProbeKind::Startup {
         wait_for_start(&work, &results).await;
     }
     let (mut successes, mut failures) = (0, 0);
     let mut eager =
-        (!work.adopted && work.kind != ProbeKind::Liveness).then(|| (Instant::now() + period, LOOK_AGAIN_FIRST));
+        (!work.can_wait && work.kind != ProbeKind::Liveness).then(|| (Instant::now() + period, LOOK_AGAIN_FIRST));
     loop {
         let begun = Instant::now();
         let verdict = prober.probe(&work).await;

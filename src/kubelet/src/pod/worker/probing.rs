@@ -83,11 +83,12 @@ impl Worker {
             }
             let now = i64::try_from(self.context.config.clock.now().as_nanosecond()).unwrap_or(i64::MAX);
             let running_for = Duration::from_nanos(u64::try_from(now - current.started_at).unwrap_or(0));
-            let adopted = self.adopted.contains(&current.id);
             let tasks = probes.into_iter().filter_map(|(kind, probe)| {
                 let started = kind == ProbeKind::Startup
                     && self.results.get(&current.id, ProbeKind::Startup) == Some(Outcome::Success);
                 let probe = probe.clone().filter(|_| !started)?;
+                // Without a server nobody says how it was found before, and until that is known no Service leads there.
+                let is_known = kind == ProbeKind::Liveness || self.results.get(&current.id, kind).is_some();
                 let mut random = [0];
                 self.context.config.entropy.fill(&mut random);
                 let work = Assignment {
@@ -98,7 +99,7 @@ impl Worker {
                     probe,
                     target: Target { ip: ip.clone() },
                     running_for,
-                    adopted,
+                    can_wait: is_known && self.adopted.contains(&current.id),
                     spread: f64::from(random[0]) / 256.0,
                 };
                 let mailbox = self.mailbox.clone();
