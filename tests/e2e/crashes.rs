@@ -9,7 +9,7 @@ use std::{
     },
 };
 
-use crate::{cluster::Cluster, first_light::demo, http};
+use crate::{cluster::Cluster, cri_client, first_light::demo, http, pods::probe};
 
 /// A cluster whose demo answers at the address that is returned.
 fn serving() -> (Cluster, SocketAddr) {
@@ -99,6 +99,24 @@ fn pods_answer_throughout_when_a_separate_agent_was_killed() {
     // The new agent knows the pods: those that are deleted now are ended and replaced.
     cluster.kubectl(&["delete", "pod", "--all", "--wait=true", "--timeout=60s"]);
     cluster.wait_for("condition=Available", "deployment/hello-http");
+}
+
+#[test]
+fn a_container_that_an_agent_made_and_did_not_live_to_start_runs_all_the_same() {
+    let mut cluster = Cluster::split();
+    cluster.import("probe.wasm", "coracle.local/probe:v1");
+    // What it lacks keeps this agent from starting it.
+    cluster.apply(&probe("once", "Never", &["env"], "    envFrom: [{configMapRef: {name: late}}]\n"));
+    let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
+    cluster.wait_for(waiting, "pod/once");
+    cluster.kill_agent();
+    let socket = cluster.data().join("agent/runtime/cri.sock");
+    cri_client::run("half_start.py", &socket, &["once", "coracle.local/probe:v1"]).expect("it is made");
+    cluster.kubectl(&["create", "configmap", "late", "--from-literal=WORD=there"]);
+    cluster.start_agent();
+    cluster.wait_for("jsonpath={.status.containerStatuses[0].state.terminated.reason}", "pod/once");
+    assert_eq!(cluster.field("pod/once", ".status.containerStatuses[0].state.terminated.reason"), "Completed");
+    assert!(cluster.kubectl(&["logs", "once"]).contains("there"));
 }
 
 #[test]

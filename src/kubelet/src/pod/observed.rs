@@ -247,10 +247,13 @@ impl Observed {
         }
     }
 
-    /// Replaces everything by a full list, keeping what was read from disk.
+    /// Replaces everything by a full list, keeping what was read from disk, and what was started while the list was made.
     pub fn replace(&mut self, mut news: Observed) {
         for container in &mut news.containers {
-            if let Some(known) = self.containers.iter().find(|known| known.id == container.id && known.message_read) {
+            let Some(known) = self.containers.iter().find(|known| known.id == container.id) else { continue };
+            if container.phase == Phase::Created && known.phase > Phase::Created {
+                *container = known.clone();
+            } else if known.message_read {
                 container.message = known.message.clone();
                 container.message_read = true;
             }
@@ -326,6 +329,16 @@ pub(crate) mod tests {
         assert!(observed.merge_sandbox(sandbox("s", 0, true)));
         assert!(observed.merge_sandbox(sandbox("s", 0, false)));
         assert!(!observed.merge_sandbox(sandbox("s", 0, true)));
+    }
+
+    #[test]
+    fn a_list_that_a_start_has_overtaken_does_not_undo_it() {
+        let with = |phase| Observed { sandboxes: Vec::new(), containers: vec![container("a", "s", 0, phase)] };
+        let mut observed = with(Phase::Running);
+        observed.replace(with(Phase::Created));
+        assert_eq!(observed, with(Phase::Running));
+        observed.replace(with(Phase::Unknown));
+        assert_eq!(observed, with(Phase::Unknown), "what a runtime has lost track of is started anew");
     }
 
     #[test]

@@ -50,6 +50,8 @@ pub enum Done {
     Measured(Option<String>, Duration),
     /// Everything of the pod was told to stop.
     Killed(Result<Observed, tonic::Status>),
+    /// What was in the way of the container of that name was removed.
+    WayCleared(String),
     /// Leftovers were removed.
     Tidied,
     /// Pods that had to go for this one have ended.

@@ -1,6 +1,7 @@
 //! Starting one container: environment, mounts, then the runtime's two calls and the postStart hook.
 
 use std::{
+    error::Error,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
     sync::Arc,
@@ -67,7 +68,8 @@ impl StartError {
     }
 
     fn of_runtime(reason: &'static str, status: &tonic::Status) -> Self {
-        let runtime_away = status.code() == tonic::Code::Unavailable;
+        // Only what went wrong on this side has a source: a connection that breaks during a call has any code.
+        let runtime_away = status.code() == tonic::Code::Unavailable || status.source().is_some();
         Self { runtime_away, ..Self::new(reason, status.message()) }
     }
 }
@@ -249,4 +251,30 @@ fn termination_file(context: &Context, pod: &Pod, container: &Container, root: &
     };
     make().map_err(|error| format!("create {}: {error}", path.display()))?;
     Ok(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncReadExt, net::UnixListener};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_runtime_that_dies_during_a_call_is_away_and_has_refused_nothing() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let socket = folder.path().join("cri.sock");
+        let listener = UnixListener::bind(&socket).expect("a socket");
+        let dying = async {
+            let (mut connection, _) = listener.accept().await.expect("it is called");
+            let mut heard = Vec::new();
+            while !heard.ends_with(b"the-id") {
+                heard.push(connection.read_u8().await.expect("the call comes"));
+            }
+        };
+        let mut runtime = cri::connect(&socket).runtime;
+        let call = runtime.start_container(v1::StartContainerRequest { container_id: "the-id".to_owned() });
+        let status = tokio::join!(call, dying).0.expect_err("nobody has answered");
+        assert!(StartError::of_runtime("RunContainerError", &status).runtime_away, "{status:?}");
+        assert!(!StartError::of_runtime("RunContainerError", &tonic::Status::unknown("no")).runtime_away);
+    }
 }

@@ -70,6 +70,8 @@ pub struct Worker {
     observed: Observed,
     /// Containers that ran before this kubelet did.
     adopted: HashSet<String>,
+    /// Containers that were given up before they ran. That their removal ends them is no end of the pod's containers.
+    given_up: HashSet<String>,
     results: Results,
     probes: HashMap<String, Vec<ProbeTask>>,
     references: References,
@@ -174,6 +176,7 @@ impl Worker {
             pod,
             observed,
             adopted,
+            given_up: HashSet::new(),
             results: Results::default(),
             probes: HashMap::new(),
             references: References::default(),
@@ -272,12 +275,14 @@ impl Worker {
                 News::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
                 News::Listed(observed) => {
                     self.observed.replace(*observed);
+                    self.given_up.clear();
                     // The runtime is back: what it refused when it was away is tried at once.
                     self.sandbox.not_before = None;
                     self.retries.retain(|_, (_, failures)| *failures > 0);
                 }
             }
         }
+        self.given_up.iter().for_each(|id| self.observed.forget_container(id));
         if mail.objects_changed {
             self.volumes.stale = true;
             self.volumes.not_before = None;
@@ -382,6 +387,7 @@ impl Worker {
             Done::Measured(outgrown, took) => self.absorb_measured(outgrown, took),
             Done::Resized(resized) => self.absorb_resized(resized),
             Done::Killed(outcome) => self.absorb_killed(outcome),
+            Done::WayCleared(name) => _ = self.starting.remove(&name),
             Done::Tidied => {}
             Done::RoomMade => self.awaits_room = false,
             Done::Cleared(outcome) => self.absorb_cleared(outcome),

@@ -227,7 +227,7 @@ impl Worker {
             match current.phase {
                 // It is being stopped first.
                 Phase::Running => return,
-                Phase::Created | Phase::Unknown => self.discard(current.clone()),
+                Phase::Created | Phase::Unknown => return self.give_up(current.clone()),
                 Phase::Exited => {}
             }
         }
@@ -385,6 +385,18 @@ impl Worker {
             file.to_str()?.split('.').next()?.parse::<u32>().ok()
         };
         std::fs::read_dir(folder).ok().and_then(|files| files.filter_map(number).max()).map_or(0, |last| last + 1)
+    }
+
+    /// Removes what was left of a start that broke off. The next one waits for that: it may need the same name.
+    fn give_up(&mut self, container: ObservedContainer) {
+        self.observed.forget_container(&container.id);
+        self.given_up.insert(container.id.clone());
+        self.starting.insert(container.name.clone());
+        let (context, name) = (self.context.clone(), container.name.clone());
+        self.operations.spawn(async move {
+            operations::remove_container(&context, container).await;
+            Done::WayCleared(name)
+        });
     }
 
     fn discard(&mut self, container: ObservedContainer) {
