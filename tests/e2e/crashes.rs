@@ -120,6 +120,26 @@ fn a_container_that_an_agent_made_and_did_not_live_to_start_runs_all_the_same() 
 }
 
 #[test]
+fn a_node_that_was_deleted_unheard_registers_again_and_owns_its_lease() {
+    let mut cluster = Cluster::split();
+    cluster.signal_agent("-STOP");
+    // What follows is not in a connection that the agent has, nor in the history of a server that it finds.
+    cluster.kill();
+    cluster.start();
+    cluster.kubectl(&["delete", "node", "node"]);
+    cluster.kubectl(&["-n", "kube-node-lease", "delete", "lease", "node", "--ignore-not-found"]);
+    cluster.kill();
+    cluster.start();
+    cluster.signal_agent("-CONT");
+    cluster.wait_for("create", "node/node");
+    let owner =
+        format!("jsonpath={{.metadata.ownerReferences[0].uid}}={}", cluster.field("node/node", ".metadata.uid"));
+    for condition in ["create", &owner] {
+        cluster.kubectl(&["-n", "kube-node-lease", "wait", "--for", condition, "lease/node", "--timeout=60s"]);
+    }
+}
+
+#[test]
 #[expect(clippy::print_stdout, reason = "a figure, for who reads the output")]
 fn pods_serve_again_when_the_runtime_was_killed() {
     let (cluster, address) = serving();

@@ -23,19 +23,21 @@ const RENEW_EVERY: Duration = Duration::from_secs(10);
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// Renews the Lease of the node for ever.
-pub(super) async fn keep(client: Client, clock: SharedClock, node_name: String, node: Option<Node>) {
-    let api: Api<Lease> = Api::namespaced(client, NAMESPACE);
+pub(super) async fn keep(client: Client, clock: SharedClock, node_name: String) {
+    let (api, nodes) = (Api::<Lease>::namespaced(client.clone(), NAMESPACE), Api::<Node>::all(client));
     loop {
         let now = MicroTime(clock.now());
         let renewal = json!({"spec": {
             "holderIdentity": node_name, "leaseDurationSeconds": DURATION_SECONDS, "renewTime": now}});
         let renewed = match api.patch(&node_name, &PatchParams::default(), &Patch::Merge(&renewal)).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
-                let lease = Lease {
+                // Asked for now: the node may have been deleted, which took its Lease along, and registered again.
+                let node = nodes.get(&node_name).await;
+                let lease = |node: Node| Lease {
                     metadata: ObjectMeta {
                         name: Some(node_name.clone()),
                         namespace: Some(NAMESPACE.to_owned()),
-                        owner_references: node.as_ref().and_then(owner).map(|owner| vec![owner]),
+                        owner_references: owner(&node).map(|owner| vec![owner]),
                         ..Default::default()
                     },
                     spec: Some(LeaseSpec {
@@ -45,7 +47,7 @@ pub(super) async fn keep(client: Client, clock: SharedClock, node_name: String, 
                         ..Default::default()
                     }),
                 };
-                api.create(&PostParams::default(), &lease).await
+                async { api.create(&PostParams::default(), &lease(node?)).await }.await
             }
             other => other,
         };

@@ -98,14 +98,13 @@ impl NodeManager {
         let mut events = watcher(api, own).backoff(Patience::default()).boxed();
         self.begin(&mut events).await;
         let config = &self.context.config;
-        let leasing =
-            lease::keep(config.client.clone(), config.clock.clone(), config.node_name.clone(), self.node.clone());
-        tasks.spawn("node-lease", leasing);
+        tasks.spawn("node-lease", lease::keep(config.client.clone(), config.clock.clone(), config.node_name.clone()));
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
         let mut report_at = Instant::now() + REPORT_EVERY;
         let mut images_at = Some(Instant::now() + IMAGES_SETTLE);
+        let mut is_listed = true;
         loop {
             let heartbeat = report_at <= Instant::now();
             if heartbeat || images_at.is_some_and(|moment| moment <= Instant::now()) {
@@ -114,15 +113,14 @@ impl NodeManager {
             }
             self.look_at_runtime().await;
             let mut look_at = report_at;
-            let annotated = self.annotate().await;
-            match self.report(heartbeat).await.and(annotated) {
+            match self.write(heartbeat).await {
                 Ok(()) if heartbeat => {
                     report_at = Instant::now() + REPORT_EVERY;
                     look_at = report_at;
                 }
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the node's status or annotations cannot be written");
+                    tracing::warn!(%error, "the node cannot be written");
                     look_at = Instant::now() + Duration::from_secs(1);
                 }
             }
@@ -135,16 +133,13 @@ impl NodeManager {
             look_at = images_at.map_or(look_at, |moment| look_at.min(moment));
             tokio::select! {
                 Some(event) = events.next() => match event {
-                    Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => self.know(node),
-                    Ok(watcher::Event::Delete(_)) => {
-                        // Somebody deleted it, but it is here.
-                        self.node = None;
-                        match register(self.context.clone(), self.present_status()).await {
-                            Ok(node) => self.know(node),
-                            Err(error) => tracing::warn!(%error, "the node cannot be registered again"),
-                        }
+                    Ok(watcher::Event::Init) => is_listed = false,
+                    Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => {
+                        is_listed = true;
+                        self.know(node);
                     }
-                    Ok(_) => {}
+                    Ok(watcher::Event::InitDone) if is_listed => {}
+                    Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node = None,
                     Err(error) => tracing::debug!(%error, "the node cannot be watched"),
                 },
                 Ok(()) = self.link.changed() => self.see_link(),
@@ -224,6 +219,16 @@ impl NodeManager {
                 now: config.clock.now(),
             },
         )
+    }
+
+    /// Brings the API server's node in line with this one, which is here also where somebody has deleted it.
+    async fn write(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
+        if self.node.is_none() {
+            let node = register(self.context.clone(), self.present_status()).await?;
+            self.know(node);
+        }
+        let annotated = self.annotate().await;
+        self.report(heartbeat).await.and(annotated)
     }
 
     /// Writes those annotations that are the kubelet's and say something else.
