@@ -50,7 +50,7 @@ async fn a_lease_ends_alone() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path()).await;
     let mut leases = Vec::new();
-    for (key, seconds) in [("revoked", 1), ("long", 1000), ("short", 2)] {
+    for (key, seconds) in [("revoked", 3), ("long", 1000), ("short", 4)] {
         let lease = store.lease_grant(Duration::from_secs(seconds)).await.unwrap();
         store.txn(Txn { success: vec![put_op(key, "1", lease)], ..Txn::default() }).await.unwrap();
         leases.push(lease);
@@ -66,17 +66,17 @@ async fn a_lease_ends_alone() {
 async fn a_lease_that_is_kept_alive_gets_all_its_time_again() {
     let folder = tempfile::tempdir().unwrap();
     let store = open(folder.path()).await;
-    let ttl = Duration::from_secs(2);
+    let ttl = Duration::from_secs(5);
     let lease = store.lease_grant_as(4711, ttl).await.unwrap().id;
     assert_eq!(lease, 4711);
     assert!(matches!(store.lease_grant_as(4711, ttl).await, Err(StoreError::LeaseExists(4711))));
     store.txn(Txn { success: vec![put_op("a", "1", lease)], ..Txn::default() }).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let remaining = store.lease_remaining(lease).await.unwrap();
-    assert!(remaining <= Duration::from_millis(1100), "{remaining:?}");
+    assert!(remaining <= ttl - Duration::from_millis(900), "{remaining:?}");
     let kept = Instant::now();
     let granted = store.lease_keep_alive(lease).await.unwrap();
-    assert!(granted > Duration::from_millis(1500) && granted <= ttl, "{granted:?}");
+    assert!(granted > remaining && granted <= ttl, "{granted:?}");
     assert_eq!(next_end(&store).await, ["a"]);
     assert!(kept.elapsed() >= ttl, "it lived {:?}", kept.elapsed());
     assert!(matches!(store.lease_keep_alive(lease).await, Err(StoreError::LeaseNotFound(4711))));

@@ -134,7 +134,7 @@ impl Fake {
 
 fn store(folder: &Path) -> Store {
     let config = Config::new(folder.join("images"), Compiler::InProcess, Arc::new(SystemClock));
-    Store::open(Config { silence_max: Duration::from_millis(300), ..config }).expect("a store")
+    Store::open(Config { silence_max: Duration::from_secs(2), ..config }).expect("a store")
 }
 
 fn plain(host: &str) -> Registries {

@@ -21,6 +21,11 @@ fn containers_outlive_the_runtime_and_are_found_again() {
     };
     // As near to a kill as it gets in one process: nobody is told anything.
     first.shutdown_background();
+    let (log, begun) = (folder.path().join("logs/ends"), Instant::now());
+    while !fs::read_to_string(&log).is_ok_and(|said| said.contains("last words")) {
+        assert!(begun.elapsed() < DEADLINE, "it never ends");
+        std::thread::yield_now();
+    }
     std::thread::sleep(Duration::from_millis(600));
     let second = process();
     second.block_on(async {
@@ -67,7 +72,9 @@ async fn without_its_helper_a_container_ends_and_the_next_one_runs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn helpers_do_without_what_they_were_forked_from_and_the_next_one_is_forked_from_another() {
     let Some(node) = Node::new() else { return };
-    let container = node.start("first", &shell("trap 'exit 4' TERM; while true; do sleep 0.02; done")).await;
+    let container =
+        node.start("first", &shell("trap 'exit 4' TERM; echo ready; while true; do sleep 0.02; done")).await;
+    until("it hears signals", || Some(node.log("first")).filter(|said| said == "ready")).await;
     let status = fs::read_to_string(format!("/proc/{}/status", helper(&node).await)).expect("readable");
     let zygote = facts(&status)["PPid"].parse().ok().and_then(rustix::process::Pid::from_raw).expect("a process");
     rustix::process::kill_process(zygote, rustix::process::Signal::KILL).expect("killed");

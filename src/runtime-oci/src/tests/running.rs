@@ -170,7 +170,8 @@ async fn what_cannot_run_says_why_and_leaves_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_run_beside_the_program() {
     let Some(node) = Node::new() else { return };
-    let container = node.start("web", &shell("echo $$ > /pid; sleep 1000")).await;
+    let container = node.start("web", &shell("echo $$ > /pid; echo ready; sleep 1000")).await;
+    until("it has written", || Some(node.log("web")).filter(|said| said == "ready")).await;
     let exec = |words: &[&str], limit: Option<Duration>| {
         let words = words.iter().map(|word| (*word).to_owned()).collect();
         container.exec(words, limit)

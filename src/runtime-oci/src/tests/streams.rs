@@ -157,7 +157,9 @@ async fn clients_speak_with_a_containers_own_program() {
         }
         if once {
             assert_eq!(ended(&container).await.code, 0);
-            assert_eq!(node.log(name), "heard one\naside\nover");
+            // Between two streams there is no order.
+            let log = node.log(name);
+            assert!(["heard one\naside\nover", "heard one\nover\naside"].contains(&log.as_str()), "{log}");
         } else {
             assert!(container.exited().borrow().is_none(), "it waits for others");
         }

@@ -1,5 +1,7 @@
 //! HTTP components.
 
+use std::collections::BTreeSet;
+
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,7 +101,8 @@ async fn requests_run_beside_each_other_and_those_under_way_are_finished() {
     }
     assert!(begun.elapsed() < Duration::from_secs(3), "twenty sleep at once: {:?}", begun.elapsed());
 
-    let last = tokio::spawn(get(address, "/sleep/500"));
+    until("the twenty are gone", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
+    let last = tokio::spawn(get(address, "/sleep/3000"));
     let mut runtime = node.cri.runtime.clone();
     until("the request runs", || async { (node.memory_of(&id).await > 0).then_some(()) }).await;
     let request = v1::StopContainerRequest { container_id: id.clone(), timeout: 20 };
@@ -187,10 +190,12 @@ async fn an_instance_serves_as_many_requests_as_the_pod_allows_and_then_goes() {
     let ip = node.sandbox_status(&sandbox).await.expect("a status").network.expect("a network").ip;
     let address = SocketAddr::new(ip.parse().expect("an address"), 8080);
     let id = node.run(&sandbox, container("web", &image, &[])).await;
-    for count in ["1\n", "2\n", "3\n", "1\n"] {
-        assert_eq!(get(address, "/count").await, Some((200, count.to_owned())));
+    // An instance has answered a moment before it is free, and a request in between gets another.
+    let mut counts = BTreeSet::new();
+    for _ in 0..20 {
+        counts.insert(get(address, "/count").await.expect("an answer").1);
     }
-    assert!(node.memory_of(&id).await > 0, "the last one waits for another request");
+    assert_eq!(Vec::from_iter(counts), ["1\n", "2\n", "3\n"]);
     until("it goes when none comes", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));
     node.stop(&id, 5).await;
