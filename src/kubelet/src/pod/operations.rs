@@ -278,12 +278,11 @@ pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
 }
 
 /// Removes a container that has ended, with its log.
-pub async fn remove_container(context: &Context, container: ObservedContainer) {
+pub async fn remove_container(context: &Context, container: &ObservedContainer) -> Result<(), tonic::Status> {
     let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
-    match context.cri.runtime.clone().remove_container(request).await {
-        Ok(_) => context.rotation.remove(&container.log_path).await,
-        Err(status) => tracing::debug!(%status, id = container.id, "an ended container cannot be removed"),
-    }
+    absent_is_fine(context.cri.runtime.clone().remove_container(request).await)?;
+    context.rotation.remove(&container.log_path).await;
+    Ok(())
 }
 
 /// Removes a sandbox that nothing is in.

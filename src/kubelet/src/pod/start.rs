@@ -56,20 +56,32 @@ pub struct StartError {
     pub reason: &'static str,
     /// What a person reads.
     pub message: String,
-    /// The runtime is not there: it is tried again when it is back.
-    pub runtime_away: bool,
+    /// The runtime has not answered.
+    pub runtime_away: Option<Away>,
     /// What the runtime has of it: a container that has ended.
     pub ended: Option<Box<ObservedContainer>>,
 }
 
+/// How a runtime does not answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Away {
+    /// It was not there.
+    Before,
+    /// It went while it was asked, and perhaps for that reason.
+    During,
+}
+
 impl StartError {
     fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), runtime_away: false, ended: None }
+        Self { reason, message: message.into(), runtime_away: None, ended: None }
     }
 
     fn of_runtime(reason: &'static str, status: &tonic::Status) -> Self {
-        // Only what went wrong on this side has a source: a connection that breaks during a call has any code.
-        let runtime_away = status.code() == tonic::Code::Unavailable || status.source().is_some();
+        let runtime_away = match status.code() {
+            tonic::Code::Unavailable => Some(Away::Before),
+            // Only what went wrong on this side has a source: a connection that breaks has any code.
+            _ => status.source().map(|_| Away::During),
+        };
         Self { runtime_away, ..Self::new(reason, status.message()) }
     }
 }
@@ -167,7 +179,7 @@ impl Run {
 
     /// Says why it was not started.
     async fn failed(&self, mut error: StartError) -> StartError {
-        if !error.runtime_away {
+        if error.runtime_away.is_none() {
             error.message = wasm_image::explain(&self.cri, &self.image, error.message).await;
             let message = format!("Error: {}", error.message);
             self.recorder.container(&self.pod, &self.container, Severity::Warning, "Failed", message);
@@ -274,7 +286,7 @@ mod tests {
         let mut runtime = cri::connect(&socket).runtime;
         let call = runtime.start_container(v1::StartContainerRequest { container_id: "the-id".to_owned() });
         let status = tokio::join!(call, dying).0.expect_err("nobody has answered");
-        assert!(StartError::of_runtime("RunContainerError", &status).runtime_away, "{status:?}");
-        assert!(!StartError::of_runtime("RunContainerError", &tonic::Status::unknown("no")).runtime_away);
+        assert_eq!(StartError::of_runtime("RunContainerError", &status).runtime_away, Some(Away::During), "{status:?}");
+        assert_eq!(StartError::of_runtime("RunContainerError", &tonic::Status::unknown("no")).runtime_away, None);
     }
 }

@@ -84,6 +84,8 @@ pub struct Worker {
     objects: Arc<PodObjects>,
     images: HashMap<String, Image>,
     starting: HashSet<String>,
+    /// Containers (by name) during whose start the runtime went, until they run.
+    broken_off: HashSet<String>,
     killing: HashSet<String>,
     /// Containers (by name) that were stopped in order to be started again, until they are.
     restarting: HashSet<String>,
@@ -189,6 +191,7 @@ impl Worker {
             objects: Arc::default(),
             images: HashMap::new(),
             starting: HashSet::new(),
+            broken_off: HashSet::new(),
             killing: HashSet::new(),
             restarting: HashSet::new(),
             retries: HashMap::new(),
@@ -275,7 +278,6 @@ impl Worker {
                 News::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
                 News::Listed(observed) => {
                     self.observed.replace(*observed);
-                    self.given_up.clear();
                     // The runtime is back: what it refused when it was away is tried at once.
                     self.sandbox.not_before = None;
                     self.retries.retain(|_, (_, failures)| *failures > 0);

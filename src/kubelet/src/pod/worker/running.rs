@@ -17,7 +17,7 @@ use crate::{
         operations::{self, Done},
         resources::{Whole, inherited},
         restart::failed_at,
-        start::{self, Start, StartError},
+        start::{self, Away, Start, StartError},
         stop,
         traits::{PodExt, as_container},
     },
@@ -354,12 +354,16 @@ impl Worker {
                 self.retries.remove(&name);
                 self.waiting.remove(&name);
                 self.restarting.remove(&name);
+                self.broken_off.remove(&name);
                 if container.phase == Phase::Running {
                     self.context.rotation.watch(&container.id, &container.log_path);
                 }
                 self.observed.merge_container(container);
             }
-            Err(error) if error.runtime_away => {
+            // The second start in a row that the runtime dies in is suspected, and backs off.
+            Err(StartError { runtime_away: Some(away), .. })
+                if away == Away::Before || self.broken_off.insert(name.clone()) =>
+            {
                 // It is tried when the runtime is back, and in any case soon.
                 self.retries.insert(name, (Instant::now() + Duration::from_secs(1), 0));
             }
@@ -394,7 +398,12 @@ impl Worker {
         self.starting.insert(container.name.clone());
         let (context, name) = (self.context.clone(), container.name.clone());
         self.operations.spawn(async move {
-            operations::remove_container(&context, container).await;
+            let mut failures = 0;
+            while let Err(status) = operations::remove_container(&context, &container).await {
+                tracing::warn!(%status, id = container.id, "a container whose start broke off cannot be removed");
+                tokio::time::sleep(operations::growing(failures)).await;
+                failures += 1;
+            }
             Done::WayCleared(name)
         });
     }
@@ -403,7 +412,9 @@ impl Worker {
         self.observed.forget_container(&container.id);
         let context = self.context.clone();
         self.operations.spawn(async move {
-            operations::remove_container(&context, container).await;
+            if let Err(status) = operations::remove_container(&context, &container).await {
+                tracing::debug!(%status, id = container.id, "an ended container cannot be removed");
+            }
             Done::Tidied
         });
     }
