@@ -11,6 +11,7 @@ mod cluster;
 mod configuration;
 mod conformance;
 mod containerd;
+mod control_plane;
 mod crashes;
 mod cri_client;
 mod deaths;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use component_base::events;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::{
-    Api, Client, Resource,
+    Api, Client, Resource, ResourceExt,
     api::{DeleteParams, ObjectMeta, Patch, PatchParams, PostParams},
     runtime::events::{Event, EventType, Recorder, Reporter},
 };
@@ -121,18 +121,24 @@ impl Binder {
     }
 
     /// Has the volumes of `pod` bound for `node`: to volumes that are there, or by telling the provisioner the node.
+    ///
+    /// Only what is still as it was `known` is changed: a decision for another pod may be on its way there.
     pub fn prepare_volumes(&self, pod: Arc<PodInfo>, node: String, steps: &[Step], known: &Volumes) {
         for step in steps {
             let step = step.clone();
             let (client, pod, node, outcomes) = (self.client.clone(), pod.clone(), node.clone(), self.outcomes.clone());
             let (Step::Bind { claim, .. } | Step::Provision { claim }) = &step;
-            let claim_uid =
-                known.claims.get(&(pod.namespace.clone(), claim.clone())).and_then(|claim| claim.metadata.uid.clone());
+            let claim = known.claims.get(&(pod.namespace.clone(), claim.clone()));
+            let claim_uid = claim.and_then(ResourceExt::uid);
+            let version = match &step {
+                Step::Provision { .. } => claim.and_then(ResourceExt::resource_version),
+                Step::Bind { volume, .. } => known.volumes.get(volume).and_then(ResourceExt::resource_version),
+            };
             tokio::spawn(async move {
                 let done = match &step {
                     Step::Provision { claim } => {
                         let annotations = json!({"volume.kubernetes.io/selected-node": node});
-                        let patch = json!({"metadata": {"uid": claim_uid, "annotations": annotations}});
+                        let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
                         let api: Api<PersistentVolumeClaim> = Api::namespaced(client, &pod.namespace);
                         api.patch(claim, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
                     }
@@ -140,7 +146,8 @@ impl Binder {
                         let reference = json!({"kind": "PersistentVolumeClaim", "apiVersion": "v1",
                             "namespace": pod.namespace, "name": claim, "uid": claim_uid});
                         let annotations = json!({"pv.kubernetes.io/bound-by-controller": "yes"});
-                        let patch = json!({"metadata": {"annotations": annotations}, "spec": {"claimRef": reference}});
+                        let metadata = json!({"resourceVersion": version, "annotations": annotations});
+                        let patch = json!({"metadata": metadata, "spec": {"claimRef": reference}});
                         let api: Api<PersistentVolume> = Api::all(client);
                         api.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
                     }

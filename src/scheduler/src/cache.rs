@@ -120,6 +120,11 @@ impl Cache {
         self.nodes.get(name).filter(|node| node.exists)
     }
 
+    /// A pod that counts at a node, as it was then.
+    pub fn pod(&self, uid: &str) -> Option<&Arc<PodInfo>> {
+        self.nodes.get(self.node_of.get(uid)?)?.pods.get(uid)
+    }
+
     /// The labels of a namespace.
     pub fn namespace(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
@@ -148,9 +153,10 @@ impl Cache {
         }
     }
 
-    /// Takes in the labels of a namespace.
-    pub fn set_namespace(&mut self, namespace: &Namespace) {
-        self.namespaces.insert(namespace.name_any(), namespace.labels().clone());
+    /// Takes in the labels of a namespace; whether they are news.
+    pub fn set_namespace(&mut self, namespace: &Namespace) -> bool {
+        let before = self.namespaces.insert(namespace.name_any(), namespace.labels().clone());
+        before.as_ref() != Some(namespace.labels())
     }
 
     /// Forgets a namespace.
@@ -204,11 +210,11 @@ impl Cache {
         info.or_insert_with(|| NodeInfo { name: node.to_owned(), ..NodeInfo::default() }).add(pod);
     }
 
-    /// Counts a pod nowhere any more; whether it counted anywhere.
+    /// Counts a pod nowhere any more; whether it counted anywhere, or room was kept for it.
     pub fn forget(&mut self, uid: &str) -> bool {
         self.leaving.remove(uid);
-        self.nominated.remove(uid);
-        let Some(name) = self.node_of.remove(uid) else { return false };
+        let was_nominated = self.nominated.remove(uid).is_some();
+        let Some(name) = self.node_of.remove(uid) else { return was_nominated };
         if let Some(node) = self.nodes.get_mut(&name) {
             node.remove(uid);
             if !node.exists && node.pods.is_empty() {

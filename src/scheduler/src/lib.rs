@@ -27,15 +27,8 @@ use std::{
 };
 
 use component_base::Tasks;
-use futures::{FutureExt, StreamExt, stream};
-use k8s_openapi::api::{
-    apps::v1::{ReplicaSet, StatefulSet},
-    core::v1::{Namespace, Node, PersistentVolume, PersistentVolumeClaim, Pod, ReplicationController, Service},
-    policy::v1::PodDisruptionBudget,
-    resource::v1::{DeviceClass, ResourceClaim, ResourceSlice},
-    storage::v1::{CSIDriver, CSINode, CSIStorageCapacity, StorageClass},
-};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use futures::{FutureExt, StreamExt};
+use k8s_openapi::api::core::v1::{Node, Pod};
 use kube::{ResourceExt, runtime::watcher::Event};
 use tokio::sync::mpsc;
 
@@ -49,7 +42,7 @@ use crate::{
     },
     pod::PodInfo,
     queue::Queue,
-    watching::{Told, keep, key_of, watch},
+    watching::{Source, Told, everything, key_of},
 };
 
 /// How long a pod's volumes may take to be bound before another node is tried.
@@ -114,63 +107,8 @@ impl Scheduler {
     }
 
     async fn run(mut self) {
-        let client = &self.client;
-        let mut events = stream::select_all([
-            watch::<Pod>(client, Told::Pod),
-            watch::<Node>(client, Told::Node),
-            watch::<Namespace>(client, Told::Namespace),
-            watch::<PersistentVolumeClaim>(client, Told::Claim),
-            watch::<ResourceClaim>(client, Told::DeviceClaim),
-            keep(
-                client,
-                true,
-                |cache| &mut cache.volumes.volumes,
-                |volume: PersistentVolume| (volume.name_any(), volume),
-            ),
-            keep(client, true, |cache| &mut cache.volumes.classes, |class: StorageClass| (class.name_any(), class)),
-            keep(client, true, |cache| &mut cache.volumes.csi_nodes, |node: CSINode| (node.name_any(), node)),
-            keep(client, true, |cache| &mut cache.volumes.drivers, |driver: CSIDriver| (driver.name_any(), driver)),
-            keep(
-                client,
-                true,
-                |cache| &mut cache.volumes.capacities,
-                |capacity: CSIStorageCapacity| (key_of(&capacity), capacity),
-            ),
-            keep(client, true, |cache| &mut cache.devices.classes, |class: DeviceClass| (class.name_any(), class)),
-            keep(client, true, |cache| &mut cache.devices.slices, |slice: ResourceSlice| (slice.name_any(), slice)),
-            keep(client, false, |cache| &mut cache.budgets, |budget: PodDisruptionBudget| (key_of(&budget), budget)),
-            keep(
-                client,
-                false,
-                |cache| &mut cache.alike.services,
-                |service: Service| (key_of(&service), service.spec.and_then(|spec| spec.selector).unwrap_or_default()),
-            ),
-            keep(
-                client,
-                false,
-                |cache| &mut cache.alike.replica_sets,
-                |set: ReplicaSet| {
-                    (set.uid().unwrap_or_default(), set.spec.map(|spec| spec.selector).unwrap_or_default())
-                },
-            ),
-            keep(
-                client,
-                false,
-                |cache| &mut cache.alike.stateful_sets,
-                |set: StatefulSet| {
-                    (set.uid().unwrap_or_default(), set.spec.map(|spec| spec.selector).unwrap_or_default())
-                },
-            ),
-            keep(
-                client,
-                false,
-                |cache| &mut cache.alike.replication_controllers,
-                |controller: ReplicationController| {
-                    let match_labels = controller.spec.as_ref().and_then(|spec| spec.selector.clone());
-                    (controller.uid().unwrap_or_default(), LabelSelector { match_labels, match_expressions: None })
-                },
-            ),
-        ]);
+        let source = Source::new(self.client.clone());
+        let mut events = everything(&source);
         loop {
             // All that is known already counts before anyone's turn.
             while let Some(Some(event)) = events.next().now_or_never() {
@@ -178,6 +116,11 @@ impl Scheduler {
             }
             while let Ok(outcome) = self.outcomes.try_recv() {
                 self.settle(&outcome);
+            }
+            if !source.is_listed() {
+                let Some(event) = events.next().await else { return };
+                self.take_in(event);
+                continue;
             }
             if let Some(pod) = self.queue.pop(Instant::now()) {
                 self.schedule(&pod);
@@ -205,19 +148,20 @@ impl Scheduler {
                     self.binder.bind(pod.clone(), node, devices);
                 } else {
                     self.binder.prepare_volumes(pod.clone(), node.clone(), &volumes, &self.cache.volumes);
+                    self.cache.volumes.decide(pod, &volumes);
                     let until = Instant::now() + VOLUMES_BOUND_WITHIN;
                     self.waiting.insert(pod.uid.clone(), Waiting { pod: pod.clone(), node, devices, until });
                 }
             }
             Decision::Nowhere { message, expects_room, release } => {
-                self.queue.failed(&pod.uid, false, Instant::now());
                 if let Some(claim) = release {
                     self.binder.release(pod.clone(), claim);
                 }
                 let nominated = self.cache.nominated_node(pod).filter(|_| expects_room).map(str::to_owned);
                 if nominated.is_none() {
-                    self.cache.nominate(pod.clone(), None);
+                    self.end_nomination(pod);
                 }
+                self.queue.failed(&pod.uid, false, Instant::now());
                 self.binder.report(pod.clone(), Unplaced { reason: "Unschedulable", message, nominated });
             }
             Decision::Preempt { node, victims, message } => {
@@ -238,16 +182,32 @@ impl Scheduler {
     /// What the API server did not do.
     fn settle(&mut self, outcome: &Outcome) {
         match outcome {
-            Outcome::Failed { uid } => {
-                self.waiting.remove(uid);
-                self.cache.forget(uid);
-                self.cache.devices.forget(uid);
-                self.queue.failed(uid, true, Instant::now());
-            }
+            // Its answer was lost, but it was done.
+            Outcome::Failed { uid } if self.cache.pod(uid).is_some_and(|pod| pod.node_name().is_some()) => {}
+            Outcome::Failed { uid } => self.take_back(uid, Instant::now()),
             Outcome::Stays { uid } => {
                 self.cache.stays(uid);
                 self.queue.something_changed(Instant::now());
             }
+        }
+    }
+
+    /// Undoes what was decided for a pod, which is tried anew.
+    fn take_back(&mut self, uid: &str, now: Instant) {
+        self.waiting.remove(uid);
+        self.cache.volumes.forget(uid);
+        self.cache.devices.forget(uid);
+        if self.cache.forget(uid) {
+            self.queue.something_changed(now);
+        }
+        self.queue.failed(uid, true, now);
+    }
+
+    /// No room is kept for a pod any more.
+    fn end_nomination(&mut self, pod: &Arc<PodInfo>) {
+        if self.cache.nominated_node(pod).is_some() {
+            self.cache.nominate(pod.clone(), None);
+            self.queue.something_changed(Instant::now());
         }
     }
 
@@ -256,7 +216,9 @@ impl Scheduler {
             Told::Pod(event) => self.take_in_pod(event),
             Told::Node(event) => self.take_in_node(event),
             Told::Namespace(Event::Apply(namespace) | Event::InitApply(namespace)) => {
-                self.cache.set_namespace(&namespace);
+                if self.cache.set_namespace(&namespace) {
+                    self.queue.something_changed(Instant::now());
+                }
             }
             Told::Namespace(Event::Delete(namespace)) => self.cache.remove_namespace(&namespace.name_any()),
             Told::Namespace(Event::Init | Event::InitDone) => {}
@@ -296,6 +258,7 @@ impl Scheduler {
             Told::Remember { take_in, makes_room } => {
                 take_in(&mut self.cache);
                 if makes_room {
+                    self.bind_waiting();
                     self.queue.something_changed(Instant::now());
                 }
             }
@@ -303,32 +266,23 @@ impl Scheduler {
         }
     }
 
-    /// Binds the pods whose volumes are bound by now.
+    /// Binds the pods whose volumes are bound by now, unless that was done for another pod on another node.
     fn bind_waiting(&mut self) {
         let volumes = &self.cache.volumes;
-        let ready: Vec<String> = self
-            .waiting
-            .iter()
-            .filter(|(_, waiting)| volumes.all_bound(&waiting.pod))
-            .map(|(uid, _)| uid.clone())
-            .collect();
-        for uid in ready {
-            if let Some(Waiting { pod, node, devices, .. }) = self.waiting.remove(&uid) {
+        let bound = self.waiting.extract_if(|_, waiting| volumes.all_bound(&waiting.pod));
+        for (uid, Waiting { pod, node, devices, .. }) in bound.collect::<Vec<_>>() {
+            if self.cache.node(&node).is_some_and(|node| self.cache.volumes.all_reach(&pod, node)) {
                 self.binder.bind(pod, node, devices);
+            } else {
+                self.take_back(&uid, Instant::now());
             }
         }
     }
 
     /// Tries those anew whose volumes took too long.
     fn give_up_waiting(&mut self, now: Instant) {
-        let late: Vec<String> =
-            self.waiting.iter().filter(|(_, waiting)| waiting.until <= now).map(|(uid, _)| uid.clone()).collect();
-        for uid in late {
-            self.waiting.remove(&uid);
-            self.cache.forget(&uid);
-            self.cache.devices.forget(&uid);
-            self.queue.failed(&uid, true, now);
-        }
+        let late: Vec<_> = self.waiting.extract_if(|_, waiting| waiting.until <= now).collect();
+        late.iter().for_each(|(uid, _)| self.take_back(uid, now));
     }
 
     fn take_in_pod(&mut self, event: Event<Pod>) {
@@ -355,12 +309,20 @@ impl Scheduler {
         match pod.node_name() {
             Some(node) => {
                 self.queue.remove(&pod.uid);
-                let node = node.to_owned();
-                self.cache.place(&node, pod);
+                self.waiting.remove(&pod.uid);
+                self.cache.volumes.forget(&pod.uid);
+                match self.cache.pod(&pod.uid) {
+                    Some(before) if before.labels != pod.labels || before.requests != pod.requests => {
+                        self.queue.something_changed(Instant::now());
+                    }
+                    Some(before) if before.node_name().is_some() && before.terminating() == pod.terminating() => {}
+                    _ => self.queue.company_changed(Instant::now()),
+                }
+                self.cache.place(node, pod.clone());
             }
             None if pod.terminating() => {
                 self.queue.remove(&pod.uid);
-                self.cache.nominate(pod, None);
+                self.end_nomination(&pod);
             }
             None if is_ours(&pod) && !dynamic_resources::are_there(&pod, &self.cache.devices) => {
                 self.held.insert(pod.uid.clone(), pod);
@@ -375,6 +337,7 @@ impl Scheduler {
         self.held.remove(uid);
         self.known_pods.remove(uid);
         self.queue.remove(uid);
+        self.cache.volumes.forget(uid);
         self.cache.devices.forget(uid);
         if self.cache.forget(uid) {
             self.queue.something_changed(Instant::now());

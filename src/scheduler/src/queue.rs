@@ -3,7 +3,7 @@
 
 use std::{
     cmp::{Ordering, Reverse},
-    collections::{BinaryHeap, HashMap},
+    collections::{BinaryHeap, HashMap, HashSet},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -37,6 +37,16 @@ struct Waiting {
     ticket: u64,
 }
 
+impl Waiting {
+    /// Has one that found no node back off; until when.
+    fn try_again(&mut self) -> Option<Reverse<(Instant, String)>> {
+        (self.place == Place::Unschedulable).then(|| {
+            self.place = Place::BackingOff;
+            Reverse((self.until, self.pod.uid.clone()))
+        })
+    }
+}
+
 #[derive(Debug, PartialEq, Eq)]
 struct InLine {
     priority: i32,
@@ -62,6 +72,8 @@ pub struct Queue {
     pods: HashMap<String, Waiting>,
     active: BinaryHeap<InLine>,
     backing_off: BinaryHeap<Reverse<(Instant, String)>>,
+    /// Those that found no node, and for which one more pod somewhere may change that.
+    need_company: HashSet<String>,
     next_ticket: u64,
 }
 
@@ -91,6 +103,7 @@ impl Queue {
     /// Forgets a pod.
     pub fn remove(&mut self, uid: &str) {
         self.pods.remove(uid);
+        self.need_company.remove(uid);
     }
 
     /// The pod whose turn it is.
@@ -114,17 +127,22 @@ impl Queue {
         waiting.place = if retry { Place::BackingOff } else { Place::Unschedulable };
         if retry {
             self.backing_off.push(Reverse((waiting.until, uid.to_owned())));
+        } else if !waiting.pod.affinity().is_empty() || !waiting.pod.spread().is_empty() {
+            self.need_company.insert(uid.to_owned());
         }
     }
 
     /// Something changed that may make room: every pod is tried again, each after its back-off.
     pub fn something_changed(&mut self, now: Instant) {
-        for (uid, waiting) in &mut self.pods {
-            if waiting.place == Place::Unschedulable {
-                waiting.place = Place::BackingOff;
-                self.backing_off.push(Reverse((waiting.until, uid.clone())));
-            }
-        }
+        self.need_company.clear();
+        self.backing_off.extend(self.pods.values_mut().filter_map(Waiting::try_again));
+        self.wake(now);
+    }
+
+    /// A pod has come to a node, or begins to leave it. That makes no room, but others may want to be near it, or evenly spread.
+    pub fn company_changed(&mut self, now: Instant) {
+        let again = self.need_company.drain().filter_map(|uid| self.pods.get_mut(&uid)?.try_again());
+        self.backing_off.extend(again);
         self.wake(now);
     }
 

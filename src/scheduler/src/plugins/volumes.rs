@@ -3,7 +3,10 @@
 //! A claim that waits for its first consumer is bound when the pod's node is decided: to a volume that fits there, or to one
 //! that the provisioner makes when it is told the node.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    sync::Arc,
+};
 
 use apimachinery::quantity::Quantity as Amount;
 use component_base::local_volumes;
@@ -50,6 +53,8 @@ pub struct Volumes {
     pub drivers: HashMap<String, CSIDriver>,
     /// How much drivers have left, by namespace and name.
     pub capacities: HashMap<(String, String), CSIStorageCapacity>,
+    /// Volumes that were decided for a claim and may not say so yet, by name: the pod, and its claim.
+    decided: HashMap<String, (Arc<PodInfo>, String)>,
 }
 
 /// What has to be done before a pod can be bound.
@@ -70,6 +75,20 @@ pub enum Step {
 }
 
 impl Volumes {
+    /// The volumes of these steps are not for other claims any more.
+    pub fn decide(&mut self, pod: &Arc<PodInfo>, steps: &[Step]) {
+        for step in steps {
+            if let Step::Bind { volume, claim } = step {
+                self.decided.insert(volume.clone(), (pod.clone(), claim.clone()));
+            }
+        }
+    }
+
+    /// What was decided for a pod is done, or will not be.
+    pub fn forget(&mut self, uid: &str) {
+        self.decided.retain(|_, (pod, _)| pod.uid != uid);
+    }
+
     fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
         self.claims.get(&(namespace.to_owned(), name.to_owned()))
     }
@@ -98,9 +117,19 @@ impl Volumes {
         })
     }
 
-    /// Whether all claims of a pod are bound.
+    fn bound_to(&self, namespace: &str, claim: &str) -> Option<&PersistentVolume> {
+        self.volumes.get(volume_name(self.claim(namespace, claim).filter(|claim| is_bound(claim))?)?)
+    }
+
+    /// Whether all claims of a pod are bound, to volumes that are known.
     pub fn all_bound(&self, pod: &PodInfo) -> bool {
-        claim_names(pod).iter().all(|(name, _)| self.claim(&pod.namespace, name).is_some_and(is_bound))
+        claim_names(pod).iter().all(|(name, _)| self.bound_to(&pod.namespace, name).is_some())
+    }
+
+    /// Whether all of these can be used on `node`.
+    pub fn all_reach(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
+        let claims = claim_names(pod);
+        claims.iter().filter_map(|(name, _)| self.bound_to(&pod.namespace, name)).all(|volume| reaches(volume, node))
     }
 }
 
@@ -331,7 +360,10 @@ fn find<'v>(
         amount(spec.and_then(|spec| spec.capacity.as_ref()).and_then(|capacity| capacity.get("storage")))
     };
     let meant_for = |volume: &PersistentVolume| {
-        let reference = volume.spec.as_ref()?.claim_ref.as_ref()?;
+        let Some(reference) = &volume.spec.as_ref()?.claim_ref else {
+            let (pod, name) = volumes.decided.get(volume.metadata.name.as_ref()?)?;
+            return Some(*name == claim.name_any() && claim.metadata.namespace.as_ref() == Some(&pod.namespace));
+        };
         let same = reference.name.as_deref() == Some(&claim.name_any())
             && reference.namespace.as_deref() == claim.metadata.namespace.as_deref()
             && reference.uid.as_ref().is_none_or(|uid| claim.metadata.uid.as_ref() == Some(uid));

@@ -1,0 +1,90 @@
+//! Scheduler and controllers, where it matters in which order they hear of things. Nodes are objects here, without a kubelet.
+
+use serde_json::{Value, json};
+
+use crate::cluster::Cluster;
+
+fn server() -> Cluster {
+    let cluster = Cluster::server();
+    cluster.wait_for("create", "serviceaccount/default");
+    cluster
+}
+
+fn create(cluster: &Cluster, objects: impl IntoIterator<Item = Value>) {
+    let list = json!({"apiVersion": "v1", "kind": "List", "items": Vec::from_iter(objects)});
+    cluster.kubectl_with(&["create", "--validate=false", "-f", "-"], &list.to_string());
+}
+
+/// A node with room for so many pods, whose condition `Ready` has that status.
+fn node(name: &str, pods: u32, ready: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
+        "status": {"allocatable": {"pods": pods.to_string()}, "conditions": [{"type": "Ready", "status": ready}]}})
+}
+
+/// A pod with its name as label `app`, and with `spec` besides its container.
+fn pod(name: &str, mut spec: Value) -> Value {
+    spec["containers"] = json!([{"name": "c", "image": "i"}]);
+    json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec})
+}
+
+/// Waits for something that comes at once, and that the look at a silent node after fifty seconds would bring too.
+fn soon(cluster: &Cluster, condition: &str, object: &str) {
+    cluster.kubectl(&["wait", "--for", condition, object, "--timeout=30s"]);
+}
+
+#[test]
+fn a_pod_that_waits_for_others_is_tried_again_when_they_come_or_change() {
+    let cluster = server();
+    let term = |app: &str| {
+        json!({"requiredDuringSchedulingIgnoredDuringExecution": [
+            {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": app}}}]})
+    };
+    create(&cluster, [node("a", 9, "True"), pod("first", json!({}))]);
+    cluster.wait_for("condition=PodScheduled", "pod/first");
+    create(&cluster, [pod("web", json!({"affinity": {"podAffinity": term("db")}}))]);
+    cluster.wait_for("condition=PodScheduled=False", "pod/web");
+    create(&cluster, [pod("db", json!({}))]);
+    soon(&cluster, "condition=PodScheduled", "pod/web");
+    create(&cluster, [pod("shy", json!({"affinity": {"podAntiAffinity": term("db")}}))]);
+    cluster.wait_for("condition=PodScheduled=False", "pod/shy");
+    cluster.kubectl(&["label", "pod", "db", "app-"]);
+    soon(&cluster, "condition=PodScheduled", "pod/shy");
+}
+
+#[test]
+fn pods_that_are_decided_at_once_get_a_volume_each() {
+    let cluster = server();
+    let names = ["one", "two", "three", "four"];
+    let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "disks"},
+        "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"});
+    let volume_and_claim = |name: &str| {
+        let (size, modes) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
+        [
+            json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name},
+                "spec": {"storageClassName": "disks", "accessModes": modes, "capacity": size, "hostPath": {"path": "/disk"}}}),
+            json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": name},
+                "spec": {"storageClassName": "disks", "accessModes": modes, "resources": {"requests": size}}}),
+        ]
+    };
+    create(&cluster, [class].into_iter().chain(names.into_iter().flat_map(volume_and_claim)));
+    let user = |name| pod(name, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]}));
+    create(&cluster, names.map(user));
+    cluster.wait_for("condition=PodScheduled=False", "pod/four");
+    create(&cluster, [node("a", 9, "True")]);
+    names.iter().for_each(|name| soon(&cluster, "condition=PodScheduled", &format!("pod/{name}")));
+}
+
+#[test]
+fn a_new_leader_places_nothing_before_it_knows_all_pods() {
+    let mut cluster = server();
+    // More than a page of a list, and the one that does not fit is on the first.
+    let full = (0..510).map(|number| pod(&format!("placed-{number}"), json!({"nodeName": "a"})));
+    create(&cluster, [node("a", 510, "True")].into_iter().chain(full));
+    for late in ["late-1", "late-2", "late-3"] {
+        create(&cluster, [pod(late, json!({}))]);
+        cluster.wait_for("condition=PodScheduled=False", &format!("pod/{late}"));
+        assert_eq!(cluster.field("pod/late-1", ".spec.nodeName"), "", "the node is full");
+        cluster.kill();
+        cluster.start();
+    }
+}
