@@ -27,6 +27,11 @@ fn pod(name: &str, mut spec: Value) -> Value {
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec})
 }
 
+fn set_status(cluster: &Cluster, object: &str, status: &Value) {
+    let patch = json!({"status": status}).to_string();
+    cluster.kubectl(&["patch", object, "--subresource=status", "--patch", &patch]);
+}
+
 /// Waits for something that comes at once, and that the look at a silent node after fifty seconds would bring too.
 fn soon(cluster: &Cluster, condition: &str, object: &str) {
     cluster.kubectl(&["wait", "--for", condition, object, "--timeout=30s"]);
@@ -87,4 +92,30 @@ fn a_new_leader_places_nothing_before_it_knows_all_pods() {
         cluster.kill();
         cluster.start();
     }
+}
+
+#[test]
+fn pods_are_driven_off_a_node_that_stays_away_when_the_others_come_back() {
+    let cluster = server();
+    let taint = |effect: &str| format!("jsonpath={{.spec.taints[?(@.effect==\"{effect}\")].key}}");
+    create(&cluster, [node("comes-back", 9, "False"), node("stays-away", 9, "False")]);
+    // By its older name for this the controller shows that it has seen the node, at a time when none was ready.
+    cluster.kubectl(&["label", "node", "stays-away", "kubernetes.io/os=linux"]);
+    cluster.wait_for(r"jsonpath={.metadata.labels.beta\.kubernetes\.io/os}", "node/stays-away");
+    assert_eq!(cluster.kubectl(&["get", "node/stays-away", "-o", &taint("NoExecute")]), "");
+    set_status(&cluster, "node/comes-back", &json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+    soon(&cluster, &taint("NoExecute"), "node/stays-away");
+}
+
+#[test]
+fn pods_of_a_silent_node_that_the_last_leader_did_not_get_to_are_not_ready() {
+    let cluster = server();
+    create(&cluster, [node("a", 9, "True"), pod("p", json!({"nodeName": "a"}))]);
+    set_status(&cluster, "pod/p", &json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+    set_status(
+        &cluster,
+        "node/a",
+        &json!({"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}),
+    );
+    soon(&cluster, "condition=Ready=False", "pod/p");
 }

@@ -29,6 +29,15 @@ const LEASES: &str = "kube-node-lease";
 /// The index of pods by the node they are bound to.
 pub(crate) const BY_NODE: &str = "node";
 
+/// Whom to look at.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Turn {
+    /// The node of that name.
+    Node(String),
+    /// All that are not ready: whether pods are driven off them depends on how the others are.
+    NotReady,
+}
+
 /// When a node was last heard.
 #[derive(Debug, Clone, PartialEq)]
 struct Heard {
@@ -38,6 +47,7 @@ struct Heard {
 }
 
 struct Controller {
+    queue: Queue<Turn>,
     nodes: Objects<Node>,
     pods: Objects<Pod>,
     leases: Informer<Lease>,
@@ -61,14 +71,21 @@ pub fn start(context: &Context) {
     index_by_node(&pods);
     let queue = Queue::new(context.clock.clone());
     let of_node = queue.clone();
-    nodes.on_change(move |change| of_node.add(change.object().name_any()));
+    nodes.on_change(move |change| {
+        of_node.add(Turn::Node(change.object().name_any()));
+        let counts_as = |node: &Node| (plan::readiness(node) == "True", plan::zone(node));
+        if change.old.as_deref().map(counts_as) != change.new.as_deref().map(counts_as) {
+            of_node.add(Turn::NotReady);
+        }
+    });
     let of_lease = queue.clone();
     leases.on_change(move |change| {
         if change.object().namespace().as_deref() == Some(LEASES) {
-            of_lease.add(change.object().name_any());
+            of_lease.add(Turn::Node(change.object().name_any()));
         }
     });
     let controller = Arc::new(Controller {
+        queue: queue.clone(),
         nodes: Objects::new(client.clone(), nodes, context.clock.clone()),
         pods: Objects::new(client, pods, context.clock.clone()),
         leases,
@@ -77,9 +94,19 @@ pub fn start(context: &Context) {
         heard: Mutex::default(),
         next_eviction: Mutex::default(),
     });
-    spawn_workers(context, NAME, 2, &queue, move |name: String| {
+    spawn_workers(context, NAME, 2, &queue, move |turn| {
         let controller = controller.clone();
-        async move { controller.sync(&name).await }
+        async move {
+            match turn {
+                Turn::Node(name) => controller.sync(&name).await,
+                Turn::NotReady => {
+                    let nodes = controller.nodes.cache().list();
+                    let not_ready = nodes.iter().filter(|node| plan::readiness(node) != "True");
+                    not_ready.for_each(|node| controller.queue.add(Turn::Node(node.name_any())));
+                    Ok(Outcome::Done)
+                }
+            }
+        }
     });
 }
 
@@ -122,7 +149,6 @@ impl Controller {
             if was_ready {
                 let words = format!("Node {name} status is now: NodeNotReady");
                 self.say(of_node(name, node.uid()), "NodeNotReady", words);
-                self.pods_not_ready(name).await?;
             }
         }
         let may_evict = self.may_evict(&node, now);
@@ -141,6 +167,10 @@ impl Controller {
                 Err(error) if is_gone(&error) => return Ok(Outcome::Done),
                 answer => answer?,
             };
+        }
+        // Not only as it falls silent: that try may have failed, or have been another leader's.
+        if plan::has_fallen_silent(&node) {
+            self.pods_not_ready(name).await?;
         }
         let wait = |until: Timestamp| Duration::try_from(until.duration_since(now)).unwrap_or_default();
         Ok(match may_evict {

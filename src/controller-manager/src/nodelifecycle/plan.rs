@@ -27,6 +27,8 @@ const TAINTS: [(&str, &str, &str); 6] = [
 ];
 /// What is not known of a silent node.
 const UNKNOWN: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+/// The reason of that.
+const SILENT: &str = "NodeStatusUnknown";
 const REGION: &str = "topology.kubernetes.io/region";
 const ZONE: &str = "topology.kubernetes.io/zone";
 /// Labels that older clients know by another name.
@@ -41,6 +43,11 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
 /// The status of a node's `Ready` condition; nothing said is unknown.
 pub fn readiness(node: &Node) -> &str {
     condition(node, "Ready").map_or("Unknown", |condition| &condition.status)
+}
+
+/// Whether a node's conditions say that its kubelet has stopped speaking.
+pub fn has_fallen_silent(node: &Node) -> bool {
+    condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown" && ready.reason.as_deref() == Some(SILENT))
 }
 
 /// The conditions of a node that is silent; `None` when they say so already.
@@ -60,7 +67,7 @@ pub fn silent(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
             Some(condition) if condition.status == "Unknown" => {}
             Some(condition) => {
                 condition.status = "Unknown".to_owned();
-                condition.reason = Some("NodeStatusUnknown".to_owned());
+                condition.reason = Some(SILENT.to_owned());
                 condition.message = Some("Kubelet stopped posting node status.".to_owned());
                 condition.last_transition_time = Some(Time(now));
             }
