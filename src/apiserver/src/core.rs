@@ -90,6 +90,8 @@ pub struct Core {
     pub kubelets: KubeletClient,
     /// What answers below `/coracle/`.
     pub own_paths: Router,
+    /// Of which definitions the table is.
+    pub(crate) defined: Arc<tokio::sync::Mutex<crate::custom::Defined>>,
     pub(crate) bootstrapped: Arc<AtomicBool>,
 }
 

@@ -106,6 +106,7 @@ impl ApiServer {
             metrics: ServerMetrics::new(metrics),
             own_paths,
             policies: Arc::default(),
+            defined: Arc::default(),
             bootstrapped: Arc::new(AtomicBool::new(false)),
             config,
             clock,
@@ -116,7 +117,7 @@ impl ApiServer {
             cacher,
             tokens,
         });
-        core.tables.store(Arc::new(Table::with(custom::served(&core), Vec::new(), false)));
+        custom::serve(&core).await;
         let definitions = core.clone();
         core.tasks.spawn("custom resources", async move { custom::run(definitions).await });
         let nodes = core.clone();

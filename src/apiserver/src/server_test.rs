@@ -3,6 +3,7 @@
 mod aggregated;
 mod claims;
 mod conversion;
+mod definitions;
 mod flow_schemas;
 mod lost_answers;
 mod subresources;

@@ -1,12 +1,13 @@
 //! What happens to definitions: their names are accepted or refused, their resources served, and their objects deleted with
 //! them.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use apimachinery::status::Status;
 use auth::UserInfo;
 use http::HeaderMap;
 use serde_json::{Value, json};
+use storage::StoreError;
 
 use super::{resources, strings, text};
 use crate::{
@@ -22,6 +23,9 @@ use crate::{
 
 /// Holds a definition until its objects are gone.
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
+
+/// What the store did not take, as in an election, is tried again after this.
+const AGAIN: Duration = Duration::from_secs(1);
 
 const GROUP: &str = "apiextensions.k8s.io";
 const RESOURCE: &str = "customresourcedefinitions";
@@ -50,14 +54,26 @@ fn definitions(core: &Core) -> Vec<Arc<Entry>> {
     cache.list(&Scope::All, None, |_| true).0
 }
 
-/// The resources of all established definitions.
-pub fn served(core: &Core) -> Vec<Resource> {
-    definitions(core)
-        .iter()
-        .map(|entry| entry.object())
-        .filter(|definition| condition(definition, "Established") == Some("True"))
-        .flat_map(|definition| resources(&definition))
-        .collect()
+/// Tells one set of definitions from the next: how many they are, and the revision of the newest.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Defined(usize, Option<u64>);
+
+/// Serves the resources of all established definitions that the cache has. Whoever has heard that one is established may
+/// ask for them at once, so requests do not wait for the controller to come to this.
+pub async fn serve(core: &Core) {
+    let mut last = core.defined.lock().await;
+    let all = definitions(core);
+    let defined = Defined(all.len(), all.iter().map(|entry| entry.revision).max());
+    if *last == defined {
+        return;
+    }
+    let established =
+        all.iter().map(|entry| entry.object()).filter(|one| condition(one, "Established") == Some("True"));
+    let served: Vec<Resource> = established.flat_map(|definition| resources(&definition)).collect();
+    if served != present(&core.table()) {
+        core.tables.rcu(|table| Table::with(served.clone(), table.api_services().cloned().collect(), table.measures()));
+    }
+    *last = defined;
 }
 
 fn condition<'d>(definition: &'d Value, kind: &str) -> Option<&'d str> {
@@ -73,18 +89,29 @@ pub async fn run(core: Arc<Core>) {
     loop {
         let mut progress = core.cacher.progress();
         progress.mark_unchanged();
-        let terminating = round(&core).await;
+        let Left { terminating, failed } = round(&core).await;
         tokio::select! {
             () = changes.woken() => {}
             // What holds up a definition that goes is any object of its resource.
             _ = progress.changed(), if terminating => {}
+            () = tokio::time::sleep(AGAIN), if failed => {}
             () = stopping.cancelled() => return,
         }
     }
 }
 
-/// Looks at every definition once; whether one is still going.
-async fn round(core: &Arc<Core>) -> bool {
+/// What a round has left undone.
+#[derive(Default)]
+struct Left {
+    /// A definition is still going.
+    terminating: bool,
+    /// Something could not be written.
+    failed: bool,
+}
+
+/// Looks at every definition once.
+async fn round(core: &Arc<Core>) -> Left {
+    let mut left = Left::default();
     let all = definitions(core);
     for entry in &all {
         let definition = entry.object();
@@ -92,37 +119,34 @@ async fn round(core: &Arc<Core>) -> bool {
         if definition["status"] != status {
             let mut changed = (*definition).clone();
             changed["status"] = status;
-            write(core, entry, &changed).await;
+            if let Err(error) = write(core, entry, &changed).await {
+                tracing::warn!(%error, definition = entry.name(), "the status of a definition could not be written");
+                left.failed = true;
+            }
         }
     }
-    let served = served(core);
-    if served != present(&core.table()) {
-        core.tables.rcu(|table| Table::with(served.clone(), table.api_services().cloned().collect(), table.measures()));
-    }
-    let mut terminating = false;
+    serve(core).await;
     for entry in &all {
         let definition = entry.object();
         if !text(&definition, "/metadata/deletionTimestamp").is_empty()
             && meta::list(&definition, "finalizers").contains(&FINALIZER)
         {
-            terminating |= !clean(core, entry, &definition).await;
+            clean(core, entry, &definition, &mut left).await;
         }
     }
-    terminating
+    left
 }
 
 fn present(table: &Table) -> Vec<Resource> {
     table.custom().map(|resource| (**resource).clone()).collect()
 }
 
-async fn write(core: &Core, entry: &Entry, object: &Value) {
+async fn write(core: &Core, entry: &Entry, object: &Value) -> Result<(), StoreError> {
     let key = keys::full(GROUP, RESOURCE, "", entry.name());
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision).put(key, encoding::encode(object).stored().clone());
     // Somebody else's change brings the definition back here, so a refusal needs nothing.
-    if let Err(error) = mutation.commit(&core.store).await {
-        tracing::warn!(%error, definition = entry.name(), "the status of a definition could not be written");
-    }
+    mutation.commit(&core.store).await.map(drop)
 }
 
 /// The names that are in use in a group, of definitions other than `name`.
@@ -248,8 +272,8 @@ pub fn set_condition(status: &mut Value, kind: &str, (state, reason, message): (
     }
 }
 
-/// Deletes the objects of a definition that goes, and lets it go when there is none; whether it could.
-async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value) -> bool {
+/// Deletes the objects of a definition that goes, and lets it go when there is none.
+async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value, undone: &mut Left) {
     let (group, plural) = (text(definition, "/spec/group"), text(definition, "/spec/names/plural"));
     let table = core.table();
     let served = table.custom().filter(|resource| resource.group == group && resource.name == plural);
@@ -257,7 +281,7 @@ async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value) -> bool {
     let resource = served.min_by_key(|resource| {
         resource.custom.as_ref().is_some_and(|custom| custom.storage_version != resource.version)
     });
-    let Some(cache) = core.cacher.resource(group, plural) else { return true };
+    let Some(cache) = core.cacher.resource(group, plural) else { return };
     if let Some(resource) = resource.cloned() {
         for object in cache.list(&Scope::All, None, |_| true).0 {
             let context = context(&resource, &object);
@@ -265,12 +289,16 @@ async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value) -> bool {
             match delete_object(core, &context, &resource, object.name(), &options).await {
                 Ok(_) => {}
                 Err(failure) if fail::code_of(&failure) == 404 => {}
-                Err(failure) => log(&failure, object.name()),
+                Err(failure) => {
+                    log(&failure, object.name());
+                    undone.failed = true;
+                }
             }
         }
         core.cacher.fresh().await.ok();
         if !cache.is_empty() {
-            return false;
+            undone.terminating = true;
+            return;
         }
     }
     let mut left = definition.clone();
@@ -290,8 +318,8 @@ async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value) -> bool {
     }
     if let Err(error) = mutation.commit(&core.store).await {
         tracing::warn!(%error, definition = entry.name(), "a definition could not be let go");
+        undone.failed = true;
     }
-    true
 }
 
 fn log(failure: &Status, name: &str) {

@@ -21,7 +21,7 @@ use apimachinery::schema::{self, Schema};
 use serde_json::Value;
 
 pub use self::{
-    controller::{hold, run, served, set_condition},
+    controller::{Defined, hold, run, serve, set_condition},
     conversion::{Webhook, convert_entries},
     paths::JsonPath,
     rules::Rules,

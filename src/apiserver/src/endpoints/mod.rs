@@ -103,7 +103,12 @@ impl Context {
 /// Whatever the endpoint fails with.
 pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -> Answer {
     let info = &context.info;
-    let table = core.table();
+    let mut table = core.table();
+    // Discovery, or a resource that may have been defined a moment ago.
+    if info.path.starts_with("/apis") && table.find(&info.group, &info.version, &info.resource).is_none() {
+        crate::custom::serve(core).await;
+        table = core.table();
+    }
     if let Some(service) = elsewhere(&table, info) {
         return aggregator::hand_on(core, &context, service, request).await;
     }
