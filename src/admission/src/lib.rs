@@ -111,7 +111,7 @@ impl Chain {
     /// # Errors
     /// When one refuses.
     pub fn admit(&self, request: &mut Request<'_>) -> Result<Vec<String>, Status> {
-        namespace_lifecycle::admit(request, &*self.reader)?;
+        self.check_namespace(request)?;
         limit_ranger::admit(request, &*self.reader);
         service_account::admit(request, &*self.reader, &self.entropy)?;
         priority::admit(request, &*self.reader)?;
@@ -147,6 +147,14 @@ impl Chain {
     /// When a quota has not enough left.
     pub fn charges(&self, request: &Request<'_>) -> Result<Vec<Charge>, Status> {
         resource_quota::charges(request, &*self.reader)
+    }
+
+    /// The first step of [`Self::admit`], for who has waited since.
+    ///
+    /// # Errors
+    /// When something is to be made in a namespace that is not there, or goes away.
+    pub fn check_namespace(&self, request: &Request<'_>) -> Result<(), Status> {
+        namespace_lifecycle::admit(request, &*self.reader)
     }
 }
 

@@ -112,6 +112,24 @@ impl<'a> Admission<'a> {
         Ok(mutation)
     }
 
+    /// That the namespace still takes the new object called `name`, to be required by its write: what came later than the
+    /// namespace was emptied would outlive it.
+    ///
+    /// # Errors
+    /// When it does not.
+    pub fn namespace_is_open(&self, name: &str) -> Result<Mutation, Failure> {
+        let mut mutation = Mutation::default();
+        if self.resource.namespaced {
+            let namespace = &self.context.info.namespace;
+            // Read first: what is judged below is this, or newer.
+            let seen =
+                self.core.cacher.resource("", "namespaces").and_then(|all| all.get(&keys::object("", namespace)));
+            self.core.admission.check_namespace(&self.request(Operation::Create, name, None, None, &json!({})))?;
+            mutation.unchanged(keys::full("", "namespaces", "", namespace), seen.map_or(0, |seen| seen.revision));
+        }
+        Ok(mutation)
+    }
+
     fn name_of(&self, object: Option<&Value>) -> String {
         let path = &self.context.info.name;
         match (self.name, object) {

@@ -21,7 +21,7 @@ use crate::{
     resources::Resource,
 };
 
-/// How often a creation is tried anew when an address, a port or a quota that it needs was taken or changed meanwhile.
+/// How often a creation is tried anew when an address, a port, a quota or the namespace that it needs was taken or changed meanwhile.
 const ATTEMPTS: usize = 32;
 /// Names tried for a `generateName`.
 const GENERATE_ATTEMPTS: usize = 8;
@@ -139,7 +139,6 @@ async fn attempt(
         let mut candidate = object.clone();
         let reservations = services::on_create(core, resource, &mut candidate, false)?;
         let charges = admission.charges(Operation::Create, &mut candidate, None)?;
-        let reserved = !reservations.is_empty() || !charges.is_empty();
         let stored = convert::stored(core, resource, candidate).await?;
         let encoded = encoding::encode(&stored);
         // Before it is written: nothing may fail after that.
@@ -149,16 +148,17 @@ async fn attempt(
             .absent(key.clone())
             .put(key.clone(), encoded.stored().clone())
             .and(reservations.into_mutation())
-            .and(charges);
+            .and(charges)
+            .and(admission.namespace_is_open(&name)?);
         match mutation.commit(&core.store).await.map_err(|error| Box::new(fail::store(&error)))? {
             Outcome::Done(revision) => {
                 encoding::set_resource_version(&mut created, revision);
                 return Ok(created);
             }
             Outcome::Refused => {
-                // Either the name is taken, or an address or port that was free a moment ago.
+                // Either the name is taken, or what the object needs is not as it was a moment ago.
                 core.cacher.fresh().await?;
-                if !reserved || resource.cache(&core.cacher).get(&keys::object(namespace, &name)).is_some() {
+                if resource.cache(&core.cacher).get(&keys::object(namespace, &name)).is_some() {
                     return Err(fail::already_exists(&resource.group, &resource.name, &name).into());
                 }
             }

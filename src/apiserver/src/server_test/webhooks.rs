@@ -49,19 +49,42 @@ pub fn admit(review: Value) -> Value {
     json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "response": response})
 }
 
+const CONFIGURATIONS: &str = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
+
+/// Has new ConfigMaps shown to the webhook at `url`.
+fn configuration(url: &str, bundle: &str, policy: &str) -> Value {
+    json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration", "metadata": {"name": "w"},
+        "webhooks": [{"name": "w.example.test", "admissionReviewVersions": ["v1"], "sideEffects": "None", "failurePolicy": policy,
+            "clientConfig": {"url": url, "caBundle": bundle},
+            "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}]}]})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_a_webhook_holds_up_is_not_made_in_a_namespace_that_was_deleted_meanwhile() {
+    let cluster = Cluster::start().await;
+    let namespace = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "brief"}});
+    cluster.call("POST", "/api/v1/namespaces", Some(namespace)).await;
+    let api = cluster.server.client_for(admin());
+    let deleting = move |review| {
+        let delete = api.clone().oneshot(Request::delete("/api/v1/namespaces/brief").body(Body::empty()).unwrap());
+        tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(delete)).unwrap();
+        admit(review)
+    };
+    let folder = tempfile::tempdir().unwrap();
+    let (url, bundle) = serve(folder.path(), deleting).await;
+    cluster.call("POST", CONFIGURATIONS, Some(configuration(&url, &bundle, "Fail"))).await;
+    let (status, refused) = cluster.call("POST", "/api/v1/namespaces/brief/configmaps", Some(config_map("a"))).await;
+    assert_eq!(status, StatusCode::FORBIDDEN, "{refused}");
+    assert_eq!(refused["details"]["causes"][0]["reason"], "NamespaceTerminating");
+    cluster.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_webhook_changes_and_refuses_objects_and_its_failure_counts_as_its_policy_says() {
     let cluster = Cluster::start().await;
     let folder = tempfile::tempdir().unwrap();
     let (url, bundle) = serve(folder.path(), admit).await;
-    let configurations = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
-    let configuration = |url: &str, policy: &str| {
-        json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration", "metadata": {"name": "w"},
-            "webhooks": [{"name": "w.example.test", "admissionReviewVersions": ["v1"], "sideEffects": "None", "failurePolicy": policy,
-                "clientConfig": {"url": url, "caBundle": bundle},
-                "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["configmaps"]}]}]})
-    };
-    let (status, made) = cluster.call("POST", configurations, Some(configuration(&url, "Fail"))).await;
+    let (status, made) = cluster.call("POST", CONFIGURATIONS, Some(configuration(&url, &bundle, "Fail"))).await;
     assert_eq!(status, StatusCode::CREATED, "{made}");
     let (status, labelled) = cluster.call("POST", CONFIG_MAPS, Some(config_map("good"))).await;
     assert_eq!(
@@ -74,8 +97,8 @@ async fn a_webhook_changes_and_refuses_objects_and_its_failure_counts_as_its_pol
     assert_eq!(refused["message"], "admission webhook \"w.example.test\" denied the request: not this one");
     // Nobody listens at port 1.
     for (policy, want) in [("Fail", StatusCode::INTERNAL_SERVER_ERROR), ("Ignore", StatusCode::CREATED)] {
-        cluster.call("DELETE", &format!("{configurations}/w"), None).await;
-        cluster.call("POST", configurations, Some(configuration("https://127.0.0.1:1/", policy))).await;
+        cluster.call("DELETE", &format!("{CONFIGURATIONS}/w"), None).await;
+        cluster.call("POST", CONFIGURATIONS, Some(configuration("https://127.0.0.1:1/", &bundle, policy))).await;
         let (status, answer) = cluster.call("POST", CONFIG_MAPS, Some(config_map(&policy.to_lowercase()))).await;
         assert_eq!(status, want, "{answer}");
     }
