@@ -119,3 +119,43 @@ fn pods_of_a_silent_node_that_the_last_leader_did_not_get_to_are_not_ready() {
     );
     soon(&cluster, "condition=Ready=False", "pod/p");
 }
+
+#[test]
+fn what_objects_own_goes_with_their_definition_and_not_because_they_are_not_served() {
+    let cluster = server();
+    let define = |plural: &str, kind: &str| {
+        let version =
+            json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
+        create(
+            &cluster,
+            [json!({"apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+                "metadata": {"name": format!("{plural}.example.test")},
+                "spec": {"group": "example.test", "scope": "Namespaced", "names": {"plural": plural, "kind": kind},
+                    "versions": [version]}})],
+        );
+        cluster.wait_for("condition=Established", &format!("crd/{plural}.example.test"));
+    };
+    let owner_of = |kind: &str, name: &str| {
+        create(&cluster, [json!({"apiVersion": "example.test/v1", "kind": kind, "metadata": {"name": name}})]);
+        let uid = cluster.field(&format!("{kind}/{name}"), ".metadata.uid");
+        let owner = json!({"apiVersion": "example.test/v1", "kind": kind, "name": name, "uid": uid});
+        let metadata = json!({"name": name, "ownerReferences": [owner]});
+        create(&cluster, [json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})]);
+    };
+    // Shows that the collector has heard of the kind, and of all before it.
+    let collects = |kind: &str| {
+        owner_of(kind, "goes");
+        cluster.kubectl(&["delete", kind, "goes", "--cascade=foreground", "--timeout=60s"]);
+        cluster.wait_for("delete", "configmap/goes");
+    };
+    define("things", "Thing");
+    owner_of("Thing", "stays");
+    collects("Thing");
+    let unserved = json!([{"op": "replace", "path": "/spec/versions/0/served", "value": false}]).to_string();
+    cluster.kubectl(&["patch", "crd/things.example.test", "--type=json", "--patch", &unserved]);
+    define("others", "Other");
+    collects("Other");
+    cluster.kubectl(&["get", "configmap/stays"]);
+    cluster.kubectl(&["delete", "crd/things.example.test", "--timeout=60s"]);
+    cluster.wait_for("delete", "configmap/stays");
+}

@@ -17,6 +17,8 @@ use std::{
 use component_base::Tasks;
 use kube::{
     Client, Discovery,
+    api::GetParams,
+    core::Request,
     discovery::{Scope, verbs},
 };
 use parking_lot::{Mutex, RwLock};
@@ -24,10 +26,14 @@ use serde::Deserialize;
 use tokio::sync::{Notify, watch as signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::framework::Context;
+use crate::framework::{Context, is_gone};
 
 /// The pause after a failed discovery.
 const PAUSE: Duration = Duration::from_secs(1);
+/// Nobody tells when another server of the API comes to serve something else. Kubernetes asks as often.
+const DISCOVER_EVERY: Duration = Duration::from_secs(30);
+/// Where custom resources are defined, each under the name `PLURAL.GROUP`.
+const DEFINITIONS: &str = "customresourcedefinitions";
 /// How long who needs all kinds waits for one that cannot be listed: what serves or converts it may be gone for good.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -136,6 +142,9 @@ pub enum Told {
 
 type Handler = Arc<dyn Fn(&Told) + Send + Sync>;
 
+/// What is watched, and what ends that.
+type Watch = (Arc<Resource>, CancellationToken);
+
 /// See the module.
 #[derive(Clone)]
 pub struct Inventory(Arc<Shared>);
@@ -145,7 +154,9 @@ struct Shared {
     handlers: RwLock<Vec<Handler>>,
     found: RwLock<Found>,
     /// By group and name: the watches that run.
-    running: Mutex<HashMap<(String, String), CancellationToken>>,
+    running: Mutex<HashMap<(String, String), Watch>>,
+    /// The names of the definitions that were seen.
+    defined: Mutex<HashSet<String>>,
     /// The kinds of which the first list has not come; `None` before the first discovery.
     pending: signal::Sender<Option<usize>>,
     rediscover: Notify,
@@ -172,17 +183,24 @@ impl Inventory {
             handlers: RwLock::default(),
             found: RwLock::default(),
             running: Mutex::default(),
+            defined: Mutex::default(),
             pending: signal::channel(None).0,
             rediscover: Notify::new(),
         }));
         let (running, own) = (inventory.clone(), tasks.clone());
         tasks.spawn("inventory", async move {
+            let mut unserved = Vec::new();
             loop {
                 let wait = running.0.rediscover.notified();
                 match running.discover().await {
                     Ok(()) => {
-                        running.follow(&own);
-                        wait.await;
+                        unserved.extend(running.follow(&own));
+                        for resource in std::mem::take(&mut unserved) {
+                            if running.is_in_doubt(&resource).await {
+                                unserved.push(resource);
+                            }
+                        }
+                        let _ = tokio::time::timeout(DISCOVER_EVERY, wait).await;
                     }
                     Err(error) => {
                         tracing::warn!(%error, "discovery failed; trying again");
@@ -210,6 +228,13 @@ impl Inventory {
         self.0.found.read().resources.get(&(group.to_owned(), kind.to_owned())).cloned()
     }
 
+    /// What is served, once that has been found out: until then nothing seems to be.
+    pub async fn discovered(&self) -> Found {
+        // The sender is in the same allocation.
+        let _ = self.0.pending.subscribe().wait_for(Option::is_some).await;
+        self.found()
+    }
+
     /// Waits until all kinds have been listed once that can be.
     pub async fn synced(&self) {
         // The sender is in the same allocation.
@@ -234,8 +259,8 @@ impl Inventory {
         Ok(())
     }
 
-    /// A watch for each resource that has none, and none for what is not served any more.
-    fn follow(&self, tasks: &Tasks) {
+    /// A watch for each resource that has none, and none for what is not served any more, which is returned.
+    fn follow(&self, tasks: &Tasks) -> Vec<Arc<Resource>> {
         let found = self.found();
         let watched: HashMap<_, _> = found
             .resources
@@ -244,18 +269,16 @@ impl Inventory {
             .map(|resource| ((resource.group.clone(), resource.plural.clone()), resource))
             .collect();
         let mut running = self.0.running.lock();
-        running.retain(|key, stop| {
-            let stays = watched.contains_key(key);
-            if !stays {
-                stop.cancel();
-            }
-            stays
-        });
+        let mut unserved = Vec::new();
+        for (_, (resource, stop)) in running.extract_if(|key, _| !watched.contains_key(key)) {
+            stop.cancel();
+            unserved.push(resource);
+        }
         let new: Vec<_> = watched.into_iter().filter(|(key, _)| !running.contains_key(key)).collect();
         self.0.pending.send_modify(|pending| *pending = Some(pending.unwrap_or_default() + new.len()));
         for (key, resource) in new {
             let stop = CancellationToken::new();
-            running.insert(key, stop.clone());
+            running.insert(key, (resource.clone(), stop.clone()));
             let (inventory, resource) = (self.clone(), resource.clone());
             tasks.spawn("inventory", async move {
                 let is_pending = AtomicBool::new(true);
@@ -287,10 +310,27 @@ impl Inventory {
                     () = patience => {}
                     () = stop.cancelled() => {}
                 }
-                inventory.tell(&Told::Listed(resource, HashSet::new()));
                 settle();
             });
         }
+        unserved
+    }
+
+    /// Whether it is still open what becomes of the objects of a resource that is not watched any more. They are there as long as
+    /// their definition is; when that is gone it is told that they are, since they go unheard.
+    async fn is_in_doubt(&self, resource: &Arc<Resource>) -> bool {
+        let name = format!("{}.{}", resource.plural, resource.group);
+        let is_served = self.0.running.lock().contains_key(&(resource.group.clone(), resource.plural.clone()));
+        if is_served || !self.0.defined.lock().contains(&name) {
+            return false;
+        }
+        let definitions = Request::new(format!("/apis/apiextensions.k8s.io/v1/{DEFINITIONS}"));
+        let Ok(request) = definitions.get_metadata(&name, &GetParams::default()) else { return false };
+        let is_undefined = self.0.client.request::<Partial>(request).await.is_err_and(|error| is_gone(&error));
+        if is_undefined {
+            self.tell(&Told::Listed(resource.clone(), HashSet::new()));
+        }
+        !is_undefined
     }
 
     fn one_less(&self) {
@@ -298,9 +338,12 @@ impl Inventory {
     }
 
     fn tell(&self, told: &Told) {
-        if let Told::Seen(resource, _) | Told::Gone(resource, _) = told
-            && matches!(resource.plural.as_str(), "customresourcedefinitions" | "apiservices")
+        if let Told::Seen(resource, meta) | Told::Gone(resource, meta) = told
+            && matches!(resource.plural.as_str(), DEFINITIONS | "apiservices")
         {
+            if resource.plural == DEFINITIONS {
+                self.0.defined.lock().insert(meta.name.clone());
+            }
             self.0.rediscover.notify_one();
         }
         let handlers = self.0.handlers.read().clone();
@@ -341,6 +384,12 @@ mod tests {
             ),
         };
         Ok(Response::builder().status(code).body(Body::from(body.to_string().into_bytes())).expect("it is well formed"))
+    }
+
+    #[tokio::test]
+    async fn who_asks_before_the_first_discovery_is_not_told_that_there_is_nothing() {
+        let inventory = Inventory::over(Client::new(tower::service_fn(answer), "default"), &Tasks::new());
+        assert_eq!(inventory.discovered().await.resources.len(), 2);
     }
 
     #[tokio::test(start_paused = true)]

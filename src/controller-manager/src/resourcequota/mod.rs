@@ -132,7 +132,7 @@ impl Controller {
 
     /// All objects of a resource in a namespace: whole where more than their number counts.
     async fn list(&self, group: &str, plural: &str, namespace: &str) -> Result<Vec<Value>, SyncError> {
-        let found = self.inventory.found();
+        let found = self.inventory.discovered().await;
         let resource = found.resources.values().find(|resource| resource.group == group && resource.plural == plural);
         let Some(resource) = resource else { return Ok(Vec::new()) };
         let whole = group.is_empty() && matches!(plural, "pods" | "services" | "persistentvolumeclaims");
