@@ -159,3 +159,19 @@ fn what_objects_own_goes_with_their_definition_and_not_because_they_are_not_serv
     cluster.kubectl(&["delete", "crd/things.example.test", "--timeout=60s"]);
     cluster.wait_for("delete", "configmap/stays");
 }
+
+#[test]
+fn a_node_that_was_deleted_under_its_pods_gets_their_range_again() {
+    let cluster = server();
+    let range_of = |name: &str| {
+        create(&cluster, [node(name, 9, "True")]);
+        cluster.wait_for("jsonpath={.spec.podCIDR}", &format!("node/{name}"));
+        cluster.field(&format!("node/{name}"), ".spec.podCIDR")
+    };
+    let [_, range] = ["a", "b"].map(range_of);
+    create(&cluster, [pod("p", json!({"nodeName": "b"}))]);
+    let address = range.replace(".0/18", ".7");
+    set_status(&cluster, "pod/p", &json!({"podIP": address, "podIPs": [{"ip": address}]}));
+    cluster.kubectl(&["delete", "nodes", "a", "b"]);
+    assert_eq!(range_of("b"), range);
+}

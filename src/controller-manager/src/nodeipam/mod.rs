@@ -2,11 +2,16 @@
 
 pub mod plan;
 
-use k8s_openapi::api::core::v1::{Node, ObjectReference};
+use std::net::Ipv4Addr;
+
+use k8s_openapi::api::core::v1::{Node, ObjectReference, Pod};
 use kube::ResourceExt;
 use serde_json::json;
 
-use crate::framework::{Context, Key, Objects, Outcome, Queue, Severity, is_gone, spawn_workers};
+use crate::{
+    framework::{Context, Key, Objects, Outcome, Queue, Severity, is_gone, spawn_workers},
+    pods,
+};
 
 const NAME: &str = "node-ipam-controller";
 /// The account that it works as is the node controller's.
@@ -24,7 +29,7 @@ pub struct PodRange {
 /// Starts it.
 pub fn start(context: &Context, range: PodRange) {
     let (client, recorder) = context.identity_as(IDENTITY, "cidrAllocator");
-    let nodes = context.informers.of::<Node>();
+    let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let queue = Queue::new(context.clock.clone());
     let (changed, all) = (queue.clone(), nodes.clone());
     nodes.on_change(move |change| match &change.new {
@@ -35,7 +40,7 @@ pub fn start(context: &Context, range: PodRange) {
     let nodes = Objects::new(client, nodes, context.clock.clone());
     // One worker: two would give the same range twice.
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
-        let (nodes, recorder, range) = (nodes.clone(), recorder.clone(), range.clone());
+        let (nodes, pods, recorder, range) = (nodes.clone(), pods.clone(), recorder.clone(), range.clone());
         async move {
             let own =
                 |node: &Node| node.spec.as_ref().and_then(|spec| spec.pod_cidr.clone()).filter(|cidr| !cidr.is_empty());
@@ -43,7 +48,12 @@ pub fn start(context: &Context, range: PodRange) {
                 return Ok(Outcome::Done);
             };
             let taken: Vec<String> = nodes.cache().list().iter().filter_map(|node| own(node)).collect();
-            let free = plan::allocate(&range.cluster_cidr, range.node_bits, taken.iter().map(String::as_str));
+            let (mut here, mut elsewhere) = (Vec::new(), Vec::new());
+            for pod in pods.list() {
+                let addresses = if pods::node_name(&pod) == &*key.name { &mut here } else { &mut elsewhere };
+                addresses.extend(address_of(&pod));
+            }
+            let free = plan::choose(&range.cluster_cidr, range.node_bits, &taken, &here, &elsewhere);
             let Some(cidr) = free else {
                 let object = ObjectReference {
                     api_version: Some("v1".to_owned()),
@@ -63,4 +73,10 @@ pub fn start(context: &Context, range: PodRange) {
             }
         }
     });
+}
+
+/// The address that a pod has out of its node's range.
+fn address_of(pod: &Pod) -> Option<Ipv4Addr> {
+    let has_own = !pods::is_finished(pod) && pod.spec.as_ref()?.host_network != Some(true);
+    pod.status.as_ref()?.pod_ip.as_ref().filter(|_| has_own)?.parse().ok()
 }

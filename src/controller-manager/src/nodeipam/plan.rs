@@ -2,9 +2,23 @@
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
+/// A range of `node_bits` in `cluster` that no node has `taken`. A node may have been deleted while its pods ran on: it gets the
+/// range of its `own` pods' addresses again, and one with addresses of `others` only where nothing else is left.
+pub fn choose(cluster: &str, node_bits: u8, taken: &[String], own: &[Ipv4Addr], others: &[Ipv4Addr]) -> Option<String> {
+    let taken = || taken.iter().map(String::as_str);
+    let range_of = |address: &Ipv4Addr| format!("{address}/{node_bits}");
+    let is_free = |range: &String| overlap(range, cluster) && !taken().any(|other| overlap(range, other));
+    let before = own.iter().map(range_of).find(is_free);
+    let occupied: Vec<String> = others.iter().map(range_of).collect();
+    before
+        .and_then(|range| allocate(&range, node_bits, []))
+        .or_else(|| allocate(cluster, node_bits, taken().chain(occupied.iter().map(String::as_str))))
+        .or_else(|| allocate(cluster, node_bits, taken()))
+}
+
 /// The first range of `node_bits` in `cluster` (as `127.64.0.0/12`) that none of `taken` overlaps; `None` when there is none, or
 /// `cluster` is no range.
-pub fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item = &'a str>) -> Option<String> {
+fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let (first, bits) = parse(cluster)?;
     if node_bits < bits || node_bits > 32 {
         return None;
@@ -23,6 +37,11 @@ pub fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item 
     Some(format!("{}/{node_bits}", Ipv4Addr::from(address)))
 }
 
+fn overlap(one: &str, other: &str) -> bool {
+    let (Some((one, bits)), Some((other, other_bits))) = (parse(one), parse(other)) else { return false };
+    (one ^ other).leading_zeros() >= bits.min(other_bits).into()
+}
+
 fn parse(range: &str) -> Option<(u32, u8)> {
     let (address, bits) = range.split_once('/')?;
     let (address, bits): (Ipv4Addr, u8) = (address.parse().ok()?, bits.parse().ok()?);
@@ -33,6 +52,20 @@ fn parse(range: &str) -> Option<(u32, u8)> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_range_stays_with_the_pods_that_run_in_it() {
+        let choose = |taken: &[&str], own: &[&str], others: &[&str]| {
+            let addresses = |all: &[&str]| all.iter().map(|one| one.parse().expect("an address")).collect::<Vec<_>>();
+            let taken: Vec<String> = taken.iter().map(|range| (*range).to_owned()).collect();
+            choose("10.0.0.0/22", 24, &taken, &addresses(own), &addresses(others)).expect("one is free")
+        };
+        assert_eq!(choose(&[], &["10.0.2.7"], &[]), "10.0.2.0/24");
+        assert_eq!(choose(&["10.0.2.0/23"], &["10.0.3.7"], &[]), "10.0.0.0/24", "another node has it by now");
+        assert_eq!(choose(&[], &["192.168.0.7"], &[]), "10.0.0.0/24", "it is not the cluster's");
+        assert_eq!(choose(&[], &[], &["10.0.0.7"]), "10.0.1.0/24");
+        assert_eq!(choose(&["10.0.0.0/23", "10.0.2.0/24"], &[], &["10.0.3.7"]), "10.0.3.0/24", "nothing else is left");
+    }
 
     #[test]
     fn ranges_are_given_in_order_and_once() {
