@@ -175,3 +175,15 @@ fn a_node_that_was_deleted_under_its_pods_gets_their_range_again() {
     cluster.kubectl(&["delete", "nodes", "a", "b"]);
     assert_eq!(range_of("b"), range);
 }
+
+#[test]
+fn a_pod_that_is_deleted_in_the_foreground_and_its_own_claim_do_not_wait_for_each_other() {
+    let cluster = server();
+    let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
+    let volume = json!({"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}});
+    create(&cluster, [node("a", 9, "True"), pod("p", json!({"nodeName": "a", "volumes": [volume]}))]);
+    cluster.wait_for("create", "pvc/p-v");
+    set_status(&cluster, "pod/p", &json!({"phase": "Succeeded"}));
+    cluster.kubectl(&["delete", "pod", "p", "--cascade=foreground", "--timeout=30s"]);
+    cluster.wait_for("delete", "pvc/p-v");
+}

@@ -33,7 +33,9 @@ pub fn start(context: &Context) {
     claims.on_change(move |change| changed.add(Key::of(&**change.object())));
     let of_pod = queue.clone();
     pods.on_change(move |Change { old, new }| {
-        if let (Some(old), None) = (old, new) {
+        if let Some(old) = old
+            && new.as_deref().is_none_or(plan::is_shut_down)
+        {
             let namespace = old.namespace().unwrap_or_default();
             plan::claim_names(old).for_each(|claim| of_pod.add(Key::new(namespace.as_str(), claim)));
         }

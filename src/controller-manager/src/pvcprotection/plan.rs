@@ -18,13 +18,21 @@ pub fn claim_names(pod: &Pod) -> impl Iterator<Item = String> {
     volumes.filter_map(|volume| claim_name(pod, volume))
 }
 
-/// Whether `pod`, which names the claim, holds it: it has a node, and a claim that it makes is really its own.
+/// Whether nothing of a pod runs any more, and only finalizers keep it.
+pub fn is_shut_down(pod: &Pod) -> bool {
+    pods::is_deleting(pod) && pod.metadata.deletion_grace_period_seconds == Some(0)
+}
+
+/// Whether `pod`, which names the claim, holds it: it has a node, and a claim that it makes is really its own. That one it lets go
+/// when it is shut down, since a pod that is deleted in the foreground waits for it.
 pub fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let mine = controller_of(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
     let name = claim.metadata.name.as_deref().unwrap_or_default();
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let named = volumes
-        .any(|volume| claim_name(pod, volume).is_some_and(|one| one == name) && (volume.ephemeral.is_none() || mine));
+    let named = volumes.any(|volume| {
+        claim_name(pod, volume).is_some_and(|one| one == name)
+            && (volume.ephemeral.is_none() || mine && !is_shut_down(pod))
+    });
     named && !pods::node_name(pod).is_empty()
 }
 
