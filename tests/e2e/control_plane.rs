@@ -187,3 +187,20 @@ fn a_pod_that_is_deleted_in_the_foreground_and_its_own_claim_do_not_wait_for_eac
     cluster.kubectl(&["delete", "pod", "p", "--cascade=foreground", "--timeout=30s"]);
     cluster.wait_for("delete", "pvc/p-v");
 }
+
+#[test]
+fn a_budget_is_counted_anew_when_its_pods_are_adopted() {
+    let cluster = server();
+    let (labels, spec) = (json!({"app": "web"}), pod("web", json!({"nodeName": "a"}))["spec"].take());
+    let selector = json!({"matchLabels": labels});
+    create(&cluster, [node("a", 9, "True"), pod("web", spec.clone())]);
+    set_status(&cluster, "pod/web", &json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));
+    let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "web"},
+        "spec": {"selector": selector, "maxUnavailable": 1}});
+    create(&cluster, [budget]);
+    cluster.wait_for("jsonpath={.status.currentHealthy}=1", "pdb/web");
+    let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "web"},
+        "spec": {"selector": selector, "template": {"metadata": {"labels": labels}, "spec": spec}}});
+    create(&cluster, [set]);
+    soon(&cluster, "jsonpath={.status.disruptionsAllowed}=1", "pdb/web");
+}

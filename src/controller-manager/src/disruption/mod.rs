@@ -57,7 +57,9 @@ pub fn start(context: &Context, inventory: &Inventory) {
     budgets.on_change(move |change| of_budget.add(Key::of(&**change.object())));
     let (of_pod, all, marked, told) = (queue.clone(), budgets.clone(), stale.clone(), recorder.clone());
     pods.on_change(move |Change { old, new }| {
-        let counts = |pod: &Pod| (pods::is_deleting(pod), pods::is_ready(pod), labels_of(pod).clone());
+        let counts = |pod: &Pod| {
+            (pods::is_deleting(pod), pods::is_ready(pod), labels_of(pod).clone(), controller_of(pod).cloned())
+        };
         if old.as_deref().map(counts) != new.as_deref().map(counts) {
             let namespace = old.as_ref().or(new.as_ref()).and_then(|pod| pod.namespace()).unwrap_or_default();
             let mut covering = Vec::new();
