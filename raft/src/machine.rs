@@ -54,7 +54,7 @@ pub(crate) struct StateMachine {
     /// What others may know of what is applied.
     published: Published,
     // Dropped last: then this does not hold the database open any more.
-    _open: TaskTrackerToken,
+    open: TaskTrackerToken,
 }
 
 /// Up to where the log is applied.
@@ -108,7 +108,7 @@ impl StateMachine {
         crate::simulation::began(keyspace.database().path(), applied.last);
         published.tell(&applied);
         published.digests.restart(applied.index(), keyspace.digest());
-        Ok(Self { keyspace, applied, logged: 0, leases, disk, failure, published, _open: open })
+        Ok(Self { keyspace, applied, logged: 0, leases, disk, failure, published, open })
     }
 
     /// The last entry that was applied.
@@ -285,7 +285,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> Built {
-        Built(Some(self.snapshot()))
+        Built { snapshot: Some(self.snapshot()), _open: self.open.clone() }
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, image: Image) -> io::Result<()> {
@@ -355,12 +355,16 @@ fn damaged(why: &dyn std::fmt::Display) -> StoreError {
 }
 
 /// A snapshot that is built already: it was pinned when openraft asked for its builder.
-pub(crate) struct Built(Option<Snapshot>);
+pub(crate) struct Built {
+    snapshot: Option<Snapshot>,
+    // Dropped last. openraft has this in a task that it does not wait for.
+    _open: TaskTrackerToken,
+}
 
 impl RaftSnapshotBuilder<TypeConfig> for Built {
     type SnapshotData = Image;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        self.0.take().ok_or_else(|| io::Error::other("a builder builds one snapshot"))
+        self.snapshot.take().ok_or_else(|| io::Error::other("a builder builds one snapshot"))
     }
 }

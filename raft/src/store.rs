@@ -454,20 +454,12 @@ async fn reclaim(store: RaftStore) {
     loop {
         compactions.mark_unchanged();
         loop {
-            let (keyspace, open) = (store.keyspace.clone(), store.open.token());
-            let work = move || {
-                let _open = open;
-                keyspace.reclaim(RECLAIM_AT_ONCE)
-            };
-            match store.local.disk.run(work).await {
-                Ok(Ok(true)) => {}
-                Ok(Ok(false)) => break,
-                Ok(Err(error)) => {
-                    tracing::error!(%error, "forgotten versions cannot be deleted");
-                    break;
-                }
+            let keyspace = store.keyspace.clone();
+            match store.blocking(move || keyspace.reclaim(RECLAIM_AT_ONCE)).await {
+                Ok(true) => {}
+                Ok(false) => break,
                 Err(error) => {
-                    tracing::error!(%error, "deleting forgotten versions was broken off");
+                    tracing::error!(%error, "forgotten versions cannot be deleted");
                     break;
                 }
             }
