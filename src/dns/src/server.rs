@@ -215,6 +215,8 @@ async fn ask_by_tcp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> 
 
 #[cfg(test)]
 mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
     use hickory_proto::{
         op::Query,
         rr::{Name, RecordType},
@@ -223,6 +225,9 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    /// The port that is free for UDP has to be for TCP too, and at 127.0.0.1 many are not.
+    const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(127, 0, 53, 1)), 0);
 
     /// A server on loopback over one Service.
     async fn serve() -> SocketAddr {
@@ -233,7 +238,7 @@ mod tests {
         let (slices, mut writer) = reflector::store();
         writer.apply_watcher_event(&Event::InitDone);
         let zone = Zone::new("cluster.local", services, slices).expect("a name");
-        let server = Server::bind(([127, 0, 0, 1], 0).into(), zone, Vec::new()).await.expect("loopback");
+        let server = Server::bind(ANY_PORT, zone, Vec::new()).await.expect("loopback");
         let address = server.udp.local_addr().expect("bound");
         tokio::spawn(server.serve());
         address
@@ -268,7 +273,7 @@ mod tests {
     #[tokio::test]
     async fn a_server_that_never_heard_of_the_cluster_denies_none_of_its_names() {
         let zone = Zone::new("cluster.local", reflector::store().0, reflector::store().0).expect("a name");
-        let server = Server::bind(([127, 0, 0, 1], 0).into(), zone, Vec::new()).await.expect("loopback");
+        let server = Server::bind(ANY_PORT, zone, Vec::new()).await.expect("loopback");
         let answerer = Answerer { patient_until: Instant::now(), ..server.answerer };
         for (name, code) in
             [("web.default.svc.cluster.local.", ResponseCode::ServFail), ("example.org.", ResponseCode::Refused)]
