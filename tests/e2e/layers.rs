@@ -56,6 +56,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("power-cuts", &["raft", "storage"]),
     ("nemesis", &["etcd"]),
     ("base2histogram", &[]),
+    ("workspace-hack", &[]),
 ];
 
 /// Libraries that only these crates may name.
@@ -84,6 +85,7 @@ fn dependencies(package: &Value) -> BTreeSet<&str> {
     all.iter()
         .filter(|dependency| dependency["kind"].is_null())
         .filter_map(|dependency| dependency["name"].as_str())
+        .filter(|name| *name != "workspace-hack")
         .collect()
 }
 
