@@ -9,12 +9,16 @@
 # Compiled code goes outside the checkout, so that clones share it.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/coracle/target
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
+export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
 CORACLE := $(CARGO_TARGET_DIR)/debug/coracle
 DATA ?= $(CURDIR)/data
 
 .PHONY: run build release guests test verify fix bench clean
 
-run: build guests
+run:
+	@scripts/setup.sh build
+	@scripts/guests.sh demo
+	@cargo build --locked -p coracle
 	@scripts/run.sh "$(CORACLE)" "$(DATA)"
 
 build:

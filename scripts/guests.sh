@@ -8,10 +8,14 @@ mkdir -p "$out"
 
 put() { cmp -s "$1" "$out/$2" || install -m 644 "$1" "$out/$2"; }
 
-cargo build --quiet --release --target wasm32-wasip2 -p hello-http -p tcp-echo -p probe -p probe-http
-cargo build --quiet --release --target wasm32-wasip1 -p counter-cli -p probe
 p1=$CARGO_TARGET_DIR/wasm32-wasip1/release p2=$CARGO_TARGET_DIR/wasm32-wasip2/release
+
+cargo build --locked --release --target wasm32-wasip2 -p hello-http
 put "$p2/hello_http.wasm" hello-http.wasm
+[ "${1:-}" != demo ] || exit 0
+
+cargo build --quiet --release --target wasm32-wasip2 -p tcp-echo -p probe -p probe-http
+cargo build --quiet --release --target wasm32-wasip1 -p counter-cli -p probe
 put "$p2/tcp-echo.wasm" tcp-echo.wasm
 put "$p2/probe_http.wasm" probe-http.wasm
 put "$p2/probe.wasm" probe.wasm
