@@ -41,10 +41,10 @@ pub async fn run(config: Config, tasks: &Tasks) -> Result<(), DnsError> {
     let (slices, slices_writer) = reflector::store();
     let zone = Zone::new(&config.domain, services, slices)?;
     let server = server::Server::bind(config.listen, zone, config.upstream).await?;
-    let services = watcher(Api::<Service>::all(config.client.clone()), watcher::Config::default())
+    let services = api_client::watcher(Api::<Service>::all(config.client.clone()), watcher::Config::default())
         .default_backoff()
         .reflect(services_writer);
-    let slices = watcher(Api::<EndpointSlice>::all(config.client), watcher::Config::default())
+    let slices = api_client::watcher(Api::<EndpointSlice>::all(config.client), watcher::Config::default())
         .default_backoff()
         .reflect(slices_writer);
     tasks.spawn("dns-services", services.for_each(|event| async { note(event.err()) }));

@@ -69,10 +69,10 @@ pub struct Config {
 
 /// Runs the proxy until `tasks` stops.
 pub async fn run(config: Config, tasks: &Tasks) {
-    let services = watcher(Api::<Service>::all(config.client.clone()), watcher::Config::default())
+    let services = api_client::watcher(Api::<Service>::all(config.client.clone()), watcher::Config::default())
         .default_backoff()
         .map(|event| event.map(Change::Service));
-    let slices = watcher(Api::<EndpointSlice>::all(config.client.clone()), watcher::Config::default())
+    let slices = api_client::watcher(Api::<EndpointSlice>::all(config.client.clone()), watcher::Config::default())
         .default_backoff()
         .map(|event| event.map(Change::Slice));
     let changes = stream::select(services.boxed(), slices.boxed());

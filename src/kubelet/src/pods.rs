@@ -80,7 +80,7 @@ impl Pods {
         self.context.allocations.node_is_known().await;
         let api: Api<Pod> = Api::all(self.context.config.client.clone());
         let config = watcher::Config::default().fields(&format!("spec.nodeName={}", self.context.config.node_name));
-        let mut events = watcher(api, config).backoff(Patience::default()).boxed();
+        let mut events = api_client::watcher(api, config).backoff(Patience::default()).boxed();
         let mut listing = Vec::new();
         while let Some(event) = events.next().await {
             match event {

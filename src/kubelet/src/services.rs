@@ -45,7 +45,7 @@ impl Services {
     /// Keeps them up to date until it is dropped.
     pub async fn follow(self, client: Client) {
         let api: Api<Service> = Api::all(client);
-        let mut events = watcher(api, watcher::Config::default()).backoff(Patience::default()).boxed();
+        let mut events = api_client::watcher(api, watcher::Config::default()).backoff(Patience::default()).boxed();
         let mut listing = HashMap::new();
         let key = |service: &Service| (service.namespace().unwrap_or_default(), service.name_any());
         while let Some(event) = events.next().await {

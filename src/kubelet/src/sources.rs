@@ -127,7 +127,7 @@ where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
     let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = watcher(api, config).backoff(Patience::default()).boxed();
+    let mut events = api_client::watcher(api, config).backoff(Patience::default()).boxed();
     let mut seen = false;
     while let Some(event) = events.next().await {
         let state = match event {

@@ -1,7 +1,11 @@
 //! Writes into a pod's claims what was decided for them, before the pod is bound.
 
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
-use kube::{Api, Client, ResourceExt, api::PostParams};
+use kube::{
+    Client, Resource, ResourceExt,
+    api::{GetParams, PostParams},
+    core::Request,
+};
 
 use crate::{plugins::dynamic_resources::Reservation, pod::PodInfo};
 
@@ -15,7 +19,7 @@ const TRIES: usize = 5;
 /// # Errors
 /// When the API server refuses, or when the claim is not what it was.
 pub async fn reserve(client: &Client, pod: &PodInfo, reservation: &Reservation) -> Result<(), kube::Error> {
-    let api: Api<ResourceClaim> = Api::namespaced(client.clone(), &pod.namespace);
+    let api = ClaimApi::new(client, &pod.namespace);
     for _ in 1..TRIES {
         match try_to_reserve(&api, pod, reservation).await {
             Err(error) if is_conflict(&error) => {}
@@ -25,7 +29,7 @@ pub async fn reserve(client: &Client, pod: &PodInfo, reservation: &Reservation) 
     try_to_reserve(&api, pod, reservation).await
 }
 
-async fn try_to_reserve(api: &Api<ResourceClaim>, pod: &PodInfo, reservation: &Reservation) -> Result<(), kube::Error> {
+async fn try_to_reserve(api: &ClaimApi<'_>, pod: &PodInfo, reservation: &Reservation) -> Result<(), kube::Error> {
     let mut claim = api.get(&reservation.claim).await?;
     let name = format!("claim {}/{}", pod.namespace, reservation.claim);
     if claim.uid().as_ref() != Some(&reservation.uid) || claim.metadata.deletion_timestamp.is_some() {
@@ -37,7 +41,7 @@ async fn try_to_reserve(api: &Api<ResourceClaim>, pod: &PodInfo, reservation: &R
     }
     if reservation.allocation.is_some() && !claim.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
         claim.finalizers_mut().push(FINALIZER.to_owned());
-        claim = api.replace(&reservation.claim, &PostParams::default(), &claim).await?;
+        claim = api.replace(&reservation.claim, &claim).await?;
     }
     let status = claim.status.get_or_insert_default();
     if let Some(allocation) = &reservation.allocation {
@@ -52,7 +56,7 @@ async fn try_to_reserve(api: &Api<ResourceClaim>, pod: &PodInfo, reservation: &R
             uid: pod.uid.clone(),
         });
     }
-    api.replace_status(&reservation.claim, &PostParams::default(), &claim).await.map(drop)
+    api.replace_status(&reservation.claim, &claim).await.map(drop)
 }
 
 /// Lets go the devices of a claim that nobody but `pod` uses.
@@ -60,16 +64,45 @@ async fn try_to_reserve(api: &Api<ResourceClaim>, pod: &PodInfo, reservation: &R
 /// # Errors
 /// When the API server refuses; a conflict is none, the pod is tried again anyway.
 pub async fn release(client: &Client, pod: &PodInfo, claim: &str) -> Result<(), kube::Error> {
-    let api: Api<ResourceClaim> = Api::namespaced(client.clone(), &pod.namespace);
+    let api = ClaimApi::new(client, &pod.namespace);
     let mut found = api.get(claim).await?;
     let Some(status) = &mut found.status else { return Ok(()) };
     if status.reserved_for.iter().flatten().any(|consumer| consumer.uid != pod.uid) {
         return Ok(());
     }
     (status.allocation, status.reserved_for, status.devices) = (None, None, None);
-    match api.replace_status(claim, &PostParams::default(), &found).await {
+    match api.replace_status(claim, &found).await {
         Err(error) if !is_conflict(&error) => Err(error),
         _ => Ok(()),
+    }
+}
+
+/// Like `Api<ResourceClaim>`, which cannot decode a device condition without a transition time.
+struct ClaimApi<'a> {
+    client: &'a Client,
+    url: Request,
+}
+
+impl<'a> ClaimApi<'a> {
+    fn new(client: &'a Client, namespace: &str) -> Self {
+        Self { client, url: Request::new(ResourceClaim::url_path(&(), Some(namespace))) }
+    }
+
+    async fn get(&self, name: &str) -> kube::Result<ResourceClaim> {
+        let request = self.url.get(name, &GetParams::default());
+        api_client::request_object(self.client, request.map_err(kube::Error::BuildRequest)?).await
+    }
+
+    async fn replace(&self, name: &str, claim: &ResourceClaim) -> kube::Result<ResourceClaim> {
+        let body = serde_json::to_vec(claim).map_err(kube::Error::SerdeError)?;
+        let request = self.url.replace(name, &PostParams::default(), body);
+        api_client::request_object(self.client, request.map_err(kube::Error::BuildRequest)?).await
+    }
+
+    async fn replace_status(&self, name: &str, claim: &ResourceClaim) -> kube::Result<ResourceClaim> {
+        let body = serde_json::to_vec(claim).map_err(kube::Error::SerdeError)?;
+        let request = self.url.replace_subresource("status", name, &PostParams::default(), body);
+        api_client::request_object(self.client, request.map_err(kube::Error::BuildRequest)?).await
     }
 }
 

@@ -142,7 +142,7 @@ where
         Ok(Event::InitDone) if !std::mem::replace(&mut is_listed, true) => _ = unlisted.fetch_sub(1, Ordering::Relaxed),
         _ => {}
     };
-    let events = watcher::watcher(api, watcher::Config::default()).default_backoff().inspect(count);
+    let events = api_client::watcher(api, watcher::Config::default()).default_backoff().inspect(count);
     events.map(move |event| event.map_or_else(Told::Failed, &told)).boxed()
 }
 

@@ -80,7 +80,7 @@ impl ClusterFacts {
     fn watch(client: Client) -> futures::stream::BoxStream<'static, (Self, Vec<Address>)> {
         let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
         let own = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
-        let events = watcher(maps, own).default_backoff();
+        let events = api_client::watcher(maps, own).default_backoff();
         let facts = events.filter_map(|event| async {
             match event {
                 Ok(watcher::Event::Apply(map) | watcher::Event::InitApply(map)) => Self::of(&map)

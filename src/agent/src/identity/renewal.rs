@@ -65,7 +65,7 @@ pub(super) async fn serving(identity: Arc<Identity>) {
         serve(&identity, kept);
     }
     let own = watcher::Config::default().fields(&format!("metadata.name={}", identity.node_name));
-    let mut events = watcher(Api::<Node>::all(identity.client()), own).default_backoff().boxed();
+    let mut events = api_client::watcher(Api::<Node>::all(identity.client()), own).default_backoff().boxed();
     let mut hosts = BTreeSet::new();
     let mut pause = FIRST_PAUSE;
     let mut not_before = Timestamp::MIN;

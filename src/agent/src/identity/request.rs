@@ -117,7 +117,7 @@ fn request(node: &str, wanted: &Wanted, key: &KeyPair) -> Result<CertificateSign
 /// The certificate, as soon as it is there.
 async fn signed(api: &Api<CertificateSigningRequest>, name: &str) -> Result<String, RequestError> {
     let own = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = watcher(api.clone(), own).default_backoff().boxed();
+    let mut events = api_client::watcher(api.clone(), own).default_backoff().boxed();
     let mut seen = false;
     while let Some(event) = events.next().await {
         match event {

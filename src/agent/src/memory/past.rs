@@ -144,8 +144,9 @@ impl Past {
     fn changes(&self, question: &str, since: u64) -> Bytes {
         let answers = self.answers.lock();
         let changed = answers.get(question).into_iter().flat_map(BTreeMap::values).filter(|answer| answer.turn > since);
-        let lines = changed.map(|answer| line(&json!({"type": "MODIFIED", "object": answer.object})));
-        lines.collect::<Vec<_>>().concat().into()
+        // Not `json!`, which sorts keys: `api_client::watcher` needs `type` before `object`.
+        let lines = changed.map(|answer| format!("{{\"type\":\"MODIFIED\",\"object\":{}}}\n", answer.object));
+        lines.collect::<String>().into()
     }
 }
 

@@ -79,7 +79,7 @@ impl Agent {
 
     /// What becomes of the pods of this node.
     fn pods(&self) -> BoxStream<'static, Event<Pod>> {
-        let pods = watcher(Api::all(self.memory.client()), Config::default().fields("spec.nodeName=n"));
+        let pods = api_client::watcher(Api::all(self.memory.client()), Config::default().fields("spec.nodeName=n"));
         pods.default_backoff().filter_map(|event| async { event.ok() }).boxed()
     }
 

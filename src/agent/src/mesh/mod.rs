@@ -79,7 +79,7 @@ impl Mesh {
     }
 
     async fn follow(self: Arc<Self>, client: kube::Client, socket: PathBuf, tasks: Tasks) {
-        let all = watcher(Api::<Node>::all(client), watcher::Config::default()).default_backoff();
+        let all = api_client::watcher(Api::<Node>::all(client), watcher::Config::default()).default_backoff();
         let mut changes = pin!(all);
         let (mut places, mut listed) = (Places::new(), Places::new());
         let mut door = Door::Closed;

@@ -168,7 +168,8 @@ impl Servers {
     /// Follows what the cluster tells, for ever.
     pub async fn follow(self: Arc<Self>, client: Client) {
         let slices = Api::<EndpointSlice>::namespaced(client, "default");
-        let mut events = watcher(slices, watcher::Config::default().labels(SERVICE)).default_backoff().boxed();
+        let mut events =
+            api_client::watcher(slices, watcher::Config::default().labels(SERVICE)).default_backoff().boxed();
         let mut present = BTreeMap::new();
         let mut complete = false;
         while let Some(event) = events.next().await {

@@ -41,7 +41,7 @@ pub fn start(context: &Context) {
     let (told, known, watched) = (queue.clone(), seen.clone(), infos.clone());
     context.tasks.spawn(NAME, async move {
         let named = watcher::Config::default().fields(&format!("metadata.name={}", INFO.1));
-        let mut events = std::pin::pin!(watcher::watcher(watched, named).default_backoff());
+        let mut events = std::pin::pin!(api_client::watcher(watched, named).default_backoff());
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Apply(info) | Event::InitApply(info)) => known.lock().info = Some(info),
@@ -55,7 +55,7 @@ pub fn start(context: &Context) {
     let (told, known) = (queue.clone(), seen.clone());
     context.tasks.spawn(NAME, async move {
         let typed = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
-        let mut events = std::pin::pin!(watcher::watcher(secrets, typed).default_backoff());
+        let mut events = std::pin::pin!(api_client::watcher(secrets, typed).default_backoff());
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) => {

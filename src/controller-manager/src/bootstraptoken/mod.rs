@@ -29,7 +29,7 @@ pub fn start(context: &Context) {
         let (told, watched) = (queue.clone(), secrets.clone());
         let typed = watcher::Config::default().fields(&format!("type={kind}"));
         context.tasks.spawn(NAME, async move {
-            let mut events = std::pin::pin!(watcher::watcher(watched, typed).default_backoff());
+            let mut events = std::pin::pin!(api_client::watcher(watched, typed).default_backoff());
             while let Some(event) = events.next().await {
                 match event {
                     Ok(Event::Apply(secret) | Event::InitApply(secret)) => told.add(secret.name_any()),

@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, sync::Arc};
 
+use api_client::request_object;
 use apimachinery::selectors::LabelSelector;
 use component_base::SharedClock;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
@@ -47,7 +48,7 @@ where
     /// # Errors
     /// What the API server says.
     pub async fn get(&self, key: &Key) -> kube::Result<K> {
-        decode(&answer(&self.client, build(self.at(&key.namespace).get(&key.name, &Default::default()))?).await?)
+        request_object(&self.client, build(self.at(&key.namespace).get(&key.name, &Default::default()))?).await
     }
 
     /// Creates `object` in `namespace` (empty for a cluster-scoped kind).
@@ -125,7 +126,7 @@ where
         let params =
             DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(preconditions);
         let request = build(self.at(&key.namespace).delete(&key.name, &params))?;
-        match answer(&self.client, request).await {
+        match self.client.request_text(request).await {
             Err(error) if is_gone(&error) || is_conflict(&error) => {}
             Err(error) => return Err(error),
             Ok(_) => {}
@@ -199,19 +200,10 @@ where
     }
 
     async fn written(&self, request: http::Request<Vec<u8>>) -> kube::Result<K> {
-        let object: K = decode(&answer(&self.client, request).await?)?;
+        let object: K = request_object(&self.client, request).await?;
         self.informer.written(object.clone());
         Ok(object)
     }
-}
-
-/// Sends a request. Not a method, so that it is compiled once and not for every kind.
-async fn answer(client: &Client, request: http::Request<Vec<u8>>) -> kube::Result<String> {
-    client.request_text(request).await
-}
-
-fn decode<K: DeserializeOwned>(text: &str) -> kube::Result<K> {
-    serde_json::from_str(text).map_err(kube::Error::SerdeError)
 }
 
 fn build(request: Result<http::Request<Vec<u8>>, kube::core::request::Error>) -> kube::Result<http::Request<Vec<u8>>> {

@@ -2,6 +2,7 @@
 
 use std::{fmt::Debug, time::Duration};
 
+use api_client::Item;
 use futures::{AsyncBufReadExt, TryStreamExt};
 use kube::{
     Client, Resource,
@@ -64,7 +65,7 @@ struct ListMeta {
 /// Runs for ever.
 pub(super) async fn run<K>(client: Client, source: Source, informer: Informer<K>)
 where
-    K: Resource + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
     let mut pause = FIRST_PAUSE;
     loop {
@@ -84,16 +85,17 @@ where
     }
 }
 
-async fn list<K: DeserializeOwned>(client: &Client, source: &Source) -> kube::Result<(Vec<K>, u64)> {
+async fn list<K>(client: &Client, source: &Source) -> kube::Result<(Vec<K>, u64)>
+where
+    K: Resource<DynamicType = ()> + DeserializeOwned,
+{
     let request = Request::new(&source.0);
     let mut params = ListParams::default().limit(PAGE);
     let mut objects = Vec::new();
     loop {
         let request = request.list(&params).map_err(kube::Error::BuildRequest)?;
-        let page: List = client.request(request).await?;
-        for item in &page.items {
-            objects.push(decode(item)?);
-        }
+        let page: List = api_client::request(client, request).await?;
+        objects.extend(page.items.iter().filter_map(|item| Item::decode(item).into_object()));
         if page.metadata.r#continue.is_empty() {
             return Ok((objects, version_of(&page.metadata)));
         }
@@ -104,7 +106,7 @@ async fn list<K: DeserializeOwned>(client: &Client, source: &Source) -> kube::Re
 /// Watches from `version` on, through as many watches as it takes; ends well when the version is too old to watch from.
 async fn follow<K>(client: &Client, source: &Source, informer: &Informer<K>, mut version: u64) -> kube::Result<()>
 where
-    K: Resource + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
+    K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
     let params = WatchParams::default().timeout(WATCH_SECONDS);
     loop {
@@ -119,14 +121,19 @@ where
             let told: Told<'_> = serde_json::from_str(&line).map_err(kube::Error::SerdeError)?;
             match told.r#type {
                 "ADDED" | "MODIFIED" => {
-                    let object: K = decode(told.object)?;
-                    version = version.max(store::version(&object));
-                    informer.applied(object);
+                    let item = Item::<K>::decode(told.object);
+                    version = version.max(store::version(&item));
+                    match item.into_object() {
+                        Some(object) => informer.applied(object),
+                        None => informer.bookmark(version),
+                    }
                 }
                 "DELETED" => {
-                    let object: K = decode(told.object)?;
-                    version = version.max(store::version(&object));
-                    informer.deleted(&object);
+                    let item = Item::<K>::decode(told.object);
+                    version = version.max(store::version(&item));
+                    if let Some(object) = item.into_deleted() {
+                        informer.deleted(&object);
+                    }
                 }
                 "BOOKMARK" => {
                     let bookmark: Bookmark = decode(told.object)?;

@@ -200,7 +200,7 @@ impl Collector {
 
     async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Meta>, SyncError> {
         let request = Request::new(resource.path(namespace)).get_metadata(name, &Default::default());
-        match self.client.request::<Partial>(request.map_err(kube::Error::BuildRequest)?).await {
+        match api_client::request::<Partial>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             Ok(object) => Ok(Some(object.metadata)),
             Err(error) if is_gone(&error) => Ok(None),
             Err(error) => Err(error.into()),
@@ -210,7 +210,7 @@ impl Collector {
     async fn patch(&self, node: &Node, patch: &Value) -> Result<(), SyncError> {
         let request = Request::new(node.resource.path(&node.namespace));
         let request = request.patch_metadata(&node.name, &PatchParams::default(), &Patch::Merge(patch));
-        match self.client.request::<Partial>(request.map_err(kube::Error::BuildRequest)?).await {
+        match api_client::request::<Partial>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if !is_gone(&error) => Err(error.into()),
             _ => Ok(()),
         }

@@ -56,7 +56,8 @@ async fn list(client: &Client, resource: &Arc<Resource>, tell: &mut impl FnMut(T
     let mut params = ListParams::default().limit(PAGE);
     let mut uids = HashSet::new();
     loop {
-        let page: List = client.request(request.list_metadata(&params).map_err(kube::Error::BuildRequest)?).await?;
+        let page: List =
+            api_client::request(client, request.list_metadata(&params).map_err(kube::Error::BuildRequest)?).await?;
         for object in page.items {
             uids.insert(object.metadata.uid.clone());
             tell(Told::Seen(resource.clone(), object.metadata));

@@ -180,7 +180,7 @@ impl Controller {
 
     async fn list(&self, resource: &Resource, namespace: &str) -> Result<Vec<Partial>, SyncError> {
         let request = Request::new(resource.path(namespace)).list_metadata(&ListParams::default());
-        match self.client.request::<List>(request.map_err(kube::Error::BuildRequest)?).await {
+        match api_client::request::<List>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             // The resource went meanwhile, or is not served yet.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => Ok(Vec::new()),
             answer => Ok(answer?.items),

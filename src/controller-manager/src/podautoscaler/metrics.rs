@@ -179,7 +179,7 @@ impl Metrics {
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> kube::Result<T> {
         let request = http::Request::get(path).body(Vec::new()).map_err(kube::Error::HttpError)?;
-        self.client.request(request).await
+        api_client::request(&self.client, request).await
     }
 }
 

@@ -109,7 +109,8 @@ impl Controller {
         let at = Request::new(ResourceQuota::url_path(&(), Some(&key.namespace)));
         // The controller's role lets it list, and not get.
         let named = kube::api::ListParams::default().fields(&format!("metadata.name={}", key.name));
-        let listed: List = self.client.request(at.list(&named).map_err(kube::Error::BuildRequest)?).await?;
+        let listed: List =
+            api_client::request(&self.client, at.list(&named).map_err(kube::Error::BuildRequest)?).await?;
         let Some(mut quota) = listed.items.into_iter().next() else { return Ok(Outcome::Done) };
         let hard = quota.pointer("/spec/hard").and_then(Value::as_object);
         let limits: Vec<String> = hard.into_iter().flatten().map(|(limit, _)| limit.clone()).collect();
@@ -141,7 +142,7 @@ impl Controller {
         let mut objects = Vec::new();
         loop {
             let page = if whole { request.list(&params) } else { request.list_metadata(&params) };
-            let page: List = self.client.request(page.map_err(kube::Error::BuildRequest)?).await?;
+            let page: List = api_client::request(&self.client, page.map_err(kube::Error::BuildRequest)?).await?;
             objects.extend(page.items);
             if page.metadata.r#continue.is_empty() {
                 return Ok(objects);

@@ -55,7 +55,7 @@ pub fn start(context: &Context) {
     let secrets = Api::<Secret>::all(client.clone());
     let (told, typed) = (queue.clone(), watcher::Config::default().fields(&format!("type={}", plan::TYPE)));
     context.tasks.spawn(NAME, async move {
-        let mut events = std::pin::pin!(watcher::watcher(secrets, typed).default_backoff());
+        let mut events = std::pin::pin!(api_client::watcher(secrets, typed).default_backoff());
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) => {

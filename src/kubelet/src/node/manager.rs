@@ -95,7 +95,7 @@ impl NodeManager {
         let config = &self.context.config;
         let api: Api<Node> = Api::all(config.client.clone());
         let own = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
-        let mut events = watcher(api, own).backoff(Patience::default()).boxed();
+        let mut events = api_client::watcher(api, own).backoff(Patience::default()).boxed();
         self.begin(&mut events).await;
         let config = &self.context.config;
         tasks.spawn("node-lease", lease::keep(config.client.clone(), config.clock.clone(), config.node_name.clone()));
