@@ -77,6 +77,9 @@ struct Arguments {
     /// A `wasi:http` guest's image that ends its instance when it is asked for /trap
     #[arg(long, default_value = "coracle.local/probe-http:v1", value_name = "REFERENCE")]
     crashing_image: String,
+    /// Image of a Wasm command that serves HTTP and traps on a request for /trap
+    #[arg(long, default_value = "coracle.local/probe-server:v1", value_name = "REFERENCE")]
+    crashing_command_image: String,
     /// The port that both listen on
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     port: u16,

@@ -155,13 +155,14 @@ fn pods_serve_again_when_the_runtime_was_killed() {
 #[expect(clippy::print_stdout, reason = "a figure, for who reads the output")]
 fn a_crashed_guest_is_restarted_and_its_last_state_is_kept() {
     let cluster = Cluster::up();
-    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
     cluster.apply(
         "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  containers:\n  - name: c\n    \
-         image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n",
+         image: coracle.local/probe-server:v1\n    ports: [{containerPort: 8080}]\n",
     );
     cluster.wait_for("condition=Ready", "pod/p");
     let address: SocketAddr = format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("an address");
+    http::get_until_ok(address, "/");
     // The trap's own request may be answered or cut off: what counts is the next.
     let _ = http::get(address, "/trap");
     let (_, took) = http::get_until_ok(address, "/");

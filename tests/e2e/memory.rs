@@ -74,15 +74,17 @@ fn a_node_that_starts_without_a_server_runs_the_pods_that_it_had() {
 #[test]
 fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
     let mut cluster = Cluster::split();
-    cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+    cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
     let [known, forgotten, ends] = ["known", "forgotten", "forgotten-and-ends"].map(|name| {
         cluster.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  \
-             containers: [{{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]}}]\n"
+             containers: [{{name: c, image: 'coracle.local/probe-server:v1', ports: [{{containerPort: 8080}}]}}]\n"
         ));
         cluster.wait_for("condition=Ready", &format!("pod/{name}"));
         let address = cluster.field(&format!("pod/{name}"), ".status.podIP");
-        SocketAddr::new(address.parse().expect("an address"), 8080)
+        let address = SocketAddr::new(address.parse().expect("an address"), 8080);
+        http::get_until_ok(address, "/");
+        address
     });
     let container = |cluster: &Cluster| cluster.field("pod/forgotten", ".status.containerStatuses[0].containerID");
     let before = container(&cluster);
@@ -95,11 +97,11 @@ fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
     fs::write(&path, text.replace("\"default/forgotten", "\"default/forgottem")).expect("damaged");
     cluster.start_agent();
     // Whoever starts it again knows its pods, as far as they are remembered.
-    assert!(http::get(known, "/exit/1").is_ok());
+    assert!(http::get(known, "/exit").is_err());
     http::get_until_ok(known, "/");
     assert_eq!(http::get(forgotten, "/").expect("an answer").code, 200);
     // The runtime has listed it as running, and nobody looks after it yet.
-    assert!(http::get(ends, "/exit/1").is_ok());
+    assert!(http::get(ends, "/exit").is_err());
     cluster.start();
     cluster.wait_for("condition=Ready", "pod/forgotten");
     for pod in ["pod/known", "pod/forgotten-and-ends"] {

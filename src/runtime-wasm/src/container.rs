@@ -19,14 +19,13 @@ use crate::{
     command::{EXIT_KILLED, Ended, run_component, run_module},
     console::TooSlow,
     guest::Environment,
-    http::HttpServer,
+    http::{HttpServer, HttpStats},
     limits::Limits,
     loader::{Kind, Linked},
     meter::Metered,
     mounts::{self, Mount},
     names::DnsConfig,
     service::{RuntimeError, Shared},
-    sockets::bind_address,
 };
 
 /// As a process that has no handler for SIGTERM.
@@ -174,7 +173,7 @@ impl Container {
             Kind::Http(program) => {
                 let _on_servers = self.shared.servers.enter();
                 let any = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), self.http.port());
-                let address = bind_address(any, self.environment.pod_ip);
+                let address = self.environment.address_policy.bind_address(any).unwrap_or(self.http);
                 let listener = HttpServer::listen(address, &self.environment.network)
                     .map_err(|source| RuntimeError::Listen { address, source })?;
                 let server = HttpServer::new(
@@ -266,6 +265,11 @@ impl Container {
             memory_bytes: budget.used(),
             memory_peak_bytes: budget.peak(),
         }
+    }
+
+    /// Request statistics, if this is an HTTP component that has been started.
+    pub fn http_stats(&self) -> Option<HttpStats> {
+        self.server.get().map(|server| server.stats())
     }
 
     /// Changes what it may use, from now on.

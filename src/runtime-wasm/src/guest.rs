@@ -2,7 +2,6 @@
 
 use std::{
     io,
-    net::IpAddr,
     os::fd::OwnedFd,
     path::{Path, PathBuf},
     sync::Arc,
@@ -14,10 +13,14 @@ use cri::{
     volumes::open_part,
 };
 use wasmtime::{Engine, Store, component::ResourceTable};
-use wasmtime_wasi::{FsPerms, WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx};
-use wasmtime_wasi_http::{WasiHttpCtx, WasiHttpCtxView, WasiHttpView};
+use wasmtime_wasi::{FsPerms, WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx, sockets::SocketAddrUse};
+use wasmtime_wasi_http::{
+    WasiHttpCtx, WasiHttpCtxView, WasiHttpView,
+    p2::body::{HostOutgoingBody, StreamContext},
+};
 
 use crate::{
+    address_policy::AddressPolicy,
     console::Console,
     limits::{GuestLimiter, MemoryBudget},
     logs::LogStream,
@@ -26,7 +29,7 @@ use crate::{
     names::Resolver,
     network::Network,
     outbound::{Outbound, OutboundHooks},
-    sockets::NameLookupView,
+    sockets::{NameLookupView, SocketViews, UdpPeers},
 };
 
 /// What all instances of one container share.
@@ -36,8 +39,8 @@ pub(crate) struct Environment {
     pub env: Vec<(String, String)>,
     pub working_dir: String,
     pub preopens: Vec<Preopen>,
-    /// What guests' sockets stand for ([`crate::sockets`]): the pod's address, or nothing where they are what they seem.
-    pub pod_ip: IpAddr,
+    pub address_policy: AddressPolicy,
+    pub udp_peers: Arc<UdpPeers>,
     pub network: Network,
     pub resolver: Arc<Resolver>,
     pub outbound: Arc<Outbound>,
@@ -50,7 +53,8 @@ pub(crate) struct Environment {
 /// A component's side of the world.
 pub(crate) struct Guest {
     ctx: WasiCtx,
-    table: ResourceTable,
+    pub table: ResourceTable,
+    pub socket_views: SocketViews,
     http: WasiHttpCtx,
     hooks: OutboundHooks,
     limiter: GuestLimiter,
@@ -69,6 +73,7 @@ impl Environment {
         let guest = Guest {
             ctx: self.wasi()?.build(),
             table: ResourceTable::new(),
+            socket_views: SocketViews::default(),
             http: WasiHttpCtx::new(),
             hooks: OutboundHooks(self.outbound.clone()),
             limiter: GuestLimiter::new(self.budget.clone()),
@@ -95,6 +100,7 @@ impl Environment {
     }
 
     fn wasi(&self) -> wasmtime::Result<WasiCtxBuilder> {
+        let (policy, udp_peers) = (self.address_policy, self.udp_peers.clone());
         let mut builder = WasiCtxBuilder::new();
         builder
             .args(&self.args)
@@ -104,7 +110,10 @@ impl Environment {
             .allow_tcp(true)
             .allow_udp(true)
             .allow_ip_name_lookup(true)
-            .socket_addr_check(|_, _| Box::pin(async { true }));
+            .socket_addr_check(move |address, usage| {
+                let is_reply = matches!(usage, SocketAddrUse::UdpSend) && udp_peers.contains(address);
+                Box::pin(std::future::ready(is_reply || policy.allows(address, usage)))
+            });
         if let Some(stdin) = self.console.stdin() {
             builder.stdin(stdin);
         }
@@ -151,8 +160,20 @@ fn give_way<T: 'static>(store: &mut Store<T>) {
 }
 
 impl Guest {
-    pub fn pod_ip(&self) -> IpAddr {
-        self.environment.pod_ip
+    pub fn address_policy(&self) -> AddressPolicy {
+        self.environment.address_policy
+    }
+
+    pub fn udp_peers(&self) -> &UdpPeers {
+        &self.environment.udp_peers
+    }
+
+    /// Makes every unfinished outgoing body end in an error. Merely dropping one would make a truncated body look complete.
+    pub fn abort_outgoing_bodies(&mut self) {
+        for body in self.table.iter_mut().filter_map(|entry| entry.downcast_mut::<HostOutgoingBody>()) {
+            let (placeholder, _) = HostOutgoingBody::new(StreamContext::Response, None, 1, 1);
+            std::mem::replace(body, placeholder).abort();
+        }
     }
 
     pub fn network(&self) -> Network {

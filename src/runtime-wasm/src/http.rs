@@ -5,21 +5,21 @@
 //! other, which doubles the rate ([`crate::ContainerSpec::requests_per_instance`]). How many run at once is bounded by
 //! the container, by its memory limit and by the node; what is beyond waits.
 //!
-//! A guest that traps answers its own request with 500 and ends the container, as a crash would end a process: the
-//! kubelet starts it again. Other requests under way end with it.
+//! The unit of failure is the request. A trap, an `exit` or exceeding the memory limit discards one instance and fails its request
+//! with 500; otherwise any client could put the Pod into `CrashLoopBackOff`. The container exits only if the component has never
+//! been instantiated successfully.
 
 use std::{
     convert::Infallible,
     net::SocketAddr,
     sync::{
         Arc,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use cri::log::Stream;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt, Full, combinators::UnsyncBoxBody};
 use hyper::{body::Incoming, service::service_fn};
@@ -46,7 +46,9 @@ use wasmtime_wasi_http::{
 };
 
 use crate::{
+    address_policy::AddressPolicy,
     command::{EXIT_KILLED, Ended},
+    failures::{FailureCounts, Failures},
     guest::{Environment, Guest},
     limits::NoRoom,
     meter::Metered,
@@ -67,6 +69,15 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 type Answer = Response<UnsyncBoxBody<Bytes, wasmtime_wasi_http::Error>>;
 
+/// Request statistics of an HTTP component.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct HttpStats {
+    /// Requests that are queued or running, including any work that the guest does after its response.
+    pub in_flight: u64,
+    /// Requests that the guest did not complete.
+    pub failures: FailureCounts,
+}
+
 /// One container's server.
 pub(crate) struct HttpServer {
     engine: Engine,
@@ -83,6 +94,9 @@ pub(crate) struct HttpServer {
     stop: CancellationToken,
     /// End what is under way.
     kill: CancellationToken,
+    request_failures: Failures,
+    was_instantiated: AtomicBool,
+    /// Why the container exits, if the component cannot be instantiated.
     failure: parking_lot::Mutex<Option<Ended>>,
 }
 
@@ -125,8 +139,14 @@ impl HttpServer {
             calls: TaskTracker::new(),
             stop,
             kill,
+            request_failures: Failures::default(),
+            was_instantiated: AtomicBool::new(false),
             failure: parking_lot::Mutex::new(None),
         })
+    }
+
+    pub fn stats(&self) -> HttpStats {
+        HttpStats { in_flight: self.calls.len() as u64, failures: self.request_failures.counts() }
     }
 
     /// Opens the listener. To be called on the runtime that will serve it.
@@ -138,7 +158,7 @@ impl HttpServer {
         socket.listen(BACKLOG)
     }
 
-    /// Serves until told to stop, or until the guest fails.
+    /// Serves until told to stop, or until the component turns out not to be instantiable.
     pub async fn serve(self: Arc<Self>, listener: TcpListener) -> Ended {
         loop {
             tokio::select! {
@@ -207,7 +227,10 @@ impl HttpServer {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting\n");
         }
         if request.uri().authority().is_none() && !request.headers().contains_key(header::HOST) {
-            let host = HeaderValue::from_str(&self.environment.pod_ip.to_string());
+            let host = match self.environment.address_policy {
+                AddressPolicy::Confined(pod_ip) => HeaderValue::from_str(&pod_ip.to_string()),
+                AddressPolicy::Unconfined => HeaderValue::from_str("0.0.0.0"),
+            };
             request.headers_mut().insert(header::HOST, host.expect("an address is a header value"));
         }
         let (sender, receiver) = oneshot::channel();
@@ -223,7 +246,8 @@ impl HttpServer {
         match receiver.await {
             Ok(Ok(response)) => response.map(|body| body.boxed_unsync()),
             Ok(Err(error)) => {
-                self.note(&format!("the guest answered with an error: {error:?}"));
+                self.request_failures
+                    .log(format_args!("the guest returned an error: {error:?}"), &self.environment.log);
                 plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest answered with an error\n")
             }
             Err(_gone) => plain(StatusCode::INTERNAL_SERVER_ERROR, "the guest ended without an answer\n"),
@@ -238,22 +262,27 @@ impl HttpServer {
         sender: oneshot::Sender<Result<Response<HyperOutgoingBody>, ErrorCode>>,
     ) {
         let Ok(_permit) = self.permits.acquire().await else { return };
-        let outcome = async {
-            let idle = self.idle.lock().instances.pop();
-            let mut live = match idle {
-                Some(live) => live,
-                None => self.instance().await?,
-            };
-            let Live { store, proxy, .. } = &mut live;
+        let idle = self.idle.lock().instances.pop();
+        let mut live = match idle {
+            Some(live) => live,
+            None => match self.instance().await {
+                Ok(live) => live,
+                Err(error) => return self.instantiation_failed(&error),
+            },
+        };
+
+        let Live { store, proxy, .. } = &mut live;
+        let handled = async {
             let request = store.data_mut().http().new_incoming_request(Scheme::Http, request)?;
             let out = store.data_mut().http().new_response_outparam(sender)?;
-            proxy.wasi_http_incoming_handler().call_handle(store, request, out).await?;
-            wasmtime::Result::Ok(live)
-        }
-        .await;
-        match outcome {
-            Ok(live) => self.keep(live),
-            Err(error) => self.fail(Ended::with_error(&error, &self.environment)),
+            proxy.wasi_http_incoming_handler().call_handle(store, request, out).await
+        };
+        match handled.await {
+            Ok(()) => self.keep(live),
+            Err(error) => {
+                self.request_failures.record(&error, &self.environment.log);
+                live.store.data_mut().abort_outgoing_bodies();
+            }
         }
     }
 
@@ -265,7 +294,10 @@ impl HttpServer {
             tokio::pin!(released);
             let mut store = self.environment.component_store(&self.engine)?;
             match self.program.instantiate_async(&mut store).await {
-                Ok(proxy) => return Ok(Live { store, proxy, served: 0, idle_since: Instant::now(), _slot: slot }),
+                Ok(proxy) => {
+                    self.was_instantiated.store(true, Ordering::Relaxed);
+                    return Ok(Live { store, proxy, served: 0, idle_since: Instant::now(), _slot: slot });
+                }
                 Err(error) if error.is::<NoRoom>() => {}
                 Err(error) if error.is::<PoolConcurrencyLimitError>() => {}
                 Err(error) => return Err(error),
@@ -309,14 +341,14 @@ impl HttpServer {
         }
     }
 
-    /// The first failure counts; what comes after it is its consequence.
-    fn fail(&self, ended: Ended) {
-        self.failure.lock().get_or_insert(ended);
-        self.stop.cancel();
-    }
+    /// Exits the container if the component never worked. Later failures come from load, such as a shortage of file descriptors.
+    fn instantiation_failed(&self, error: &wasmtime::Error) {
+        if self.was_instantiated.load(Ordering::Relaxed) {
+            return self.request_failures.record(error, &self.environment.log);
+        }
 
-    fn note(&self, text: &str) {
-        self.environment.log.write(Stream::Stderr, format!("coracle: {text}\n").as_bytes());
+        self.failure.lock().get_or_insert_with(|| Ended::with_error(error, &self.environment));
+        self.stop.cancel();
     }
 }
 

@@ -1,6 +1,6 @@
 //! A container's memory, counted over all of its instances.
 //!
-//! Wasmtime asks before a memory grows. A grow too many is remembered and ends the guest at once: the guest itself
+//! Wasmtime asks before a memory grows. A grow too many is remembered and traps the instance at once: the guest itself
 //! would only see an allocation that failed, and its trap would look like any other.
 
 use std::{

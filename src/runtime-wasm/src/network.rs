@@ -34,6 +34,7 @@ impl Network {
     /// Returns when a connection to `address` may be made.
     pub async fn prepare(&self, address: SocketAddr) {
         // What leaves a pod's own network is the kernel's to lead.
+        let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         if self.own.is_none() && cni::is_cluster_address(address.ip()) {
             cri::mesh::prepare(&self.mesh, address).await;
         }

@@ -2,7 +2,7 @@
 
 use std::{
     future::Future,
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     path::PathBuf,
     pin::Pin,
     sync::{Arc, OnceLock},
@@ -27,9 +27,9 @@ use tokio_rustls::TlsConnector;
 use wasmtime_wasi_http::{Error, RequestOptions, WasiBody, WasiHttpHooks};
 
 use crate::{
+    address_policy::AddressPolicy,
     names::{NameError, Resolver},
     network::Network,
-    sockets::connect_address,
 };
 
 const CONNECT_TIME_DEFAULT: Duration = Duration::from_secs(30);
@@ -43,7 +43,7 @@ const AUTHORITIES_BYTES_MAX: u64 = 4 << 20;
 /// How one container's guests reach out.
 #[derive(Debug)]
 pub(crate) struct Outbound {
-    pod_ip: IpAddr,
+    address_policy: AddressPolicy,
     network: Network,
     resolver: Arc<Resolver>,
     /// The cluster's authority, if it is mounted into the container: with it a guest can speak to the API server.
@@ -72,8 +72,13 @@ trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
 impl Outbound {
-    pub fn new(pod_ip: IpAddr, network: Network, resolver: Arc<Resolver>, cluster_authority: Option<PathBuf>) -> Self {
-        Self { pod_ip, network, resolver, cluster_authority, tls: OnceLock::new() }
+    pub fn new(
+        address_policy: AddressPolicy,
+        network: Network,
+        resolver: Arc<Resolver>,
+        cluster_authority: Option<PathBuf>,
+    ) -> Self {
+        Self { address_policy, network, resolver, cluster_authority, tls: OnceLock::new() }
     }
 
     async fn send(
@@ -128,7 +133,7 @@ impl Outbound {
         for address in addresses {
             let address = SocketAddr::new(address, port);
             self.network.prepare(address).await;
-            let address = connect_address(address, self.pod_ip);
+            let address = self.address_policy.destination(address);
             match self.dial_one(address).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionRefused => last = Error::ConnectionRefused,
@@ -140,8 +145,8 @@ impl Outbound {
 
     async fn dial_one(&self, address: SocketAddr) -> std::io::Result<TcpStream> {
         let socket = self.network.open(|| if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() })?;
-        if address.ip().is_loopback() && address.is_ipv4() == self.pod_ip.is_ipv4() {
-            socket.bind(SocketAddr::new(self.pod_ip, 0))?;
+        if let Some(source) = self.address_policy.source_address(address) {
+            socket.bind(source)?;
         }
         socket.set_nodelay(true)?;
         socket.connect(address).await

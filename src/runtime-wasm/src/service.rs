@@ -4,12 +4,7 @@
 //! the proxy. Servers and commands have different ones, with different priority: a command in a busy loop takes what
 //! the servers leave.
 
-use std::{
-    io,
-    net::{Ipv4Addr, SocketAddr},
-    path::Path,
-    sync::Arc,
-};
+use std::{io, net::SocketAddr, path::Path, sync::Arc};
 
 use component_base::{SharedClock, SharedEntropy};
 use cri::log::CriLog;
@@ -20,6 +15,7 @@ use tokio::{
 use wasmtime::Engine;
 
 use crate::{
+    address_policy::AddressPolicy,
     console::Console,
     container::{Container, ContainerSpec},
     engine,
@@ -176,8 +172,11 @@ impl Shared {
         let hosts = spec.mounts.iter().find(|mount| mount.container == HOSTS).map(|mount| mount.host.clone());
         let resolver = Arc::new(Resolver::new(spec.dns, hosts.as_deref(), self.config.entropy.clone()));
         let authority = cluster_authority(&spec.mounts);
-        // In a network of its own a pod has its address without our help.
-        let pod_ip = if spec.network.is_some() { Ipv4Addr::UNSPECIFIED.into() } else { spec.pod_ip };
+        let address_policy = if spec.network.is_some() || spec.pod_ip.is_unspecified() {
+            AddressPolicy::Unconfined
+        } else {
+            AddressPolicy::Confined(spec.pod_ip)
+        };
         let network = Network::new(spec.network, self.config.mesh_socket.clone());
         let meter = Meter::new(self.activity.clone());
         meter.set_quota(spec.limits.bucket());
@@ -186,8 +185,9 @@ impl Shared {
             env: spec.env,
             working_dir: spec.working_dir,
             preopens,
-            pod_ip,
-            outbound: Arc::new(Outbound::new(pod_ip, network.clone(), resolver.clone(), authority)),
+            address_policy,
+            udp_peers: Arc::default(),
+            outbound: Arc::new(Outbound::new(address_policy, network.clone(), resolver.clone(), authority)),
             network,
             resolver,
             log: Arc::new(log),

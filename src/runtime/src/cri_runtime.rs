@@ -8,7 +8,11 @@ use cri::{
 };
 use tonic::{Request, Response, Status};
 
-use crate::{events::EventStream, pods::Pods, refuse::RUNTIME_HANDLERS};
+use crate::{
+    events::EventStream,
+    pods::{Pods, metric_descriptors},
+    refuse::RUNTIME_HANDLERS,
+};
 
 const API_VERSION: &str = "v1";
 
@@ -255,14 +259,14 @@ impl RuntimeService for CriRuntime {
         &self,
         _: Request<v1::ListMetricDescriptorsRequest>,
     ) -> Answer<v1::ListMetricDescriptorsResponse> {
-        not_yet("metrics over CRI")
+        answer(v1::ListMetricDescriptorsResponse { descriptors: metric_descriptors() })
     }
 
     async fn list_pod_sandbox_metrics(
         &self,
         _: Request<v1::ListPodSandboxMetricsRequest>,
     ) -> Answer<v1::ListPodSandboxMetricsResponse> {
-        not_yet("metrics over CRI")
+        answer(v1::ListPodSandboxMetricsResponse { pod_metrics: self.pods.list_metrics() })
     }
 
     async fn runtime_config(&self, _: Request<v1::RuntimeConfigRequest>) -> Answer<v1::RuntimeConfigResponse> {

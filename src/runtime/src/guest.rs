@@ -95,6 +95,14 @@ impl Guest {
         }
     }
 
+    /// Request statistics, if this is an HTTP component.
+    pub fn http_stats(&self) -> Option<runtime_wasm::HttpStats> {
+        match self {
+            Self::Wasm(guest) => guest.http_stats(),
+            Self::Linux(_) => None,
+        }
+    }
+
     /// Changes what it may use, to `all`, of which `news` is new.
     ///
     /// # Errors

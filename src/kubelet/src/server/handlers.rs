@@ -18,7 +18,7 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{access, resource_metrics, stats, streams, tls::Caller};
+use super::{access, resource_metrics, runtime_metrics, stats, streams, tls::Caller};
 use crate::{
     context::Context,
     fs_watch::FsWatch,
@@ -115,7 +115,8 @@ async fn metrics_cadvisor(State(api): Shared) -> Response {
         let image = snapshot.and_then(|snapshot| snapshot.pod.find_container(container)?.0.image.clone());
         image.unwrap_or_default()
     };
-    usage(&api, |summary, now| resource_metrics::cadvisor(summary, now, image)).await
+    let wasm_metrics = runtime_metrics::scrape(&api.context.cri).await;
+    usage(&api, |summary, now| resource_metrics::cadvisor(summary, now, image) + &wasm_metrics).await
 }
 
 /// What is used, in Prometheus' text format.

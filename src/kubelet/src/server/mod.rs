@@ -7,6 +7,7 @@ mod access;
 mod connect;
 mod handlers;
 mod resource_metrics;
+mod runtime_metrics;
 mod stats;
 mod streams;
 mod tls;

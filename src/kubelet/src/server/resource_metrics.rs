@@ -71,7 +71,7 @@ pub(super) fn cadvisor(summary: &Value, now: Timestamp, image: impl Fn(&str, &st
 }
 
 /// A text as the value of a label.
-fn escaped(text: &str) -> String {
+pub(super) fn escaped(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
 

@@ -11,6 +11,7 @@ mod found;
 mod host_ports;
 mod image_users;
 mod image_volumes;
+mod metrics;
 mod network;
 mod plugged;
 mod sandboxes;
@@ -19,6 +20,7 @@ mod streams;
 mod views;
 
 pub(crate) use create::image_failed;
+pub(crate) use metrics::metric_descriptors;
 
 use std::{
     collections::{BTreeMap, HashMap},

@@ -1,7 +1,5 @@
 //! HTTP components.
 
-use std::collections::BTreeSet;
-
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -128,23 +126,6 @@ async fn a_request_that_outlasts_the_grace_is_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_trap_ends_the_container_and_the_next_takes_over_its_address() {
-    let node = Node::start().await;
-    let image = node.image("probe-http").await;
-    let (sandbox, ip) = node.sandbox("web").await;
-    let address = SocketAddr::new(ip, 8080);
-    for attempt in 0..5 {
-        let metadata = Some(v1::ContainerMetadata { name: "web".to_owned(), attempt });
-        let id = node.run(&sandbox, v1::ContainerConfig { metadata, ..container("web", &image, &[]) }).await;
-        assert_eq!(get(address, "/").await.map(|(code, _)| code), Some(200));
-        assert_eq!(get(address, "/trap").await.map(|(code, _)| code), Some(500));
-        let status = node.ended(&id).await;
-        assert_eq!((status.exit_code, status.reason.as_str()), (134, "Error"));
-        assert!(status.message.contains("unreachable"), "{}", status.message);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn accepted_connections_are_taken_over() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
@@ -190,12 +171,13 @@ async fn an_instance_serves_as_many_requests_as_the_pod_allows_and_then_goes() {
     let ip = node.sandbox_status(&sandbox).await.expect("a status").network.expect("a network").ip;
     let address = SocketAddr::new(ip.parse().expect("an address"), 8080);
     let id = node.run(&sandbox, container("web", &image, &[])).await;
-    // An instance has answered a moment before it is free, and a request in between gets another.
-    let mut counts = BTreeSet::new();
-    for _ in 0..20 {
-        counts.insert(get(address, "/count").await.expect("an answer").1);
+    let in_flight = || node.metric(&id, "container_wasm_http_requests_in_flight", &["web", "default", "web"]);
+    for count in ["1\n", "2\n", "3\n", "1\n"] {
+        assert_eq!(get(address, "/count").await, Some((200, count.to_owned())));
+        // The response arrives a moment before the instance is idle, and a request in between would get another.
+        until("the instance is idle", || async { (in_flight().await == 0).then_some(()) }).await;
     }
-    assert_eq!(Vec::from_iter(counts), ["1\n", "2\n", "3\n"]);
+    assert!(node.memory_of(&id).await > 0, "the last instance waits for another request");
     until("it goes when none comes", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));
     node.stop(&id, 5).await;
@@ -205,7 +187,7 @@ async fn an_instance_serves_as_many_requests_as_the_pod_allows_and_then_goes() {
 }
 
 impl Node {
-    async fn memory_of(&self, id: &str) -> u64 {
+    pub(super) async fn memory_of(&self, id: &str) -> u64 {
         let request = v1::ContainerStatsRequest { container_id: id.to_owned() };
         let stats = self.cri.runtime.clone().container_stats(request).await.expect("it runs").into_inner().stats;
         stats.and_then(|stats| Some(stats.memory?.usage_bytes?.value)).unwrap_or_default()

@@ -21,8 +21,9 @@ async fn who_wants_too_much_memory_is_ended_alone() {
     assert_eq!(get(address, "/hog/8").await.map(|(code, _)| code), Some(200));
     assert_eq!(node.status(&web).await.expect("a status").state(), ContainerState::ContainerRunning);
     assert_eq!(get(address, "/hog/48").await.map(|(code, _)| code), Some(500));
-    let status = node.ended(&web).await;
-    assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"));
+    assert_eq!(get(address, "/hog/8").await.map(|(code, _)| code), Some(200), "only that request fails");
+    let labels = ["web", "default", "hungry", "out_of_memory"];
+    assert_eq!(node.metric(&web, "container_wasm_http_request_failures_total", &labels).await, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]

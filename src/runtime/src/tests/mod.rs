@@ -1,6 +1,7 @@
 //! The whole service, driven over its sockets as a kubelet and a service proxy drive it. The guests are those of
 //! `wasm-examples`, built by `scripts/guests.sh`; Linux containers are made of busybox, and need root.
 
+mod address_policy;
 mod bad_input;
 mod commands;
 mod density;
@@ -9,6 +10,7 @@ mod limits;
 mod linux;
 mod network;
 mod pod_network;
+mod request_isolation;
 mod restart;
 mod users;
 

@@ -29,6 +29,7 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
         let (status, bytes) = match verb {
             "" => (200, b"probe\n".to_vec()),
             "trap" => process::abort(),
+            "trap-in-body" => trap_in_body(response),
             "exit" => process::exit(rest.parse().unwrap_or(1)),
             "status" => (rest.parse().unwrap_or(500), b"as told\n".to_vec()),
             "env" => (200, env::var(rest).unwrap_or_default().into_bytes()),
@@ -69,6 +70,17 @@ impl wasip2::exports::http::incoming_handler::Guest for Probe {
         };
         answer(response, status, &bytes);
     }
+}
+
+/// Starts a response of unknown length and traps before finishing it.
+fn trap_in_body(out: ResponseOutparam) -> ! {
+    let response = OutgoingResponse::new(Fields::new());
+    let body = response.body().expect("the first call returns the body");
+    ResponseOutparam::set(out, Ok(response));
+
+    let mut stream = body.write().expect("the first call returns the stream");
+    let _ = stream.write_all(b"partial");
+    process::abort()
 }
 
 /// How many requests this instance has seen.

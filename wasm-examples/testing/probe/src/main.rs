@@ -1,5 +1,7 @@
 //! A command that does as its arguments say, for tests of the runtime: see `main` for the verbs.
 
+mod sockets;
+
 use std::{
     env, fs,
     hint::black_box,
@@ -41,6 +43,10 @@ fn main() {
         ["err", text] => eprint!("{text}"),
         ["flood", lines] => (0..number(lines)).for_each(|line| println!("line {line}")),
         ["long", bytes] => println!("{}", "x".repeat(number(bytes) as usize)),
+        ["send-tcp", addresses @ ..] => sockets::try_each(addresses, sockets::send_tcp),
+        ["send-udp", addresses @ ..] => sockets::try_each(addresses, sockets::send_udp),
+        ["bind", addresses @ ..] => sockets::try_each(addresses, sockets::bind),
+        ["echo-once", addresses @ ..] => sockets::echo_once(addresses).unwrap_or_else(|error| fail("echo", &error)),
         ["now"] => println!("{:?}", std::time::SystemTime::now()),
         _ => {
             eprintln!("unknown words: {words:?}");

@@ -1,0 +1,70 @@
+//! Metrics of HTTP components, served by CRI's `ListPodSandboxMetrics`.
+
+use std::collections::BTreeMap;
+
+use cri::v1::{self, MetricType};
+
+use super::{Container, Pods, containers::running};
+
+const FAILURES: &str = "container_wasm_http_request_failures_total";
+const IN_FLIGHT: &str = "container_wasm_http_requests_in_flight";
+const LABELS: [&str; 3] = ["container", "namespace", "pod"];
+
+/// Describes the metrics of [`Pods::list_metrics`].
+pub fn metric_descriptors() -> Vec<v1::MetricDescriptor> {
+    let descriptor = |name: &str, help: &str, extra_label: Option<&str>| v1::MetricDescriptor {
+        name: name.to_owned(),
+        help: help.to_owned(),
+        label_keys: LABELS.into_iter().chain(extra_label).map(str::to_owned).collect(),
+    };
+
+    vec![
+        descriptor(
+            FAILURES,
+            "Requests that failed because the guest trapped, exited or ran out of memory.",
+            Some("reason"),
+        ),
+        descriptor(IN_FLIGHT, "Requests that are queued or running.", None),
+    ]
+}
+
+impl Pods {
+    /// Returns the metrics of all running HTTP components, grouped by sandbox.
+    pub fn list_metrics(&self) -> Vec<v1::PodSandboxMetrics> {
+        let containers: Vec<_> = self.table.lock().containers.values().cloned().collect();
+        let mut by_sandbox = BTreeMap::<_, Vec<_>>::new();
+        for container in &containers {
+            if let Some(metrics) = container_metrics(container, self.now()) {
+                by_sandbox.entry(container.sandbox.id()).or_default().push(metrics);
+            }
+        }
+
+        let sandbox = |(id, container_metrics): (&str, _)| v1::PodSandboxMetrics {
+            pod_sandbox_id: id.to_owned(),
+            metrics: Vec::new(),
+            container_metrics,
+        };
+        by_sandbox.into_iter().map(sandbox).collect()
+    }
+}
+
+fn container_metrics(container: &Container, timestamp: i64) -> Option<v1::ContainerMetrics> {
+    let stats = running(container).ok()?.http_stats()?;
+    let pod = container.sandbox.record.config.metadata.as_ref()?;
+    let labels = [container.record.metadata.name.as_str(), &pod.namespace, &pod.name];
+    let metric = |name: &str, metric_type: MetricType, extra_label: Option<&str>, value| v1::Metric {
+        name: name.to_owned(),
+        timestamp,
+        metric_type: metric_type.into(),
+        label_values: labels.into_iter().chain(extra_label).map(str::to_owned).collect(),
+        value: Some(v1::UInt64Value { value }),
+    };
+
+    let metrics = vec![
+        metric(FAILURES, MetricType::Counter, Some("trap"), stats.failures.trap),
+        metric(FAILURES, MetricType::Counter, Some("exit"), stats.failures.exit),
+        metric(FAILURES, MetricType::Counter, Some("out_of_memory"), stats.failures.out_of_memory),
+        metric(IN_FLIGHT, MetricType::Gauge, None, stats.in_flight),
+    ];
+    Some(v1::ContainerMetrics { container_id: container.id().to_owned(), metrics })
+}
