@@ -1,57 +1,62 @@
-# make run     builds Coracle, brings a cluster up and deploys the demo
-# make test    passes the tests
-# make release builds the program that machines live with: fully optimised, after most of an hour on two cores
-# make verify  what a reviewer wants to know, reads only: format, lints, docs, dependency edges
-# make fix     rewrites what a tool can put right
-# make bench   measures the cluster that `make run` brought up, from another terminal
-# make clean   deletes that cluster's state
+# make run      builds Coracle, starts a cluster and deploys the demo
+# make test     runs all tests
+# make build    builds every binary of the workspace
+# make guests   builds the Wasm guests of wasm-examples
+# make release  builds the optimised binary for deployment
+# make verify   checks formatting, lints, docs, licences and duplicate dependencies
+# make fix      applies rustfmt and clippy's fixes
+# make bench    runs the benchmarks in BENCHMARKS on the release build, against a temporary cluster
+# make clean    deletes the state of the cluster that `make run` started
 #
-# Compiled code goes outside the checkout, so that clones share it.
+# The target directory is outside the checkout so that clones share it.
 export CARGO_TARGET_DIR ?= $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/coracle/target
 export GUEST_TARGET_DIR ?= $(CARGO_TARGET_DIR)/guests
 export PATH := $(CURDIR)/scripts/toolchain:$(PATH)
-CORACLE := $(CARGO_TARGET_DIR)/debug/coracle
 DATA ?= $(CURDIR)/data
+BENCHMARKS ?= first-answer crash pods api idle
 
-.PHONY: run build release guests test verify fix bench clean
+.PHONY: run build release guests test verify fix bench clean toolchain
 
-run:
-	@scripts/setup.sh build
+run: toolchain
 	@scripts/guests.sh demo
 	@cargo build --locked -p coracle
-	@scripts/run.sh "$(CORACLE)" "$(DATA)"
+	@scripts/run.sh "$(CARGO_TARGET_DIR)/debug/coracle" "$(DATA)"
 
-build:
+toolchain:
 	@scripts/setup.sh build
+	@scripts/check-artifacts.sh "$(CARGO_TARGET_DIR)"
+
+build: toolchain
 	@cargo build --locked --workspace
 
-release:
-	@scripts/setup.sh build
+release: toolchain
 	@cargo build --locked --release -p coracle
 	@echo "$(CARGO_TARGET_DIR)/release/coracle"
 
 guests:
-	@scripts/setup.sh build
+	@scripts/setup.sh guests
 	@scripts/guests.sh
 
-test:
+test: toolchain guests
 	@scripts/setup.sh test
-	@scripts/guests.sh
-	@scripts/test.sh
+	@cargo test --locked --workspace --tests --no-fail-fast
 
-verify:
+verify: toolchain
+	@scripts/setup.sh verify
 	@cargo fmt --all --check
-	@cargo clippy --locked --workspace --all-targets --quiet -- -D warnings
+	@cargo fmt --all --check --manifest-path wasm-examples/Cargo.toml
+	@PATH="$(CARGO_TARGET_DIR)/tools/bin:$$PATH" cargo deny --locked --log-level error check licenses bans sources
+	@shellcheck -x .ci/run scripts/*.sh scripts/toolchain/*
+	@cargo clippy --locked --workspace --all-targets -- -D warnings
 	@RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps --quiet
 
-fix:
+fix: toolchain
 	@cargo fmt --all
 	@cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
-# The figures go to bench/results.
-bench: build guests
-	@"$(CORACLE)" image import wasm-examples/target/guests/probe-http.wasm --name coracle.local/probe-http:v1 --data-dir "$(DATA)"
-	@"$(CARGO_TARGET_DIR)/debug/bench" first-answer crash pods api idle --kubeconfig "$(DATA)/admin.kubeconfig"
+bench: toolchain guests
+	@cargo build --locked --release -p coracle -p bench
+	@scripts/bench.sh "$(CARGO_TARGET_DIR)/release" $(BENCHMARKS)
 
 clean:
 	@rm -rf "$(DATA)"

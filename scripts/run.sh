@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Brings a cluster up, deploys the demo, prints its URL, and stays until it is interrupted.
+# Starts a cluster, deploys the demo, prints its URL, and runs until it is interrupted.
 #
-#   run.sh CORACLE DATA-DIR
+#   run.sh CORACLE DATA-DIR [FLAG...]
 set -euo pipefail
 coracle=$1 data=$2
 cd "$(dirname "$0")/.."
@@ -11,21 +11,14 @@ kubectl=$PWD/.tools/bin/kubectl
 command -v "$kubectl" >/dev/null || { scripts/setup.sh client; kubectl=$PWD/.tools/bin/kubectl; }
 export KUBECONFIG=$data/admin.kubeconfig
 
-# The cluster says when it is up; its end, before that, ends the pipe.
-coproc UP { exec "$coracle" up --data-dir "$data" "${@:3}"; }
-up=$UP_PID
-trap 'kill "$up" 2>/dev/null; wait "$up" 2>/dev/null || true' EXIT
-while read -r line <&"${UP[0]}"; do
-    echo "$line"
-    case $line in "export KUBECONFIG="*) ready=yes; break ;; esac
-done
-[ "${ready:-}" = yes ] || exit 1
+. scripts/cluster.sh
+start_cluster "$coracle" "$data" "${@:3}"
 
 "$coracle" image import wasm-examples/target/guests/hello-http.wasm --name coracle.local/hello-http:v1 --data-dir "$data"
 "$kubectl" apply -f wasm-examples/hello-http/hello-http.yaml
 "$kubectl" rollout status deployment/hello-http --timeout=60s
 echo
-echo "The demo answers:     curl http://127.0.0.1:30080/"
+echo "Try the demo:         curl http://127.0.0.1:30080/"
 echo "In another terminal:  export KUBECONFIG=$data/admin.kubeconfig CORACLE_DATA_DIR=$data PATH=$(dirname "$coracle"):$PWD/.tools/bin:\$PATH"
-echo "Ctrl-C stops it; its state stays in $data"
-wait "$up"
+echo "Ctrl-C stops the cluster. Its state stays in $data"
+wait "$cluster_pid"

@@ -6,7 +6,6 @@ use std::{env, fs, os::unix::fs::symlink, path::PathBuf, process::Command};
 const ARCHIVE: &str = "libseccomp.a";
 
 fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=CC");
     // Cross-compilers know their own.
     let compiler = env::var("CC").unwrap_or_else(|_| "cc".to_owned());

@@ -1,5 +1,6 @@
 //! Cargo resolves `[build-dependencies]` only for a package that has a build script.
 
 fn main() {
-    println!("cargo::rerun-if-changed=build.rs");
+    // Without such a line Cargo reruns the script, and rebuilds every dependent, when any modification time changes.
+    println!("cargo::rerun-if-env-changed=TARGET");
 }
