@@ -29,9 +29,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ("runtime-wasm", &["cri", "images", "cni", "component-base", "apimachinery"]),
     ("runtime-oci", &["cri", "cni", "component-base", "apimachinery"]),
     ("runtime", &["cri", "images", "runtime-wasm", "runtime-oci", "cni", "component-base", "apimachinery"]),
-    ("controller-manager", &["api-client", "scheduler", "apimachinery", "component-base"]),
-    ("scheduler", &["api-client", "cel", "apimachinery", "component-base"]),
-    ("kubelet", &["api-client", "cri", "scheduler", "apis", "apimachinery", "component-base"]),
+    ("component-helpers", &["apimachinery"]),
+    ("controller-manager", &["api-client", "component-helpers", "apimachinery", "component-base"]),
+    ("scheduler", &["api-client", "component-helpers", "cel", "apimachinery", "component-base"]),
+    ("kubelet", &["api-client", "cri", "component-helpers", "apis", "apimachinery", "component-base"]),
     ("kube-proxy", &["api-client", "cri", "cni", "apimachinery", "component-base"]),
     ("dns", &["api-client", "apimachinery", "component-base"]),
     (

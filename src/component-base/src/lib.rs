@@ -15,7 +15,6 @@ mod gather;
 pub mod inside;
 pub mod join_token;
 mod listen;
-pub mod local_volumes;
 pub mod logs;
 pub mod metrics;
 pub mod mounts;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use component_helpers::node_affinity;
 use k8s_openapi::api::core::v1::{Node, PodSpec};
-use scheduler::plugins::{node_affinity, taint_toleration};
 
 /// The node's name.
 pub fn name(node: &Node) -> &str {
@@ -13,14 +13,14 @@ pub fn name(node: &Node) -> &str {
 /// Whether the node satisfies the pod's node selector and the affinity that it requires.
 pub fn is_selected(spec: &PodSpec, node: &Node) -> bool {
     static NONE: BTreeMap<String, String> = BTreeMap::new();
-    node_affinity::selects(spec, name(node), node.metadata.labels.as_ref().unwrap_or(&NONE))
+    node_affinity::matches_required(spec, name(node), node.metadata.labels.as_ref().unwrap_or(&NONE))
 }
 
 /// Whether all of the node's taints of these effects are tolerated.
 pub fn bears_taints(spec: &PodSpec, node: &Node, effects: &[&str]) -> bool {
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
-    taint_toleration::bears(tolerations, taints, effects)
+    component_helpers::taints::tolerates_all(tolerations, taints, effects)
 }
 
 #[cfg(test)]

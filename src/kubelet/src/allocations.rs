@@ -10,15 +10,15 @@ use std::{
     sync::Arc,
 };
 
+use component_helpers::{
+    host_ports::HostPort,
+    resources::{Requests, Resources},
+};
 use k8s_openapi::{
     api::core::v1::{Node, Pod},
     apimachinery::pkg::api::resource::Quantity,
 };
 use parking_lot::Mutex;
-use scheduler::{
-    pod::HostPort,
-    resources::{Requests, Resources},
-};
 use tokio::sync::watch;
 
 use crate::{

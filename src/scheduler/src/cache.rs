@@ -5,7 +5,7 @@ use std::{
     sync::Arc,
 };
 
-use component_base::local_volumes;
+use component_helpers::{host_ports::HostPort, labels::Labels, local_volumes, resources::Resources};
 use k8s_openapi::api::{
     core::v1::{Namespace, Node, Taint},
     policy::v1::PodDisruptionBudget,
@@ -13,10 +13,8 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 
 use crate::{
-    labels::Labels,
     plugins::{dynamic_resources::Devices, pod_topology_spread::Alike, volumes::Volumes},
-    pod::{HostPort, PodInfo},
-    resources::Resources,
+    pod::PodInfo,
 };
 
 /// A node and what runs on it.

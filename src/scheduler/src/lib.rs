@@ -10,14 +10,12 @@
 mod binding;
 pub mod cache;
 pub mod framework;
-mod labels;
 pub mod plugins;
 pub mod pod;
 mod preemption;
 pub mod queue;
 mod reserving;
 mod resizing;
-pub mod resources;
 mod watching;
 
 use std::{

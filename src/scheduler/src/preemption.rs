@@ -7,10 +7,11 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
+use component_helpers::labels::selects;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
-use crate::{cache::NodeInfo, framework::Cycle, labels::selects, plugins::Refusal, pod::PodInfo};
+use crate::{cache::NodeInfo, framework::Cycle, plugins::Refusal, pod::PodInfo};
 
 /// Why nobody has to leave a node that would not take the pod anyway.
 const USELESS: &str = "Preemption is not helpful for scheduling";

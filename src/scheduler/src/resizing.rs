@@ -3,12 +3,11 @@
 
 use std::{borrow::Cow, collections::BTreeMap};
 
+use component_helpers::resources::amount;
 use k8s_openapi::{
     api::core::v1::{ContainerStatus, Pod, PodSpec, ResourceRequirements},
     apimachinery::pkg::api::resource::Quantity,
 };
-
-use crate::resources::amount;
 
 type List = BTreeMap<String, Quantity>;
 
@@ -55,10 +54,10 @@ fn most(mut all: List, other: &List) -> List {
 
 #[cfg(test)]
 mod tests {
+    use component_helpers::resources::Requests;
     use serde_json::{from_value, json};
 
     use super::*;
-    use crate::resources::Requests;
 
     #[test]
     fn a_pod_that_is_resized_takes_the_most_it_may_have() {

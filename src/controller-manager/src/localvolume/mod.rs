@@ -12,7 +12,7 @@ pub mod plan;
 
 use std::sync::Arc;
 
-use component_base::local_volumes::{NODE, PATH};
+use component_helpers::local_volumes::{NODE, PATH};
 use k8s_openapi::api::{
     core::v1::{Node, PersistentVolume, PersistentVolumeClaim},
     storage::v1::StorageClass,

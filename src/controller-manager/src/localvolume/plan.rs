@@ -2,7 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use component_base::local_volumes::{FOLDER, NODE, PROVISIONED_BY, PROVISIONER};
+use component_helpers::local_volumes::{FOLDER, NODE, PROVISIONED_BY, PROVISIONER};
+use component_helpers::storage::is_allowed;
 use k8s_openapi::{
     api::{
         core::v1::{
@@ -15,7 +16,6 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 use kube::ResourceExt;
-use scheduler::plugins::volumes::is_allowed;
 
 use crate::{
     framework::reference,

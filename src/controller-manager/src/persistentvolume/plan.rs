@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use apimachinery::{quantity::Quantity, selectors::LabelSelector};
-use component_base::local_volumes::PROVISIONED_BY;
+use component_helpers::local_volumes::PROVISIONED_BY;
 use k8s_openapi::{
     api::{
         core::v1::{

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use component_helpers::taints::tolerates;
 use k8s_openapi::api::core::v1::{Pod, Taint};
-use scheduler::plugins::taint_toleration::tolerates;
 
 /// How long.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

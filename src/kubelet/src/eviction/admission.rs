@@ -1,7 +1,7 @@
 //! Which pods a node takes that is under pressure. Pure.
 
+use component_helpers::taints::tolerates;
 use k8s_openapi::api::core::v1::{Pod, Taint};
-use scheduler::plugins::taint_toleration::tolerates;
 
 use super::{EVICTED, Pressure, Pressures};
 use crate::{

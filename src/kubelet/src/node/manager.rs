@@ -3,7 +3,8 @@
 use std::{collections::BTreeMap, pin::pin, sync::Arc, time::Duration};
 
 use apimachinery::load_balancer;
-use component_base::{Tasks, local_volumes};
+use component_base::Tasks;
+use component_helpers::local_volumes;
 use cri::v1;
 use futures::{StreamExt, stream::BoxStream};
 use k8s_openapi::{

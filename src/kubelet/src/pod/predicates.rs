@@ -4,16 +4,14 @@
 
 use std::borrow::Cow;
 
-use k8s_openapi::api::core::v1::{Node, Pod, Taint};
-use scheduler::{
-    plugins::{
-        node_affinity, node_ports,
-        node_resources::{Insufficient, lacking},
-        taint_toleration,
-    },
-    pod::HostPort,
+use component_helpers::{
+    host_ports::{self, HostPort},
+    node_affinity,
+    resource_fit::{Insufficient, insufficient_resources},
     resources::Resources,
+    taints,
 };
+use k8s_openapi::api::core::v1::{Node, Pod, Taint};
 
 use super::{admission::Rejected, traits::PodExt};
 use crate::allocations::Share;
@@ -67,7 +65,7 @@ impl NodeView {
 
     /// Whether the pod's node selector and the affinity that it requires allow this node.
     pub fn is_selected(&self, pod: &Pod) -> bool {
-        pod.pod_spec().is_none_or(|spec| node_affinity::selects(spec, &self.name, &self.labels))
+        pod.pod_spec().is_none_or(|spec| node_affinity::matches_required(spec, &self.name, &self.labels))
     }
 }
 
@@ -77,16 +75,16 @@ pub fn misfits(pod: &Pod, share: &Share, node: &NodeView, others: &Others<'_>) -
     let mut wanted = Resources::default();
     let is_known = |name: &str| !name.contains('/') || node.allocatable.iter().any(|(known, _)| known == name);
     share.requests.iter().filter(|(name, _)| is_known(name)).for_each(|(name, amount)| wanted.set(name, amount));
-    let lacking = lacking(&wanted, others.used, &node.allocatable, others.count);
+    let lacking = insufficient_resources(&wanted, others.used, &node.allocatable, others.count);
     let mut found: Vec<_> = lacking.into_iter().map(Misfit::Lacking).collect();
     if !node.is_selected(pod) {
         found.push(Misfit::Predicate("NodeAffinity", node_affinity::NOT_SELECTED));
     }
     if share.host_ports.iter().any(others.host_ports) {
-        found.push(Misfit::Predicate("NodePorts", node_ports::NOT_FREE));
+        found.push(Misfit::Predicate("NodePorts", host_ports::NOT_FREE));
     }
     let tolerations = pod.pod_spec().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
-    if !pod.is_static() && !taint_toleration::bears(tolerations, &node.taints, &["NoExecute"]) {
+    if !pod.is_static() && !taints::tolerates_all(tolerations, &node.taints, &["NoExecute"]) {
         found.push(Misfit::Predicate("TaintToleration", "node(s) had taints that the pod didn't tolerate"));
     }
     found

@@ -11,7 +11,8 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{any, delete, get},
 };
-use component_base::{local_volumes, metrics::Metrics};
+use component_base::metrics::Metrics;
+use component_helpers::local_volumes;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ContainerStateTerminated, Pod};
 use serde_json::json;

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use component_base::local_volumes::{PROVISIONED_BY, PROVISIONER};
+use component_helpers::local_volumes::{PROVISIONED_BY, PROVISIONER};
 use k8s_openapi::api::core::v1::{
     HostPathVolumeSource, PersistentVolume, PersistentVolumeClaim, PersistentVolumeSpec, Pod, Volume,
 };

@@ -2,6 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use component_helpers::labels::selects;
 use k8s_openapi::{
     api::core::v1::PodAffinityTerm,
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
@@ -11,7 +12,6 @@ use super::{MAX_SCORE, Refusal};
 use crate::{
     cache::{Cache, NodeInfo},
     framework::Cycle,
-    labels::selects,
     pod::PodInfo,
 };
 

@@ -2,30 +2,17 @@
 
 use std::collections::BTreeSet;
 
-use k8s_openapi::api::core::v1::PodSpec;
-
-use super::{Refusal, normalise};
-use crate::{
-    cache::NodeInfo,
-    framework::Cycle,
-    labels::{Labels, node_matches, node_matches_term},
-    pod::PodInfo,
+use component_helpers::{
+    labels::node_matches_term,
+    node_affinity::{NOT_SELECTED, matches_required},
 };
 
-/// What is said of nodes that a pod did not ask for.
-pub const NOT_SELECTED: &str = "node(s) didn't match Pod's node affinity/selector";
-
-/// Whether a pod's node selector and required affinity allow the node with this name and these labels.
-pub fn selects(spec: &PodSpec, name: &str, labels: &Labels) -> bool {
-    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
-    let required = affinity.and_then(|node| node.required_during_scheduling_ignored_during_execution.as_ref());
-    spec.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
-        && required.is_none_or(|selector| node_matches(selector, name, labels))
-}
+use super::{Refusal, normalise};
+use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 /// Whether the pod's node selector and required affinity allow `node`.
 pub fn allows(pod: &PodInfo, node: &NodeInfo) -> bool {
-    pod.pod.spec.as_ref().is_none_or(|spec| selects(spec, &node.name, &node.labels))
+    pod.pod.spec.as_ref().is_none_or(|spec| matches_required(spec, &node.name, &node.labels))
 }
 
 /// The nodes that the pod names, if it names some in each of its terms: no others are asked.

@@ -1,10 +1,9 @@
 //! Ports of the node are had once.
 
+use component_helpers::host_ports::NOT_FREE;
+
 use super::Refusal;
 use crate::{cache::NodeInfo, framework::Cycle};
-
-/// What is said of nodes where a port is taken.
-pub const NOT_FREE: &str = "node(s) didn't have free ports for the requested pod ports";
 
 /// Refuses nodes where a port that the pod wants is taken.
 pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {

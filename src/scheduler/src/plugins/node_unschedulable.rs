@@ -1,8 +1,9 @@
 //! Cordoned nodes take only pods that tolerate it.
 
+use component_helpers::taints::tolerates;
 use k8s_openapi::api::core::v1::Taint;
 
-use super::{Refusal, taint_toleration::tolerates};
+use super::Refusal;
 use crate::{cache::NodeInfo, framework::Cycle};
 
 /// Refuses cordoned nodes.

@@ -4,19 +4,18 @@
 
 use std::collections::{BTreeMap, HashMap};
 
+use component_helpers::{
+    labels::{Labels, selects},
+    taints::tolerates,
+};
 use k8s_openapi::{
     api::core::v1::TopologySpreadConstraint, apimachinery::pkg::apis::meta::v1::LabelSelector,
     apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement,
 };
 use kube::ResourceExt;
 
-use super::{MAX_SCORE, Refusal, node_affinity, taint_toleration::tolerates};
-use crate::{
-    cache::NodeInfo,
-    framework::Cycle,
-    labels::{Labels, selects},
-    pod::PodInfo,
-};
+use super::{MAX_SCORE, Refusal, node_affinity};
+use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 const SKEWED: &str = "node(s) didn't match pod topology spread constraints";
 const NO_KEY: &str = "node(s) didn't match pod topology spread constraints (missing required label)";

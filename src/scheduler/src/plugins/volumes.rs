@@ -9,7 +9,11 @@ use std::{
 };
 
 use apimachinery::quantity::Quantity as Amount;
-use component_base::local_volumes;
+use component_helpers::{
+    labels::{node_matches, selects},
+    local_volumes,
+    storage::is_allowed,
+};
 use k8s_openapi::{
     api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, Volume},
@@ -20,12 +24,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 
 use super::Refusal;
-use crate::{
-    cache::NodeInfo,
-    framework::Cycle,
-    labels::{Labels, node_matches, selects},
-    pod::PodInfo,
-};
+use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
@@ -396,17 +395,6 @@ fn can_provision(class: &StorageClass, node: &NodeInfo) -> bool {
     class.provisioner != NO_PROVISIONER
         && (class.provisioner != local_volumes::PROVISIONER || node.makes_volumes)
         && is_allowed(class, &node.labels)
-}
-
-/// Whether volumes of `class` may be made on a node with these labels.
-pub fn is_allowed(class: &StorageClass, labels: &Labels) -> bool {
-    let allowed = class.allowed_topologies.as_deref().unwrap_or_default();
-    allowed.is_empty()
-        || allowed.iter().any(|term| {
-            let mut expressions = term.match_label_expressions.iter().flatten();
-            expressions
-                .all(|expression| labels.get(&expression.key).is_some_and(|value| expression.values.contains(value)))
-        })
 }
 
 /// Refuses nodes in other zones than the pod's volumes. A node that is in none is where all are.

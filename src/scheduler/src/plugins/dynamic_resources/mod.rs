@@ -9,11 +9,12 @@ mod search;
 
 use std::collections::HashMap;
 
+use component_helpers::labels::node_matches;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
 
 pub use self::demand::Demand;
 use super::Refusal;
-use crate::{cache::NodeInfo, framework::Cycle, labels::node_matches, pod::PodInfo};
+use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 /// So many may use a claim at once.
 const RESERVED_MAX: usize = 256;

@@ -9,6 +9,7 @@ use std::{
 };
 
 use cel::{PER_CALL_LIMIT, Value};
+use component_helpers::labels::node_matches;
 use k8s_openapi::api::{
     core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm},
     resource::v1::{
@@ -19,7 +20,7 @@ use k8s_openapi::api::{
 use serde_json::json;
 
 use super::demand::{Choice, Demand, Id, Pool, Wanted, consumed, key_of};
-use crate::{cache::NodeInfo, labels::node_matches, plugins::Refusal};
+use crate::{cache::NodeInfo, plugins::Refusal};
 
 /// A claim is given no more devices than these.
 const DEVICES_MAX: usize = 32;

@@ -1,0 +1,16 @@
+//! Matching of a Pod's `nodeSelector` and required node affinity against a node.
+
+use k8s_openapi::api::core::v1::PodSpec;
+
+use crate::labels::{Labels, node_matches};
+
+/// What is said of nodes that a pod did not ask for.
+pub const NOT_SELECTED: &str = "node(s) didn't match Pod's node affinity/selector";
+
+/// Whether a pod's node selector and required affinity allow the node with this name and these labels.
+pub fn matches_required(spec: &PodSpec, name: &str, labels: &Labels) -> bool {
+    let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
+    let required = affinity.and_then(|node| node.required_during_scheduling_ignored_during_execution.as_ref());
+    spec.node_selector.iter().flatten().all(|(key, value)| labels.get(key) == Some(value))
+        && required.is_none_or(|selector| node_matches(selector, name, labels))
+}
