@@ -7,7 +7,7 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::LabelSelector,
 };
 
-/// Labels of an object.
+/// An object's `metadata.labels`.
 pub type Labels = BTreeMap<String, String>;
 
 /// Whether `labels` satisfy `selector`; no selector selects nothing, an empty one everything.
@@ -20,12 +20,12 @@ pub fn selects(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
         })
 }
 
-/// Whether a node's name and labels satisfy `selector`: one of its terms, all of that term's requirements.
+/// Returns whether a node satisfies `selector`. Terms are ORed and the requirements within a term are ANDed.
 pub fn node_matches(selector: &NodeSelector, name: &str, labels: &Labels) -> bool {
     selector.node_selector_terms.iter().any(|term| node_matches_term(term, name, labels))
 }
 
-/// Whether a node satisfies all requirements of `term`; a term without any matches no node.
+/// Returns whether a node satisfies every requirement of `term`. An empty term matches no node.
 pub fn node_matches_term(term: &NodeSelectorTerm, name: &str, labels: &Labels) -> bool {
     let expressions = term.match_expressions.as_deref().unwrap_or_default();
     let fields = term.match_fields.as_deref().unwrap_or_default();
@@ -67,7 +67,7 @@ mod tests {
     }
 
     #[test]
-    fn operators_mean_what_the_api_says() {
+    fn node_selector_operators_follow_api_semantics() {
         let holds = |operator: &str, key: &str, values: &[&str]| {
             let term = json!({"matchExpressions": [{"key": key, "operator": operator, "values": values}]});
             node_matches_term(&from_value(term).expect("a term"), "a", &labels())

@@ -1,12 +1,12 @@
-//! Volumes that nodes make by themselves, a folder for each claim: what scheduler, controllers and kubelets call them.
+//! Constants of the built-in local volume provisioner, which backs each PVC with a directory on a node.
 
-/// Who makes them, as storage classes and volumes have it.
+/// The provisioner name in StorageClasses and PersistentVolumes.
 pub const PROVISIONER: &str = "coracle.dev/local";
-/// The annotation of a node that makes them: the folder in which they are.
-pub const FOLDER: &str = "coracle.dev/local-volumes";
-/// The annotation of such a volume that names its node.
+/// Node annotation that enables provisioning on the node. Its value is the parent directory of the volumes.
+pub const DIRECTORY: &str = "coracle.dev/local-volumes";
+/// PersistentVolume annotation that names the node holding the volume.
 pub const NODE: &str = "coracle.dev/node";
-/// The annotation of every volume that was not made by hand: who made it.
+/// Annotation that names the provisioner of a dynamically provisioned PersistentVolume.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Where a node's kubelet is told to remove one, whose name follows.
+/// Kubelet API route prefix: `DELETE {PATH}/{name}` removes a volume.
 pub const PATH: &str = "/localVolumes";

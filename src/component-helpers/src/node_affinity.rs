@@ -4,10 +4,10 @@ use k8s_openapi::api::core::v1::PodSpec;
 
 use crate::labels::{Labels, node_matches};
 
-/// What is said of nodes that a pod did not ask for.
-pub const NOT_SELECTED: &str = "node(s) didn't match Pod's node affinity/selector";
+/// The upstream failure reason for a node that does not match.
+pub const MISMATCH_REASON: &str = "node(s) didn't match Pod's node affinity/selector";
 
-/// Whether a pod's node selector and required affinity allow the node with this name and these labels.
+/// Returns whether a node matches both the Pod's `nodeSelector` and its required node affinity.
 pub fn matches_required(spec: &PodSpec, name: &str, labels: &Labels) -> bool {
     let affinity = spec.affinity.as_ref().and_then(|affinity| affinity.node_affinity.as_ref());
     let required = affinity.and_then(|node| node.required_during_scheduling_ignored_during_execution.as_ref());

@@ -2,35 +2,40 @@
 
 use crate::resources::Resources;
 
-/// What is looked at first, in this order.
-const FIRST: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
+/// Resources that are checked, in this order, before all others.
+const CHECKED_FIRST: [&str; 3] = ["cpu", "memory", "ephemeral-storage"];
 
-/// A resource of which a node has too little: `cpu` in millicores, all others in whole units.
+/// A resource that a node lacks. `cpu` is in millicores, all others are in whole units.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Insufficient {
-    /// The resource's name; `pods` for places.
+pub struct InsufficientResource {
+    /// The resource name, or `pods` if the node is at its Pod limit.
     pub name: String,
-    /// What the pod asks for.
+    /// The Pod's request.
     pub requested: i64,
-    /// What others have.
+    /// The sum of the other Pods' requests.
     pub used: i64,
-    /// What there is for all.
+    /// The node's allocatable quantity.
     pub capacity: i64,
 }
 
-/// What a node lacks for one more pod that asks for `wanted`, where `pods` others have `used` of what is `allocatable`.
-pub fn insufficient_resources(wanted: &Resources, used: &Resources, allocatable: &Resources, pods: usize) -> Vec<Insufficient> {
-    let mut found = Vec::new();
-    let mut look = |name: &str, requested: i64, used: i64| {
+/// Returns the resources that a node lacks for a Pod with `requests`, given that `pods` other Pods request `used`.
+pub fn insufficient_resources(
+    requests: &Resources,
+    used: &Resources,
+    allocatable: &Resources,
+    pods: usize,
+) -> Vec<InsufficientResource> {
+    let mut insufficient = Vec::new();
+    let mut check = |name: &str, requested: i64, used: i64| {
         let capacity = allocatable.get(name);
         if requested > 0 && requested > capacity.saturating_sub(used) {
-            found.push(Insufficient { name: name.to_owned(), requested, used, capacity });
+            insufficient.push(InsufficientResource { name: name.to_owned(), requested, used, capacity });
         }
     };
-    look("pods", 1, i64::try_from(pods).unwrap_or(i64::MAX));
-    let others = wanted.iter().map(|(name, _)| name).filter(|name| !FIRST.contains(name));
-    for name in FIRST.into_iter().chain(others) {
-        look(name, wanted.get(name), used.get(name));
+    check("pods", 1, i64::try_from(pods).unwrap_or(i64::MAX));
+    let others = requests.iter().map(|(name, _)| name).filter(|name| !CHECKED_FIRST.contains(name));
+    for name in CHECKED_FIRST.into_iter().chain(others) {
+        check(name, requests.get(name), used.get(name));
     }
-    found
+    insufficient
 }

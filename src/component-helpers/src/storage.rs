@@ -4,8 +4,8 @@ use k8s_openapi::api::storage::v1::StorageClass;
 
 use crate::labels::Labels;
 
-/// Whether volumes of `class` may be made on a node with these labels.
-pub fn is_allowed(class: &StorageClass, labels: &Labels) -> bool {
+/// Returns whether the `allowedTopologies` of `class` permit provisioning on a node with these labels.
+pub fn topology_allows(class: &StorageClass, labels: &Labels) -> bool {
     let allowed = class.allowed_topologies.as_deref().unwrap_or_default();
     allowed.is_empty()
         || allowed.iter().any(|term| {

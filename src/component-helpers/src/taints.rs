@@ -2,7 +2,7 @@
 
 use k8s_openapi::api::core::v1::{Taint, Toleration};
 
-/// Whether `toleration` lets a pod stay with `taint`.
+/// Returns whether `toleration` matches `taint`. An empty key or effect matches any.
 pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     let effect = toleration.effect.as_deref().unwrap_or_default();
     let key = toleration.key.as_deref().unwrap_or_default();
@@ -22,7 +22,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     }
 }
 
-/// Whether all taints of these effects are tolerated.
+/// Returns whether every taint with one of the given effects is tolerated.
 pub fn tolerates_all(tolerations: &[Toleration], taints: &[Taint], effects: &[&str]) -> bool {
     let mut relevant = taints.iter().filter(|taint| effects.contains(&taint.effect.as_str()));
     relevant.all(|taint| tolerations.iter().any(|toleration| tolerates(toleration, taint)))

@@ -1,4 +1,4 @@
-//! The cluster as the scheduler sees it: nodes with what runs on them, updated by each event, never rebuilt.
+//! The scheduler cache: nodes and their Pods, updated incrementally from watch events.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -13,67 +13,67 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 
 use crate::{
-    plugins::{dynamic_resources::Devices, pod_topology_spread::Alike, volumes::Volumes},
+    plugins::{dynamic_resources::Devices, pod_topology_spread::DefaultSelectors, volumes::Volumes},
     pod::PodInfo,
 };
 
-/// A node and what runs on it.
+/// A node and the Pods assigned to it.
 #[derive(Debug, Clone, Default)]
 pub struct NodeInfo {
-    /// The node's name.
+    /// The node name.
     pub name: String,
-    /// Its labels.
+    /// The node's `metadata.labels`.
     pub labels: Labels,
-    /// What it can give to pods.
+    /// The node's `status.allocatable`.
     pub allocatable: Resources,
-    /// What its pods ask for.
+    /// The sum of its Pods' requests.
     pub requested: Resources,
-    /// What its pods weigh in scoring.
-    pub weighed: Resources,
-    /// Its taints.
+    /// The sum of its Pods' requests with the non-zero defaults used for scoring.
+    pub non_zero: Resources,
+    /// The node's `spec.taints`.
     pub taints: Vec<Taint>,
-    /// Whether it is cordoned.
+    /// Whether the node is cordoned.
     pub unschedulable: bool,
-    /// Whether it makes volumes by itself.
-    pub makes_volumes: bool,
-    /// Its images by name, with their size in bytes.
+    /// Whether the node provisions local volumes.
+    pub provisions_volumes: bool,
+    /// Image sizes in bytes, by image name.
     pub images: HashMap<String, i64>,
-    /// Its pods by uid.
+    /// Bound and assumed Pods, by UID.
     pub pods: BTreeMap<String, Arc<PodInfo>>,
-    /// Whether the node object exists; pods may name a node that does not (any more).
+    /// Whether the Node object exists. A Pod can be bound to a node that was deleted or not yet created.
     pub exists: bool,
 }
 
 impl NodeInfo {
-    /// Ports of the node that pods took.
+    /// Returns the host ports in use on the node.
     pub fn host_ports(&self) -> impl Iterator<Item = &HostPort> {
         self.pods.values().flat_map(|pod| &pod.host_ports)
     }
 
-    /// Counts `pod` in.
+    /// Adds `pod` and its requests, replacing an earlier version of it.
     pub fn add(&mut self, pod: Arc<PodInfo>) {
         self.remove(&pod.uid);
         self.requested.add(&pod.requests.real);
-        self.weighed.add(&pod.requests.weighed);
+        self.non_zero.add(&pod.requests.non_zero);
         self.pods.insert(pod.uid.clone(), pod);
     }
 
-    /// Counts the pod called `uid` out.
+    /// Removes a Pod and its requests.
     pub fn remove(&mut self, uid: &str) -> Option<Arc<PodInfo>> {
         let pod = self.pods.remove(uid)?;
         self.requested.subtract(&pod.requests.real);
-        self.weighed.subtract(&pod.requests.weighed);
+        self.non_zero.subtract(&pod.requests.non_zero);
         Some(pod)
     }
 
-    fn read(&mut self, node: &Node) {
+    fn update(&mut self, node: &Node) {
         let spec = node.spec.as_ref();
         let status = node.status.as_ref();
         self.labels = node.labels().clone();
         self.allocatable = Resources::from_list(status.and_then(|status| status.allocatable.as_ref()));
         self.taints = spec.and_then(|spec| spec.taints.clone()).unwrap_or_default();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or_default();
-        self.makes_volumes = node.annotations().contains_key(local_volumes::FOLDER);
+        self.provisions_volumes = node.annotations().contains_key(local_volumes::DIRECTORY);
         self.images = status
             .and_then(|status| status.images.as_ref())
             .into_iter()
@@ -87,61 +87,61 @@ impl NodeInfo {
     }
 }
 
-/// All nodes, by name, and where each pod counts.
+/// The cluster state that scheduling decisions are based on.
 #[derive(Debug, Default)]
 pub struct Cache {
     nodes: BTreeMap<String, NodeInfo>,
     node_of: HashMap<String, String>,
     namespaces: HashMap<String, Labels>,
-    /// Claims, volumes and classes.
+    /// PVCs, PVs and StorageClasses.
     pub volumes: Volumes,
-    /// Devices and claims of them.
+    /// Dynamic Resource Allocation (DRA) objects.
     pub devices: Devices,
-    /// Disruption budgets by namespace and name.
+    /// PodDisruptionBudgets by namespace and name.
     pub budgets: HashMap<(String, String), PodDisruptionBudget>,
-    /// What tells which pods are alike.
-    pub alike: Alike,
-    /// Pods for which room is being made, by uid, with the node.
+    /// Selectors for the default topology spread constraints.
+    pub default_selectors: DefaultSelectors,
+    /// Preemptors and their nominated nodes, by Pod UID.
     nominated: HashMap<String, (String, Arc<PodInfo>)>,
-    /// Pods that are being sent away for others, by uid.
-    leaving: HashSet<String>,
+    /// UIDs of the Pods that are being preempted.
+    victims: HashSet<String>,
 }
 
 impl Cache {
-    /// The nodes that exist, by name.
+    /// Returns the existing nodes in name order.
     pub fn nodes(&self) -> impl Iterator<Item = &NodeInfo> + Clone {
         self.nodes.values().filter(|node| node.exists)
     }
 
-    /// One node that exists.
+    /// Returns a node if its Node object exists.
     pub fn node(&self, name: &str) -> Option<&NodeInfo> {
         self.nodes.get(name).filter(|node| node.exists)
     }
 
-    /// A pod that counts at a node, as it was then.
+    /// Returns the cached version of a bound or assumed Pod.
     pub fn pod(&self, uid: &str) -> Option<&Arc<PodInfo>> {
         self.nodes.get(self.node_of.get(uid)?)?.pods.get(uid)
     }
 
-    /// The labels of a namespace.
+    /// Returns the labels of a namespace.
     pub fn namespace(&self, name: &str) -> Option<&Labels> {
         self.namespaces.get(name)
     }
 
-    /// Takes in what a node says; whether anything that scheduling reads has changed.
+    /// Adds or updates a node. Returns whether a field that filters depend on changed.
     pub fn set_node(&mut self, node: &Node) -> bool {
         let name = node.name_any();
         let info = self.nodes.entry(name.clone()).or_insert_with(|| NodeInfo { name, ..NodeInfo::default() });
-        let read = |info: &NodeInfo| {
-            let is = (info.exists, info.unschedulable, info.makes_volumes);
-            (is, info.labels.clone(), info.allocatable.clone(), info.taints.clone())
+        let filter_inputs = |info: &NodeInfo| {
+            let flags = (info.exists, info.unschedulable, info.provisions_volumes);
+            (flags, info.labels.clone(), info.allocatable.clone(), info.taints.clone())
         };
-        let before = read(info);
-        info.read(node);
-        before != read(info)
+        let before = filter_inputs(info);
+        info.update(node);
+        before != filter_inputs(info)
     }
 
-    /// Forgets a node; its pods still count should it come back.
+    /// Removes a node. Its Pods stay accounted for in case the node is re-created.
     pub fn remove_node(&mut self, name: &str) {
         if let Some(node) = self.nodes.get_mut(name) {
             node.exists = false;
@@ -151,45 +151,45 @@ impl Cache {
         }
     }
 
-    /// Takes in the labels of a namespace; whether they are news.
+    /// Adds or updates a namespace. Returns whether its labels changed.
     pub fn set_namespace(&mut self, namespace: &Namespace) -> bool {
         let before = self.namespaces.insert(namespace.name_any(), namespace.labels().clone());
         before.as_ref() != Some(namespace.labels())
     }
 
-    /// Forgets a namespace.
+    /// Drops the cached labels of a namespace.
     pub fn remove_namespace(&mut self, name: &str) {
         self.namespaces.remove(name);
     }
 
-    /// Where room is being made for `pod`.
+    /// Returns the node that `pod` is nominated to.
     pub fn nominated_node(&self, pod: &PodInfo) -> Option<&str> {
         self.nominated.get(&pod.uid).map(|(node, _)| node.as_str())
     }
 
-    /// Those for whom room is being made on a node, and whom `pod` may not pass by.
+    /// Returns the other Pods nominated to `node` whose priority is at least that of `pod`.
     pub fn nominated_to(&self, node: &str, pod: &PodInfo) -> impl Iterator<Item = &Arc<PodInfo>> {
-        let here = self.nominated.values().filter(move |(at, _)| at == node).map(|(_, other)| other);
+        let here = self.nominated.values().filter(move |(assigned, _)| assigned == node).map(|(_, other)| other);
         here.filter(move |other| other.priority >= pod.priority && other.uid != pod.uid)
     }
 
-    /// Whether a pod is being sent away for another one.
-    pub fn is_leaving(&self, pod: &PodInfo) -> bool {
-        self.leaving.contains(&pod.uid) || pod.is_preempted()
+    /// Returns whether `pod` is a preemption victim.
+    pub fn is_victim(&self, pod: &PodInfo) -> bool {
+        self.victims.contains(&pod.uid) || pod.is_preempted()
     }
 
-    /// Room is being made for `pod` on `node`, where `victims` have to leave.
-    pub fn make_room(&mut self, node: &str, pod: Arc<PodInfo>, victims: &[String]) {
-        self.leaving.extend(victims.iter().cloned());
+    /// Records `victims` as being preempted and nominates `pod` to `node`.
+    pub fn record_preemption(&mut self, node: &str, pod: Arc<PodInfo>, victims: &[String]) {
+        self.victims.extend(victims.iter().cloned());
         self.nominate(pod, Some(node));
     }
 
-    /// A pod that was to leave could not be sent away.
-    pub fn stays(&mut self, uid: &str) {
-        self.leaving.remove(uid);
+    /// Unmarks a victim whose deletion failed.
+    pub fn unmark_victim(&mut self, uid: &str) {
+        self.victims.remove(uid);
     }
 
-    /// Room is being made for `pod` on this node, or on none any more.
+    /// Sets or clears the nominated node of `pod`.
     pub fn nominate(&mut self, pod: Arc<PodInfo>, node: Option<&str>) {
         match node {
             Some(node) => drop(self.nominated.insert(pod.uid.clone(), (node.to_owned(), pod))),
@@ -197,10 +197,10 @@ impl Cache {
         }
     }
 
-    /// Counts `pod` at `node`, because it is bound there or is about to be.
-    pub fn place(&mut self, node: &str, pod: Arc<PodInfo>) {
+    /// Accounts for `pod` on `node`, where it is bound or assumed to be bound soon.
+    pub fn add_pod(&mut self, node: &str, pod: Arc<PodInfo>) {
         self.nominated.remove(&pod.uid);
-        if self.node_of.get(&pod.uid).is_some_and(|at| at != node) {
+        if self.node_of.get(&pod.uid).is_some_and(|assigned| assigned != node) {
             self.forget(&pod.uid);
         }
         self.node_of.insert(pod.uid.clone(), node.to_owned());
@@ -208,9 +208,9 @@ impl Cache {
         info.or_insert_with(|| NodeInfo { name: node.to_owned(), ..NodeInfo::default() }).add(pod);
     }
 
-    /// Counts a pod nowhere any more; whether it counted anywhere, or room was kept for it.
+    /// Removes a Pod. Returns whether it was assigned or nominated to a node.
     pub fn forget(&mut self, uid: &str) -> bool {
-        self.leaving.remove(uid);
+        self.victims.remove(uid);
         let was_nominated = self.nominated.remove(uid).is_some();
         let Some(name) = self.node_of.remove(uid) else { return was_nominated };
         if let Some(node) = self.nodes.get_mut(&name) {
@@ -230,18 +230,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_pod_takes_is_given_back_when_it_goes() {
+    fn forgetting_pod_releases_its_requests() {
         let mut cache = Cache::default();
         let node = json!({"metadata": {"name": "a"}, "status": {"allocatable": {"cpu": "2"}}});
         assert!(cache.set_node(&from_value(node.clone()).expect("a Node")));
-        assert!(!cache.set_node(&from_value(node).expect("a Node")), "the same again changes nothing");
+        assert!(!cache.set_node(&from_value(node).expect("a Node")), "an identical update is not a change");
         let pod = json!({"metadata": {"name": "x", "uid": "1"},
                          "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m"}}}]}});
         let pod = Arc::new(PodInfo::new(Arc::new(from_value(pod).expect("a Pod"))));
-        cache.place("a", pod.clone());
-        cache.place("a", pod);
-        assert_eq!(cache.node("a").expect("there").requested.get("cpu"), 500);
+        cache.add_pod("a", pod.clone());
+        cache.add_pod("a", pod);
+        assert_eq!(cache.node("a").expect("node exists").requested.get("cpu"), 500);
         assert!(cache.forget("1") && !cache.forget("1"));
-        assert_eq!(cache.node("a").expect("there").requested.get("cpu"), 0);
+        assert_eq!(cache.node("a").expect("node exists").requested.get("cpu"), 0);
     }
 }

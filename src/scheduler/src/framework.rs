@@ -1,206 +1,207 @@
-//! One pod's turn: filter all nodes, score those that are left, choose; a pure function of the cache.
+//! The scheduling cycle: filter the nodes, score the feasible ones and select one. A pure function of the cache.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::{
     cache::{Cache, NodeInfo},
     plugins::{
-        FILTERS, Refusal, SCORES, dynamic_resources, inter_pod_affinity, node_affinity, pod_topology_spread, volumes,
+        FILTERS, Rejection, SCORES, dynamic_resources, inter_pod_affinity, node_affinity, pod_topology_spread, volumes,
     },
     pod::PodInfo,
-    preemption::{self, Room},
+    preemption::{self, PreemptionResult},
 };
 
-/// What plug-ins see in one pod's turn, with what is counted once for all nodes.
+/// The state of one Pod's scheduling cycle, including PreFilter results that are computed once for all nodes.
 pub struct Cycle<'a> {
-    /// The pod whose turn it is.
+    /// The Pod being scheduled.
     pub pod: &'a PodInfo,
-    /// The whole cluster.
+    /// The cluster state.
     pub cache: &'a Cache,
-    /// Its nodes.
+    /// The candidate nodes.
     pub nodes: Vec<&'a NodeInfo>,
-    /// Pods in the domains of the hard spread constraints.
-    pub hard_spread: Vec<pod_topology_spread::Counted>,
-    /// Where terms of pod affinity are met.
-    pub pod_affinity: inter_pod_affinity::Met,
-    /// What the pod's claims of devices ask for, if it has some.
+    /// Matching Pods per topology domain, for each `DoNotSchedule` spread constraint.
+    pub hard_spread: Vec<pod_topology_spread::ConstraintCounts>,
+    /// The topology domains in which inter-Pod affinity terms match.
+    pub pod_affinity: inter_pod_affinity::PreFilterState,
+    /// The Pod's ResourceClaims and the available devices, if it has any claims.
     pub devices: Option<Arc<dynamic_resources::Demand<'a>>>,
 }
 
 impl<'a> Cycle<'a> {
-    /// The turn of `pod` on `nodes`.
+    /// Starts a scheduling cycle for `pod` over `nodes`.
     pub fn new(pod: &'a PodInfo, cache: &'a Cache, nodes: Vec<&'a NodeInfo>) -> Self {
         let devices = dynamic_resources::Demand::of(pod, &cache.devices).map(Arc::new);
-        Self::counted(pod, cache, nodes, devices)
+        Self::with_devices(pod, cache, nodes, devices)
     }
 
-    fn counted(
+    fn with_devices(
         pod: &'a PodInfo,
         cache: &'a Cache,
         nodes: Vec<&'a NodeInfo>,
         devices: Option<Arc<dynamic_resources::Demand<'a>>>,
     ) -> Self {
         let hard_spread = pod_topology_spread::count(pod, &nodes);
-        let pod_affinity = inter_pod_affinity::meet(pod, &nodes, cache);
+        let pod_affinity = inter_pod_affinity::pre_filter(pod, &nodes, cache);
         Self { pod, cache, nodes, hard_spread, pod_affinity, devices }
     }
 
-    /// The same turn, if the node of that name were as `changed`.
+    /// Returns a copy of this cycle in which `changed` replaces the node of the same name.
     pub fn with<'b>(&'b self, changed: &'b NodeInfo) -> Cycle<'b> {
         let nodes = self.nodes.iter().map(|node| if node.name == changed.name { changed } else { *node }).collect();
-        Cycle::counted(self.pod, self.cache, nodes, self.devices.clone())
+        Cycle::with_devices(self.pod, self.cache, nodes, self.devices.clone())
     }
 
-    /// Why the pod cannot run on `node`, if it cannot.
-    fn refusal(&self, node: &NodeInfo) -> Option<Refusal> {
+    /// Runs the filter plugins on `node` and returns the first rejection.
+    fn run_filters(&self, node: &NodeInfo) -> Option<Rejection> {
         FILTERS.iter().find_map(|filter| filter(self, node).err())
     }
 
-    /// Why the pod cannot run on `node`, if it cannot: neither as it is nor with those for whom room is being made there.
-    pub fn judge(&self, node: &NodeInfo) -> Option<Refusal> {
-        let mut expected = self.cache.nominated_to(&node.name, self.pod).peekable();
-        if expected.peek().is_some() {
-            let mut fuller = node.clone();
-            expected.for_each(|pod| fuller.add(pod.clone()));
-            let refusal = self.with(&fuller).refusal(&fuller);
-            if refusal.is_some() {
-                return refusal;
+    /// Runs the filter plugins on `node` both with and without the Pods nominated to it. Both runs must pass.
+    pub fn filter_node(&self, node: &NodeInfo) -> Option<Rejection> {
+        let mut nominated = self.cache.nominated_to(&node.name, self.pod).peekable();
+        if nominated.peek().is_some() {
+            let mut with_nominated = node.clone();
+            nominated.for_each(|pod| with_nominated.add(pod.clone()));
+            let rejection = self.with(&with_nominated).run_filters(&with_nominated);
+            if rejection.is_some() {
+                return rejection;
             }
         }
-        self.refusal(node)
+        self.run_filters(node)
     }
 }
 
-/// Where a pod goes.
+/// The result of a scheduling cycle.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decision {
-    /// To this node.
+    /// Bind the Pod to a node.
     Node {
-        /// The node.
+        /// The selected node.
         node: String,
-        /// What has to become of the pod's volumes first.
+        /// PVCs to bind or provision before the Pod is bound.
         volumes: Vec<volumes::Step>,
-        /// What has to become of its claims of devices first.
+        /// ResourceClaims to allocate or reserve before the Pod is bound.
         devices: Vec<dynamic_resources::Reservation>,
     },
-    /// Nowhere now.
-    Nowhere {
-        /// What its condition says.
+    /// No node is feasible at present.
+    Unschedulable {
+        /// The message of the `PodScheduled` condition.
         message: String,
-        /// Whether room is still being made for it.
-        expects_room: bool,
-        /// A claim that has to let its devices go so that others can be tried.
+        /// Whether the Pod keeps its nominated node, as it does while its victims are still terminating.
+        keep_nomination: bool,
+        /// A ResourceClaim to deallocate so that other devices can be tried.
         release: Option<String>,
     },
-    /// To this node when these pods (by uid) have left it.
+    /// The Pod fits a node once some Pods are preempted.
     Preempt {
-        /// The node.
+        /// The node to nominate.
         node: String,
-        /// Who has to leave.
+        /// The UIDs of the Pods to preempt.
         victims: Vec<String>,
-        /// What its condition says meanwhile.
+        /// The message of the `PodScheduled` condition until then.
         message: String,
     },
-    /// It cannot be said, for this reason; perhaps another time.
+    /// A plugin returned an error. The Pod is retried after a backoff.
     Failed(String),
 }
 
 impl Decision {
-    fn nowhere(message: String) -> Self {
-        Self::Nowhere { message, expects_room: false, release: None }
+    fn unschedulable(message: String) -> Self {
+        Self::Unschedulable { message, keep_nomination: false, release: None }
     }
 }
 
-/// Decides where `pod` goes. `turn` breaks ties: nodes that are as good take turns.
-pub fn decide(pod: &PodInfo, cache: &Cache, turn: usize) -> Decision {
+/// Runs a scheduling cycle for `pod`. `round` breaks ties, so equally scored nodes are chosen round-robin.
+pub fn decide(pod: &PodInfo, cache: &Cache, round: usize) -> Decision {
     let nodes: Vec<&NodeInfo> = cache.nodes().collect();
     let total = nodes.len();
     if nodes.is_empty() {
-        return Decision::nowhere("no nodes available to schedule pods".to_owned());
+        return Decision::unschedulable("no nodes available to schedule pods".to_owned());
     }
-    if let Some(why) = node_affinity::before(pod).or_else(|| volumes::before(pod, &cache.volumes)) {
-        // The plug-in for devices comes later, and kube-scheduler then looks for what it has not noted yet.
-        return Decision::nowhere(format!("0/{total} nodes are available: {why}. not found"));
+    if let Some(reason) = node_affinity::pre_filter(pod).or_else(|| volumes::pre_filter(pod, &cache.volumes)) {
+        // Mirrors kube-scheduler: DynamicResources' PreFilter has not run yet, so its PostFilter finds no cycle state.
+        return Decision::unschedulable(format!("0/{total} nodes are available: {reason}. not found"));
     }
     let cycle = Cycle::new(pod, cache, nodes.clone());
-    if let Some(why) = dynamic_resources::before(pod, &cache.devices) {
-        let refusals: Vec<_> = nodes.into_iter().map(|node| (node, Refusal::unresolvable(&why))).collect();
-        return nowhere(&cycle, &refusals, &why, "no new claims to deallocate");
+    if let Some(reason) = dynamic_resources::pre_filter(pod, &cache.devices) {
+        let rejections: Vec<_> = nodes.into_iter().map(|node| (node, Rejection::unresolvable(&reason))).collect();
+        return post_filter(&cycle, &rejections, &reason, "no new claims to deallocate");
     }
     if let Some(node) = cache.nominated_node(pod).and_then(|node| cache.node(node))
-        && cycle.judge(node).is_none()
+        && cycle.filter_node(node).is_none()
     {
-        return place(&cycle, node);
+        return select_node(&cycle, node);
     }
-    let named = node_affinity::named(pod);
-    let mut fitting = Vec::new();
-    let mut refusals: Vec<(&NodeInfo, Refusal)> = Vec::new();
+    let candidate_names = node_affinity::candidate_names(pod);
+    let mut feasible = Vec::new();
+    let mut rejections: Vec<(&NodeInfo, Rejection)> = Vec::new();
     for node in nodes {
-        if named.as_ref().is_some_and(|names| !names.contains(node.name.as_str())) {
-            refusals.push((node, Refusal::unresolvable("node(s) didn't satisfy plugin(s) [NodeAffinity]")));
+        if candidate_names.as_ref().is_some_and(|names| !names.contains(node.name.as_str())) {
+            rejections.push((node, Rejection::unresolvable("node(s) didn't satisfy plugin(s) [NodeAffinity]")));
             continue;
         }
-        match cycle.judge(node) {
-            None => fitting.push(node),
-            Some(refusal) if refusal.is_failure => return Decision::Failed(refusal.reasons.join(", ")),
-            Some(refusal) => refusals.push((node, refusal)),
+        match cycle.filter_node(node) {
+            None => feasible.push(node),
+            Some(rejection) if rejection.is_failure => return Decision::Failed(rejection.reasons.join(", ")),
+            Some(rejection) => rejections.push((node, rejection)),
         }
     }
-    if fitting.is_empty() {
-        let why = counted(refusals.iter().flat_map(|(_, refusal)| refusal.reasons.iter().cloned()));
+    if feasible.is_empty() {
+        let reason = summarize_reasons(rejections.iter().flat_map(|(_, rejection)| rejection.reasons.iter().cloned()));
         let claims = if cycle.devices.is_none() { "no new claims to deallocate" } else { "still not schedulable" };
-        return nowhere(&cycle, &refusals, &why, claims);
+        return post_filter(&cycle, &rejections, &reason, claims);
     }
-    let best = best(&cycle, &fitting);
-    place(&cycle, best[turn % best.len()])
+    let highest_scored = highest_scored(&cycle, &feasible);
+    select_node(&cycle, highest_scored[round % highest_scored.len()])
 }
 
-/// To a node that takes the pod, with what has to be done first.
-fn place(cycle: &Cycle<'_>, node: &NodeInfo) -> Decision {
-    // A node that takes it has room for its volumes and its devices, so these are its plans.
+/// Builds the decision for a feasible node, including its volume and device plans.
+fn select_node(cycle: &Cycle<'_>, node: &NodeInfo) -> Decision {
+    // The node passed the filters, which compute the same plans, so neither call fails.
     let volumes = volumes::plan(cycle, node).unwrap_or_default();
     let devices = dynamic_resources::plan(cycle, node).unwrap_or_default();
     Decision::Node { node: node.name.clone(), volumes, devices }
 }
 
-/// The nodes with the highest score.
-fn best<'a>(cycle: &Cycle<'_>, fitting: &[&'a NodeInfo]) -> Vec<&'a NodeInfo> {
-    if let [only] = fitting {
+/// Returns the nodes with the highest total score.
+fn highest_scored<'a>(cycle: &Cycle<'_>, feasible: &[&'a NodeInfo]) -> Vec<&'a NodeInfo> {
+    if let [only] = feasible {
         return vec![only];
     }
-    let mut totals = vec![0; fitting.len()];
+    let mut totals = vec![0; feasible.len()];
     for (score, weight) in SCORES {
-        for (total, value) in totals.iter_mut().zip(score(cycle, fitting)) {
+        for (total, value) in totals.iter_mut().zip(score(cycle, feasible)) {
             *total += weight * value;
         }
     }
     let highest = totals.iter().copied().max().unwrap_or_default();
-    fitting.iter().zip(totals).filter(|(_, total)| *total == highest).map(|(node, _)| *node).collect()
+    feasible.iter().zip(totals).filter(|(_, total)| *total == highest).map(|(node, _)| *node).collect()
 }
 
-/// Nobody takes the pod: says why, what its claims of devices can do about it, and whether others would have to leave.
-fn nowhere(cycle: &Cycle<'_>, refusals: &[(&NodeInfo, Refusal)], why: &str, claims: &str) -> Decision {
-    let total = refusals.len();
-    let release = dynamic_resources::to_release(cycle);
+/// The PostFilter phase for a Pod that fits no node: tries ResourceClaim deallocation and preemption.
+fn post_filter(cycle: &Cycle<'_>, rejections: &[(&NodeInfo, Rejection)], reason: &str, claims: &str) -> Decision {
+    let total = rejections.len();
+    let release = dynamic_resources::claim_to_deallocate(cycle);
     let claims = if release.is_some() { "deallocation of ResourceClaim completed" } else { claims };
     let message =
-        |preemption: &str| format!("0/{total} nodes are available: {why}. {claims}, preemption: {preemption}");
-    if let Some(forbidden) = preemption::forbidden(cycle, refusals) {
-        return Decision::Nowhere { message: message(forbidden), expects_room: true, release };
+        |preemption: &str| format!("0/{total} nodes are available: {reason}. {claims}, preemption: {preemption}");
+    if let Some(ineligible_reason) = preemption::ineligible_reason(cycle, rejections) {
+        return Decision::Unschedulable { message: message(ineligible_reason), keep_nomination: true, release };
     }
-    match preemption::find(cycle, refusals) {
-        Room::On(node, victims) => {
-            Decision::Preempt { node, victims, message: format!("0/{total} nodes are available: {why}.") }
+    match preemption::find(cycle, rejections) {
+        PreemptionResult::Candidate(node, victims) => {
+            Decision::Preempt { node, victims, message: format!("0/{total} nodes are available: {reason}.") }
         }
-        Room::Nowhere(reasons) => {
-            let helpless = format!("0/{total} nodes are available: {}.", counted(reasons.into_iter()));
-            Decision::Nowhere { message: message(&helpless), expects_room: false, release }
+        PreemptionResult::NoCandidate(reasons) => {
+            let preemption_message =
+                format!("0/{total} nodes are available: {}.", summarize_reasons(reasons.into_iter()));
+            Decision::Unschedulable { message: message(&preemption_message), keep_nomination: false, release }
         }
     }
 }
 
-/// `2 reason, 1 other`, sorted as text, as kube-scheduler words it.
-fn counted(reasons: impl Iterator<Item = String>) -> String {
+/// Formats reasons as `1 other, 2 reason`, sorted as strings like kube-scheduler does.
+fn summarize_reasons(reasons: impl Iterator<Item = String>) -> String {
     let mut counts: BTreeMap<String, usize> = BTreeMap::new();
     reasons.for_each(|reason| *counts.entry(reason).or_default() += 1);
     let mut parts: Vec<String> = counts.into_iter().map(|(reason, count)| format!("{count} {reason}")).collect();
@@ -243,36 +244,36 @@ mod tests {
 
     fn message(decision: Decision) -> String {
         match decision {
-            Decision::Nowhere { message, .. } => message,
+            Decision::Unschedulable { message, .. } => message,
             other => format!("{other:?}"),
         }
     }
 
     #[test]
-    fn the_emptier_node_is_chosen() {
+    fn least_allocated_node_is_selected() {
         let mut cache = cluster(&[json!({"metadata": {"name": "a"}}), json!({"metadata": {"name": "b"}})]);
-        cache.place("a", Arc::new(pod("x", json!({}))));
+        cache.add_pod("a", Arc::new(pod("x", json!({}))));
         assert_eq!(decide(&pod("y", json!({})), &cache, 0), on("b"));
     }
 
     #[test]
-    fn nodes_that_are_as_good_take_turns() {
+    fn equally_scored_nodes_alternate() {
         let cache = cluster(&[json!({"metadata": {"name": "a"}}), json!({"metadata": {"name": "b"}})]);
-        let chosen: Vec<_> = (0..2).map(|turn| decide(&pod("y", json!({})), &cache, turn)).collect();
+        let chosen: Vec<_> = (0..2).map(|round| decide(&pod("y", json!({})), &cache, round)).collect();
         assert_ne!(chosen[0], chosen[1]);
     }
 
     #[test]
-    fn the_message_counts_the_reasons() {
+    fn unschedulable_message_counts_reasons() {
         let tainted = json!([{"key": "k", "effect": "NoSchedule"}]);
         let cache = cluster(&[
             json!({"metadata": {"name": "a"}, "spec": {"taints": tainted}}),
             json!({"metadata": {"name": "b"}, "spec": {"unschedulable": true}}),
             json!({"metadata": {"name": "c"}}),
         ]);
-        let wants = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "9"}}}]});
+        let spec = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "9"}}}]});
         assert_eq!(
-            message(decide(&pod("y", wants), &cache, 0)),
+            message(decide(&pod("y", spec), &cache, 0)),
             "0/3 nodes are available: 1 Insufficient cpu, 1 node(s) had untolerated taint(s), \
              1 node(s) were unschedulable. no new claims to deallocate, preemption: \
              0/3 nodes are available: 3 Preemption is not helpful for scheduling."
@@ -280,16 +281,16 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_without_nodes_says_so() {
+    fn empty_cluster_reports_no_nodes() {
         assert_eq!(message(decide(&pod("y", json!({})), &Cache::default(), 0)), "no nodes available to schedule pods");
     }
 
     #[test]
-    fn a_pod_keeps_away_from_those_it_dislikes() {
+    fn pod_anti_affinity_excludes_node() {
         let labelled = |name: &str| json!({"metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}}});
         let mut cache = cluster(&[labelled("a"), labelled("b")]);
-        cache.place("b", Arc::new(pod("x", json!({}))));
-        cache.place("a", Arc::new(pod("z", json!({}))));
+        cache.add_pod("b", Arc::new(pod("x", json!({}))));
+        cache.add_pod("a", Arc::new(pod("z", json!({}))));
         let term = json!({"labelSelector": {"matchLabels": {"app": "x"}}, "topologyKey": "kubernetes.io/hostname"});
         let spec = json!({"affinity": {"podAntiAffinity":
             {"requiredDuringSchedulingIgnoredDuringExecution": [term]}}});
@@ -297,10 +298,10 @@ mod tests {
     }
 
     #[test]
-    fn spreading_refuses_the_fuller_zone() {
+    fn topology_spread_rejects_skewed_zone() {
         let zoned = |name: &str, zone: &str| json!({"metadata": {"name": name, "labels": {"zone": zone}}});
         let mut cache = cluster(&[zoned("a", "1"), zoned("b", "1"), zoned("c", "2")]);
-        cache.place("a", Arc::new(pod("y", json!({}))));
+        cache.add_pod("a", Arc::new(pod("y", json!({}))));
         let mut another = pod(
             "y",
             json!({"topologySpreadConstraints": [{"maxSkew": 1, "topologyKey": "zone",
@@ -311,65 +312,65 @@ mod tests {
     }
 
     #[test]
-    fn the_less_important_have_to_leave() {
+    fn lower_priority_pod_is_preempted() {
         let mut cache = cluster(&[json!({"metadata": {"name": "a"}})]);
         let spec = |priority: i32| json!({"priority": priority, "containers": [{"name": "c", "resources": {"requests": {"cpu": "3"}}}]});
-        cache.place("a", Arc::new(pod("low", spec(1))));
+        cache.add_pod("a", Arc::new(pod("low", spec(1))));
         let Decision::Preempt { node, victims, .. } = decide(&pod("high", spec(9)), &cache, 0) else {
             panic!("no preemption")
         };
         assert_eq!((node.as_str(), victims), ("a", vec!["low".to_owned()]));
-        assert!(matches!(decide(&pod("same", spec(1)), &cache, 0), Decision::Nowhere { .. }));
+        assert!(matches!(decide(&pod("same", spec(1)), &cache, 0), Decision::Unschedulable { .. }));
     }
 
     #[test]
-    fn room_that_is_being_made_is_kept_and_waited_for() {
+    fn nominated_node_is_reserved_for_preemptor() {
         let mut cache = cluster(&[json!({"metadata": {"name": "a"}})]);
         let spec = |priority: i32, cpu: &str| json!({"priority": priority, "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]});
-        cache.place("a", Arc::new(pod("low", spec(1, "3"))));
+        cache.add_pod("a", Arc::new(pod("low", spec(1, "3"))));
         let high = Arc::new(pod("high", spec(9, "3")));
-        let Decision::Preempt { victims, message: said, .. } = decide(&high, &cache, 0) else {
+        let Decision::Preempt { victims, message: actual, .. } = decide(&high, &cache, 0) else {
             panic!("no preemption")
         };
-        assert_eq!(said, "0/1 nodes are available: 1 Insufficient cpu.");
-        cache.make_room("a", high.clone(), &victims);
+        assert_eq!(actual, "0/1 nodes are available: 1 Insufficient cpu.");
+        cache.record_preemption("a", high.clone(), &victims);
         let full = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: ";
         let waits = decide(&high, &cache, 0);
-        assert!(matches!(&waits, Decision::Nowhere { expects_room: true, .. }));
+        assert!(matches!(&waits, Decision::Unschedulable { keep_nomination: true, .. }));
         assert_eq!(message(waits), format!("{full}not eligible due to a terminating pod on the nominated node."));
         cache.forget("low");
         assert!(
-            matches!(decide(&pod("late", spec(1, "2")), &cache, 0), Decision::Nowhere { .. }),
-            "the room is for another"
+            matches!(decide(&pod("late", spec(1, "2")), &cache, 0), Decision::Unschedulable { .. }),
+            "the capacity is reserved for the nominated Pod"
         );
         assert_eq!(decide(&high, &cache, 0), on("a"));
-        cache.place("a", high);
+        cache.add_pod("a", high);
         assert_eq!(decide(&pod("late", spec(1, "1")), &cache, 0), on("a"));
     }
 
     #[test]
-    fn why_nobody_has_to_leave_is_said_for_each_node() {
+    fn failed_preemption_reports_reason_per_node() {
         let mut cache = cluster(&[json!({"metadata": {"name": "a"}})]);
         let spec = |priority: i32, cpu: &str| json!({"priority": priority, "containers": [{"name": "c", "resources": {"requests": {"cpu": cpu}}}]});
-        cache.place("a", Arc::new(pod("low", spec(1, "1"))));
-        cache.place("a", Arc::new(pod("top", spec(99, "3"))));
-        let said = message(decide(&pod("high", spec(9, "2")), &cache, 0));
-        assert!(said.ends_with("preemption: 0/1 nodes are available: 1 Insufficient cpu."), "{said}");
+        cache.add_pod("a", Arc::new(pod("low", spec(1, "1"))));
+        cache.add_pod("a", Arc::new(pod("top", spec(99, "3"))));
+        let actual = message(decide(&pod("high", spec(9, "2")), &cache, 0));
+        assert!(actual.ends_with("preemption: 0/1 nodes are available: 1 Insufficient cpu."), "{actual}");
     }
 
     #[test]
-    fn a_pod_that_names_its_nodes_is_asked_about_no_others() {
+    fn match_fields_restrict_candidate_nodes() {
         let cache = cluster(&[json!({"metadata": {"name": "a"}}), json!({"metadata": {"name": "b"}})]);
-        let named = |names: &[&[&str]]| {
+        let candidate_names = |names: &[&[&str]]| {
             let field = |values: &&[&str]| json!({"key": "metadata.name", "operator": "In", "values": values});
             let term = json!({"matchFields": names.iter().map(field).collect::<Vec<_>>()});
             json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution":
                 {"nodeSelectorTerms": [term]}}}, "containers": [{"name": "c", "resources": {"requests": {"cpu": "9"}}}]})
         };
-        let said = message(decide(&pod("y", named(&[&["b"]])), &cache, 0));
-        let why = "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) didn't satisfy plugin(s) [NodeAffinity]. ";
-        assert!(said.starts_with(why), "{said}");
-        let said = message(decide(&pod("y", named(&[&["a"], &["b"]])), &cache, 0));
-        assert_eq!(said, "0/2 nodes are available: pod affinity terms conflict. not found");
+        let actual = message(decide(&pod("y", candidate_names(&[&["b"]])), &cache, 0));
+        let reason = "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) didn't satisfy plugin(s) [NodeAffinity]. ";
+        assert!(actual.starts_with(reason), "{actual}");
+        let actual = message(decide(&pod("y", candidate_names(&[&["a"], &["b"]])), &cache, 0));
+        assert_eq!(actual, "0/2 nodes are available: pod affinity terms conflict. not found");
     }
 }

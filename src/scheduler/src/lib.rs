@@ -1,22 +1,21 @@
-//! The scheduler: finds a node for each pod that has none.
+//! The scheduler: assigns unscheduled Pods to nodes.
 //!
-//! [`queue`] says whose turn it is, [`framework`] decides as a pure function of the [`cache`], `binding` tells the API
-//! server. The loop below only brings them together: every event of a pod or node is taken in before the next turn,
-//! and a decision counts in the cache at once, before the API server has confirmed it.
+//! [`queue`] orders pending Pods, [`framework`] picks a node as a pure function of the [`cache`], and `binding` writes
+//! the result to the API server. The main loop applies all pending watch events before each scheduling cycle, and
+//! assumes each decision in the cache before the API server confirms it.
 //!
-//! What a pod asks for and which nodes take it is written here once: the kubelet, which has the last word, and the controllers
-//! ask the same functions.
+//! Rules that the kubelet and the controllers also need are in the `component-helpers` crate.
 
 mod binding;
 pub mod cache;
 pub mod framework;
+mod informers;
 pub mod plugins;
 pub mod pod;
 mod preemption;
 pub mod queue;
 mod reserving;
-mod resizing;
-mod watching;
+mod resize;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -34,24 +33,24 @@ use crate::{
     binding::{Binder, Outcome, Unplaced},
     cache::Cache,
     framework::Decision,
+    informers::{ClusterEvent, InformerFactory, key_of, watch_all},
     plugins::{
         dynamic_resources::{self, Reservation},
         volumes,
     },
     pod::PodInfo,
     queue::Queue,
-    watching::{Source, Told, everything, key_of},
 };
 
-/// How long a pod's volumes may take to be bound before another node is tried.
-const VOLUMES_BOUND_WITHIN: Duration = Duration::from_secs(600);
-/// The pods that this scheduler is for.
+/// How long to wait for a Pod's PVCs to be bound before rescheduling it.
+const VOLUME_BINDING_TIMEOUT: Duration = Duration::from_secs(600);
+/// The `spec.schedulerName` that this scheduler handles.
 const SCHEDULER_NAME: &str = "default-scheduler";
 
-/// What the scheduler needs to know.
+/// Scheduler configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// How it sees and changes the cluster, as `system:kube-scheduler`.
+    /// An API client authenticated as `system:kube-scheduler`.
     pub client: kube::Client,
 }
 
@@ -60,13 +59,13 @@ pub async fn run(config: Config, tasks: &Tasks) {
     tasks.spawn("scheduler", async move { Scheduler::new(config.client).run().await });
 }
 
-/// A pod whose node is decided and whose volumes are being bound.
-struct Waiting {
+/// An assumed Pod that is waiting for its PVCs to be bound.
+struct WaitingPod {
     pod: Arc<PodInfo>,
     node: String,
     devices: Vec<Reservation>,
-    /// When another node is tried.
-    until: Instant,
+    /// The deadline after which the Pod is rescheduled.
+    deadline: Instant,
 }
 
 struct Scheduler {
@@ -75,15 +74,15 @@ struct Scheduler {
     outcomes: mpsc::UnboundedReceiver<Outcome>,
     cache: Cache,
     queue: Queue,
-    turn: usize,
-    // Names that a relist has not mentioned when it is done are gone.
+    round: usize,
+    // Objects not yet seen in the current relist. Any that remain when it completes were deleted.
     unseen_pods: HashSet<String>,
     unseen_nodes: HashSet<String>,
     known_pods: HashSet<String>,
-    /// Pods whose volumes are being bound, by uid.
-    waiting: HashMap<String, Waiting>,
-    /// Pods that wait for their claims of devices to be made, by uid.
-    held: HashMap<String, Arc<PodInfo>>,
+    /// Pods waiting for volume binding, by UID.
+    waiting: HashMap<String, WaitingPod>,
+    /// Pods kept out of the queue until their ResourceClaims exist, by UID.
+    gated: HashMap<String, Arc<PodInfo>>,
 }
 
 impl Scheduler {
@@ -95,29 +94,29 @@ impl Scheduler {
             outcomes,
             cache: Cache::default(),
             queue: Queue::default(),
-            turn: 0,
+            round: 0,
             unseen_pods: HashSet::new(),
             unseen_nodes: HashSet::new(),
             known_pods: HashSet::new(),
             waiting: HashMap::new(),
-            held: HashMap::new(),
+            gated: HashMap::new(),
         }
     }
 
     async fn run(mut self) {
-        let source = Source::new(self.client.clone());
-        let mut events = everything(&source);
+        let informers = InformerFactory::new(self.client.clone());
+        let mut events = watch_all(&informers);
         loop {
-            // All that is known already counts before anyone's turn.
+            // Apply every pending event before starting a scheduling cycle.
             while let Some(Some(event)) = events.next().now_or_never() {
-                self.take_in(event);
+                self.handle_event(event);
             }
             while let Ok(outcome) = self.outcomes.try_recv() {
-                self.settle(&outcome);
+                self.handle_outcome(&outcome);
             }
-            if !source.is_listed() {
+            if !informers.has_synced() {
                 let Some(event) = events.next().await else { return };
-                self.take_in(event);
+                self.handle_event(event);
                 continue;
             }
             if let Some(pod) = self.queue.pop(Instant::now()) {
@@ -125,49 +124,53 @@ impl Scheduler {
                 tokio::task::yield_now().await;
                 continue;
             }
-            self.give_up_waiting(Instant::now());
-            let wake =
-                self.queue.next_wake().into_iter().chain(self.waiting.values().map(|waiting| waiting.until)).min();
+            self.expire_waiting_pods(Instant::now());
+            let wake = self
+                .queue
+                .next_backoff_expiry()
+                .into_iter()
+                .chain(self.waiting.values().map(|waiting| waiting.deadline))
+                .min();
             tokio::select! {
-                Some(event) = events.next() => self.take_in(event),
-                Some(outcome) = self.outcomes.recv() => self.settle(&outcome),
-                () = until(wake) => {}
+                Some(event) = events.next() => self.handle_event(event),
+                Some(outcome) = self.outcomes.recv() => self.handle_outcome(&outcome),
+                () = sleep_until(wake) => {}
             }
         }
     }
 
     fn schedule(&mut self, pod: &Arc<PodInfo>) {
-        self.turn = self.turn.wrapping_add(1);
-        match framework::decide(pod, &self.cache, self.turn) {
+        self.round = self.round.wrapping_add(1);
+        match framework::decide(pod, &self.cache, self.round) {
             Decision::Node { node, volumes, devices } => {
-                self.cache.place(&node, pod.clone());
-                self.cache.devices.decide(&pod.uid, &devices);
+                self.cache.add_pod(&node, pod.clone());
+                self.cache.devices.assume(&pod.uid, &devices);
                 if volumes.is_empty() {
                     self.binder.bind(pod.clone(), node, devices);
                 } else {
                     self.binder.prepare_volumes(pod.clone(), node.clone(), &volumes, &self.cache.volumes);
-                    self.cache.volumes.decide(pod, &volumes);
-                    let until = Instant::now() + VOLUMES_BOUND_WITHIN;
-                    self.waiting.insert(pod.uid.clone(), Waiting { pod: pod.clone(), node, devices, until });
+                    self.cache.volumes.assume(pod, &volumes);
+                    let deadline = Instant::now() + VOLUME_BINDING_TIMEOUT;
+                    self.waiting.insert(pod.uid.clone(), WaitingPod { pod: pod.clone(), node, devices, deadline });
                 }
             }
-            Decision::Nowhere { message, expects_room, release } => {
+            Decision::Unschedulable { message, keep_nomination, release } => {
                 if let Some(claim) = release {
                     self.binder.release(pod.clone(), claim);
                 }
-                let nominated = self.cache.nominated_node(pod).filter(|_| expects_room).map(str::to_owned);
+                let nominated = self.cache.nominated_node(pod).filter(|_| keep_nomination).map(str::to_owned);
                 if nominated.is_none() {
-                    self.end_nomination(pod);
+                    self.clear_nomination(pod);
                 }
                 self.queue.failed(&pod.uid, false, Instant::now());
                 self.binder.report(pod.clone(), Unplaced { reason: "Unschedulable", message, nominated });
             }
             Decision::Preempt { node, victims, message } => {
                 self.queue.failed(&pod.uid, false, Instant::now());
-                let leaving = self.cache.node(&node).into_iter().flat_map(|node| node.pods.values());
-                let leaving: Vec<_> = leaving.filter(|other| victims.contains(&other.uid)).cloned().collect();
-                self.cache.make_room(&node, pod.clone(), &victims);
-                self.binder.preempt(pod.clone(), leaving);
+                let victim_pods = self.cache.node(&node).into_iter().flat_map(|node| node.pods.values());
+                let victim_pods: Vec<_> = victim_pods.filter(|other| victims.contains(&other.uid)).cloned().collect();
+                self.cache.record_preemption(&node, pod.clone(), &victims);
+                self.binder.preempt(pod.clone(), victim_pods);
                 self.binder.report(pod.clone(), Unplaced { reason: "Unschedulable", message, nominated: Some(node) });
             }
             Decision::Failed(message) => {
@@ -177,58 +180,58 @@ impl Scheduler {
         }
     }
 
-    /// What the API server did not do.
-    fn settle(&mut self, outcome: &Outcome) {
+    /// Handles a failed API request from the binder.
+    fn handle_outcome(&mut self, outcome: &Outcome) {
         match outcome {
-            // Its answer was lost, but it was done.
+            // The response was lost, but the binding succeeded.
             Outcome::Failed { uid } if self.cache.pod(uid).is_some_and(|pod| pod.node_name().is_some()) => {}
-            Outcome::Failed { uid } => self.take_back(uid, Instant::now()),
+            Outcome::Failed { uid } => self.unreserve(uid, Instant::now()),
             Outcome::Stays { uid } => {
-                self.cache.stays(uid);
-                self.queue.something_changed(Instant::now());
+                self.cache.unmark_victim(uid);
+                self.queue.on_cluster_change(Instant::now());
             }
         }
     }
 
-    /// Undoes what was decided for a pod, which is tried anew.
-    fn take_back(&mut self, uid: &str, now: Instant) {
+    /// Reverts an assumed Pod's reservations and requeues it with backoff.
+    fn unreserve(&mut self, uid: &str, now: Instant) {
         self.waiting.remove(uid);
         self.cache.volumes.forget(uid);
         self.cache.devices.forget(uid);
         if self.cache.forget(uid) {
-            self.queue.something_changed(now);
+            self.queue.on_cluster_change(now);
         }
         self.queue.failed(uid, true, now);
     }
 
-    /// No room is kept for a pod any more.
-    fn end_nomination(&mut self, pod: &Arc<PodInfo>) {
+    /// Clears the Pod's nominated node, which frees the capacity reserved for it.
+    fn clear_nomination(&mut self, pod: &Arc<PodInfo>) {
         if self.cache.nominated_node(pod).is_some() {
             self.cache.nominate(pod.clone(), None);
-            self.queue.something_changed(Instant::now());
+            self.queue.on_cluster_change(Instant::now());
         }
     }
 
-    fn take_in(&mut self, told: Told) {
-        match told {
-            Told::Pod(event) => self.take_in_pod(event),
-            Told::Node(event) => self.take_in_node(event),
-            Told::Namespace(Event::Apply(namespace) | Event::InitApply(namespace)) => {
+    fn handle_event(&mut self, event: ClusterEvent) {
+        match event {
+            ClusterEvent::Pod(event) => self.handle_pod_event(event),
+            ClusterEvent::Node(event) => self.handle_node_event(event),
+            ClusterEvent::Namespace(Event::Apply(namespace) | Event::InitApply(namespace)) => {
                 if self.cache.set_namespace(&namespace) {
-                    self.queue.something_changed(Instant::now());
+                    self.queue.on_cluster_change(Instant::now());
                 }
             }
-            Told::Namespace(Event::Delete(namespace)) => self.cache.remove_namespace(&namespace.name_any()),
-            Told::Namespace(Event::Init | Event::InitDone) => {}
-            Told::Claim(event) => {
+            ClusterEvent::Namespace(Event::Delete(namespace)) => self.cache.remove_namespace(&namespace.name_any()),
+            ClusterEvent::Namespace(Event::Init | Event::InitDone) => {}
+            ClusterEvent::Claim(event) => {
                 let claims = &mut self.cache.volumes.claims;
                 match event {
                     Event::Init => claims.clear(),
                     Event::InitApply(claim) | Event::Apply(claim) => {
                         let key = key_of(&claim);
-                        if claims.get(&key).is_some_and(|before| volumes::is_given_back(before, &claim)) {
+                        if claims.get(&key).is_some_and(|before| volumes::was_node_deselected(before, &claim)) {
                             let waiting = self.waiting.values_mut().filter(|waiting| volumes::uses(&waiting.pod, &key));
-                            waiting.for_each(|waiting| waiting.until = Instant::now());
+                            waiting.for_each(|waiting| waiting.deadline = Instant::now());
                         }
                         claims.insert(key, claim);
                     }
@@ -236,9 +239,9 @@ impl Scheduler {
                     Event::InitDone => {}
                 }
                 self.bind_waiting();
-                self.queue.something_changed(Instant::now());
+                self.queue.on_cluster_change(Instant::now());
             }
-            Told::DeviceClaim(event) => {
+            ClusterEvent::ResourceClaim(event) => {
                 let devices = &mut self.cache.devices;
                 match event {
                     Event::Init => devices.claims.clear(),
@@ -247,59 +250,60 @@ impl Scheduler {
                     Event::InitDone => {}
                 }
                 let devices = &self.cache.devices;
-                let ready = self.held.extract_if(|_, pod| dynamic_resources::are_there(pod, devices));
+                let ready = self.gated.extract_if(|_, pod| dynamic_resources::claims_exist(pod, devices));
                 for (_, pod) in ready.collect::<Vec<_>>() {
                     self.queue.put(pod, Instant::now());
                 }
-                self.queue.something_changed(Instant::now());
+                self.queue.on_cluster_change(Instant::now());
             }
-            Told::Remember { take_in, makes_room } => {
-                take_in(&mut self.cache);
-                if makes_room {
+            ClusterEvent::CacheUpdate { apply, requeue } => {
+                apply(&mut self.cache);
+                if requeue {
                     self.bind_waiting();
-                    self.queue.something_changed(Instant::now());
+                    self.queue.on_cluster_change(Instant::now());
                 }
             }
-            Told::Failed(error) => tracing::warn!(%error, "watch failed; it is resumed"),
+            ClusterEvent::Failed(error) => tracing::warn!(%error, "watch failed, retrying"),
         }
     }
 
-    /// Binds the pods whose volumes are bound by now, unless that was done for another pod on another node.
+    /// Binds the Pods whose PVCs are now bound. A Pod is rescheduled if a PVC was bound for another Pod to a volume
+    /// that its node cannot access.
     fn bind_waiting(&mut self) {
         let volumes = &self.cache.volumes;
         let bound = self.waiting.extract_if(|_, waiting| volumes.all_bound(&waiting.pod));
-        for (uid, Waiting { pod, node, devices, .. }) in bound.collect::<Vec<_>>() {
-            if self.cache.node(&node).is_some_and(|node| self.cache.volumes.all_reach(&pod, node)) {
+        for (uid, WaitingPod { pod, node, devices, .. }) in bound.collect::<Vec<_>>() {
+            if self.cache.node(&node).is_some_and(|node| self.cache.volumes.all_accessible(&pod, node)) {
                 self.binder.bind(pod, node, devices);
             } else {
-                self.take_back(&uid, Instant::now());
+                self.unreserve(&uid, Instant::now());
             }
         }
     }
 
-    /// Tries those anew whose volumes took too long.
-    fn give_up_waiting(&mut self, now: Instant) {
-        let late: Vec<_> = self.waiting.extract_if(|_, waiting| waiting.until <= now).collect();
-        late.iter().for_each(|(uid, _)| self.take_back(uid, now));
+    /// Reschedules the Pods whose volume binding timed out.
+    fn expire_waiting_pods(&mut self, now: Instant) {
+        let expired: Vec<_> = self.waiting.extract_if(|_, waiting| waiting.deadline <= now).collect();
+        expired.iter().for_each(|(uid, _)| self.unreserve(uid, now));
     }
 
-    fn take_in_pod(&mut self, event: Event<Pod>) {
+    fn handle_pod_event(&mut self, event: Event<Pod>) {
         match event {
             Event::Init => self.unseen_pods.clone_from(&self.known_pods),
             Event::InitApply(pod) | Event::Apply(pod) => self.set_pod(PodInfo::new(Arc::new(pod))),
-            Event::Delete(pod) => self.drop_pod(&pod.uid().unwrap_or_default()),
-            Event::InitDone => std::mem::take(&mut self.unseen_pods).iter().for_each(|uid| self.drop_pod(uid)),
+            Event::Delete(pod) => self.remove_pod(&pod.uid().unwrap_or_default()),
+            Event::InitDone => std::mem::take(&mut self.unseen_pods).iter().for_each(|uid| self.remove_pod(uid)),
         }
     }
 
     fn set_pod(&mut self, pod: PodInfo) {
         self.unseen_pods.remove(&pod.uid);
-        if pod.ended() {
-            self.drop_pod(&pod.uid);
+        if pod.is_terminal() {
+            self.remove_pod(&pod.uid);
             return;
         }
         let is_new = self.known_pods.insert(pod.uid.clone());
-        self.held.remove(&pod.uid);
+        self.gated.remove(&pod.uid);
         let pod = Arc::new(pod);
         if let Some(node) = pod.nominated_node().filter(|_| is_new && pod.node_name().is_none()) {
             self.cache.nominate(pod.clone(), Some(node));
@@ -311,38 +315,38 @@ impl Scheduler {
                 self.cache.volumes.forget(&pod.uid);
                 match self.cache.pod(&pod.uid) {
                     Some(before) if before.labels != pod.labels || before.requests != pod.requests => {
-                        self.queue.something_changed(Instant::now());
+                        self.queue.on_cluster_change(Instant::now());
                     }
                     Some(before) if before.node_name().is_some() && before.terminating() == pod.terminating() => {}
-                    _ => self.queue.company_changed(Instant::now()),
+                    _ => self.queue.on_placement_change(Instant::now()),
                 }
-                self.cache.place(node, pod.clone());
+                self.cache.add_pod(node, pod.clone());
             }
             None if pod.terminating() => {
                 self.queue.remove(&pod.uid);
-                self.end_nomination(&pod);
+                self.clear_nomination(&pod);
             }
-            None if is_ours(&pod) && !dynamic_resources::are_there(&pod, &self.cache.devices) => {
-                self.held.insert(pod.uid.clone(), pod);
+            None if should_schedule(&pod) && !dynamic_resources::claims_exist(&pod, &self.cache.devices) => {
+                self.gated.insert(pod.uid.clone(), pod);
             }
-            None if is_ours(&pod) => self.queue.put(pod, Instant::now()),
+            None if should_schedule(&pod) => self.queue.put(pod, Instant::now()),
             None => {}
         }
     }
 
-    fn drop_pod(&mut self, uid: &str) {
+    fn remove_pod(&mut self, uid: &str) {
         self.waiting.remove(uid);
-        self.held.remove(uid);
+        self.gated.remove(uid);
         self.known_pods.remove(uid);
         self.queue.remove(uid);
         self.cache.volumes.forget(uid);
         self.cache.devices.forget(uid);
         if self.cache.forget(uid) {
-            self.queue.something_changed(Instant::now());
+            self.queue.on_cluster_change(Instant::now());
         }
     }
 
-    fn take_in_node(&mut self, event: Event<Node>) {
+    fn handle_node_event(&mut self, event: Event<Node>) {
         let changed = match event {
             Event::Init => {
                 self.unseen_nodes = self.cache.nodes().map(|node| node.name.clone()).collect();
@@ -357,26 +361,26 @@ impl Scheduler {
                 true
             }
             Event::InitDone => {
-                let gone = std::mem::take(&mut self.unseen_nodes);
-                gone.iter().for_each(|name| self.cache.remove_node(name));
-                !gone.is_empty()
+                let deleted = std::mem::take(&mut self.unseen_nodes);
+                deleted.iter().for_each(|name| self.cache.remove_node(name));
+                !deleted.is_empty()
             }
         };
         if changed {
-            self.queue.something_changed(Instant::now());
+            self.queue.on_cluster_change(Instant::now());
         }
     }
 }
 
-/// Whether this scheduler places `pod`, and may already.
-fn is_ours(pod: &PodInfo) -> bool {
+/// Returns whether `pod` names this scheduler and has no scheduling gates.
+fn should_schedule(pod: &PodInfo) -> bool {
     let Some(spec) = &pod.pod.spec else { return false };
     spec.scheduler_name.as_deref().unwrap_or(SCHEDULER_NAME) == SCHEDULER_NAME
         && spec.scheduling_gates.as_ref().is_none_or(Vec::is_empty)
 }
 
-/// Waits for `time`, or for ever.
-async fn until(time: Option<Instant>) {
+/// Sleeps until `time`, or forever if it is `None`.
+async fn sleep_until(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time.into()).await,
         None => std::future::pending().await,

@@ -1,4 +1,4 @@
-//! What the scheduler reads of a Pod, computed once.
+//! A Pod with its scheduling-relevant fields precomputed.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,34 +9,34 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::ResourceExt;
 
-use crate::resizing::specification;
+use crate::resize::effective_spec;
 
-/// A Pod as filters and scores see it.
+/// A Pod as the scheduling plugins see it.
 #[derive(Debug, Clone)]
 pub struct PodInfo {
-    /// The object itself.
+    /// The API object.
     pub pod: Arc<Pod>,
-    /// Identity over time; a pod of the same name that is made anew has another.
+    /// The UID, which differs between Pods re-created under the same name.
     pub uid: String,
-    /// Its namespace.
+    /// The Pod's `metadata.namespace`.
     pub namespace: String,
-    /// Its name.
+    /// The Pod's `metadata.name`.
     pub name: String,
-    /// Its labels.
+    /// The Pod's `metadata.labels`.
     pub labels: Labels,
-    /// What it asks for.
+    /// The effective requests, accounting for an in-place resize.
     pub requests: Requests,
-    /// The node's ports that it takes.
+    /// The host ports that the Pod binds.
     pub host_ports: BTreeSet<HostPort>,
-    /// More is more important.
+    /// The Pod's `spec.priority`, or zero.
     pub priority: i32,
 }
 
 impl PodInfo {
-    /// Reads `pod`.
+    /// Precomputes the fields of `pod`.
     pub fn new(pod: Arc<Pod>) -> Self {
         let spec = pod.spec.as_ref();
-        let requests = specification(&pod).map(|spec| Requests::of(&spec)).unwrap_or_default();
+        let requests = effective_spec(&pod).map(|spec| Requests::of(&spec)).unwrap_or_default();
         Self {
             uid: pod.uid().unwrap_or_default(),
             namespace: pod.namespace().unwrap_or_default(),
@@ -49,17 +49,17 @@ impl PodInfo {
         }
     }
 
-    /// `namespace/name`.
+    /// Returns `namespace/name`.
     pub fn key(&self) -> String {
         format!("{}/{}", self.namespace, self.name)
     }
 
-    /// Whether it is being deleted.
+    /// Returns whether the Pod has a deletion timestamp.
     pub fn terminating(&self) -> bool {
         self.pod.metadata.deletion_timestamp.is_some()
     }
 
-    /// Whether it is being deleted to make room for another one.
+    /// Returns whether the Pod is terminating because the scheduler preempted it.
     pub fn is_preempted(&self) -> bool {
         let conditions = self.pod.status.iter().flat_map(|status| status.conditions.iter().flatten());
         let mut disrupted = conditions.filter(|condition| condition.type_ == "DisruptionTarget");
@@ -69,18 +69,18 @@ impl PodInfo {
             })
     }
 
-    /// The node where room is being made for it.
+    /// Returns `status.nominatedNodeName`, if set.
     pub fn nominated_node(&self) -> Option<&str> {
         self.pod.status.as_ref()?.nominated_node_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// The node it was bound to.
+    /// Returns the node that the Pod is bound to.
     pub fn node_name(&self) -> Option<&str> {
         self.pod.spec.as_ref()?.node_name.as_deref().filter(|name| !name.is_empty())
     }
 
-    /// Whether it has ended, and so takes nothing any more.
-    pub fn ended(&self) -> bool {
+    /// Returns whether the Pod is in a terminal phase and so holds no resources.
+    pub fn is_terminal(&self) -> bool {
         let phase = self.pod.status.as_ref().and_then(|status| status.phase.as_deref());
         matches!(phase, Some("Succeeded" | "Failed"))
     }
@@ -123,7 +123,7 @@ impl PodInfo {
         affinity.and_then(|pod| pod.preferred_during_scheduling_ignored_during_execution.as_deref()).unwrap_or_default()
     }
 
-    /// Whether any term of pod affinity or anti-affinity is there.
+    /// Returns whether the Pod specifies any Pod affinity or anti-affinity.
     pub fn has_pod_affinity(&self) -> bool {
         self.pod
             .spec
@@ -132,12 +132,12 @@ impl PodInfo {
             .is_some_and(|affinity| affinity.pod_affinity.is_some() || affinity.pod_anti_affinity.is_some())
     }
 
-    /// What it tolerates.
+    /// Returns `spec.tolerations`.
     pub fn tolerations(&self) -> &[Toleration] {
         self.pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default()
     }
 
-    /// How it wants to be spread.
+    /// Returns `spec.topologySpreadConstraints`.
     pub fn spread(&self) -> &[TopologySpreadConstraint] {
         self.pod.spec.as_ref().and_then(|spec| spec.topology_spread_constraints.as_deref()).unwrap_or_default()
     }

@@ -1,5 +1,5 @@
-//! Pods that wait for a node: first the important, then the older; those that failed come back when something
-//! changed, and no sooner than their back-off says.
+//! The scheduling queue. Pods are ordered by priority, then by arrival. An unschedulable Pod is retried after a cluster
+//! change, but not before its backoff expires.
 
 use std::{
     cmp::{Ordering, Reverse},
@@ -10,166 +10,175 @@ use std::{
 
 use crate::pod::PodInfo;
 
-/// The first back-off. kube-scheduler waits a second; what is told by an event need not.
-const FIRST_BACKOFF: Duration = Duration::from_millis(20);
-/// The longest back-off, as kube-scheduler's.
-const LONGEST_BACKOFF: Duration = Duration::from_secs(10);
+/// The initial backoff. It is shorter than kube-scheduler's one second because retries are event-driven.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(20);
+/// The maximum backoff, the same as kube-scheduler's.
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// Where a waiting pod is.
+/// The state of a queued Pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
-    /// In line.
+enum State {
+    /// Ready to be scheduled.
     Active,
-    /// Will be in line at its time.
+    /// Becomes active when its backoff expires.
     BackingOff,
-    /// Waits for something to change.
+    /// Waiting for a cluster change.
     Unschedulable,
-    /// Is tried, or is being bound: whatever changes, it is not tried a second time.
-    InTurn,
+    /// Being scheduled or bound. No event starts a second attempt meanwhile.
+    InFlight,
 }
 
 #[derive(Debug)]
-struct Waiting {
+struct QueuedPod {
     pod: Arc<PodInfo>,
-    place: Place,
+    state: State,
     attempts: u32,
-    until: Instant,
-    ticket: u64,
+    backoff_expiry: Instant,
+    sequence: u64,
 }
 
-impl Waiting {
-    /// Has one that found no node back off; until when.
-    fn try_again(&mut self) -> Option<Reverse<(Instant, String)>> {
-        (self.place == Place::Unschedulable).then(|| {
-            self.place = Place::BackingOff;
-            Reverse((self.until, self.pod.uid.clone()))
+impl QueuedPod {
+    /// Moves an unschedulable Pod to backoff and returns its entry for the backoff heap.
+    fn move_to_backoff(&mut self) -> Option<Reverse<(Instant, String)>> {
+        (self.state == State::Unschedulable).then(|| {
+            self.state = State::BackingOff;
+            Reverse((self.backoff_expiry, self.pod.uid.clone()))
         })
     }
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct InLine {
+struct ActiveEntry {
     priority: i32,
-    ticket: u64,
+    sequence: u64,
     uid: String,
 }
 
-impl Ord for InLine {
+impl Ord for ActiveEntry {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.priority.cmp(&other.priority).then(other.ticket.cmp(&self.ticket))
+        self.priority.cmp(&other.priority).then(other.sequence.cmp(&self.sequence))
     }
 }
 
-impl PartialOrd for InLine {
+impl PartialOrd for ActiveEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-/// The waiting pods.
+/// The Pods that are waiting to be scheduled.
 #[derive(Debug, Default)]
 pub struct Queue {
-    pods: HashMap<String, Waiting>,
-    active: BinaryHeap<InLine>,
+    pods: HashMap<String, QueuedPod>,
+    active: BinaryHeap<ActiveEntry>,
     backing_off: BinaryHeap<Reverse<(Instant, String)>>,
-    /// Those that found no node, and for which one more pod somewhere may change that.
-    need_company: HashSet<String>,
-    next_ticket: u64,
+    /// Unschedulable Pods with affinity or spread constraints, which another Pod's placement may satisfy.
+    topology_dependent: HashSet<String>,
+    next_sequence: u64,
 }
 
 impl Queue {
-    /// Takes in a pod that has no node, or what changed of it; a change brings it in line at once.
+    /// Adds or updates an unscheduled Pod. A change to its spec or labels activates it immediately.
     pub fn put(&mut self, pod: Arc<PodInfo>, now: Instant) {
         let uid = pod.uid.clone();
         match self.pods.get_mut(&uid) {
-            Some(waiting) if waiting.place == Place::InTurn => waiting.pod = pod,
-            // Its own status, which the scheduler writes, is no reason to try again.
-            Some(waiting) if waiting.pod.pod.spec == pod.pod.spec && waiting.pod.labels == pod.labels => {
-                waiting.pod = pod;
+            Some(queued) if queued.state == State::InFlight => queued.pod = pod,
+            // Status updates, such as the scheduler's own, do not trigger a retry.
+            Some(queued) if queued.pod.pod.spec == pod.pod.spec && queued.pod.labels == pod.labels => {
+                queued.pod = pod;
             }
-            Some(waiting) => {
-                waiting.pod = pod;
+            Some(queued) => {
+                queued.pod = pod;
                 self.activate(&uid);
             }
             None => {
-                self.next_ticket += 1;
-                let ticket = self.next_ticket;
-                self.pods.insert(uid.clone(), Waiting { pod, place: Place::Active, attempts: 0, until: now, ticket });
+                self.next_sequence += 1;
+                let sequence = self.next_sequence;
+                self.pods.insert(
+                    uid.clone(),
+                    QueuedPod { pod, state: State::Active, attempts: 0, backoff_expiry: now, sequence },
+                );
                 self.activate(&uid);
             }
         }
     }
 
-    /// Forgets a pod.
+    /// Removes a Pod. Its stale heap entries are skipped later.
     pub fn remove(&mut self, uid: &str) {
         self.pods.remove(uid);
-        self.need_company.remove(uid);
+        self.topology_dependent.remove(uid);
     }
 
-    /// The pod whose turn it is.
+    /// Returns the next active Pod and marks it in flight.
     pub fn pop(&mut self, now: Instant) -> Option<Arc<PodInfo>> {
-        self.wake(now);
+        self.flush_backoff(now);
         while let Some(next) = self.active.pop() {
-            if let Some(waiting) = self.pods.get_mut(&next.uid).filter(|waiting| waiting.place == Place::Active) {
-                // It stays known while it is tried, so that changes of it are not taken for a new pod.
-                waiting.place = Place::InTurn;
-                waiting.attempts += 1;
-                return Some(waiting.pod.clone());
+            if let Some(queued) = self.pods.get_mut(&next.uid).filter(|queued| queued.state == State::Active) {
+                // Keep the entry during the attempt, so that an update is not mistaken for a new Pod.
+                queued.state = State::InFlight;
+                queued.attempts += 1;
+                return Some(queued.pod.clone());
             }
         }
         None
     }
 
-    /// A pod that found no node waits for a change; one that failed for a passing reason (`retry`) for its back-off.
+    /// Ends a failed attempt. With `retry` (a transient error) the Pod waits only for its backoff; otherwise it also
+    /// waits for a cluster change.
     pub fn failed(&mut self, uid: &str, retry: bool, now: Instant) {
-        let Some(waiting) = self.pods.get_mut(uid).filter(|waiting| waiting.place == Place::InTurn) else { return };
-        waiting.until = now + backoff(waiting.attempts);
-        waiting.place = if retry { Place::BackingOff } else { Place::Unschedulable };
+        let Some(queued) = self.pods.get_mut(uid).filter(|queued| queued.state == State::InFlight) else { return };
+        queued.backoff_expiry = now + backoff(queued.attempts);
+        queued.state = if retry { State::BackingOff } else { State::Unschedulable };
         if retry {
-            self.backing_off.push(Reverse((waiting.until, uid.to_owned())));
-        } else if !waiting.pod.affinity().is_empty() || !waiting.pod.spread().is_empty() {
-            self.need_company.insert(uid.to_owned());
+            self.backing_off.push(Reverse((queued.backoff_expiry, uid.to_owned())));
+        } else if !queued.pod.affinity().is_empty() || !queued.pod.spread().is_empty() {
+            self.topology_dependent.insert(uid.to_owned());
         }
     }
 
-    /// Something changed that may make room: every pod is tried again, each after its back-off.
-    pub fn something_changed(&mut self, now: Instant) {
-        self.need_company.clear();
-        self.backing_off.extend(self.pods.values_mut().filter_map(Waiting::try_again));
-        self.wake(now);
+    /// Requeues every unschedulable Pod, subject to its backoff, after a change that may have freed capacity.
+    pub fn on_cluster_change(&mut self, now: Instant) {
+        self.topology_dependent.clear();
+        self.backing_off.extend(self.pods.values_mut().filter_map(QueuedPod::move_to_backoff));
+        self.flush_backoff(now);
     }
 
-    /// A pod has come to a node, or begins to leave it. That makes no room, but others may want to be near it, or evenly spread.
-    pub fn company_changed(&mut self, now: Instant) {
-        let again = self.need_company.drain().filter_map(|uid| self.pods.get_mut(&uid)?.try_again());
-        self.backing_off.extend(again);
-        self.wake(now);
+    /// Requeues the Pods with affinity or spread constraints after a Pod was assigned or began terminating. Such a
+    /// change frees no capacity, so other Pods are unaffected.
+    pub fn on_placement_change(&mut self, now: Instant) {
+        let requeued = self.topology_dependent.drain().filter_map(|uid| self.pods.get_mut(&uid)?.move_to_backoff());
+        self.backing_off.extend(requeued);
+        self.flush_backoff(now);
     }
 
-    /// When the next pod comes in line by itself.
-    pub fn next_wake(&self) -> Option<Instant> {
-        self.backing_off.peek().map(|Reverse((until, _))| *until)
+    /// Returns when the next backoff expires.
+    pub fn next_backoff_expiry(&self) -> Option<Instant> {
+        self.backing_off.peek().map(|Reverse((backoff_expiry, _))| *backoff_expiry)
     }
 
-    fn wake(&mut self, now: Instant) {
-        while self.next_wake().is_some_and(|until| until <= now) {
+    fn flush_backoff(&mut self, now: Instant) {
+        while self.next_backoff_expiry().is_some_and(|backoff_expiry| backoff_expiry <= now) {
             let Some(Reverse((_, uid))) = self.backing_off.pop() else { return };
-            if self.pods.get(&uid).is_some_and(|waiting| waiting.place == Place::BackingOff) {
+            if self.pods.get(&uid).is_some_and(|queued| queued.state == State::BackingOff) {
                 self.activate(&uid);
             }
         }
     }
 
     fn activate(&mut self, uid: &str) {
-        if let Some(waiting) = self.pods.get_mut(uid) {
-            waiting.place = Place::Active;
-            self.active.push(InLine { priority: waiting.pod.priority, ticket: waiting.ticket, uid: uid.to_owned() });
+        if let Some(queued) = self.pods.get_mut(uid) {
+            queued.state = State::Active;
+            self.active.push(ActiveEntry {
+                priority: queued.pod.priority,
+                sequence: queued.sequence,
+                uid: uid.to_owned(),
+            });
         }
     }
 }
 
 fn backoff(attempts: u32) -> Duration {
-    FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(LONGEST_BACKOFF)
+    INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(attempts.saturating_sub(1))).min(MAX_BACKOFF)
 }
 
 #[cfg(test)]
@@ -184,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_important_come_first_and_then_the_older() {
+    fn pods_are_ordered_by_priority_then_arrival() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         for (name, priority) in [("old", 0), ("young", 0), ("important", 9)] {
             queue.put(pod(name, priority), now);
@@ -194,38 +203,38 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_waits_for_a_change_and_its_back_off() {
+    fn unschedulable_pod_waits_for_change_and_backoff() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         queue.put(pod("a", 0), now);
-        let tried = queue.pop(now).expect("in line");
+        let tried = queue.pop(now).expect("an active Pod");
         queue.failed(&tried.uid, false, now);
-        let later = now + LONGEST_BACKOFF;
+        let later = now + MAX_BACKOFF;
         assert!(queue.pop(later).is_none(), "nothing has changed");
-        queue.something_changed(now);
-        assert!(queue.pop(now).is_none(), "it still backs off");
-        assert_eq!(queue.next_wake(), Some(now + FIRST_BACKOFF));
+        queue.on_cluster_change(now);
+        assert!(queue.pop(now).is_none(), "the backoff has not expired");
+        assert_eq!(queue.next_backoff_expiry(), Some(now + INITIAL_BACKOFF));
         assert!(queue.pop(later).is_some());
     }
 
     #[test]
-    fn a_change_of_the_pod_itself_brings_it_in_line_at_once() {
+    fn spec_change_activates_pod_immediately() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         queue.put(pod("a", 0), now);
         queue.pop(now);
         queue.failed("a", false, now);
         queue.put(pod("a", 0), now);
-        assert!(queue.pop(now).is_none(), "nothing of its spec changed");
+        assert!(queue.pop(now).is_none(), "the spec is unchanged");
         queue.put(pod("a", 1), now);
         assert!(queue.pop(now).is_some());
     }
 
     #[test]
-    fn a_pod_that_is_being_bound_is_not_tried_again_until_that_failed() {
+    fn in_flight_pod_is_retried_only_after_failure() {
         let (mut queue, now) = (Queue::default(), Instant::now());
         queue.put(pod("a", 0), now);
         assert!(queue.pop(now).is_some());
-        let later = now + LONGEST_BACKOFF;
-        queue.something_changed(now);
+        let later = now + MAX_BACKOFF;
+        queue.on_cluster_change(now);
         queue.put(pod("a", 1), now);
         assert!(queue.pop(later).is_none());
         queue.failed("a", true, now);

@@ -1,4 +1,4 @@
-//! Writes into a pod's claims what was decided for them, before the pod is bound.
+//! The PreBind step of DRA: writes allocations and reservations to a Pod's ResourceClaims.
 
 use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceClaimConsumerReference};
 use kube::{
@@ -9,21 +9,21 @@ use kube::{
 
 use crate::{plugins::dynamic_resources::Reservation, pod::PodInfo};
 
-/// Keeps a claim while devices are allocated to it.
+/// Protects a claim from deletion while it is allocated.
 const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
-/// Others may write a claim at the same time, but not for ever.
-const TRIES: usize = 5;
+/// Maximum attempts when an update conflicts with another writer.
+const MAX_ATTEMPTS: usize = 5;
 
-/// Gives a claim its devices, unless it has some, and reserves it for `pod`.
+/// Allocates the claim if needed and reserves it for `pod`.
 ///
 /// # Errors
-/// When the API server refuses, or when the claim is not what it was.
+/// Fails if an API request fails, or if the claim was deleted or its allocation changed concurrently.
 pub async fn reserve(client: &Client, pod: &PodInfo, reservation: &Reservation) -> Result<(), kube::Error> {
     let api = ClaimApi::new(client, &pod.namespace);
-    for _ in 1..TRIES {
+    for _ in 1..MAX_ATTEMPTS {
         match try_to_reserve(&api, pod, reservation).await {
             Err(error) if is_conflict(&error) => {}
-            done => return done,
+            result => return result,
         }
     }
     try_to_reserve(&api, pod, reservation).await
@@ -33,11 +33,11 @@ async fn try_to_reserve(api: &ClaimApi<'_>, pod: &PodInfo, reservation: &Reserva
     let mut claim = api.get(&reservation.claim).await?;
     let name = format!("claim {}/{}", pod.namespace, reservation.claim);
     if claim.uid().as_ref() != Some(&reservation.uid) || claim.metadata.deletion_timestamp.is_some() {
-        return Err(changed(format!("{name} got deleted in the meantime")));
+        return Err(claim_changed(format!("{name} got deleted in the meantime")));
     }
     let has_devices = claim.status.as_ref().is_some_and(|status| status.allocation.is_some());
     if has_devices != reservation.allocation.is_none() {
-        return Err(changed(format!("{name} got allocated or deallocated elsewhere in the meantime")));
+        return Err(claim_changed(format!("{name} got allocated or deallocated elsewhere in the meantime")));
     }
     if reservation.allocation.is_some() && !claim.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
         claim.finalizers_mut().push(FINALIZER.to_owned());
@@ -59,19 +59,19 @@ async fn try_to_reserve(api: &ClaimApi<'_>, pod: &PodInfo, reservation: &Reserva
     api.replace_status(&reservation.claim, &claim).await.map(drop)
 }
 
-/// Lets go the devices of a claim that nobody but `pod` uses.
+/// Deallocates a claim unless a Pod other than `pod` has reserved it.
 ///
 /// # Errors
-/// When the API server refuses; a conflict is none, the pod is tried again anyway.
+/// Fails if an API request fails. A conflict is ignored because the Pod is retried anyway.
 pub async fn release(client: &Client, pod: &PodInfo, claim: &str) -> Result<(), kube::Error> {
     let api = ClaimApi::new(client, &pod.namespace);
-    let mut found = api.get(claim).await?;
-    let Some(status) = &mut found.status else { return Ok(()) };
+    let mut current = api.get(claim).await?;
+    let Some(status) = &mut current.status else { return Ok(()) };
     if status.reserved_for.iter().flatten().any(|consumer| consumer.uid != pod.uid) {
         return Ok(());
     }
     (status.allocation, status.reserved_for, status.devices) = (None, None, None);
-    match api.replace_status(claim, &found).await {
+    match api.replace_status(claim, &current).await {
         Err(error) if !is_conflict(&error) => Err(error),
         _ => Ok(()),
     }
@@ -110,6 +110,6 @@ fn is_conflict(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 409)
 }
 
-fn changed(why: String) -> kube::Error {
-    kube::Error::Service(why.into())
+fn claim_changed(message: String) -> kube::Error {
+    kube::Error::Service(message.into())
 }

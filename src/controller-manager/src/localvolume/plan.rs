@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use component_helpers::local_volumes::{FOLDER, NODE, PROVISIONED_BY, PROVISIONER};
-use component_helpers::storage::is_allowed;
+use component_helpers::local_volumes::{DIRECTORY, NODE, PROVISIONED_BY, PROVISIONER};
+use component_helpers::storage::topology_allows;
 use k8s_openapi::{
     api::{
         core::v1::{
@@ -55,7 +55,7 @@ pub enum Reclaiming<'a> {
 
 /// The folder of a node's volumes, if it makes any.
 pub fn folder(node: &Node) -> Option<&String> {
-    node.annotations().get(FOLDER)
+    node.annotations().get(DIRECTORY)
 }
 
 /// The node that was chosen for a claim.
@@ -95,7 +95,7 @@ pub fn claim(claim: &PersistentVolumeClaim, class: Option<&StorageClass>, node: 
     let Some((node, folder)) = node.and_then(|node| Some((node, folder(node)?))) else {
         return Providing::GiveBack(format!("node {selected:?} makes no volumes"));
     };
-    if !is_allowed(class, node.labels()) {
+    if !topology_allows(class, node.labels()) {
         return Providing::GiveBack(format!("node {selected:?} is not among the allowed topologies"));
     }
     Providing::Make(Box::new(made(claim, spec, class, node, folder)))
@@ -210,7 +210,7 @@ mod tests {
     }
 
     fn of_class(more: Value) -> StorageClass {
-        let mut class = json!(super::class(&[Arc::new(node(json!({FOLDER: "/v"})))], &[]).expect("a class"));
+        let mut class = json!(super::class(&[Arc::new(node(json!({DIRECTORY: "/v"})))], &[]).expect("a class"));
         json_patch::merge(&mut class, &more);
         from_value(class).expect("a class")
     }
@@ -227,7 +227,7 @@ mod tests {
 
     #[test]
     fn there_is_a_class_as_long_as_a_node_makes_volumes() {
-        let [makes, not] = [json!({FOLDER: "/v"}), json!({})].map(|annotations| Arc::new(node(annotations)));
+        let [makes, not] = [json!({DIRECTORY: "/v"}), json!({})].map(|annotations| Arc::new(node(annotations)));
         assert_eq!(class(&[], &[]).or(class(slice::from_ref(&not), &[])), None);
         let made = class(&[not, makes.clone()], &[]).expect("a class");
         assert_eq!(
@@ -245,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_claim_gets_a_folder_of_the_node_that_was_chosen() {
-        let node = node(json!({FOLDER: "/data/volumes/x"}));
+        let node = node(json!({DIRECTORY: "/data/volumes/x"}));
         let Providing::Make(volume) = claim(&asking(json!({})), Some(&of_class(json!({}))), Some(&node)) else {
             panic!("it should have one")
         };
@@ -267,7 +267,7 @@ mod tests {
 
     #[test]
     fn a_claim_is_left_alone_refused_or_given_back() {
-        let offers = node(json!({FOLDER: "/v"}));
+        let offers = node(json!({DIRECTORY: "/v"}));
         let decide =
             |more: Value, class: Value, node: Option<&Node>| match claim(&asking(more), Some(&of_class(class)), node) {
                 Providing::Rest => "rest".to_owned(),

@@ -373,7 +373,7 @@ pub fn own_labels(config: &Config) -> BTreeMap<String, String> {
 fn own_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
     let balances = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
     let volumes = context.local_volumes.offered().map(str::to_owned);
-    [(load_balancer::OFFER, balances), (local_volumes::FOLDER, volumes)].into()
+    [(load_balancer::OFFER, balances), (local_volumes::DIRECTORY, volumes)].into()
 }
 
 /// Returns when there is something new; `None` when there never will be.

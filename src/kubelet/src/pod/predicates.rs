@@ -7,7 +7,7 @@ use std::borrow::Cow;
 use component_helpers::{
     host_ports::{self, HostPort},
     node_affinity,
-    resource_fit::{Insufficient, insufficient_resources},
+    resource_fit::{InsufficientResource, insufficient_resources},
     resources::Resources,
     taints,
 };
@@ -45,7 +45,7 @@ pub struct Others<'a> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Misfit {
     /// There is too little of something.
-    Lacking(Insufficient),
+    Lacking(InsufficientResource),
     /// Something else, by the name of the scheduler's plug-in.
     Predicate(&'static str, &'static str),
 }
@@ -78,10 +78,10 @@ pub fn misfits(pod: &Pod, share: &Share, node: &NodeView, others: &Others<'_>) -
     let lacking = insufficient_resources(&wanted, others.used, &node.allocatable, others.count);
     let mut found: Vec<_> = lacking.into_iter().map(Misfit::Lacking).collect();
     if !node.is_selected(pod) {
-        found.push(Misfit::Predicate("NodeAffinity", node_affinity::NOT_SELECTED));
+        found.push(Misfit::Predicate("NodeAffinity", node_affinity::MISMATCH_REASON));
     }
     if share.host_ports.iter().any(others.host_ports) {
-        found.push(Misfit::Predicate("NodePorts", host_ports::NOT_FREE));
+        found.push(Misfit::Predicate("NodePorts", host_ports::CONFLICT_REASON));
     }
     let tolerations = pod.pod_spec().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     if !pod.is_static() && !taints::tolerates_all(tolerations, &node.taints, &["NoExecute"]) {
@@ -108,7 +108,7 @@ pub fn check_system(pod: &Pod) -> Result<(), Rejected> {
 impl From<&Misfit> for Rejected {
     fn from(misfit: &Misfit) -> Self {
         match misfit {
-            Misfit::Lacking(Insufficient { name, requested, used, capacity }) => Self {
+            Misfit::Lacking(InsufficientResource { name, requested, used, capacity }) => Self {
                 reason: Cow::Owned(format!("OutOf{name}")),
                 message: format!(
                     "Node didn't have enough resource: {name}, requested: {requested}, used: {used}, capacity: {capacity}"

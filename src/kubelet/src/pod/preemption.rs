@@ -119,7 +119,8 @@ mod tests {
 
     fn chosen(missing: i64, pods: &[(&str, Share)]) -> Result<Vec<String>, Rejected> {
         let name = "cpu".to_owned();
-        let lacking = component_helpers::resource_fit::Insufficient { name, requested: missing, used: 0, capacity: 0 };
+        let lacking =
+            component_helpers::resource_fit::InsufficientResource { name, requested: missing, used: 0, capacity: 0 };
         let pods = pods.iter().map(|(uid, share)| ((*uid).to_owned(), share.clone())).collect();
         pods_to_preempt(&share("1", Quality::Burstable, 2_000_000_000), &[Misfit::Lacking(lacking)], &pods)
     }

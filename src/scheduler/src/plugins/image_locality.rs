@@ -1,43 +1,45 @@
-//! A node that has the images needs no pull.
+//! The ImageLocality plugin: prefers nodes that already have the Pod's images.
 
 use super::MAX_SCORE;
 use crate::{cache::NodeInfo, framework::Cycle};
 
-/// Less than this is not worth a thought, in bytes.
-const SMALLEST: i64 = 23 * 1024 * 1024;
-/// More than this a container makes no difference, in bytes.
-const LARGEST: i64 = 1000 * 1024 * 1024;
+/// Total image size, in bytes, below which a node scores zero.
+const MIN_THRESHOLD: i64 = 23 * 1024 * 1024;
+/// Image size per container, in bytes, at which a node gets the maximum score.
+const MAX_CONTAINER_THRESHOLD: i64 = 1000 * 1024 * 1024;
 
-/// The more bytes of the pod's images a node has, the better; an image that is everywhere counts in full, a rare one
-/// less, so that pods do not heap up on the node that pulled first.
+/// Scores nodes by the size of the Pod's images that they have. Each size is scaled by the fraction of nodes with that
+/// image, so that Pods do not pile up on the first node to pull it.
 pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let spec = cycle.pod.pod.spec.as_ref();
     let containers: Vec<_> = spec
         .into_iter()
         .flat_map(|spec| spec.containers.iter().chain(spec.init_containers.iter().flatten()))
         .filter_map(|container| container.image.as_deref())
-        .map(normalised)
+        .map(normalized_image_name)
         .collect();
     let total = i64::try_from(cycle.nodes.len().max(1)).unwrap_or(i64::MAX);
     let spread: Vec<i64> = containers
         .iter()
         .map(|image| cycle.nodes.iter().filter(|node| node.images.contains_key(image)).count())
-        .map(|having| i64::try_from(having).unwrap_or(i64::MAX))
+        .map(|node_count| i64::try_from(node_count).unwrap_or(i64::MAX))
         .collect();
-    let largest = LARGEST.saturating_mul(i64::try_from(containers.len().max(1)).unwrap_or(1));
-    let weigh = |node: &&NodeInfo| {
+    let max_threshold = MAX_CONTAINER_THRESHOLD.saturating_mul(i64::try_from(containers.len().max(1)).unwrap_or(1));
+    let score_node = |node: &&NodeInfo| {
         let bytes: i64 = containers
             .iter()
             .zip(&spread)
-            .map(|(image, having)| node.images.get(image).copied().unwrap_or_default().saturating_mul(*having) / total)
+            .map(|(image, node_count)| {
+                node.images.get(image).copied().unwrap_or_default().saturating_mul(*node_count) / total
+            })
             .sum();
-        MAX_SCORE * (bytes.clamp(SMALLEST, largest) - SMALLEST) / (largest - SMALLEST)
+        MAX_SCORE * (bytes.clamp(MIN_THRESHOLD, max_threshold) - MIN_THRESHOLD) / (max_threshold - MIN_THRESHOLD)
     };
-    nodes.iter().map(weigh).collect()
+    nodes.iter().map(score_node).collect()
 }
 
-/// An image's name as nodes list it: with its tag.
-fn normalised(image: &str) -> String {
+/// Appends the default `latest` tag, to match the names in node status.
+fn normalized_image_name(image: &str) -> String {
     let after_host = image.rfind('/').map_or(image, |at| &image[at..]);
     if after_host.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
 }

@@ -1,4 +1,4 @@
-//! Pods that want, or do not want, to be near others.
+//! The InterPodAffinity plugin: Pod affinity and anti-affinity.
 
 use std::collections::{HashMap, HashSet};
 
@@ -8,71 +8,72 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
 };
 
-use super::{MAX_SCORE, Refusal};
+use super::{MAX_SCORE, Rejection};
 use crate::{
     cache::{Cache, NodeInfo},
     framework::Cycle,
     pod::PodInfo,
 };
 
-/// What a pod already near makes of a required term when nodes are scored.
+/// The score weight of an existing Pod's required affinity term that matches the incoming Pod.
 const HARD_POD_AFFINITY_WEIGHT: i64 = 1;
 
 /// A topology key and one of its values.
 type Domain = (String, String);
 
-/// Where terms are met, counted once for all nodes.
+/// The topology domains in which required terms match, computed once for all nodes.
 #[derive(Default)]
-pub struct Met {
-    /// For each required affinity term of the pod: the domains with a pod that matches all of them.
+pub struct PreFilterState {
+    /// Domains with a Pod that matches all of the incoming Pod's affinity terms.
     affinity: HashSet<Domain>,
-    /// Domains with a pod that the pod's anti-affinity refuses.
+    /// Domains with a Pod that matches one of the incoming Pod's anti-affinity terms.
     anti_affinity: HashSet<Domain>,
-    /// Domains from which a pod that runs there refuses this one.
-    refused: HashSet<Domain>,
-    /// Whether the pod meets its own affinity and nobody else does: the first of its kind may start.
-    first_of_its_kind: bool,
+    /// Domains with a Pod whose anti-affinity matches the incoming Pod.
+    existing_anti_affinity: HashSet<Domain>,
+    /// Whether only the incoming Pod matches its own affinity terms. The first Pod of such a group may be scheduled.
+    only_matches_self: bool,
 }
 
-/// Counts where the terms of `pod`, and of those that run, are met.
-pub fn meet(pod: &PodInfo, nodes: &[&NodeInfo], cache: &Cache) -> Met {
-    let mut met = Met::default();
+/// Matches the terms of `pod` against the existing Pods, and theirs against `pod`.
+pub fn pre_filter(pod: &PodInfo, nodes: &[&NodeInfo], cache: &Cache) -> PreFilterState {
+    let mut state = PreFilterState::default();
     for node in nodes {
         for other in node.pods.values() {
-            if !pod.affinity().is_empty() && pod.affinity().iter().all(|term| applies(term, pod, other, cache)) {
+            if !pod.affinity().is_empty() && pod.affinity().iter().all(|term| term_matches(term, pod, other, cache)) {
                 let keys = pod.affinity().iter().map(|term| &term.topology_key);
-                met.affinity.extend(keys.filter_map(|key| domain(key, node)));
+                state.affinity.extend(keys.filter_map(|key| domain(key, node)));
             }
-            let disliked = pod.anti_affinity().iter().filter(|term| applies(term, pod, other, cache));
-            met.anti_affinity.extend(disliked.filter_map(|term| domain(&term.topology_key, node)));
-            let refusing = other.anti_affinity().iter().filter(|term| applies(term, other, pod, cache));
-            met.refused.extend(refusing.filter_map(|term| domain(&term.topology_key, node)));
+            let anti_terms = pod.anti_affinity().iter().filter(|term| term_matches(term, pod, other, cache));
+            state.anti_affinity.extend(anti_terms.filter_map(|term| domain(&term.topology_key, node)));
+            let existing_terms = other.anti_affinity().iter().filter(|term| term_matches(term, other, pod, cache));
+            state.existing_anti_affinity.extend(existing_terms.filter_map(|term| domain(&term.topology_key, node)));
         }
     }
-    met.first_of_its_kind = met.affinity.is_empty() && pod.affinity().iter().all(|term| applies(term, pod, pod, cache));
-    met
+    state.only_matches_self =
+        state.affinity.is_empty() && pod.affinity().iter().all(|term| term_matches(term, pod, pod, cache));
+    state
 }
 
 fn domain(key: &str, node: &NodeInfo) -> Option<Domain> {
     Some((key.to_owned(), node.labels.get(key)?.clone()))
 }
 
-/// Whether `other` is one of those that `term`, which belongs to `owner`, speaks of.
-fn applies(term: &PodAffinityTerm, owner: &PodInfo, other: &PodInfo, cache: &Cache) -> bool {
+/// Returns whether `other` matches `term`, which belongs to `owner`.
+fn term_matches(term: &PodAffinityTerm, owner: &PodInfo, other: &PodInfo, cache: &Cache) -> bool {
     let listed = term.namespaces.iter().flatten().any(|namespace| *namespace == other.namespace);
     let by_label = term.namespace_selector.as_ref().is_some_and(|selector| {
         cache.namespace(&other.namespace).is_some_and(|labels| selects(Some(selector), labels))
     });
-    let own = term.namespaces.as_ref().is_none_or(Vec::is_empty) && term.namespace_selector.is_none();
-    (listed || by_label || own && owner.namespace == other.namespace)
+    let same_namespace = term.namespaces.as_ref().is_none_or(Vec::is_empty) && term.namespace_selector.is_none();
+    (listed || by_label || same_namespace && owner.namespace == other.namespace)
         && term
             .label_selector
             .as_ref()
-            .is_some_and(|selector| selects(Some(&completed(selector, term, owner)), &other.labels))
+            .is_some_and(|selector| selects(Some(&merge_label_keys(selector, term, owner)), &other.labels))
 }
 
-/// The selector with `matchLabelKeys` and `mismatchLabelKeys` filled in from the pod's own labels.
-fn completed(selector: &LabelSelector, term: &PodAffinityTerm, owner: &PodInfo) -> LabelSelector {
+/// Merges `matchLabelKeys` and `mismatchLabelKeys` into the selector, using the owner's label values.
+fn merge_label_keys(selector: &LabelSelector, term: &PodAffinityTerm, owner: &PodInfo) -> LabelSelector {
     let mut selector = selector.clone();
     let mut add = |keys: &Option<Vec<String>>, operator: &str| {
         for key in keys.iter().flatten() {
@@ -90,33 +91,34 @@ fn completed(selector: &LabelSelector, term: &PodAffinityTerm, owner: &PodInfo) 
     selector
 }
 
-/// Refuses nodes where a required term is not met.
-pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
-    let met = &cycle.pod_affinity;
-    let in_domains = |domains: &HashSet<Domain>, key: &str| domain(key, node).is_some_and(|at| domains.contains(&at));
-    let near = cycle.pod.affinity().iter().all(|term| in_domains(&met.affinity, &term.topology_key));
+/// Rejects nodes that violate a required affinity or anti-affinity term.
+pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
+    let state = &cycle.pod_affinity;
+    let in_domains =
+        |domains: &HashSet<Domain>, key: &str| domain(key, node).is_some_and(|topology| domains.contains(&topology));
+    let satisfied = cycle.pod.affinity().iter().all(|term| in_domains(&state.affinity, &term.topology_key));
     let has_keys = cycle.pod.affinity().iter().all(|term| node.labels.contains_key(&term.topology_key));
-    if !(near || met.first_of_its_kind && has_keys) {
-        return Err(Refusal::unresolvable("node(s) didn't match pod affinity rules"));
+    if !(satisfied || state.only_matches_self && has_keys) {
+        return Err(Rejection::unresolvable("node(s) didn't match pod affinity rules"));
     }
-    if cycle.pod.anti_affinity().iter().any(|term| in_domains(&met.anti_affinity, &term.topology_key)) {
-        return Err(Refusal::resolvable("node(s) didn't match pod anti-affinity rules"));
+    if cycle.pod.anti_affinity().iter().any(|term| in_domains(&state.anti_affinity, &term.topology_key)) {
+        return Err(Rejection::resolvable("node(s) didn't match pod anti-affinity rules"));
     }
-    if met.refused.iter().any(|(key, value)| node.labels.get(key) == Some(value)) {
-        return Err(Refusal::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"));
+    if state.existing_anti_affinity.iter().any(|(key, value)| node.labels.get(key) == Some(value)) {
+        return Err(Rejection::resolvable("node(s) didn't satisfy existing pods anti-affinity rules"));
     }
     Ok(())
 }
 
-/// Adds up what the pod prefers and what those that run prefer of it.
+/// Sums the weights of the incoming Pod's preferred terms and of existing Pods' terms that match it.
 pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let (pod, cache) = (cycle.pod, cycle.cache);
     let mut weights: HashMap<Domain, i64> = HashMap::new();
     let mut add = |term: &PodAffinityTerm, owner: &PodInfo, other: &PodInfo, node: &NodeInfo, weight: i64| {
-        if applies(term, owner, other, cache)
-            && let Some(at) = domain(&term.topology_key, node)
+        if term_matches(term, owner, other, cache)
+            && let Some(topology) = domain(&term.topology_key, node)
         {
-            *weights.entry(at).or_default() += weight;
+            *weights.entry(topology).or_default() += weight;
         }
     };
     for node in &cycle.nodes {
@@ -148,8 +150,8 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
         weights.iter().filter(|((key, value), _)| node.labels.get(key) == Some(value)).map(|(_, weight)| weight).sum()
     };
     let raw: Vec<i64> = nodes.iter().map(sum).collect();
-    let most = raw.iter().copied().max().unwrap_or_default();
-    let least = raw.iter().copied().min().unwrap_or_default();
-    let scaled = |score: i64| if most == least { 0 } else { MAX_SCORE * (score - least) / (most - least) };
+    let max = raw.iter().copied().max().unwrap_or_default();
+    let min = raw.iter().copied().min().unwrap_or_default();
+    let scaled = |score: i64| if max == min { 0 } else { MAX_SCORE * (score - min) / (max - min) };
     raw.into_iter().map(scaled).collect()
 }

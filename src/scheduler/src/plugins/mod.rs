@@ -1,6 +1,6 @@
-//! What decides: one file a plug-in, named as kube-scheduler names them.
+//! Scheduling plugins, one module each, named after their kube-scheduler counterparts.
 //!
-//! A filter says of one node why a pod cannot run there. A score says how good a node is among those that are left.
+//! A filter plugin decides whether a Pod can run on a node. A score plugin ranks the feasible nodes.
 
 pub mod dynamic_resources;
 pub mod image_locality;
@@ -15,38 +15,38 @@ pub mod volumes;
 
 use crate::{cache::NodeInfo, framework::Cycle};
 
-/// The best score of one plug-in.
+/// The maximum score that a plugin can give a node.
 pub const MAX_SCORE: i64 = 100;
 
-/// Why a pod cannot run on a node.
+/// The reason that a filter plugin rejected a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
-    /// In kube-scheduler's words, each counted in the message.
+pub struct Rejection {
+    /// The upstream reason strings, which are tallied in the `FailedScheduling` message.
     pub reasons: Vec<String>,
-    /// Whether no eviction could help.
+    /// Whether preemption cannot help (`UnschedulableAndUnresolvable`).
     pub unresolvable: bool,
-    /// Whether the pod cannot be judged at all: no other node is asked then.
+    /// Whether this is a plugin error, which aborts the scheduling cycle.
     pub is_failure: bool,
 }
 
-impl Refusal {
-    /// Something that another pod's leaving could change.
+impl Rejection {
+    /// Creates a rejection that preemption might resolve.
     pub fn resolvable(reason: &str) -> Self {
         Self { reasons: vec![reason.to_owned()], unresolvable: false, is_failure: false }
     }
 
-    /// Something that no pod's leaving changes.
+    /// Creates a rejection that preemption cannot resolve.
     pub fn unresolvable(reason: &str) -> Self {
         Self { reasons: vec![reason.to_owned()], unresolvable: true, is_failure: false }
     }
 }
 
-/// A filter.
-pub type Filter = fn(&Cycle<'_>, &NodeInfo) -> Result<(), Refusal>;
-/// A score: raw values of all nodes that are left, already normalised to 0..=[`MAX_SCORE`].
+/// A filter plugin.
+pub type Filter = fn(&Cycle<'_>, &NodeInfo) -> Result<(), Rejection>;
+/// A score plugin. Returns one score per feasible node, normalized to 0..=[`MAX_SCORE`].
 pub type Score = fn(&Cycle<'_>, &[&NodeInfo]) -> Vec<i64>;
 
-/// The filters, in kube-scheduler's order: the first that refuses gives the reason.
+/// The filter plugins in kube-scheduler's order. The first rejection is the one reported.
 pub const FILTERS: &[Filter] = &[
     node_unschedulable::filter,
     taint_toleration::filter,
@@ -62,7 +62,7 @@ pub const FILTERS: &[Filter] = &[
     dynamic_resources::filter,
 ];
 
-/// The scores with their weights, as kube-scheduler's default profile has them.
+/// The score plugins and their weights in kube-scheduler's default profile.
 pub const SCORES: &[(Score, i64)] = &[
     (taint_toleration::score, 3),
     (node_affinity::score, 2),
@@ -73,8 +73,8 @@ pub const SCORES: &[(Score, i64)] = &[
     (image_locality::score, 1),
 ];
 
-/// Scales raw scores so that the largest becomes [`MAX_SCORE`]; `reverse` makes the smallest the best.
-pub fn normalise(mut scores: Vec<i64>, reverse: bool) -> Vec<i64> {
+/// Scales raw scores so that the largest becomes [`MAX_SCORE`]. With `reverse`, the smallest scores highest.
+pub fn normalize(mut scores: Vec<i64>, reverse: bool) -> Vec<i64> {
     let largest = scores.iter().copied().max().unwrap_or_default();
     for score in &mut scores {
         let scaled = if largest == 0 { 0 } else { MAX_SCORE * *score / largest };

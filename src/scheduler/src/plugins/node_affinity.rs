@@ -1,22 +1,22 @@
-//! Node selectors and node affinity.
+//! The NodeAffinity plugin: `nodeSelector` and node affinity.
 
 use std::collections::BTreeSet;
 
 use component_helpers::{
     labels::node_matches_term,
-    node_affinity::{NOT_SELECTED, matches_required},
+    node_affinity::{MISMATCH_REASON, matches_required},
 };
 
-use super::{Refusal, normalise};
+use super::{Rejection, normalize};
 use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
-/// Whether the pod's node selector and required affinity allow `node`.
+/// Returns whether `node` matches the Pod's `nodeSelector` and required node affinity.
 pub fn allows(pod: &PodInfo, node: &NodeInfo) -> bool {
     pod.pod.spec.as_ref().is_none_or(|spec| matches_required(spec, &node.name, &node.labels))
 }
 
-/// The nodes that the pod names, if it names some in each of its terms: no others are asked.
-pub fn named(pod: &PodInfo) -> Option<BTreeSet<&str>> {
+/// Returns the only nodes worth filtering, if every required term restricts `metadata.name`.
+pub fn candidate_names(pod: &PodInfo) -> Option<BTreeSet<&str>> {
     let mut all = BTreeSet::new();
     let terms = pod.node_affinity().map(|selector| selector.node_selector_terms.as_slice()).unwrap_or_default();
     for term in terms {
@@ -28,28 +28,28 @@ pub fn named(pod: &PodInfo) -> Option<BTreeSet<&str>> {
     (!terms.is_empty()).then_some(all)
 }
 
-/// Why no node at all can take the pod.
-pub fn before(pod: &PodInfo) -> Option<String> {
-    named(pod).is_some_and(|names| names.is_empty()).then(|| "pod affinity terms conflict".to_owned())
+/// Returns a reason if the Pod's terms exclude every node name.
+pub fn pre_filter(pod: &PodInfo) -> Option<String> {
+    candidate_names(pod).is_some_and(|names| names.is_empty()).then(|| "pod affinity terms conflict".to_owned())
 }
 
-/// Refuses nodes that the pod did not ask for.
-pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// Rejects nodes that do not match the Pod's `nodeSelector` or required node affinity.
+pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     if allows(cycle.pod, node) {
         return Ok(());
     }
-    Err(Refusal::unresolvable(NOT_SELECTED))
+    Err(Rejection::unresolvable(MISMATCH_REASON))
 }
 
-/// Adds up the weights of the preferences that a node meets.
+/// Sums the weights of the preferred terms that each node matches.
 pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let weigh = |node: &&NodeInfo| {
-        let met = cycle
+    let score_node = |node: &&NodeInfo| {
+        let matching = cycle
             .pod
             .preferred_nodes()
             .iter()
             .filter(|term| node_matches_term(&term.preference, &node.name, &node.labels));
-        met.map(|term| i64::from(term.weight)).sum()
+        matching.map(|term| i64::from(term.weight)).sum()
     };
-    normalise(nodes.iter().map(weigh).collect(), false)
+    normalize(nodes.iter().map(score_node).collect(), false)
 }

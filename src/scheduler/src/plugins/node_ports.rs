@@ -1,15 +1,15 @@
-//! Ports of the node are had once.
+//! The NodePorts plugin: prevents host port conflicts.
 
-use component_helpers::host_ports::NOT_FREE;
+use component_helpers::host_ports::CONFLICT_REASON;
 
-use super::Refusal;
+use super::Rejection;
 use crate::{cache::NodeInfo, framework::Cycle};
 
-/// Refuses nodes where a port that the pod wants is taken.
-pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
-    let wanted = &cycle.pod.host_ports;
-    if !wanted.is_empty() && node.host_ports().any(|taken| wanted.iter().any(|port| port.conflicts(taken))) {
-        return Err(Refusal::resolvable(NOT_FREE));
+/// Rejects nodes on which a requested host port is in use.
+pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
+    let requested = &cycle.pod.host_ports;
+    if !requested.is_empty() && node.host_ports().any(|used| requested.iter().any(|port| port.conflicts(used))) {
+        return Err(Rejection::resolvable(CONFLICT_REASON));
     }
     Ok(())
 }

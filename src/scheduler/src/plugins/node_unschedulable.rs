@@ -1,20 +1,20 @@
-//! Cordoned nodes take only pods that tolerate it.
+//! The NodeUnschedulable plugin.
 
 use component_helpers::taints::tolerates;
 use k8s_openapi::api::core::v1::Taint;
 
-use super::Refusal;
+use super::Rejection;
 use crate::{cache::NodeInfo, framework::Cycle};
 
-/// Refuses cordoned nodes.
-pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// Rejects cordoned nodes unless the Pod tolerates the unschedulable taint.
+pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     let taint = Taint {
         key: "node.kubernetes.io/unschedulable".to_owned(),
         effect: "NoSchedule".to_owned(),
         ..Taint::default()
     };
     if node.unschedulable && !cycle.pod.tolerations().iter().any(|toleration| tolerates(toleration, &taint)) {
-        return Err(Refusal::unresolvable("node(s) were unschedulable"));
+        return Err(Rejection::unresolvable("node(s) were unschedulable"));
     }
     Ok(())
 }

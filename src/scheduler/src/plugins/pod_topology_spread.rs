@@ -1,6 +1,6 @@
-//! Topology spread constraints: pods that are alike go evenly over domains.
+//! The PodTopologySpread plugin: spreads matching Pods evenly across topology domains.
 //!
-//! A pod without constraints that belongs to a Service or a workload is still spread over hosts and zones, as far as possible.
+//! A Pod without constraints that belongs to a Service or workload gets soft default constraints for hosts and zones.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -14,30 +14,30 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 
-use super::{MAX_SCORE, Refusal, node_affinity};
+use super::{MAX_SCORE, Rejection, node_affinity};
 use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 const SKEWED: &str = "node(s) didn't match pod topology spread constraints";
 const NO_KEY: &str = "node(s) didn't match pod topology spread constraints (missing required label)";
 const HOST: &str = "kubernetes.io/hostname";
-/// How pods without constraints are spread: the key, and the skew that does not matter.
+/// The default constraints, as topology key and `maxSkew`.
 const DEFAULTS: [(&str, i64); 2] = [(HOST, 3), ("topology.kubernetes.io/zone", 5)];
 
-/// What tells which pods are alike when they do not say so themselves.
+/// The Service and workload selectors from which default constraints are derived.
 #[derive(Debug, Default)]
-pub struct Alike {
-    /// What Services select, by namespace and name.
+pub struct DefaultSelectors {
+    /// Service selectors by namespace and name.
     pub services: HashMap<(String, String), Labels>,
-    /// What ReplicaSets select, by uid.
+    /// ReplicaSet selectors by UID.
     pub replica_sets: HashMap<String, LabelSelector>,
-    /// What StatefulSets select, by uid.
+    /// StatefulSet selectors by UID.
     pub stateful_sets: HashMap<String, LabelSelector>,
-    /// What ReplicationControllers select, by uid.
+    /// ReplicationController selectors by UID.
     pub replication_controllers: HashMap<String, LabelSelector>,
 }
 
-impl Alike {
-    /// What selects the pods that are like `pod`; `None` when nothing does.
+impl DefaultSelectors {
+    /// Combines the selectors of the Pod's Services and controller. Returns `None` if the result is empty.
     fn selector(&self, pod: &PodInfo) -> Option<LabelSelector> {
         let selects = |labels: &Labels| {
             !labels.is_empty() && labels.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
@@ -55,33 +55,33 @@ impl Alike {
     }
 }
 
-/// One constraint, with its selector completed by `matchLabelKeys`.
+/// A topology spread constraint with `matchLabelKeys` merged into its selector.
 pub struct Constraint {
     key: String,
     max_skew: i64,
     min_domains: Option<i64>,
     selector: LabelSelector,
-    /// Whether only nodes count that the pod asks for, and only those whose taints it tolerates.
-    honours: (bool, bool),
+    /// Whether `nodeAffinityPolicy` and `nodeTaintsPolicy`, respectively, are `Honor`.
+    honors: (bool, bool),
 }
 
 impl Constraint {
-    fn read(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Self {
+    fn new(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> Self {
         Self {
             key: constraint.topology_key.clone(),
             max_skew: constraint.max_skew.into(),
             min_domains: constraint.min_domains.map(i64::from),
-            selector: completed(constraint, pod),
-            honours: (
+            selector: merge_label_keys(constraint, pod),
+            honors: (
                 constraint.node_affinity_policy.as_deref() != Some("Ignore"),
                 constraint.node_taints_policy.as_deref() == Some("Honor"),
             ),
         }
     }
 
-    /// Whether `node` counts at all.
+    /// Returns whether the node inclusion policies admit `node`.
     fn includes(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
-        let (affinity, taints) = self.honours;
+        let (affinity, taints) = self.honors;
         (!affinity || node_affinity::allows(pod, node))
             && (!taints
                 || node.taints.iter().all(|taint| {
@@ -90,15 +90,15 @@ impl Constraint {
                 }))
     }
 
-    /// How many pods of `node` it speaks of.
+    /// Counts the Pods on `node` that match the constraint.
     fn matching(&self, pod: &PodInfo, node: &NodeInfo) -> i64 {
         if is_empty(&self.selector) {
             return 0;
         }
-        let alike = node.pods.values().filter(|other| {
+        let matching = node.pods.values().filter(|other| {
             other.namespace == pod.namespace && !other.terminating() && selects(Some(&self.selector), &other.labels)
         });
-        i64::try_from(alike.count()).unwrap_or(i64::MAX)
+        i64::try_from(matching.count()).unwrap_or(i64::MAX)
     }
 }
 
@@ -107,8 +107,8 @@ fn is_empty(selector: &LabelSelector) -> bool {
         && selector.match_expressions.as_ref().is_none_or(Vec::is_empty)
 }
 
-fn completed(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> LabelSelector {
-    let mut selector = constraint.label_selector.clone().unwrap_or_else(nothing);
+fn merge_label_keys(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> LabelSelector {
+    let mut selector = constraint.label_selector.clone().unwrap_or_else(match_nothing);
     for key in constraint.match_label_keys.iter().flatten() {
         if let Some(value) = pod.labels.get(key) {
             selector.match_expressions.get_or_insert_default().push(LabelSelectorRequirement {
@@ -121,88 +121,89 @@ fn completed(constraint: &TopologySpreadConstraint, pod: &PodInfo) -> LabelSelec
     selector
 }
 
-/// A constraint without a selector counts no pods.
-fn nothing() -> LabelSelector {
+/// Returns a selector that matches no Pod, for a constraint without a selector.
+fn match_nothing() -> LabelSelector {
     let never = LabelSelectorRequirement { key: String::new(), operator: "In".to_owned(), values: None };
     LabelSelector { match_expressions: Some(vec![never]), match_labels: None }
 }
 
-/// A hard constraint, and the matching pods of each domain.
-pub struct Counted {
+/// A `DoNotSchedule` constraint and the number of matching Pods in each domain.
+pub struct ConstraintCounts {
     constraint: Constraint,
     self_match: bool,
     per_domain: HashMap<String, i64>,
 }
 
-/// Counts for the constraints of `pod` that have to hold.
-pub fn count(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<Counted> {
+/// Counts the matching Pods per domain for each `DoNotSchedule` constraint of `pod`.
+pub fn count(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<ConstraintCounts> {
     let required = pod.spread().iter().filter(|constraint| constraint.when_unsatisfiable == "DoNotSchedule");
-    let required: Vec<_> = required.map(|constraint| Constraint::read(constraint, pod)).collect();
+    let required: Vec<_> = required.map(|constraint| Constraint::new(constraint, pod)).collect();
     let keys: Vec<String> = required.iter().map(|constraint| constraint.key.clone()).collect();
     let counted = required.into_iter().map(|constraint| {
         let mut per_domain = HashMap::new();
-        let counting = nodes.iter().filter(|node| keys.iter().all(|key| node.labels.contains_key(key)));
-        for node in counting.filter(|node| constraint.includes(pod, node)) {
+        let eligible = nodes.iter().filter(|node| keys.iter().all(|key| node.labels.contains_key(key)));
+        for node in eligible.filter(|node| constraint.includes(pod, node)) {
             if let Some(domain) = node.labels.get(&constraint.key) {
                 *per_domain.entry(domain.clone()).or_insert(0) += constraint.matching(pod, node);
             }
         }
-        Counted { self_match: selects(Some(&constraint.selector), &pod.labels), constraint, per_domain }
+        ConstraintCounts { self_match: selects(Some(&constraint.selector), &pod.labels), constraint, per_domain }
     });
     counted.collect()
 }
 
-/// Refuses nodes that would make a domain too full compared with the emptiest.
-pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
-    for Counted { constraint, self_match, per_domain } in &cycle.hard_spread {
-        let Some(domain) = node.labels.get(&constraint.key) else { return Err(Refusal::unresolvable(NO_KEY)) };
-        // Where nothing counts, nothing is too full.
-        let fewest = per_domain.values().copied().min().unwrap_or(i64::MAX);
+/// Rejects nodes on which the Pod would exceed `maxSkew`.
+pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
+    for ConstraintCounts { constraint, self_match, per_domain } in &cycle.hard_spread {
+        let Some(domain) = node.labels.get(&constraint.key) else { return Err(Rejection::unresolvable(NO_KEY)) };
+        // Without eligible domains there is no skew.
+        let min_count = per_domain.values().copied().min().unwrap_or(i64::MAX);
         let domains = i64::try_from(per_domain.len()).unwrap_or(i64::MAX);
-        let fewest = if constraint.min_domains.is_some_and(|least| domains < least) { 0 } else { fewest };
-        let here = per_domain.get(domain).copied().unwrap_or_default();
-        if here + i64::from(*self_match) - fewest > constraint.max_skew {
-            return Err(Refusal::resolvable(SKEWED));
+        let min_count = if constraint.min_domains.is_some_and(|min| domains < min) { 0 } else { min_count };
+        let count = per_domain.get(domain).copied().unwrap_or_default();
+        if count + i64::from(*self_match) - min_count > constraint.max_skew {
+            return Err(Rejection::resolvable(SKEWED));
         }
     }
     Ok(())
 }
 
-/// What the pod would like, and whether it says so itself.
+/// Returns the soft constraints, and whether they come from the Pod spec rather than the defaults.
 fn preferred(cycle: &Cycle<'_>) -> (Vec<Constraint>, bool) {
     let pod = cycle.pod;
     if !pod.spread().is_empty() {
         let soft = pod.spread().iter().filter(|constraint| constraint.when_unsatisfiable != "DoNotSchedule");
-        return (soft.map(|constraint| Constraint::read(constraint, pod)).collect(), true);
+        return (soft.map(|constraint| Constraint::new(constraint, pod)).collect(), true);
     }
-    let Some(selector) = cycle.cache.alike.selector(pod) else { return (Vec::new(), false) };
+    let Some(selector) = cycle.cache.default_selectors.selector(pod) else { return (Vec::new(), false) };
     let defaults = DEFAULTS.map(|(key, max_skew)| Constraint {
         key: key.to_owned(),
         max_skew,
         min_domains: None,
         selector: selector.clone(),
-        honours: (true, false),
+        honors: (true, false),
     });
     (defaults.into(), false)
 }
 
-/// The fewer pods that are alike in a node's domains, the better.
+/// Scores nodes higher the fewer matching Pods their domains contain.
 pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
-    let (soft, own) = preferred(cycle);
+    let (soft, explicit) = preferred(cycle);
     if soft.is_empty() {
         return vec![0; nodes.len()];
     }
-    // What a pod asks for itself concerns only nodes that have all the labels.
-    let concerned = |node: &NodeInfo| !own || soft.iter().all(|constraint| node.labels.contains_key(&constraint.key));
-    let candidates: Vec<&NodeInfo> = nodes.iter().copied().filter(|node| concerned(node)).collect();
+    // Explicit constraints apply only to nodes that have all the topology keys.
+    let is_eligible =
+        |node: &NodeInfo| !explicit || soft.iter().all(|constraint| node.labels.contains_key(&constraint.key));
+    let candidates: Vec<&NodeInfo> = nodes.iter().copied().filter(|node| is_eligible(node)).collect();
     let domain = |node: &'_ NodeInfo, key: &str| node.labels.get(key).cloned().unwrap_or_default();
-    #[expect(clippy::cast_precision_loss, reason = "scores need no exact digits")]
+    #[expect(clippy::cast_precision_loss, reason = "scores are approximate")]
     let counted = soft.iter().map(|constraint| {
         let mut pods: HashMap<String, i64> = HashMap::new();
         if constraint.key != HOST {
             pods.extend(candidates.iter().map(|node| (domain(node, &constraint.key), 0)));
-            let counting = cycle.nodes.iter().filter(|node| concerned(node) && constraint.includes(cycle.pod, node));
-            for node in counting {
+            let eligible = cycle.nodes.iter().filter(|node| is_eligible(node) && constraint.includes(cycle.pod, node));
+            for node in eligible {
                 if let Some(pods) = pods.get_mut(&domain(node, &constraint.key)) {
                     *pods += constraint.matching(cycle.pod, node);
                 }
@@ -212,21 +213,21 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
         (constraint, ((domains + 2) as f64).ln(), pods)
     });
     let counted: Vec<_> = counted.collect();
-    #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores need no exact digits")]
-    let weigh = |node: &NodeInfo| {
+    #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores are approximate")]
+    let score_node = |node: &NodeInfo| {
         let weights = counted.iter().filter_map(|(constraint, weight, pods)| {
-            let here = match node.labels.get(&constraint.key)? {
+            let count = match node.labels.get(&constraint.key)? {
                 _ if constraint.key == HOST => constraint.matching(cycle.pod, node),
                 domain => pods.get(domain).copied().unwrap_or_default(),
             };
-            Some(here as f64 * weight + (constraint.max_skew - 1) as f64)
+            Some(count as f64 * weight + (constraint.max_skew - 1) as f64)
         });
         weights.sum::<f64>().round() as i64
     };
-    let raw: Vec<Option<i64>> = nodes.iter().map(|node| concerned(node).then(|| weigh(node))).collect();
-    let most = raw.iter().flatten().copied().max().unwrap_or_default();
-    let least = raw.iter().flatten().copied().min().unwrap_or_default();
-    let scaled = |score: i64| if most == 0 { MAX_SCORE } else { MAX_SCORE * (most + least - score) / most };
+    let raw: Vec<Option<i64>> = nodes.iter().map(|node| is_eligible(node).then(|| score_node(node))).collect();
+    let max = raw.iter().flatten().copied().max().unwrap_or_default();
+    let min = raw.iter().flatten().copied().min().unwrap_or_default();
+    let scaled = |score: i64| if max == 0 { MAX_SCORE } else { MAX_SCORE * (max + min - score) / max };
     raw.into_iter().map(|score| score.map_or(0, scaled)).collect()
 }
 
@@ -263,30 +264,30 @@ mod tests {
     }
 
     #[test]
-    fn pods_of_a_workload_or_a_service_are_spread_though_they_do_not_ask() {
+    fn service_and_workload_pods_get_default_constraints() {
         let mut cache = cluster(&["a", "b"]);
-        cache.place("a", Arc::new(pod("first", "set", &json!([]))));
+        cache.add_pod("a", Arc::new(pod("first", "set", &json!([]))));
         let next = pod("next", "set", &json!([]));
-        assert_eq!(scores(&cache, &next), [0, 0], "nobody knows that they are alike");
+        assert_eq!(scores(&cache, &next), [0, 0], "no selector groups the Pods yet");
         let labels: Labels = [("app".to_owned(), "w".to_owned())].into();
-        cache.alike.services.insert(("n".into(), "s".into()), labels.clone());
+        cache.default_selectors.services.insert(("n".into(), "s".into()), labels.clone());
         let spread = scores(&cache, &next);
         assert!(spread[0] < spread[1], "{spread:?}");
-        cache.alike.services.clear();
+        cache.default_selectors.services.clear();
         let selector = LabelSelector { match_labels: Some(labels), match_expressions: None };
-        cache.alike.replica_sets.insert("set".into(), selector);
+        cache.default_selectors.replica_sets.insert("set".into(), selector);
         assert_eq!(scores(&cache, &next), spread);
         assert_eq!(scores(&cache, &pod("other", "another", &json!([]))), [0, 0]);
     }
 
     #[test]
-    fn an_empty_selector_counts_nobody() {
+    fn empty_selector_matches_no_pods() {
         let mut cache = cluster(&["a", "b"]);
-        cache.place("a", Arc::new(pod("first", "set", &json!([]))));
+        cache.add_pod("a", Arc::new(pod("first", "set", &json!([]))));
         let constraint = |selector: &Value| json!([{"maxSkew": 1, "topologyKey": HOST, "whenUnsatisfiable": "DoNotSchedule", "labelSelector": selector}]);
         let fits = |selector: &Value| {
             let pod = pod("next", "set", &constraint(selector));
-            filter(&Cycle::new(&pod, &cache, cache.nodes().collect()), cache.node("a").expect("there")).is_ok()
+            filter(&Cycle::new(&pod, &cache, cache.nodes().collect()), cache.node("a").expect("node exists")).is_ok()
         };
         assert!(!fits(&json!({"matchLabels": {"app": "w"}})));
         assert!(fits(&json!({})) && fits(&Value::Null));

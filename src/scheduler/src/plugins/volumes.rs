@@ -1,18 +1,18 @@
-//! `VolumeBinding`, `VolumeRestrictions`, `VolumeZone` and `NodeVolumeLimits`: a pod goes where its volumes are, or can be.
+//! The VolumeBinding, VolumeRestrictions, VolumeZone and NodeVolumeLimits plugins.
 //!
-//! A claim that waits for its first consumer is bound when the pod's node is decided: to a volume that fits there, or to one
-//! that the provisioner makes when it is told the node.
+//! A `WaitForFirstConsumer` PVC is bound once the Pod's node is selected, either to a matching PV that the node can
+//! access or to one that is provisioned for that node.
 
 use std::{
     collections::{BTreeSet, HashMap},
     sync::Arc,
 };
 
-use apimachinery::quantity::Quantity as Amount;
+use apimachinery::quantity::Quantity as ParsedQuantity;
 use component_helpers::{
     labels::{node_matches, selects},
     local_volumes,
-    storage::is_allowed,
+    storage::topology_allows,
 };
 use k8s_openapi::{
     api::{
@@ -23,13 +23,13 @@ use k8s_openapi::{
 };
 use kube::ResourceExt;
 
-use super::Refusal;
+use super::Rejection;
 use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
 const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
 const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
-/// Labels of a volume that say in which zones it can be used.
+/// PV labels that restrict a volume to zones or regions.
 const ZONES: [&str; 4] = [
     "topology.kubernetes.io/zone",
     "topology.kubernetes.io/region",
@@ -37,55 +37,55 @@ const ZONES: [&str; 4] = [
     "failure-domain.beta.kubernetes.io/region",
 ];
 
-/// Claims, volumes and classes, as the scheduler sees them.
+/// The cached storage objects.
 #[derive(Debug, Default)]
 pub struct Volumes {
-    /// Claims by namespace and name.
+    /// PVCs by namespace and name.
     pub claims: HashMap<(String, String), PersistentVolumeClaim>,
-    /// Volumes by name.
+    /// PVs by name.
     pub volumes: HashMap<String, PersistentVolume>,
-    /// Classes by name.
+    /// StorageClasses by name.
     pub classes: HashMap<String, StorageClass>,
-    /// What nodes say of their drivers.
+    /// CSINodes by node name.
     pub csi_nodes: HashMap<String, CSINode>,
-    /// Drivers by name.
+    /// CSIDrivers by name.
     pub drivers: HashMap<String, CSIDriver>,
-    /// How much drivers have left, by namespace and name.
+    /// CSIStorageCapacities by namespace and name.
     pub capacities: HashMap<(String, String), CSIStorageCapacity>,
-    /// Volumes that were decided for a claim and may not say so yet, by name: the pod, and its claim.
-    decided: HashMap<String, (Arc<PodInfo>, String)>,
+    /// Assumed bindings that the PV may not reflect yet: the Pod and PVC name, by PV name.
+    assumed: HashMap<String, (Arc<PodInfo>, String)>,
 }
 
-/// What has to be done before a pod can be bound.
+/// A volume operation that must complete before a Pod is bound.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// This volume is for this claim.
+    /// Bind an existing PV to a PVC.
     Bind {
-        /// The volume.
+        /// The PV name.
         volume: String,
-        /// The claim.
+        /// The PVC name.
         claim: String,
     },
-    /// The provisioner is told the node.
+    /// Trigger provisioning by setting the PVC's selected node.
     Provision {
-        /// The claim.
+        /// The PVC name.
         claim: String,
     },
 }
 
 impl Volumes {
-    /// The volumes of these steps are not for other claims any more.
-    pub fn decide(&mut self, pod: &Arc<PodInfo>, steps: &[Step]) {
+    /// Assumes the bindings in `steps`, so that their PVs are not matched to other PVCs.
+    pub fn assume(&mut self, pod: &Arc<PodInfo>, steps: &[Step]) {
         for step in steps {
             if let Step::Bind { volume, claim } = step {
-                self.decided.insert(volume.clone(), (pod.clone(), claim.clone()));
+                self.assumed.insert(volume.clone(), (pod.clone(), claim.clone()));
             }
         }
     }
 
-    /// What was decided for a pod is done, or will not be.
+    /// Drops a Pod's assumed bindings after they completed or failed.
     pub fn forget(&mut self, uid: &str) {
-        self.decided.retain(|_, (pod, _)| pod.uid != uid);
+        self.assumed.retain(|_, (pod, _)| pod.uid != uid);
     }
 
     fn claim(&self, namespace: &str, name: &str) -> Option<&PersistentVolumeClaim> {
@@ -96,22 +96,22 @@ impl Volumes {
         self.classes.get(class_name(claim)?)
     }
 
-    fn waits(&self, claim: &PersistentVolumeClaim) -> bool {
+    fn delays_binding(&self, claim: &PersistentVolumeClaim) -> bool {
         let mode = self.class_of(claim).and_then(|class| class.volume_binding_mode.as_deref());
         mode == Some("WaitForFirstConsumer")
     }
 
-    /// Whether the driver of `class` has room for a claim where `node` is; one that does not tell of its room has it.
+    /// Returns whether the CSI driver has capacity for the PVC on `node`. Always true without capacity tracking.
     fn has_capacity(&self, claim: &PersistentVolumeClaim, class: &StorageClass, node: &NodeInfo) -> bool {
         let driver = self.drivers.get(&class.provisioner);
         if driver.is_none_or(|driver| driver.spec.storage_capacity != Some(true)) {
             return true;
         }
-        let wanted = requested(claim);
+        let required = requested(claim);
         self.capacities.values().any(|capacity| {
-            let most = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
+            let limit = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
             Some(&capacity.storage_class_name) == class.metadata.name.as_ref()
-                && most.is_some_and(|most| amount(Some(most)) >= wanted)
+                && limit.is_some_and(|limit| parse_quantity(Some(limit)) >= required)
                 && selects(capacity.node_topology.as_ref(), &node.labels)
         })
     }
@@ -120,15 +120,18 @@ impl Volumes {
         self.volumes.get(volume_name(self.claim(namespace, claim).filter(|claim| is_bound(claim))?)?)
     }
 
-    /// Whether all claims of a pod are bound, to volumes that are known.
+    /// Returns whether all of a Pod's PVCs are bound to PVs that are in the cache.
     pub fn all_bound(&self, pod: &PodInfo) -> bool {
         claim_names(pod).iter().all(|(name, _)| self.bound_to(&pod.namespace, name).is_some())
     }
 
-    /// Whether all of these can be used on `node`.
-    pub fn all_reach(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
+    /// Returns whether `node` can access all of a Pod's bound PVs.
+    pub fn all_accessible(&self, pod: &PodInfo, node: &NodeInfo) -> bool {
         let claims = claim_names(pod);
-        claims.iter().filter_map(|(name, _)| self.bound_to(&pod.namespace, name)).all(|volume| reaches(volume, node))
+        claims
+            .iter()
+            .filter_map(|(name, _)| self.bound_to(&pod.namespace, name))
+            .all(|volume| is_accessible(volume, node))
     }
 }
 
@@ -136,7 +139,7 @@ fn volumes_of(pod: &PodInfo) -> &[Volume] {
     pod.pod.spec.as_ref().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default()
 }
 
-/// The claims that a pod names, and whether each is made for it.
+/// Returns the names of a Pod's PVCs, and whether each belongs to a generic ephemeral volume.
 fn claim_names(pod: &PodInfo) -> Vec<(String, bool)> {
     volumes_of(pod)
         .iter()
@@ -162,13 +165,13 @@ fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_name(claim).is_some() && (claim.annotations().contains_key(BIND_COMPLETED) || phase == Some("Bound"))
 }
 
-/// Whether the provisioner gave a claim back, because it can make no volume for the node that it was told.
-pub fn is_given_back(before: &PersistentVolumeClaim, now: &PersistentVolumeClaim) -> bool {
+/// Returns whether the provisioner removed the selected node annotation because it cannot provision there.
+pub fn was_node_deselected(before: &PersistentVolumeClaim, now: &PersistentVolumeClaim) -> bool {
     let has_node = |claim: &PersistentVolumeClaim| claim.annotations().contains_key(SELECTED_NODE);
     has_node(before) && !has_node(now) && !is_bound(now)
 }
 
-/// Whether a pod uses the claim of that namespace and name.
+/// Returns whether `pod` uses the PVC with this namespace and name.
 pub fn uses(pod: &PodInfo, (namespace, name): &(String, String)) -> bool {
     pod.namespace == *namespace && claim_names(pod).iter().any(|(own, _)| own == name)
 }
@@ -177,18 +180,18 @@ fn modes(claim: &PersistentVolumeClaim) -> &[String] {
     claim.spec.as_ref().and_then(|spec| spec.access_modes.as_deref()).unwrap_or_default()
 }
 
-/// How much a claim asks for.
-fn requested(claim: &PersistentVolumeClaim) -> Amount {
+/// Returns a PVC's storage request.
+fn requested(claim: &PersistentVolumeClaim) -> ParsedQuantity {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    amount(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
+    parse_quantity(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
 }
 
-fn amount(quantity: Option<&Quantity>) -> Amount {
-    quantity.and_then(|quantity| quantity.0.parse().ok()).unwrap_or_else(Amount::zero)
+fn parse_quantity(quantity: Option<&Quantity>) -> ParsedQuantity {
+    quantity.and_then(|quantity| quantity.0.parse().ok()).unwrap_or_else(ParsedQuantity::zero)
 }
 
-/// Why no node at all can take the pod.
-pub fn before(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
+/// Returns the reason, if any, that the Pod's PVCs rule out every node.
+pub fn pre_filter(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
     for (name, ephemeral) in claim_names(pod) {
         let Some(claim) = volumes.claim(&pod.namespace, &name) else {
             return Some(if ephemeral {
@@ -214,26 +217,26 @@ pub fn before(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
     }
     let unbound = claim_names(pod).into_iter().any(|(name, _)| {
         let claim = volumes.claim(&pod.namespace, &name);
-        // One that names its volume waits for the two to be bound, whatever its class says.
-        claim.is_some_and(|claim| !is_bound(claim) && (volume_name(claim).is_some() || !volumes.waits(claim)))
+        // A pre-bound PVC counts as immediate, whatever the binding mode of its class.
+        claim.is_some_and(|claim| !is_bound(claim) && (volume_name(claim).is_some() || !volumes.delays_binding(claim)))
     });
     if unbound {
         return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
     }
     let own = claim_names(pod).into_iter().filter(|(_, ephemeral)| !ephemeral);
     let mut bound = own.filter_map(|(name, _)| volume_name(volumes.claim(&pod.namespace, &name)?).map(str::to_owned));
-    let gone = bound.find(|volume| !volumes.volumes.contains_key(volume))?;
-    Some(format!("persistentvolume {gone:?} not found"))
+    let missing = bound.find(|volume| !volumes.volumes.contains_key(volume))?;
+    Some(format!("persistentvolume {missing:?} not found"))
 }
 
-/// Refuses while another pod has what only one may have: on the node, or anywhere.
-pub fn restrictions(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// VolumeRestrictions: rejects a disk conflict on the node, or a `ReadWriteOncePod` PVC in use on any node.
+pub fn restrictions(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     for own in volumes_of(cycle.pod).iter().filter(|volume| disk(volume).is_some()) {
-        if node.pods.values().flat_map(|pod| volumes_of(pod)).any(|other| collide(own, other)) {
-            return Err(Refusal::resolvable("node(s) had no available disk"));
+        if node.pods.values().flat_map(|pod| volumes_of(pod)).any(|other| conflicts(own, other)) {
+            return Err(Rejection::resolvable("node(s) had no available disk"));
         }
     }
-    let alone: BTreeSet<String> = claim_names(cycle.pod)
+    let single_pod_claims: BTreeSet<String> = claim_names(cycle.pod)
         .into_iter()
         .map(|(name, _)| name)
         .filter(|name| {
@@ -241,28 +244,28 @@ pub fn restrictions(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
             claim.is_some_and(|claim| modes(claim).iter().any(|mode| mode == "ReadWriteOncePod"))
         })
         .collect();
-    if alone.is_empty() {
+    if single_pod_claims.is_empty() {
         return Ok(());
     }
     let others = cycle.nodes.iter().flat_map(|node| node.pods.values());
-    let taken = others
+    let in_use = others
         .filter(|other| other.namespace == cycle.pod.namespace && other.uid != cycle.pod.uid)
-        .any(|other| claim_names(other).iter().any(|(name, _)| alone.contains(name)));
-    if taken {
-        let why = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by \
+        .any(|other| claim_names(other).iter().any(|(name, _)| single_pod_claims.contains(name)));
+    if in_use {
+        let reason = "node(s) unavailable due to PersistentVolumeClaim with ReadWriteOncePod access mode already in-use by \
                    another pod";
-        return Err(Refusal::resolvable(why));
+        return Err(Rejection::resolvable(reason));
     }
     Ok(())
 }
 
-/// A disk that a volume names without a claim: what kind it is and which, and whether it is only read.
+/// Returns the type, identity and read-only flag of an inline disk volume.
 fn disk(volume: &Volume) -> Option<(&'static str, Vec<&str>, bool)> {
     if let Some(disk) = &volume.gce_persistent_disk {
         return Some(("gce", vec![&disk.pd_name], disk.read_only == Some(true)));
     }
     if let Some(disk) = &volume.aws_elastic_block_store {
-        // Even one that is only read is had once.
+        // An EBS volume cannot be shared even read-only.
         return Some(("aws", vec![&disk.volume_id], false));
     }
     if let Some(disk) = &volume.iscsi {
@@ -273,52 +276,52 @@ fn disk(volume: &Volume) -> Option<(&'static str, Vec<&str>, bool)> {
     Some(("rbd", vec![pool, &disk.image], disk.read_only == Some(true)))
 }
 
-/// Whether two volumes are one disk that cannot be had twice on a node.
-fn collide(one: &Volume, other: &Volume) -> bool {
+/// Returns whether two volumes refer to the same disk and cannot share it on one node.
+fn conflicts(one: &Volume, other: &Volume) -> bool {
     let monitors = |volume: &Volume| volume.rbd.as_ref().map(|disk| disk.monitors.clone()).unwrap_or_default();
     let shared = || monitors(one).iter().any(|monitor| monitors(other).contains(monitor));
     match (disk(one), disk(other)) {
-        (Some((kind, which, read_only)), Some((other_kind, other_which, other_read_only))) => {
-            (kind, which) == (other_kind, other_which) && !(read_only && other_read_only) && (kind != "rbd" || shared())
+        (Some((kind, id, read_only)), Some((other_kind, other_id, other_read_only))) => {
+            (kind, id) == (other_kind, other_id) && !(read_only && other_read_only) && (kind != "rbd" || shared())
         }
         _ => false,
     }
 }
 
-/// Refuses nodes from which the pod's volumes are not reached, or where those that it waits for cannot be.
-pub fn binding(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// VolumeBinding: rejects nodes that cannot access the bound PVs or satisfy the unbound PVCs.
+pub fn binding(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     plan(cycle, node).map(drop)
 }
 
-/// What has to be done so that the pod's volumes are usable on `node`.
+/// Returns the steps that make the Pod's volumes usable on `node`.
 ///
 /// # Errors
-/// Why they cannot be.
-pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Refusal> {
+/// Returns the rejection if they cannot be used there.
+pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Rejection> {
     let volumes = &cycle.cache.volumes;
     let mut steps = Vec::new();
-    let mut taken: BTreeSet<&str> = BTreeSet::new();
+    let mut chosen: BTreeSet<&str> = BTreeSet::new();
     let mut reasons = Vec::new();
     let claims = claim_names(cycle.pod).into_iter();
     let mut claims: Vec<_> =
         claims.filter_map(|(name, _)| Some((volumes.claim(&cycle.pod.namespace, &name)?, name))).collect();
-    // The smaller choose first, so that each gets the smallest that does.
+    // Match the smallest requests first, so that each PVC gets the smallest sufficient PV.
     claims.sort_by_cached_key(|(claim, _)| requested(claim));
     for (claim, name) in claims {
         if is_bound(claim) {
             let Some(volume) = volume_name(claim).and_then(|volume| volumes.volumes.get(volume)) else {
-                let why = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
-                return Err(Refusal::unresolvable(why));
+                let reason = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
+                return Err(Rejection::unresolvable(reason));
             };
-            if !reaches(volume, node) {
+            if !is_accessible(volume, node) {
                 reasons.push("node(s) didn't match PersistentVolume's node affinity");
             }
             continue;
         }
         let selected = claim.annotations().get(SELECTED_NODE);
-        let found = if selected.is_none() { find(volumes, claim, node, &taken) } else { None };
+        let found = if selected.is_none() { find_matching_volume(volumes, claim, node, &chosen) } else { None };
         if let Some(volume) = found {
-            taken.insert(volume);
+            chosen.insert(volume);
             steps.push(Step::Bind { volume: volume.to_owned(), claim: name });
             continue;
         }
@@ -337,30 +340,30 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Refusal> {
     reasons.sort_unstable();
     reasons.dedup();
     let reasons = reasons.into_iter().map(str::to_owned).collect();
-    Err(Refusal { reasons, unresolvable: true, is_failure: false })
+    Err(Rejection { reasons, unresolvable: true, is_failure: false })
 }
 
-fn reaches(volume: &PersistentVolume, node: &NodeInfo) -> bool {
+fn is_accessible(volume: &PersistentVolume, node: &NodeInfo) -> bool {
     let affinity = volume.spec.as_ref().and_then(|spec| spec.node_affinity.as_ref()?.required.as_ref());
     affinity.is_none_or(|selector| node_matches(selector, &node.name, &node.labels))
 }
 
-/// The smallest volume that would do for a claim on a node; one that is meant for the claim before all others.
-fn find<'v>(
+/// Returns the smallest matching PV for a PVC on `node`. A PV that is pre-bound to the PVC takes precedence.
+fn find_matching_volume<'v>(
     volumes: &'v Volumes,
     claim: &PersistentVolumeClaim,
     node: &NodeInfo,
-    taken: &BTreeSet<&str>,
+    chosen: &BTreeSet<&str>,
 ) -> Option<&'v str> {
     let spec = claim.spec.as_ref()?;
-    let wanted = requested(claim);
+    let required = requested(claim);
     let capacity = |volume: &PersistentVolume| {
         let spec = volume.spec.as_ref();
-        amount(spec.and_then(|spec| spec.capacity.as_ref()).and_then(|capacity| capacity.get("storage")))
+        parse_quantity(spec.and_then(|spec| spec.capacity.as_ref()).and_then(|capacity| capacity.get("storage")))
     };
-    let meant_for = |volume: &PersistentVolume| {
+    let is_prebound = |volume: &PersistentVolume| {
         let Some(reference) = &volume.spec.as_ref()?.claim_ref else {
-            let (pod, name) = volumes.decided.get(volume.metadata.name.as_ref()?)?;
+            let (pod, name) = volumes.assumed.get(volume.metadata.name.as_ref()?)?;
             return Some(*name == claim.name_any() && claim.metadata.namespace.as_ref() == Some(&pod.namespace));
         };
         let same = reference.name.as_deref() == Some(&claim.name_any())
@@ -371,20 +374,20 @@ fn find<'v>(
     let fits = |volume: &&PersistentVolume| {
         let Some(own) = volume.spec.as_ref() else { return false };
         let own_modes = own.access_modes.as_deref().unwrap_or_default();
-        meant_for(volume) != Some(false)
-            && !taken.contains(volume.metadata.name.as_deref().unwrap_or_default())
+        is_prebound(volume) != Some(false)
+            && !chosen.contains(volume.metadata.name.as_deref().unwrap_or_default())
             && volume.metadata.deletion_timestamp.is_none()
             && own.storage_class_name.as_deref().unwrap_or_default() == class_name(claim).unwrap_or_default()
             && own.volume_mode.as_deref().unwrap_or("Filesystem") == spec.volume_mode.as_deref().unwrap_or("Filesystem")
             && modes(claim).iter().all(|mode| own_modes.contains(mode))
             && spec.selector.as_ref().is_none_or(|selector| selects(Some(selector), volume.labels()))
-            && capacity(volume) >= wanted
-            && reaches(volume, node)
+            && capacity(volume) >= required
+            && is_accessible(volume, node)
     };
     let candidates = volumes.volumes.values().filter(fits);
     let best = candidates.min_by(|one, other| {
-        (meant_for(other) == Some(true))
-            .cmp(&(meant_for(one) == Some(true)))
+        (is_prebound(other) == Some(true))
+            .cmp(&(is_prebound(one) == Some(true)))
             .then_with(|| capacity(one).cmp(&capacity(other)))
             .then_with(|| one.metadata.name.cmp(&other.metadata.name))
     })?;
@@ -393,12 +396,12 @@ fn find<'v>(
 
 fn can_provision(class: &StorageClass, node: &NodeInfo) -> bool {
     class.provisioner != NO_PROVISIONER
-        && (class.provisioner != local_volumes::PROVISIONER || node.makes_volumes)
-        && is_allowed(class, &node.labels)
+        && (class.provisioner != local_volumes::PROVISIONER || node.provisions_volumes)
+        && topology_allows(class, &node.labels)
 }
 
-/// Refuses nodes in other zones than the pod's volumes. A node that is in none is where all are.
-pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// VolumeZone: rejects nodes outside the zones of the Pod's PVs. A node without zone labels always passes.
+pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     if !ZONES.iter().any(|key| node.labels.contains_key(*key)) {
         return Ok(());
     }
@@ -406,20 +409,20 @@ pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
     let claims = claim_names(cycle.pod);
     let bound = claims.iter().filter_map(|(name, _)| volumes.claim(&cycle.pod.namespace, name));
     for volume in bound.filter_map(|claim| volumes.volumes.get(volume_name(claim)?)) {
-        for (key, wanted) in volume.labels().iter().filter(|(key, _)| ZONES.contains(&key.as_str())) {
-            // Several zones are written with two underscores between.
-            let today = key.replace("failure-domain.beta.kubernetes.io", "topology.kubernetes.io");
-            let here = node.labels.get(key).or_else(|| node.labels.get(&today));
-            if !here.is_some_and(|here| wanted.split("__").any(|zone| zone == here)) {
-                return Err(Refusal::unresolvable("node(s) had no available volume zone"));
+        for (key, required) in volume.labels().iter().filter(|(key, _)| ZONES.contains(&key.as_str())) {
+            // Multiple zones are separated by `__`.
+            let ga_key = key.replace("failure-domain.beta.kubernetes.io", "topology.kubernetes.io");
+            let node_zone = node.labels.get(key).or_else(|| node.labels.get(&ga_key));
+            if !node_zone.is_some_and(|node_zone| required.split("__").any(|zone| zone == node_zone)) {
+                return Err(Rejection::unresolvable("node(s) had no available volume zone"));
             }
         }
     }
     Ok(())
 }
 
-/// Refuses nodes whose drivers have as many volumes as they take.
-pub fn limits(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// NodeVolumeLimits: rejects nodes on which the Pod would exceed a CSI driver's volume limit.
+pub fn limits(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     let volumes = &cycle.cache.volumes;
     let Some(csi) = volumes.csi_nodes.get(&node.name) else { return Ok(()) };
     let used_by = |pod: &PodInfo| -> Vec<(String, String)> {
@@ -431,7 +434,7 @@ pub fn limits(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
                     let source = volumes.volumes.get(volume)?.spec.as_ref()?.csi.as_ref()?;
                     Some((source.driver.clone(), source.volume_handle.clone()))
                 }
-                // One that is yet to be made counts as well.
+                // A volume that has yet to be provisioned also counts.
                 None => Some((
                     volumes.class_of(claim)?.provisioner.clone(),
                     format!("{}/{}", pod.namespace, claim.name_any()),
@@ -439,19 +442,19 @@ pub fn limits(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
             })
             .collect()
     };
-    let wanted = used_by(cycle.pod);
-    if wanted.is_empty() {
+    let required = used_by(cycle.pod);
+    if required.is_empty() {
         return Ok(());
     }
     let present: BTreeSet<(String, String)> = node.pods.values().flat_map(|pod| used_by(pod)).collect();
     for driver in csi.spec.drivers.iter() {
-        let Some(most) = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count) else { continue };
-        let of =
+        let Some(limit) = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count) else { continue };
+        let count_for_driver =
             |list: &mut dyn Iterator<Item = &(String, String)>| list.filter(|(name, _)| *name == driver.name).count();
-        let new = of(&mut wanted.iter().filter(|volume| !present.contains(*volume)));
-        let all = i64::try_from(of(&mut present.iter()) + new).unwrap_or(i64::MAX);
-        if new > 0 && all > i64::from(most) {
-            return Err(Refusal::resolvable("node(s) exceed max volume count"));
+        let new = count_for_driver(&mut required.iter().filter(|volume| !present.contains(*volume)));
+        let all = i64::try_from(count_for_driver(&mut present.iter()) + new).unwrap_or(i64::MAX);
+        if new > 0 && all > i64::from(limit) {
+            return Err(Rejection::resolvable("node(s) exceed max volume count"));
         }
     }
     Ok(())
@@ -497,13 +500,13 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_that_waits_takes_the_smallest_volume_that_does() {
+    fn delayed_binding_selects_smallest_sufficient_pv() {
         let cache = cluster(
             "WaitForFirstConsumer",
             &[volume("big", "9Gi", "b"), volume("fit", "2Gi", "b"), volume("small", "1Mi", "b")],
         );
         let pod = pod();
-        assert_eq!(before(&pod, &cache.volumes), None);
+        assert_eq!(pre_filter(&pod, &cache.volumes), None);
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         let plan_on = |name: &str| plan(&cycle, cache.node(name).unwrap());
         assert_eq!(plan_on("b"), Ok(vec![Step::Bind { volume: "fit".into(), claim: "c".into() }]));
@@ -511,17 +514,17 @@ mod tests {
     }
 
     #[test]
-    fn what_no_node_can_help_is_said_at_once() {
+    fn pre_filter_rejects_unbound_immediate_and_missing_pvc() {
         let mut cache = cluster("Immediate", &[]);
         let pod = pod();
-        let why = before(&pod, &cache.volumes);
-        assert_eq!(why.as_deref(), Some("pod has unbound immediate PersistentVolumeClaims"));
+        let reason = pre_filter(&pod, &cache.volumes);
+        assert_eq!(reason.as_deref(), Some("pod has unbound immediate PersistentVolumeClaims"));
         cache.volumes.claims.clear();
-        assert_eq!(before(&pod, &cache.volumes).as_deref(), Some("persistentvolumeclaim \"c\" not found"));
+        assert_eq!(pre_filter(&pod, &cache.volumes).as_deref(), Some("persistentvolumeclaim \"c\" not found"));
     }
 
     #[test]
-    fn a_bound_volume_decides_the_node() {
+    fn bound_pv_node_affinity_restricts_nodes() {
         let mut cache = cluster("Immediate", &[volume("v", "1Gi", "b")]);
         let claim = cache.volumes.claims.get_mut(&("n".into(), "c".into())).unwrap();
         claim.spec.as_mut().unwrap().volume_name = Some("v".into());
@@ -532,11 +535,11 @@ mod tests {
         let refused = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
         assert_eq!(refused.reasons, ["node(s) didn't match PersistentVolume's node affinity"]);
         cache.volumes.volumes.clear();
-        assert_eq!(before(&pod, &cache.volumes).as_deref(), Some("persistentvolume \"v\" not found"));
+        assert_eq!(pre_filter(&pod, &cache.volumes).as_deref(), Some("persistentvolume \"v\" not found"));
     }
 
     #[test]
-    fn a_zone_matters_only_to_nodes_that_are_in_one() {
+    fn volume_zone_applies_only_to_nodes_with_zone_labels() {
         let mut cache = cluster("Immediate", &[volume("v", "1Gi", "b")]);
         cache.volumes.claims.get_mut(&("n".into(), "c".into())).unwrap().spec.as_mut().unwrap().volume_name =
             Some("v".into());
@@ -552,7 +555,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_that_tells_of_its_room_has_to_have_it() {
+    fn provisioning_requires_csi_storage_capacity() {
         let mut cache = cluster("WaitForFirstConsumer", &[]);
         cache.volumes.classes.get_mut("k").unwrap().provisioner = "d.test".into();
         let driver = json!({"metadata": {"name": "d.test"}, "spec": {"storageCapacity": true}});
@@ -565,27 +568,30 @@ mod tests {
         let pod = pod();
         let plan_on = |cache: &Cache, name: &str| {
             let cycle = Cycle::new(&pod, cache, cache.nodes().collect());
-            plan(&cycle, cache.node(name).unwrap()).map_err(|refusal| refusal.reasons)
+            plan(&cycle, cache.node(name).unwrap()).map_err(|rejection| rejection.reasons)
         };
         assert_eq!(plan_on(&cache, "a"), Err(vec!["node(s) did not have enough free storage".to_owned()]));
         assert_eq!(plan_on(&cache, "b"), Ok(vec![Step::Provision { claim: "c".into() }]));
         let claim = cache.volumes.claims.get_mut(&("n".into(), "c".into())).unwrap();
         let free = claim.clone();
         claim.annotations_mut().insert(SELECTED_NODE.into(), "a".into());
-        assert!(is_given_back(claim, &free) && !is_given_back(&free, claim));
+        assert!(was_node_deselected(claim, &free) && !was_node_deselected(&free, claim));
         let elsewhere = vec!["node(s) didn't find available persistent volumes to bind".to_owned()];
-        assert_eq!(plan_on(&cache, "b"), Err(elsewhere), "it is being made for another node");
+        assert_eq!(plan_on(&cache, "b"), Err(elsewhere), "the PVC is being provisioned for another node");
     }
 
     #[test]
-    fn only_a_node_that_makes_volumes_by_itself_is_told_to() {
+    fn local_volumes_are_provisioned_only_on_annotated_nodes() {
         let mut cache = cluster("WaitForFirstConsumer", &[]);
         cache.volumes.classes.get_mut("k").unwrap().provisioner = local_volumes::PROVISIONER.into();
         let node = |annotations: Value| {
             from_value(json!({"metadata": {"name": "b", "annotations": annotations, "labels": {"kubernetes.io/hostname": "b"}}}))
                 .unwrap()
         };
-        assert!(cache.set_node(&node(json!({local_volumes::FOLDER: "/volumes"}))), "pods look again");
+        assert!(
+            cache.set_node(&node(json!({local_volumes::DIRECTORY: "/volumes"}))),
+            "the annotation triggers a requeue"
+        );
         let pod = pod();
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         assert_eq!(plan(&cycle, cache.node("b").unwrap()), Ok(vec![Step::Provision { claim: "c".into() }]));
@@ -593,14 +599,14 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_had_once_on_a_node() {
+    fn writable_disk_cannot_be_shared_on_a_node() {
         let with = |name: &str, read_only: bool| {
             let disk = json!({"name": "v", "gcePersistentDisk": {"pdName": "d", "readOnly": read_only}});
             let pod = json!({"metadata": {"name": name, "uid": name}, "spec": {"containers": [], "volumes": [disk]}});
             PodInfo::new(Arc::new(from_value(pod).unwrap()))
         };
         let mut cache = cluster("Immediate", &[]);
-        cache.place("a", Arc::new(with("x", true)));
+        cache.add_pod("a", Arc::new(with("x", true)));
         let allows = |pod: &PodInfo, node: &str| {
             restrictions(&Cycle::new(pod, &cache, cache.nodes().collect()), cache.node(node).unwrap()).is_ok()
         };

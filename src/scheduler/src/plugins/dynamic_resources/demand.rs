@@ -1,8 +1,8 @@
-//! What the claims of a pod ask for, and what there is in the whole cluster; read once for all nodes.
+//! The PreFilter state of DynamicResources: a Pod's device requests and the cluster's device pools.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use apimachinery::quantity::Quantity as Amount;
+use apimachinery::quantity::Quantity;
 use cel::Program;
 use k8s_openapi::api::resource::v1::{
     AllocationResult, Device, DeviceClass, DeviceConstraint, DeviceSelector, DeviceSubRequest, DeviceToleration,
@@ -12,101 +12,101 @@ use k8s_openapi::api::resource::v1::{
 use super::{Devices, allocation, names};
 use crate::pod::PodInfo;
 
-/// A device: its driver, its pool and its name.
-pub type Id<'a> = (&'a str, &'a str, &'a str);
+/// A device ID: driver, pool and device name.
+pub type DeviceId<'a> = (&'a str, &'a str, &'a str);
 
-/// What the claims of a pod ask for, and what there is.
+/// A Pod's ResourceClaims and the devices available to them, computed once for all nodes.
 pub struct Demand<'a> {
-    /// Claims that have nothing yet.
-    pub claims: Vec<Wanted<'a>>,
-    /// Those that have their devices.
+    /// Claims that need an allocation.
+    pub claims: Vec<PendingClaim<'a>>,
+    /// Claims that are already allocated.
     pub allocated: Vec<&'a ResourceClaim>,
-    /// What drivers offer, in the order in which it is tried.
+    /// Device pools in search order.
     pub pools: Vec<Pool<'a>>,
-    /// Devices that are somebody's.
-    pub used: HashSet<Id<'a>>,
+    /// Devices that are allocated, or assumed to be.
+    pub used: HashSet<DeviceId<'a>>,
 }
 
-/// A claim that has nothing yet.
-pub struct Wanted<'a> {
-    /// The claim.
+/// An unallocated ResourceClaim.
+pub struct PendingClaim<'a> {
+    /// The API object.
     pub claim: &'a ResourceClaim,
-    /// For each request, what would satisfy it, the better first.
-    pub requests: Vec<Vec<Choice<'a>>>,
-    /// What has to hold between its devices.
+    /// For each request, its alternatives in order of preference.
+    pub requests: Vec<Vec<Alternative<'a>>>,
+    /// Constraints across the claim's devices.
     pub constraints: &'a [DeviceConstraint],
 }
 
-/// Devices that would satisfy a request.
-pub struct Choice<'a> {
-    /// The request, and the alternative behind a slash if there are some.
+/// One way to satisfy a request: its `exactly` field or one `firstAvailable` subrequest.
+pub struct Alternative<'a> {
+    /// `request`, or `request/subrequest`.
     pub name: String,
-    /// The request alone.
+    /// The name of the parent request.
     pub request: &'a str,
-    /// The class that they are of.
+    /// The requested DeviceClass.
     pub class: &'a DeviceClass,
-    /// What holds for each.
+    /// The selectors of the class and of the request. A device must match all of them.
     pub selectors: Vec<Selector>,
-    /// How many; `None` for all that there are.
+    /// The number of devices, or `None` for allocation mode `All`.
     pub count: Option<usize>,
-    /// Whether they may be somebody's.
+    /// Whether this is an admin access request, which may use allocated devices.
     pub admin: bool,
-    /// Taints that do no harm.
+    /// The device taints that the request tolerates.
     pub tolerations: &'a [DeviceToleration],
 }
 
-/// An expression that a device has to satisfy.
+/// A CEL device selector.
 pub struct Selector {
-    /// Where it stands, for people.
+    /// The selector's location, for error messages.
     pub origin: String,
-    /// The expression, or what is wrong with it.
+    /// The compiled expression, or the compile error.
     pub program: Result<Program, String>,
 }
 
-/// Devices that a driver manages together.
+/// A resource pool: the devices that a driver publishes under one pool name.
 pub struct Pool<'a> {
-    /// The driver.
+    /// The driver name.
     pub driver: &'a str,
-    /// The pool's name.
+    /// The pool name.
     pub name: &'a str,
-    /// Its newest slices, by name.
+    /// The ResourceSlices of the latest generation, sorted by name.
     pub slices: Vec<&'a ResourceSlice>,
-    /// Whether the driver has told of all.
+    /// Whether the driver has published all slices of that generation.
     pub is_complete: bool,
-    /// Whether what it told makes sense.
+    /// Whether device names are unique and every consumed counter exists.
     pub is_valid: bool,
-    /// What is left of what its devices share: by set and counter.
-    pub counters: HashMap<(&'a str, &'a str), Amount>,
+    /// The remaining shared counters, by counter set and counter name.
+    pub counters: HashMap<(&'a str, &'a str), Quantity>,
 }
 
 impl<'a> Demand<'a> {
-    /// Reads it; `None` for a pod without claims.
+    /// Computes the state for `pod`. Returns `None` if it has no claims.
     pub fn of(pod: &PodInfo, devices: &'a Devices) -> Option<Self> {
         let claims: Vec<_> =
             names(pod).unwrap_or_default().into_iter().filter_map(|name| devices.claim(pod, name)).collect();
         if claims.is_empty() {
             return None;
         }
-        let (allocated, free): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| allocation(claim).is_some());
-        if free.is_empty() {
+        let (allocated, pending): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| allocation(claim).is_some());
+        if pending.is_empty() {
             return Some(Self { claims: Vec::new(), allocated, pools: Vec::new(), used: HashSet::new() });
         }
-        let given = devices.claims.values().filter_map(allocation);
-        let decided = devices.decided.values().map(|(_, allocation)| allocation);
-        let used: HashSet<_> = given.chain(decided).flat_map(taken).collect();
-        let claims = free.into_iter().map(|claim| Wanted::read(claim, devices)).collect();
+        let persisted = devices.claims.values().filter_map(allocation);
+        let assumed = devices.assumed.values().map(|(_, allocation)| allocation);
+        let used: HashSet<_> = persisted.chain(assumed).flat_map(exclusive_devices).collect();
+        let claims = pending.into_iter().map(|claim| PendingClaim::new(claim, devices)).collect();
         Some(Self { claims, allocated, pools: pools(devices, &used), used })
     }
 }
 
-/// The devices that an allocation keeps from others.
-fn taken(allocation: &AllocationResult) -> impl Iterator<Item = Id<'_>> {
+/// Returns the devices that an allocation holds exclusively.
+fn exclusive_devices(allocation: &AllocationResult) -> impl Iterator<Item = DeviceId<'_>> {
     let results = allocation.devices.as_ref().and_then(|devices| devices.results.as_deref()).unwrap_or_default();
-    let own = results.iter().filter(|result| result.admin_access != Some(true));
-    own.map(|result| (result.driver.as_str(), result.pool.as_str(), result.device.as_str()))
+    let exclusive = results.iter().filter(|result| result.admin_access != Some(true));
+    exclusive.map(|result| (result.driver.as_str(), result.pool.as_str(), result.device.as_str()))
 }
 
-/// The classes that a claim names, each with its request.
+/// Returns the name and DeviceClass of each request and subrequest in a claim.
 pub fn classes(claim: &ResourceClaim) -> impl Iterator<Item = (String, &str)> {
     let requests = claim.spec.devices.as_ref().and_then(|devices| devices.requests.as_deref()).unwrap_or_default();
     requests.iter().flat_map(|request| {
@@ -117,23 +117,27 @@ pub fn classes(claim: &ResourceClaim) -> impl Iterator<Item = (String, &str)> {
     })
 }
 
-impl<'a> Wanted<'a> {
-    fn read(claim: &'a ResourceClaim, devices: &'a Devices) -> Self {
+impl<'a> PendingClaim<'a> {
+    fn new(claim: &'a ResourceClaim, devices: &'a Devices) -> Self {
         let spec = claim.spec.devices.as_ref();
         let requests = spec.and_then(|spec| spec.requests.as_deref()).unwrap_or_default();
         let choices = requests.iter().map(|request| {
-            let exactly = request.exactly.iter().map(|one| (request.name.clone(), Asked::exactly(one)));
+            let exactly = request.exactly.iter().map(|spec| (request.name.clone(), RequestFields::exactly(spec)));
             let first = request.first_available.iter().flatten();
-            let first = first.map(|one| (format!("{}/{}", request.name, one.name), Asked::alternatively(one)));
-            exactly.chain(first).filter_map(|(name, asked)| asked.choice(name, &request.name, claim, devices)).collect()
+            let first =
+                first.map(|spec| (format!("{}/{}", request.name, spec.name), RequestFields::from_subrequest(spec)));
+            exactly
+                .chain(first)
+                .filter_map(|(name, fields)| fields.resolve(name, &request.name, claim, devices))
+                .collect()
         });
         let constraints = spec.and_then(|spec| spec.constraints.as_deref()).unwrap_or_default();
         Self { claim, requests: choices.collect(), constraints }
     }
 }
 
-/// What a request and an alternative have in common.
-struct Asked<'a> {
+/// The fields common to a request and a subrequest.
+struct RequestFields<'a> {
     class: &'a str,
     mode: Option<&'a str>,
     count: Option<i64>,
@@ -142,37 +146,43 @@ struct Asked<'a> {
     admin: bool,
 }
 
-impl<'a> Asked<'a> {
-    fn exactly(one: &'a ExactDeviceRequest) -> Self {
+impl<'a> RequestFields<'a> {
+    fn exactly(spec: &'a ExactDeviceRequest) -> Self {
         Self {
-            class: &one.device_class_name,
-            mode: one.allocation_mode.as_deref(),
-            count: one.count,
-            selectors: one.selectors.as_deref(),
-            tolerations: one.tolerations.as_deref(),
-            admin: one.admin_access == Some(true),
+            class: &spec.device_class_name,
+            mode: spec.allocation_mode.as_deref(),
+            count: spec.count,
+            selectors: spec.selectors.as_deref(),
+            tolerations: spec.tolerations.as_deref(),
+            admin: spec.admin_access == Some(true),
         }
     }
 
-    fn alternatively(one: &'a DeviceSubRequest) -> Self {
+    fn from_subrequest(spec: &'a DeviceSubRequest) -> Self {
         Self {
-            class: &one.device_class_name,
-            mode: one.allocation_mode.as_deref(),
-            count: one.count,
-            selectors: one.selectors.as_deref(),
-            tolerations: one.tolerations.as_deref(),
+            class: &spec.device_class_name,
+            mode: spec.allocation_mode.as_deref(),
+            count: spec.count,
+            selectors: spec.selectors.as_deref(),
+            tolerations: spec.tolerations.as_deref(),
             admin: false,
         }
     }
 
-    /// What satisfies it; nothing without its class.
-    fn choice(self, name: String, request: &'a str, claim: &ResourceClaim, devices: &'a Devices) -> Option<Choice<'a>> {
+    /// Resolves the class and compiles the selectors. Returns `None` if the class does not exist.
+    fn resolve(
+        self,
+        name: String,
+        request: &'a str,
+        claim: &ResourceClaim,
+        devices: &'a Devices,
+    ) -> Option<Alternative<'a>> {
         let class = devices.classes.get(self.class)?;
         let mut selectors =
             compile(&format!("class {}", self.class), class.spec.selectors.as_deref().unwrap_or_default());
         selectors.extend(compile(&format!("claim {}", key_of(claim)), self.selectors.unwrap_or_default()));
         let count = usize::try_from(self.count.unwrap_or(1)).unwrap_or(usize::MAX);
-        Some(Choice {
+        Some(Alternative {
             name,
             request,
             class,
@@ -184,24 +194,24 @@ impl<'a> Asked<'a> {
     }
 }
 
-/// `namespace/name`.
+/// Returns `namespace/name`.
 pub fn key_of(claim: &ResourceClaim) -> String {
     let part = |part: &Option<String>| part.clone().unwrap_or_default();
     format!("{}/{}", part(&claim.metadata.namespace), part(&claim.metadata.name))
 }
 
-fn compile(whose: &str, selectors: &[DeviceSelector]) -> Vec<Selector> {
+fn compile(owner: &str, selectors: &[DeviceSelector]) -> Vec<Selector> {
     let environment = cel::device::environment();
     let expressions = selectors.iter().map(|selector| selector.cel.as_ref().map_or("", |cel| &cel.expression));
     let compiled = expressions.enumerate().map(|(index, expression)| Selector {
-        origin: format!("{whose}: selector #{index}"),
+        origin: format!("{owner}: selector #{index}"),
         program: Program::compile(expression, &environment),
     });
     compiled.collect()
 }
 
-/// All pools, by driver and name.
-fn pools<'a>(devices: &'a Devices, used: &HashSet<Id<'a>>) -> Vec<Pool<'a>> {
+/// Groups the ResourceSlices into pools, sorted by driver and name.
+fn pools<'a>(devices: &'a Devices, used: &HashSet<DeviceId<'a>>) -> Vec<Pool<'a>> {
     let mut pools: BTreeMap<(&str, &str), Vec<&ResourceSlice>> = BTreeMap::new();
     for slice in devices.slices.values() {
         let slices = pools.entry((&slice.spec.driver, &slice.spec.pool.name)).or_default();
@@ -213,19 +223,19 @@ fn pools<'a>(devices: &'a Devices, used: &HashSet<Id<'a>>) -> Vec<Pool<'a>> {
             slices.push(slice);
         }
     }
-    pools.into_iter().map(|((driver, name), slices)| Pool::read(driver, name, slices, used)).collect()
+    pools.into_iter().map(|((driver, name), slices)| Pool::new(driver, name, slices, used)).collect()
 }
 
 impl<'a> Pool<'a> {
-    fn read(driver: &'a str, name: &'a str, mut slices: Vec<&'a ResourceSlice>, used: &HashSet<Id<'a>>) -> Self {
+    fn new(driver: &'a str, name: &'a str, mut slices: Vec<&'a ResourceSlice>, used: &HashSet<DeviceId<'a>>) -> Self {
         slices.sort_by_key(|slice| &slice.metadata.name);
-        let wanted = slices.first().map_or(0, |slice| slice.spec.pool.resource_slice_count);
-        let is_complete = i64::try_from(slices.len()).is_ok_and(|count| count == wanted);
+        let expected = slices.first().map_or(0, |slice| slice.spec.pool.resource_slice_count);
+        let is_complete = i64::try_from(slices.len()).is_ok_and(|count| count == expected);
         let sets = slices.iter().copied().flat_map(|slice| slice.spec.shared_counters.iter().flatten());
         let counters = sets.flat_map(|set| {
             set.counters
                 .iter()
-                .map(move |(counter, value)| ((set.name.as_str(), counter.as_str()), amount(&value.value.0)))
+                .map(move |(counter, value)| ((set.name.as_str(), counter.as_str()), parse_quantity(&value.value.0)))
         });
         let counters = counters.collect();
         let mut pool = Self { driver, name, slices, is_complete, is_valid: true, counters };
@@ -244,14 +254,15 @@ impl<'a> Pool<'a> {
     }
 }
 
-/// What a device uses up of what its pool shares.
-pub fn consumed(device: &Device) -> impl Iterator<Item = ((&str, &str), Amount)> {
+/// Returns the shared counters that a device consumes.
+pub fn consumed(device: &Device) -> impl Iterator<Item = ((&str, &str), Quantity)> {
     device.consumes_counters.iter().flatten().flat_map(|set| {
         let counters = set.counters.iter();
-        counters.map(move |(counter, value)| ((set.counter_set.as_str(), counter.as_str()), amount(&value.value.0)))
+        counters
+            .map(move |(counter, value)| ((set.counter_set.as_str(), counter.as_str()), parse_quantity(&value.value.0)))
     })
 }
 
-fn amount(text: &str) -> Amount {
-    text.parse().unwrap_or_else(|_| Amount::zero())
+fn parse_quantity(text: &str) -> Quantity {
+    text.parse().unwrap_or_else(|_| Quantity::zero())
 }

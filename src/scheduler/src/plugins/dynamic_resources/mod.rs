@@ -1,8 +1,7 @@
-//! Devices: a pod waits until its claims are there, and runs where their devices are or can be had.
+//! The DynamicResources plugin (DRA): a Pod waits for its ResourceClaims and runs where their devices are available.
 //!
-//! What the claims ask for is read once in a pod's turn (`demand`); for each node, a search tries the devices that are
-//! reached from there until every claim has its own (`search`). What was found is written into the claims before the pod is
-//! bound.
+//! `demand` parses the claims once per scheduling cycle. For each node, `search` looks for accessible devices that
+//! satisfy all of them. The allocation is written to the claims before the Pod is bound.
 
 mod demand;
 mod search;
@@ -13,33 +12,33 @@ use component_helpers::labels::node_matches;
 use k8s_openapi::api::resource::v1::{AllocationResult, DeviceClass, ResourceClaim, ResourceSlice};
 
 pub use self::demand::Demand;
-use super::Refusal;
+use super::Rejection;
 use crate::{cache::NodeInfo, framework::Cycle, pod::PodInfo};
 
-/// So many may use a claim at once.
+/// Maximum number of consumers in a claim's `status.reservedFor`.
 const RESERVED_MAX: usize = 256;
 
-/// Claims of devices, and the devices.
+/// The cached DRA objects.
 #[derive(Debug, Default)]
 pub struct Devices {
-    /// Claims by namespace and name.
+    /// ResourceClaims by namespace and name.
     pub claims: HashMap<(String, String), ResourceClaim>,
-    /// Classes by name.
+    /// DeviceClasses by name.
     pub classes: HashMap<String, DeviceClass>,
-    /// What drivers offer, by the slice's name.
+    /// ResourceSlices by name.
     pub slices: HashMap<String, ResourceSlice>,
-    /// What was decided and is yet to be seen in the claims, by the claim's uid, with the uid of the pod that it is for.
-    pub decided: HashMap<String, (String, AllocationResult)>,
+    /// In-flight allocations not yet observed in their claims, by claim UID, with the UID of the Pod.
+    pub assumed: HashMap<String, (String, AllocationResult)>,
 }
 
-/// What becomes of a claim before its pod is bound.
+/// An update to a ResourceClaim that must be written before its Pod is bound.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Reservation {
-    /// The claim's name.
+    /// The claim name.
     pub claim: String,
-    /// Its uid.
+    /// The claim UID, to detect a re-created claim.
     pub uid: String,
-    /// What it is given, unless it has something already.
+    /// The new allocation, or `None` if the claim is already allocated.
     pub allocation: Option<AllocationResult>,
 }
 
@@ -48,26 +47,26 @@ impl Devices {
         self.claims.get(&(pod.namespace.clone(), name.to_owned()))
     }
 
-    /// Takes in what a claim says now.
+    /// Adds or updates a claim, and drops its in-flight allocation once the claim is allocated.
     pub fn set_claim(&mut self, key: (String, String), claim: ResourceClaim) {
         if allocation(&claim).is_some() {
-            self.decided.remove(uid(&claim));
+            self.assumed.remove(uid(&claim));
         }
         self.claims.insert(key, claim);
     }
 
-    /// Remembers what was decided for a pod until its claims say so.
-    pub fn decide(&mut self, pod: &str, reservations: &[Reservation]) {
+    /// Records a Pod's allocations as in flight until the claims reflect them.
+    pub fn assume(&mut self, pod: &str, reservations: &[Reservation]) {
         for reservation in reservations {
             if let Some(allocation) = &reservation.allocation {
-                self.decided.insert(reservation.uid.clone(), (pod.to_owned(), allocation.clone()));
+                self.assumed.insert(reservation.uid.clone(), (pod.to_owned(), allocation.clone()));
             }
         }
     }
 
-    /// Forgets what was decided for a pod.
+    /// Drops the in-flight allocations of a Pod.
     pub fn forget(&mut self, pod: &str) {
-        self.decided.retain(|_, (of, _)| of != pod);
+        self.assumed.retain(|_, (owner, _)| owner != pod);
     }
 }
 
@@ -88,15 +87,16 @@ fn consumers(claim: &ResourceClaim) -> impl Iterator<Item = &str> {
     reserved.iter().map(|consumer| consumer.uid.as_str())
 }
 
-/// The names of a pod's claims; `None` while one is yet to be made from its template.
+/// Returns the names of a Pod's claims, or `None` if one has yet to be created from its template.
 fn names(pod: &PodInfo) -> Option<Vec<&str>> {
-    let wanted = pod.pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
-    let made = pod.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
+    let requested = pod.pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref()).unwrap_or_default();
+    let statuses =
+        pod.pod.status.as_ref().and_then(|status| status.resource_claim_statuses.as_deref()).unwrap_or_default();
     let mut names = Vec::new();
-    for claim in wanted {
-        match (&claim.resource_claim_name, made.iter().find(|status| status.name == claim.name)) {
+    for claim in requested {
+        match (&claim.resource_claim_name, statuses.iter().find(|status| status.name == claim.name)) {
             (Some(name), _) => names.push(name.as_str()),
-            // No name: none is needed.
+            // A status without a name means that no claim is needed.
             (None, Some(status)) => names.extend(status.resource_claim_name.as_deref()),
             (None, None) => return None,
         }
@@ -104,14 +104,14 @@ fn names(pod: &PodInfo) -> Option<Vec<&str>> {
     Some(names)
 }
 
-/// Whether all claims of a pod are there, and stay.
-pub fn are_there(pod: &PodInfo, devices: &Devices) -> bool {
-    let stays = |name: &str| devices.claim(pod, name).is_some_and(|claim| claim.metadata.deletion_timestamp.is_none());
-    names(pod).is_some_and(|names| names.into_iter().all(stays))
+/// Returns whether all of a Pod's claims exist and none is being deleted.
+pub fn claims_exist(pod: &PodInfo, devices: &Devices) -> bool {
+    let exists = |name: &str| devices.claim(pod, name).is_some_and(|claim| claim.metadata.deletion_timestamp.is_none());
+    names(pod).is_some_and(|names| names.into_iter().all(exists))
 }
 
-/// Why no node at all can take the pod.
-pub fn before(pod: &PodInfo, devices: &Devices) -> Option<String> {
+/// Returns the reason, if any, that the Pod's claims rule out every node.
+pub fn pre_filter(pod: &PodInfo, devices: &Devices) -> Option<String> {
     for name in names(pod).unwrap_or_default() {
         let Some(claim) = devices.claim(pod, name) else {
             return Some(format!("resourceclaim.resource.k8s.io {name:?} not found"));
@@ -125,7 +125,7 @@ pub fn before(pod: &PodInfo, devices: &Devices) -> Option<String> {
             }
             continue;
         }
-        if devices.decided.contains_key(uid(claim)) {
+        if devices.assumed.contains_key(uid(claim)) {
             return Some(format!("resource claim {}/{name} is in the process of being allocated", pod.namespace));
         }
         if let Some((request, class)) = demand::classes(claim).find(|(_, class)| !devices.classes.contains_key(*class))
@@ -136,20 +136,20 @@ pub fn before(pod: &PodInfo, devices: &Devices) -> Option<String> {
     None
 }
 
-/// Refuses nodes from which the devices of the pod's claims are not reached, or cannot be had.
-pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Refusal> {
+/// Rejects nodes that cannot access the allocated devices or satisfy the unallocated claims.
+pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     plan(cycle, node).map(drop)
 }
 
-/// What has to be written into the pod's claims so that it can run on `node`.
+/// Returns the claim updates needed to run the Pod on `node`.
 ///
 /// # Errors
-/// Why it cannot.
-pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Reservation>, Refusal> {
+/// Returns the rejection if the claims cannot be satisfied there.
+pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Reservation>, Rejection> {
     let Some(demand) = &cycle.devices else { return Ok(Vec::new()) };
-    let mut found = search::allocate(demand, node)?.into_iter();
-    if demand.allocated.iter().any(|claim| !is_reached(claim, node)) {
-        return Err(Refusal::unresolvable("resourceclaim not available on the node"));
+    let mut allocations = search::allocate(demand, node)?.into_iter();
+    if demand.allocated.iter().any(|claim| !is_accessible(claim, node)) {
+        return Err(Rejection::unresolvable("resourceclaim not available on the node"));
     }
     let reservation = |claim: &ResourceClaim, allocation| Reservation {
         claim: claim.metadata.name.clone().unwrap_or_default(),
@@ -158,21 +158,21 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Reservation>, Refu
     };
     let shared = demand.allocated.iter().filter(|claim| !is_reserved(claim, cycle.pod));
     let mut reservations: Vec<_> = shared.map(|claim| reservation(claim, None)).collect();
-    reservations.extend(demand.claims.iter().map(|wanted| reservation(wanted.claim, found.next())));
+    reservations.extend(demand.claims.iter().map(|requested| reservation(requested.claim, allocations.next())));
     Ok(reservations)
 }
 
-fn is_reached(claim: &ResourceClaim, node: &NodeInfo) -> bool {
+fn is_accessible(claim: &ResourceClaim, node: &NodeInfo) -> bool {
     let selector = allocation(claim).and_then(|allocation| allocation.node_selector.as_ref());
     selector.is_none_or(|selector| node_matches(selector, &node.name, &node.labels))
 }
 
-/// A claim of the pod whose devices are out of reach and that nobody else uses: others may do when it lets them go.
-pub fn to_release(cycle: &Cycle<'_>) -> Option<String> {
+/// Returns a claim worth deallocating: no other Pod uses it, and some node cannot access its devices.
+pub fn claim_to_deallocate(cycle: &Cycle<'_>) -> Option<String> {
     let demand = cycle.devices.as_ref()?;
     let unused = |claim: &&&ResourceClaim| consumers(claim).all(|uid| uid == cycle.pod.uid);
-    let useless = |claim: &&&ResourceClaim| cycle.nodes.iter().any(|node| !is_reached(claim, node));
-    demand.allocated.iter().filter(unused).find(useless)?.metadata.name.clone()
+    let inaccessible = |claim: &&&ResourceClaim| cycle.nodes.iter().any(|node| !is_accessible(claim, node));
+    demand.allocated.iter().filter(unused).find(inaccessible)?.metadata.name.clone()
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
         PodInfo::new(Arc::new(from_value(pod).unwrap()))
     }
 
-    /// Nodes `a` and `b` with a slice each.
+    /// Builds nodes `a` and `b` with one ResourceSlice each.
     fn cluster(a: &Value, b: &Value) -> Cache {
         let mut cache = Cache::default();
         for (name, devices) in [("a", a), ("b", b)] {
@@ -212,47 +212,47 @@ mod tests {
         cache.devices.set_claim(("n".into(), name.into()), from_value(claim).unwrap());
     }
 
-    /// The devices of each claim on a node, or why there are none.
-    fn given(cache: &Cache, pod: &PodInfo, node: &str) -> Result<Vec<Vec<String>>, Vec<String>> {
+    /// Returns the devices allocated to each claim on `node`, or the rejection reasons.
+    fn allocate_on(cache: &Cache, pod: &PodInfo, node: &str) -> Result<Vec<Vec<String>>, Vec<String>> {
         let cycle = Cycle::new(pod, cache, cache.nodes().collect());
         let devices = |reservation: Reservation| {
             let devices = reservation.allocation.and_then(|allocation| allocation.devices?.results).unwrap_or_default();
             devices.into_iter().map(|result| format!("{}={}", result.request, result.device)).collect()
         };
-        let plan = plan(&cycle, cache.node(node).unwrap()).map_err(|refusal| refusal.reasons)?;
+        let plan = plan(&cycle, cache.node(node).unwrap()).map_err(|rejection| rejection.reasons)?;
         Ok(plan.into_iter().map(devices).collect())
     }
 
-    fn exactly(more: &Value) -> Value {
+    fn exactly(overrides: &Value) -> Value {
         let mut exactly = json!({"deviceClassName": "k", "allocationMode": "ExactCount", "count": 1});
-        exactly.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        exactly.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         exactly
     }
 
     #[test]
-    fn devices_are_chosen_by_expression_and_count() {
+    fn devices_are_selected_by_cel_and_count() {
         let model = |name: &str, model: &str| json!({"name": name, "attributes": {"model": {"string": model}}});
         let mut cache = cluster(&json!([model("d0", "small")]), &json!([model("d0", "small"), model("d1", "big")]));
         let big = json!([{"cel": {"expression": "device.attributes['d.test'].model == 'big'"}}]);
         claim(&mut cache, "one", json!({"requests": [{"name": "r", "exactly": exactly(&json!({"selectors": big}))}]}));
         claim(&mut cache, "two", json!({"requests": [{"name": "r", "exactly": exactly(&json!({"count": 2}))}]}));
         let none = Err(vec!["cannot allocate all claims".to_owned()]);
-        assert_eq!(given(&cache, &pod(&["one"]), "a"), none);
-        assert_eq!(given(&cache, &pod(&["one"]), "b"), Ok(vec![vec!["r=d1".to_owned()]]));
-        assert_eq!(given(&cache, &pod(&["two"]), "b"), Ok(vec![vec!["r=d0".to_owned(), "r=d1".to_owned()]]));
-        assert_eq!(given(&cache, &pod(&["one", "two"]), "b"), none, "no device is had twice");
+        assert_eq!(allocate_on(&cache, &pod(&["one"]), "a"), none);
+        assert_eq!(allocate_on(&cache, &pod(&["one"]), "b"), Ok(vec![vec!["r=d1".to_owned()]]));
+        assert_eq!(allocate_on(&cache, &pod(&["two"]), "b"), Ok(vec![vec!["r=d0".to_owned(), "r=d1".to_owned()]]));
+        assert_eq!(allocate_on(&cache, &pod(&["one", "two"]), "b"), none, "a device is allocated only once");
     }
 
     #[test]
-    fn constraints_alternatives_and_all_that_there_are() {
+    fn constraints_subrequests_and_all_mode_are_honored() {
         let on = |name: &str, socket: i64| json!({"name": name, "attributes": {"socket": {"int": socket}}});
         let mut cache = cluster(&json!([on("d0", 0), on("d1", 1), on("d2", 1)]), &json!([]));
-        let request = |name: &str, more: Value| json!({"name": name, "exactly": exactly(&more)});
+        let request = |name: &str, overrides: Value| json!({"name": name, "exactly": exactly(&overrides)});
         let pair = [request("r", json!({})), request("s", json!({}))];
         let same = json!([{"matchAttribute": "d.test/socket"}]);
         claim(&mut cache, "same", json!({"requests": pair, "constraints": same}));
         let together = Ok(vec![vec!["r=d1".to_owned(), "s=d2".to_owned()]]);
-        assert_eq!(given(&cache, &pod(&["same"]), "a"), together);
+        assert_eq!(allocate_on(&cache, &pod(&["same"]), "a"), together);
         let sub = |name: &str, count: i64| {
             let mut sub = exactly(&json!({"count": count}));
             sub["name"] = name.into();
@@ -260,15 +260,15 @@ mod tests {
         };
         let either = json!([{"name": "r", "firstAvailable": [sub("many", 9), sub("few", 1)]}]);
         claim(&mut cache, "either", json!({"requests": either}));
-        assert_eq!(given(&cache, &pod(&["either"]), "a"), Ok(vec![vec!["r/few=d0".to_owned()]]));
+        assert_eq!(allocate_on(&cache, &pod(&["either"]), "a"), Ok(vec![vec!["r/few=d0".to_owned()]]));
         let all = json!({"deviceClassName": "k", "allocationMode": "All"});
         claim(&mut cache, "all", json!({"requests": [{"name": "r", "exactly": all}]}));
-        assert_eq!(given(&cache, &pod(&["all"]), "a").map(|all| all[0].len()), Ok(3));
-        assert!(given(&cache, &pod(&["all"]), "b").is_err(), "all of nothing is nothing");
+        assert_eq!(allocate_on(&cache, &pod(&["all"]), "a").map(|all| all[0].len()), Ok(3));
+        assert!(allocate_on(&cache, &pod(&["all"]), "b").is_err(), "mode All needs at least one device");
     }
 
     #[test]
-    fn taints_have_to_be_tolerated_and_parts_to_be_left() {
+    fn device_taints_and_shared_counters_limit_allocation() {
         let taint = json!([{"key": "broken", "effect": "NoSchedule"}]);
         let half = |name: &str| {
             let uses = json!([{"counterSet": "card", "counters": {"memory": {"value": "20Gi"}}}]);
@@ -282,56 +282,56 @@ mod tests {
         let slice = json!({"metadata": {"name": "c"}, "spec": spec});
         cache.devices.slices.insert("c".into(), from_value(slice).unwrap());
         cache.devices.slices.get_mut("b").unwrap().spec.pool.resource_slice_count = 2;
-        let request = |more: Value| json!({"requests": [{"name": "r", "exactly": exactly(&more)}]});
+        let request = |overrides: Value| json!({"requests": [{"name": "r", "exactly": exactly(&overrides)}]});
         claim(&mut cache, "plain", request(json!({})));
         claim(&mut cache, "brave", request(json!({"tolerations": [{"key": "broken", "operator": "Exists"}]})));
-        assert!(given(&cache, &pod(&["plain"]), "a").is_err());
-        assert!(given(&cache, &pod(&["brave"]), "a").is_ok());
+        assert!(allocate_on(&cache, &pod(&["plain"]), "a").is_err());
+        assert!(allocate_on(&cache, &pod(&["brave"]), "a").is_ok());
         claim(&mut cache, "two", request(json!({"count": 2})));
         claim(&mut cache, "three", request(json!({"count": 3})));
-        assert!(given(&cache, &pod(&["two"]), "b").is_ok());
-        assert!(given(&cache, &pod(&["three"]), "b").is_err(), "the card has memory for two");
+        assert!(allocate_on(&cache, &pod(&["two"]), "b").is_ok());
+        assert!(allocate_on(&cache, &pod(&["three"]), "b").is_err(), "the card has memory for two");
     }
 
     #[test]
-    fn what_has_been_given_is_kept_and_what_was_decided_counts() {
+    fn in_flight_and_persisted_allocations_are_respected() {
         let mut cache = cluster(&json!([{"name": "d0"}]), &json!([{"name": "d0"}]));
         let one = json!({"requests": [{"name": "r", "exactly": exactly(&json!({}))}]});
         claim(&mut cache, "c", one.clone());
         claim(&mut cache, "other", one);
         let pod = pod(&["c"]);
-        assert_eq!(before(&pod, &cache.devices), None);
+        assert_eq!(pre_filter(&pod, &cache.devices), None);
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         let reservations = plan(&cycle, cache.node("b").unwrap()).unwrap();
-        cache.devices.decide("another", &reservations);
-        let why = before(&pod, &cache.devices);
-        assert_eq!(why.as_deref(), Some("resource claim n/c is in the process of being allocated"));
+        cache.devices.assume("another", &reservations);
+        let reason = pre_filter(&pod, &cache.devices);
+        assert_eq!(reason.as_deref(), Some("resource claim n/c is in the process of being allocated"));
         let other = self::pod(&["other"]);
-        assert!(given(&cache, &other, "a").is_ok() && given(&cache, &other, "b").is_err());
+        assert!(allocate_on(&cache, &other, "a").is_ok() && allocate_on(&cache, &other, "b").is_err());
         let mut claim = cache.devices.claims[&("n".to_owned(), "c".to_owned())].clone();
         claim.status.get_or_insert_default().allocation.clone_from(&reservations[0].allocation);
         cache.devices.set_claim(("n".into(), "c".into()), claim);
-        assert!(cache.devices.decided.is_empty());
-        assert_eq!(given(&cache, &pod, "b"), Ok(vec![Vec::new()]), "it is only reserved");
-        assert_eq!(given(&cache, &pod, "a"), Err(vec!["resourceclaim not available on the node".to_owned()]));
+        assert!(cache.devices.assumed.is_empty());
+        assert_eq!(allocate_on(&cache, &pod, "b"), Ok(vec![Vec::new()]), "an allocated claim only needs a reservation");
+        assert_eq!(allocate_on(&cache, &pod, "a"), Err(vec!["resourceclaim not available on the node".to_owned()]));
     }
 
     #[test]
-    fn a_missing_class_is_said_and_a_mistake_stops_everything() {
+    fn cel_error_and_missing_class_are_reported() {
         let mut cache = cluster(&json!([{"name": "d0"}]), &json!([]));
         let wrong = json!([{"cel": {"expression": "device.attributes['d.test'].model == 'big'"}}]);
         claim(&mut cache, "c", json!({"requests": [{"name": "r", "exactly": exactly(&json!({"selectors": wrong}))}]}));
         let pod = pod(&["c"]);
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
-        let refusal = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
-        assert!(refusal.is_failure);
+        let rejection = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
+        assert!(rejection.is_failure);
         assert_eq!(
-            refusal.reasons,
+            rejection.reasons,
             ["running \"DynamicResources\" filter plugin: claim n/c: selector #0 on device d.test/a/d0: \
               CEL runtime error: no such key: model"]
         );
         drop(cycle);
         cache.devices.classes.clear();
-        assert_eq!(before(&pod, &cache.devices).as_deref(), Some("request r: device class k does not exist"));
+        assert_eq!(pre_filter(&pod, &cache.devices).as_deref(), Some("request r: device class k does not exist"));
     }
 }

@@ -1,7 +1,7 @@
-//! Finds devices for all claims of a pod on one node: one after the other is tried, and given back when it leads nowhere.
+//! The device allocator: a backtracking search that satisfies all of a Pod's claims on one node.
 //!
-//! The first complete answer is taken. Devices are tried in the order in which drivers offer them, and within a request each set
-//! of them only once, whatever its order.
+//! The first complete solution wins. Devices are tried in the order that drivers publish them, and each combination is
+//! tried only once per request.
 
 use std::{
     cell::OnceCell,
@@ -19,19 +19,19 @@ use k8s_openapi::api::{
 };
 use serde_json::json;
 
-use super::demand::{Choice, Demand, Id, Pool, Wanted, consumed, key_of};
-use crate::{cache::NodeInfo, plugins::Refusal};
+use super::demand::{Alternative, Demand, DeviceId, PendingClaim, Pool, consumed, key_of};
+use crate::{cache::NodeInfo, plugins::Rejection};
 
-/// A claim is given no more devices than these.
+/// Maximum number of devices allocated to one claim.
 const DEVICES_MAX: usize = 32;
-/// So many devices are looked at before a node is given up: many that are alike can be combined in endless ways.
+/// Maximum search steps per node. Many similar devices would otherwise cause a combinatorial explosion.
 const STEPS_MAX: usize = 100_000;
 
-/// Devices for each claim that has none.
+/// Returns an allocation for each unallocated claim.
 ///
 /// # Errors
-/// Why there are none on this node; a failure when a claim or class makes no sense.
-pub fn allocate(demand: &Demand<'_>, node: &NodeInfo) -> Result<Vec<AllocationResult>, Refusal> {
+/// Returns a rejection if the node cannot satisfy the claims, marked as a failure if a claim or class is invalid.
+pub fn allocate(demand: &Demand<'_>, node: &NodeInfo) -> Result<Vec<AllocationResult>, Rejection> {
     if demand.claims.is_empty() {
         return Ok(Vec::new());
     }
@@ -40,82 +40,82 @@ pub fn allocate(demand: &Demand<'_>, node: &NodeInfo) -> Result<Vec<AllocationRe
         return Ok((0..demand.claims.len()).map(|claim| search.result(claim)).collect());
     }
     let invalid = search.pools.iter().any(|pool| !pool.is_valid);
-    Err(Refusal::unresolvable(if invalid {
+    Err(Rejection::unresolvable(if invalid {
         "invalid resource pools were encountered"
     } else {
         "cannot allocate all claims"
     }))
 }
 
-/// A device that is reached from the node.
-struct Offer<'d> {
-    id: Id<'d>,
+/// A device that is accessible from the node.
+struct Candidate<'d> {
+    id: DeviceId<'d>,
     device: &'d Device,
     slice: &'d ResourceSlice,
     pool: &'d Pool<'d>,
-    /// As expressions see it.
+    /// The CEL representation of the device, built on first use.
     value: OnceCell<Value>,
 }
 
-/// Which claim, which of its requests, which of the alternatives.
-type Place = (usize, usize, usize);
+/// The indices of a claim, a request in it, and an alternative of that request.
+type RequestIndex = (usize, usize, usize);
 
 struct Search<'d> {
     demand: &'d Demand<'d>,
     node: &'d NodeInfo,
     pools: Vec<&'d Pool<'d>>,
-    offers: Vec<Offer<'d>>,
-    /// What is taken so far, and for whom.
-    taken: Vec<(Place, usize)>,
-    matching: HashMap<(Place, usize), bool>,
+    candidates: Vec<Candidate<'d>>,
+    /// The partial solution: each request with an index into `candidates`.
+    allocated: Vec<(RequestIndex, usize)>,
+    matching: HashMap<(RequestIndex, usize), bool>,
     steps: usize,
 }
 
 impl<'d> Search<'d> {
     fn new(demand: &'d Demand<'_>, node: &'d NodeInfo) -> Self {
-        let (mut pools, mut offers) = (Vec::new(), Vec::new());
+        let (mut pools, mut candidates) = (Vec::new(), Vec::new());
         for pool in &demand.pools {
-            let reached = pool.slices.iter().copied().flat_map(|slice| {
+            let accessible = pool.slices.iter().copied().flat_map(|slice| {
                 let devices = slice.spec.devices.iter().flatten();
-                devices.filter(move |device| reaches(slice, device, node)).map(move |device| (slice, device))
+                devices.filter(move |device| is_accessible(slice, device, node)).map(move |device| (slice, device))
             });
-            let before = offers.len();
-            offers.extend(reached.map(|(slice, device)| Offer {
+            let before = candidates.len();
+            candidates.extend(accessible.map(|(slice, device)| Candidate {
                 id: (pool.driver, pool.name, device.name.as_str()),
                 device,
                 slice,
                 pool,
                 value: OnceCell::new(),
             }));
-            if offers.len() > before {
+            if candidates.len() > before {
                 pools.push(pool);
             }
             if !pool.is_complete || !pool.is_valid {
-                offers.truncate(before);
+                candidates.truncate(before);
             }
         }
-        // Several claims cannot share a device yet, and nobody waits for one to be made ready.
-        offers.retain(|offer| {
-            offer.device.allow_multiple_allocations != Some(true)
-                && offer.device.binding_conditions.as_ref().is_none_or(Vec::is_empty)
+        // Consumable capacity and binding conditions are not supported yet.
+        candidates.retain(|candidate| {
+            candidate.device.allow_multiple_allocations != Some(true)
+                && candidate.device.binding_conditions.as_ref().is_none_or(Vec::is_empty)
         });
-        Self { demand, node, pools, offers, taken: Vec::new(), matching: HashMap::new(), steps: 0 }
+        Self { demand, node, pools, candidates, allocated: Vec::new(), matching: HashMap::new(), steps: 0 }
     }
 
-    fn choice(&self, (claim, request, alternative): Place) -> &'d Choice<'d> {
+    fn choice(&self, (claim, request, alternative): RequestIndex) -> &'d Alternative<'d> {
         &self.demand.claims[claim].requests[request][alternative]
     }
 
-    /// Satisfies this request and all that follow.
-    fn request(&mut self, claim: usize, request: usize) -> Result<bool, Refusal> {
+    /// Tries to satisfy this request and all following ones.
+    fn request(&mut self, claim: usize, request: usize) -> Result<bool, Rejection> {
         let demand = self.demand;
-        let Some(wanted) = demand.claims.get(claim) else { return Ok(true) };
-        let Some(choices) = wanted.requests.get(request) else { return self.request(claim + 1, 0) };
+        let Some(pending) = demand.claims.get(claim) else { return Ok(true) };
+        let Some(choices) = pending.requests.get(request) else { return self.request(claim + 1, 0) };
         for (alternative, choice) in choices.iter().enumerate() {
-            let place = (claim, request, alternative);
+            let index = (claim, request, alternative);
             let done = match choice.count {
-                Some(count) => self.some(place, count, 0)?,
-                None => self.all(place)?,
+                Some(count) => self.allocate_count(index, count, 0)?,
+                None => self.allocate_all(index)?,
             };
             if done {
                 return Ok(true);
@@ -124,141 +124,143 @@ impl<'d> Search<'d> {
         Ok(false)
     }
 
-    /// Takes `left` more devices, of those from `from` on.
-    fn some(&mut self, place: Place, left: usize, from: usize) -> Result<bool, Refusal> {
-        if left == 0 {
-            return self.request(place.0, place.1 + 1);
+    /// Allocates `remaining` more devices from the candidates at or after `from`, then continues with the next request.
+    fn allocate_count(&mut self, index: RequestIndex, remaining: usize, from: usize) -> Result<bool, Rejection> {
+        if remaining == 0 {
+            return self.request(index.0, index.1 + 1);
         }
-        if self.given(place.0).count().saturating_add(left) > DEVICES_MAX {
+        if self.allocated_to(index.0).count().saturating_add(remaining) > DEVICES_MAX {
             return Ok(false);
         }
-        for at in from..self.offers.len() {
+        for position in from..self.candidates.len() {
             self.steps += 1;
             if self.steps > STEPS_MAX {
-                return Err(Refusal::unresolvable("timed out trying to allocate devices"));
+                return Err(Rejection::unresolvable("timed out trying to allocate devices"));
             }
-            let fits = self.is_free(place, at)
-                && self.matches(place, at)?
-                && self.is_usable(place, at)
-                && self.is_constrained(place, at);
+            let fits = self.is_free(index, position)
+                && self.matches(index, position)?
+                && self.is_usable(index, position)
+                && self.satisfies_constraints(index, position);
             if !fits {
                 continue;
             }
-            self.taken.push((place, at));
-            if self.some(place, left - 1, at + 1)? {
+            self.allocated.push((index, position));
+            if self.allocate_count(index, remaining - 1, position + 1)? {
                 return Ok(true);
             }
-            self.taken.pop();
+            self.allocated.pop();
         }
         Ok(false)
     }
 
-    /// Takes every device that matches; all of nothing is nothing.
-    fn all(&mut self, place: Place) -> Result<bool, Refusal> {
-        let (claim, choice) = (key_of(self.demand.claims[place.0].claim), self.choice(place));
+    /// Allocates every matching device (allocation mode `All`). At least one must match.
+    fn allocate_all(&mut self, index: RequestIndex) -> Result<bool, Rejection> {
+        let (claim, choice) = (key_of(self.demand.claims[index.0].claim), self.choice(index));
         let request = &choice.name;
         if let Some(pool) = self.pools.iter().find(|pool| !pool.is_complete || !pool.is_valid) {
-            let why = if pool.is_complete { "invalid" } else { "being updated" };
+            let reason = if pool.is_complete { "invalid" } else { "being updated" };
             return Err(failure(format!(
-                "claim {claim}, request {request}: asks for all devices, but resource pool {}/{} is currently {why}",
+                "claim {claim}, request {request}: asks for all devices, but resource pool {}/{} is currently {reason}",
                 pool.driver, pool.name
             )));
         }
-        let mut wanted = Vec::new();
-        for at in 0..self.offers.len() {
-            if self.matches(place, at)? {
-                wanted.push(at);
+        let mut matching = Vec::new();
+        for position in 0..self.candidates.len() {
+            if self.matches(index, position)? {
+                matching.push(position);
             }
         }
-        let before = self.taken.len();
-        if wanted.is_empty() || self.given(place.0).count() + wanted.len() > DEVICES_MAX {
+        let before = self.allocated.len();
+        if matching.is_empty() || self.allocated_to(index.0).count() + matching.len() > DEVICES_MAX {
             return Ok(false);
         }
-        for at in wanted {
-            if !self.is_free(place, at) || !self.is_usable(place, at) {
-                self.taken.truncate(before);
+        for position in matching {
+            if !self.is_free(index, position) || !self.is_usable(index, position) {
+                self.allocated.truncate(before);
                 return Ok(false);
             }
-            if !self.is_constrained(place, at) {
-                let (driver, pool, device) = self.offers[at].id;
+            if !self.satisfies_constraints(index, position) {
+                let (driver, pool, device) = self.candidates[position].id;
                 return Err(failure(format!(
                     "claim {claim}, request {request}: cannot add device {driver}/{pool}/{device} because a claim \
                      constraint would not be satisfied"
                 )));
             }
-            self.taken.push((place, at));
+            self.allocated.push((index, position));
         }
-        if self.request(place.0, place.1 + 1)? {
+        if self.request(index.0, index.1 + 1)? {
             return Ok(true);
         }
-        self.taken.truncate(before);
+        self.allocated.truncate(before);
         Ok(false)
     }
 
-    /// What a claim has been given so far.
-    fn given(&self, claim: usize) -> impl Iterator<Item = (&'d Choice<'d>, &Offer<'d>)> {
-        let own = self.taken.iter().filter(move |(place, _)| place.0 == claim);
-        own.map(|(place, at)| (self.choice(*place), &self.offers[*at]))
+    /// Returns the devices allocated to a claim so far.
+    fn allocated_to(&self, claim: usize) -> impl Iterator<Item = (&'d Alternative<'d>, &Candidate<'d>)> {
+        let own = self.allocated.iter().filter(move |(index, _)| index.0 == claim);
+        own.map(|(index, position)| (self.choice(*index), &self.candidates[*position]))
     }
 
-    /// Whether a device is nobody's; who administers it minds only its own claim.
-    fn is_free(&self, place: Place, at: usize) -> bool {
-        let admin = self.choice(place).admin;
-        let taken = self.taken.iter().any(|(by, offer)| *offer == at && (!admin || by.0 == place.0));
-        !taken && (admin || !self.demand.used.contains(&self.offers[at].id))
+    /// Returns whether a device is unallocated. An admin access request conflicts only with its own claim.
+    fn is_free(&self, index: RequestIndex, position: usize) -> bool {
+        let admin = self.choice(index).admin;
+        let allocated =
+            self.allocated.iter().any(|(by, candidate)| *candidate == position && (!admin || by.0 == index.0));
+        !allocated && (admin || !self.demand.used.contains(&self.candidates[position].id))
     }
 
-    /// Whether a device is what the request and its class ask for.
-    fn matches(&mut self, place: Place, at: usize) -> Result<bool, Refusal> {
-        if let Some(known) = self.matching.get(&(place, at)) {
+    /// Evaluates the selectors of the request and its class against a device. Results are cached.
+    fn matches(&mut self, index: RequestIndex, position: usize) -> Result<bool, Rejection> {
+        if let Some(known) = self.matching.get(&(index, position)) {
             return Ok(*known);
         }
-        let offer = &self.offers[at];
-        let (driver, pool, device) = offer.id;
-        let value = offer.value.get_or_init(|| cel::device::value(driver, &json!(offer.device)));
+        let candidate = &self.candidates[position];
+        let (driver, pool, device) = candidate.id;
+        let value = candidate.value.get_or_init(|| cel::device::value(driver, &json!(candidate.device)));
         let mut matches = true;
-        for selector in &self.choice(place).selectors {
+        for selector in &self.choice(index).selectors {
             let program = selector.program.as_ref();
-            let program = program.map_err(|why| failure(format!("{}: CEL compile error: {why}", selector.origin)))?;
-            let (found, _) = program.run(&[("device", value.clone())], PER_CALL_LIMIT);
-            let found = found.map_err(|why| {
+            let program =
+                program.map_err(|reason| failure(format!("{}: CEL compile error: {reason}", selector.origin)))?;
+            let (result, _) = program.run(&[("device", value.clone())], PER_CALL_LIMIT);
+            let result = result.map_err(|reason| {
                 let on = format!("{} on device {driver}/{pool}/{device}", selector.origin);
-                failure(format!("{on}: CEL runtime error: {why}"))
+                failure(format!("{on}: CEL runtime error: {reason}"))
             })?;
-            if !found.is_true() {
+            if !result.is_true() {
                 matches = false;
                 break;
             }
         }
-        self.matching.insert((place, at), matches);
+        self.matching.insert((index, position), matches);
         Ok(matches)
     }
 
-    /// Whether no taint keeps a device away, and enough is left of what it shares with others.
-    fn is_usable(&self, place: Place, at: usize) -> bool {
-        let (offer, tolerations) = (&self.offers[at], self.choice(place).tolerations);
-        let repels = |taint: &DeviceTaint| {
+    /// Returns whether the device's taints are tolerated and its pool has enough of the shared counters left.
+    fn is_usable(&self, index: RequestIndex, position: usize) -> bool {
+        let (candidate, tolerations) = (&self.candidates[position], self.choice(index).tolerations);
+        let is_untolerated = |taint: &DeviceTaint| {
             matches!(taint.effect.as_str(), "NoSchedule" | "NoExecute")
                 && !tolerations.iter().any(|toleration| tolerates(toleration, taint))
         };
-        if offer.device.taints.iter().flatten().any(repels) {
+        if candidate.device.taints.iter().flatten().any(is_untolerated) {
             return false;
         }
-        consumed(offer.device).all(|(counter, mut wanted)| {
-            let others = self.taken.iter().map(|(_, at)| &self.offers[*at]);
-            let beside = others.filter(|other| (other.id.0, other.id.1) == (offer.id.0, offer.id.1));
-            let taken = beside.flat_map(|other| consumed(other.device)).filter(|(other, _)| *other == counter);
-            taken.for_each(|(_, value)| wanted.add(&value));
-            offer.pool.counters.get(&counter).is_some_and(|left| *left >= wanted)
+        consumed(candidate.device).all(|(counter, mut needed)| {
+            let others = self.allocated.iter().map(|(_, position)| &self.candidates[*position]);
+            let same_pool = others.filter(|other| (other.id.0, other.id.1) == (candidate.id.0, candidate.id.1));
+            let allocated = same_pool.flat_map(|other| consumed(other.device)).filter(|(other, _)| *other == counter);
+            allocated.for_each(|(_, value)| needed.add(&value));
+            candidate.pool.counters.get(&counter).is_some_and(|left| *left >= needed)
         })
     }
 
-    /// Whether all that the claim wants between its devices still holds with this one.
-    fn is_constrained(&self, place: Place, at: usize) -> bool {
-        let (wanted, choice) = (&self.demand.claims[place.0], self.choice(place));
-        wanted.constraints.iter().all(|constraint| {
+    /// Returns whether the claim's constraints still hold with this device added.
+    fn satisfies_constraints(&self, index: RequestIndex, position: usize) -> bool {
+        let (pending, choice) = (&self.demand.claims[index.0], self.choice(index));
+        pending.constraints.iter().all(|constraint| {
             let requests = constraint.requests.as_deref().unwrap_or_default();
-            let concerns = |choice: &Choice<'_>| {
+            let applies_to = |choice: &Alternative<'_>| {
                 requests.is_empty() || requests.iter().any(|name| *name == choice.name || name == choice.request)
             };
             let (name, same) = match (&constraint.match_attribute, &constraint.distinct_attribute) {
@@ -266,22 +268,22 @@ impl<'d> Search<'d> {
                 (None, Some(name)) => (name, false),
                 (None, None) => return false,
             };
-            if !concerns(choice) {
+            if !applies_to(choice) {
                 return true;
             }
-            let Some(own) = attribute(&self.offers[at], name) else { return false };
-            let mut others = self.given(place.0).filter(|(choice, _)| concerns(choice));
-            others.all(|(_, offer)| (attribute(offer, name) == Some(own)) == same)
+            let Some(own) = attribute(&self.candidates[position], name) else { return false };
+            let mut others = self.allocated_to(index.0).filter(|(choice, _)| applies_to(choice));
+            others.all(|(_, candidate)| (attribute(candidate, name) == Some(own)) == same)
         })
     }
 
-    /// What is written into a claim that has got what it asks for.
+    /// Builds the `status.allocation` of a satisfied claim.
     fn result(&self, claim: usize) -> AllocationResult {
-        let results = self.given(claim).map(|(choice, offer)| DeviceRequestAllocationResult {
+        let results = self.allocated_to(claim).map(|(choice, candidate)| DeviceRequestAllocationResult {
             request: choice.name.clone(),
-            driver: offer.id.0.to_owned(),
-            pool: offer.id.1.to_owned(),
-            device: offer.id.2.to_owned(),
+            driver: candidate.id.0.to_owned(),
+            pool: candidate.id.1.to_owned(),
+            device: candidate.id.2.to_owned(),
             admin_access: choice.admin.then_some(true),
             tolerations: (!choice.tolerations.is_empty()).then(|| choice.tolerations.to_vec()),
             ..DeviceRequestAllocationResult::default()
@@ -298,51 +300,51 @@ impl<'d> Search<'d> {
         }
     }
 
-    /// What drivers are told: first what the classes say, each once, then the claim.
+    /// Collects the driver configuration: that of each class once, followed by that of the claim.
     fn config(&self, claim: usize) -> Vec<DeviceAllocationConfiguration> {
-        let wanted: &Wanted<'_> = &self.demand.claims[claim];
-        let mut chosen: BTreeMap<usize, &Choice<'_>> = BTreeMap::new();
-        for (place, _) in self.taken.iter().filter(|(place, _)| place.0 == claim) {
-            chosen.insert(place.1, self.choice(*place));
+        let pending: &PendingClaim<'_> = &self.demand.claims[claim];
+        let mut chosen: BTreeMap<usize, &Alternative<'_>> = BTreeMap::new();
+        for (index, _) in self.allocated.iter().filter(|(index, _)| index.0 == claim) {
+            chosen.insert(index.1, self.choice(*index));
         }
-        let mut classes: Vec<(&Choice<'_>, Vec<String>)> = Vec::new();
+        let mut classes: Vec<(&Alternative<'_>, Vec<String>)> = Vec::new();
         for choice in chosen.values().copied() {
             match classes.iter_mut().find(|(known, _)| known.class.metadata.name == choice.class.metadata.name) {
                 Some((_, requests)) => requests.push(choice.name.clone()),
                 None => classes.push((choice, vec![choice.name.clone()])),
             }
         }
-        let general = classes.iter().flat_map(|(choice, requests)| {
+        let from_classes = classes.iter().flat_map(|(choice, requests)| {
             choice.class.spec.config.iter().flatten().map(move |config| ("FromClass", requests.clone(), &config.opaque))
         });
-        let own = wanted.claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten());
+        let own = pending.claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten());
         let own = own.map(|config| ("FromClaim", config.requests.clone().unwrap_or_default(), &config.opaque));
-        let concerns = |requests: &[String]| {
+        let applies_to = |requests: &[String]| {
             let names =
-                |choice: &Choice<'_>| requests.iter().any(|name| *name == choice.name || name == choice.request);
+                |choice: &Alternative<'_>| requests.iter().any(|name| *name == choice.name || name == choice.request);
             requests.is_empty() || chosen.values().any(|choice| names(choice))
         };
-        let all = general.chain(own).filter(|(_, requests, _)| concerns(requests));
+        let all = from_classes.chain(own).filter(|(_, requests, _)| applies_to(requests));
         all.map(|(source, requests, opaque)| DeviceAllocationConfiguration {
             source: source.to_owned(),
-            // None means all.
-            requests: (!requests.is_empty() && requests.len() != wanted.requests.len()).then_some(requests),
+            // `None` applies the configuration to all requests.
+            requests: (!requests.is_empty() && requests.len() != pending.requests.len()).then_some(requests),
             opaque: opaque.clone(),
         })
         .collect()
     }
 
-    /// From where a claim's devices are reached; `None` for everywhere.
+    /// Returns the selector for the nodes that can access a claim's devices, or `None` for all nodes.
     fn node_selector(&self, claim: usize) -> Option<NodeSelector> {
         let mut term = NodeSelectorTerm::default();
-        let add = |all: &mut Option<Vec<NodeSelectorRequirement>>, more: &Option<Vec<NodeSelectorRequirement>>| {
-            for requirement in more.iter().flatten() {
-                if !all.iter().flatten().any(|known| known == requirement) {
-                    all.get_or_insert_default().push(requirement.clone());
+        let add = |merged: &mut Option<Vec<NodeSelectorRequirement>>, extra: &Option<Vec<NodeSelectorRequirement>>| {
+            for requirement in extra.iter().flatten() {
+                if !merged.iter().flatten().any(|known| known == requirement) {
+                    merged.get_or_insert_default().push(requirement.clone());
                 }
             }
         };
-        for (_, Offer { device, slice, .. }) in self.given(claim) {
+        for (_, Candidate { device, slice, .. }) in self.allocated_to(claim) {
             let (name, selector) = if slice.spec.per_device_node_selection == Some(true) {
                 (&device.node_name, &device.node_selector)
             } else {
@@ -357,27 +359,27 @@ impl<'d> Search<'d> {
                 let term = NodeSelectorTerm { match_fields: Some(vec![only]), match_expressions: None };
                 return Some(NodeSelector { node_selector_terms: vec![term] });
             }
-            // There is one term at most.
-            if let Some(more) = selector.as_ref().and_then(|selector| selector.node_selector_terms.first()) {
-                add(&mut term.match_fields, &more.match_fields);
-                add(&mut term.match_expressions, &more.match_expressions);
+            // Validation allows at most one term.
+            if let Some(extra) = selector.as_ref().and_then(|selector| selector.node_selector_terms.first()) {
+                add(&mut term.match_fields, &extra.match_fields);
+                add(&mut term.match_expressions, &extra.match_expressions);
             }
         }
         (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
     }
 }
 
-/// Something that no other node makes right.
-fn failure(why: String) -> Refusal {
-    Refusal {
-        reasons: vec![format!("running \"DynamicResources\" filter plugin: {why}")],
+/// Builds an error that aborts the scheduling cycle, because it would occur on any node.
+fn failure(reason: String) -> Rejection {
+    Rejection {
+        reasons: vec![format!("running \"DynamicResources\" filter plugin: {reason}")],
         unresolvable: true,
         is_failure: true,
     }
 }
 
-/// Whether a device of `slice` is reached from `node`.
-fn reaches(slice: &ResourceSlice, device: &Device, node: &NodeInfo) -> bool {
+/// Returns whether a device of `slice` is accessible from `node`.
+fn is_accessible(slice: &ResourceSlice, device: &Device, node: &NodeInfo) -> bool {
     let from = |name: &Option<String>, all: Option<bool>, selector: &Option<NodeSelector>| match (name, selector) {
         (Some(name), _) => *name == node.name,
         (None, _) if all == Some(true) => true,
@@ -391,19 +393,19 @@ fn reaches(slice: &ResourceSlice, device: &Device, node: &NodeInfo) -> bool {
     }
 }
 
-/// An attribute by its full name; the driver's own ones may be written without its domain.
-fn attribute<'o>(offer: &'o Offer<'_>, name: &str) -> Option<&'o DeviceAttribute> {
-    let attributes = offer.device.attributes.as_ref()?;
-    let own = || name.strip_prefix(offer.id.0)?.strip_prefix('/');
+/// Looks up an attribute by its qualified name. A driver may omit its own domain in the slice.
+fn attribute<'o>(candidate: &'o Candidate<'_>, name: &str) -> Option<&'o DeviceAttribute> {
+    let attributes = candidate.device.attributes.as_ref()?;
+    let own = || name.strip_prefix(candidate.id.0)?.strip_prefix('/');
     attributes.get(name).or_else(|| attributes.get(own()?))
 }
 
 fn tolerates(toleration: &DeviceToleration, taint: &DeviceTaint) -> bool {
-    let is = |wanted: &Option<String>, given: &str| {
-        wanted.as_deref().is_none_or(|wanted| wanted.is_empty() || wanted == given)
+    let matches = |expected: &Option<String>, allocated_to: &str| {
+        expected.as_deref().is_none_or(|expected| expected.is_empty() || expected == allocated_to)
     };
-    is(&toleration.effect, &taint.effect)
-        && is(&toleration.key, &taint.key)
+    matches(&toleration.effect, &taint.effect)
+        && matches(&toleration.key, &taint.key)
         && (toleration.operator.as_deref() == Some("Exists")
             || toleration.value.as_deref().unwrap_or_default() == taint.value.as_deref().unwrap_or_default())
 }

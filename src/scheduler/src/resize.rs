@@ -1,5 +1,5 @@
-//! What a pod takes of its node while its containers are being resized: the most of what it asks for, was promised and
-//! has. What its node can never give does not count.
+//! Resource accounting during an in-place resize. A Pod counts with the maximum of its desired, allocated and actual
+//! requests. The desired requests of an infeasible resize are ignored.
 
 use std::{borrow::Cow, collections::BTreeMap};
 
@@ -9,10 +9,10 @@ use k8s_openapi::{
     apimachinery::pkg::api::resource::Quantity,
 };
 
-type List = BTreeMap<String, Quantity>;
+type ResourceList = BTreeMap<String, Quantity>;
 
-/// The pod's specification, whose requests are what the pod takes.
-pub fn specification(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
+/// Returns the Pod spec with its requests replaced by those that the Pod counts with.
+pub fn effective_spec(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     let spec = pod.spec.as_ref()?;
     let Some(status) = &pod.status else { return Some(Cow::Borrowed(spec)) };
     let mut conditions = status.conditions.iter().flatten();
@@ -22,10 +22,12 @@ pub fn specification(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     }
     let infeasible = conditions
         .any(|condition| condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible"));
-    let raise = |asked: &mut ResourceRequirements, promised: Option<&List>, has: Option<&ResourceRequirements>| {
-        let requests = if infeasible { List::new() } else { asked.requests.take().unwrap_or_default() };
-        let lists = [promised, has.and_then(|has| has.requests.as_ref())];
-        asked.requests = Some(lists.into_iter().flatten().fold(requests, most));
+    let raise = |desired: &mut ResourceRequirements,
+                 allocated: Option<&ResourceList>,
+                 actual: Option<&ResourceRequirements>| {
+        let requests = if infeasible { ResourceList::new() } else { desired.requests.take().unwrap_or_default() };
+        let lists = [allocated, actual.and_then(|actual| actual.requests.as_ref())];
+        desired.requests = Some(lists.into_iter().flatten().fold(requests, max_by_resource));
     };
     let mut spec = spec.clone();
     let statuses: Vec<&ContainerStatus> =
@@ -35,17 +37,18 @@ pub fn specification(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         let resources = container.resources.get_or_insert_default();
         raise(resources, status.allocated_resources.as_ref(), status.resources.as_ref());
     }
-    // What a pod as a whole was promised has its overhead in it, which is added to what is found here.
-    let has_own = spec.overhead.is_none() && spec.resources.as_ref().is_some_and(|whole| whole.requests.is_some());
-    if let Some(whole) = spec.resources.as_mut().filter(|_| has_own) {
-        raise(whole, status.allocated_resources.as_ref(), status.resources.as_ref());
+    // Pod-level `allocatedResources` includes the overhead, which the caller would add a second time.
+    let use_pod_level =
+        spec.overhead.is_none() && spec.resources.as_ref().is_some_and(|pod_level| pod_level.requests.is_some());
+    if let Some(pod_level) = spec.resources.as_mut().filter(|_| use_pod_level) {
+        raise(pod_level, status.allocated_resources.as_ref(), status.resources.as_ref());
     }
     Some(Cow::Owned(spec))
 }
 
-fn most(mut all: List, other: &List) -> List {
+fn max_by_resource(mut all: ResourceList, other: &ResourceList) -> ResourceList {
     for (name, quantity) in other {
-        if all.get(name).is_none_or(|known| amount(name, &known.0) < amount(name, &quantity.0)) {
+        if all.get(name).is_none_or(|current| amount(name, &current.0) < amount(name, &quantity.0)) {
             all.insert(name.clone(), quantity.clone());
         }
     }
@@ -60,16 +63,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_that_is_resized_takes_the_most_it_may_have() {
-        let cpu = |asked: &str, condition: serde_json::Value| {
+    fn resizing_pod_counts_with_maximum_requests() {
+        let cpu = |desired: &str, condition: serde_json::Value| {
             let requests = |cpu: &str| json!({"requests": {"cpu": cpu}});
             let status = json!({"name": "c", "allocatedResources": {"cpu": "2"}, "resources": requests("1")});
             let pod = json!({
-                "spec": {"containers": [{"name": "c", "resources": requests(asked)}]},
+                "spec": {"containers": [{"name": "c", "resources": requests(desired)}]},
                 "status": {"conditions": [condition], "containerStatuses": [status]},
             });
             let pod: Pod = from_value(pod).expect("a pod");
-            Requests::of(&specification(&pod).expect("it has one")).real.get("cpu")
+            Requests::of(&effective_spec(&pod).expect("a spec")).real.get("cpu")
         };
         let deferred = json!({"type": "PodResizePending", "status": "True", "reason": "Deferred"});
         let infeasible = json!({"type": "PodResizePending", "status": "True", "reason": "Infeasible"});
@@ -80,13 +83,13 @@ mod tests {
     }
 
     #[test]
-    fn so_does_one_that_is_resized_as_a_whole() {
+    fn pod_level_resize_counts_with_maximum_requests() {
         let pod = json!({
             "spec": {"containers": [{"name": "c"}], "resources": {"requests": {"cpu": "1"}}},
             "status": {"conditions": [{"type": "PodResizeInProgress"}], "allocatedResources": {"cpu": "1"},
                        "resources": {"requests": {"cpu": "2"}}},
         });
         let pod: Pod = from_value(pod).expect("a pod");
-        assert_eq!(Requests::of(&specification(&pod).expect("it has one")).real.get("cpu"), 2_000);
+        assert_eq!(Requests::of(&effective_spec(&pod).expect("a spec")).real.get("cpu"), 2_000);
     }
 }
