@@ -236,7 +236,7 @@ fn pods_live_as_anywhere(wasm: &str) {
     cluster.apply(&format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: wasm}}\nspec:\n  containers: [{{name: c, image: '{wasm}'}}]\n"
     ));
-    let why = "the image is a WebAssembly program, which this node's container runtime cannot run";
+    let why = "the image is a WebAssembly module, which this node's container runtime cannot run";
     // containerd keeps what it could not unpack, and tries to run it the next time.
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", "pod/wasm");
     let told = cluster.field("pod/wasm", ".status.containerStatuses[0].state.waiting.message");

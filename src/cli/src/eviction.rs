@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
-use kubelet::{EvictionSettings, ImageGcPolicy, duration};
+use kubelet::{EvictionSettings, ImageGcPolicy, parse_duration};
 
 use crate::CliError;
 
@@ -31,7 +31,7 @@ pub struct EvictionOptions {
     #[arg(long, env = "CORACLE_EVICTION_MINIMUM_RECLAIM", value_name = "SIGNAL=AMOUNT", value_delimiter = ',')]
     pub eviction_minimum_reclaim: Vec<String>,
     /// For how long the node says that it has too little after it had
-    #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", default_value = "5m", value_name = "TIME", value_parser = duration)]
+    #[arg(long, env = "CORACLE_EVICTION_PRESSURE_TRANSITION_PERIOD", default_value = "5m", value_name = "TIME", value_parser = parse_duration)]
     pub eviction_pressure_transition_period: Duration,
     /// Images that nobody uses go when so many percent of their disk are taken; 100 for never
     #[arg(long, env = "CORACLE_IMAGE_GC_HIGH_THRESHOLD", default_value_t = 85, value_name = "PERCENT")]
@@ -40,10 +40,10 @@ pub struct EvictionOptions {
     #[arg(long, env = "CORACLE_IMAGE_GC_LOW_THRESHOLD", default_value_t = 80, value_name = "PERCENT")]
     pub image_gc_low_threshold: u32,
     /// Only images that have been here for so long
-    #[arg(long, env = "CORACLE_IMAGE_MINIMUM_GC_AGE", default_value = "2m", value_name = "TIME", value_parser = duration)]
+    #[arg(long, env = "CORACLE_IMAGE_MINIMUM_GC_AGE", default_value = "2m", value_name = "TIME", value_parser = parse_duration)]
     pub image_minimum_gc_age: Duration,
     /// Images that nobody has used for so long go always; 0 for never
-    #[arg(long, env = "CORACLE_IMAGE_MAXIMUM_GC_AGE", default_value = "0", value_name = "TIME", value_parser = duration)]
+    #[arg(long, env = "CORACLE_IMAGE_MAXIMUM_GC_AGE", default_value = "0", value_name = "TIME", value_parser = parse_duration)]
     pub image_maximum_gc_age: Duration,
 }
 
@@ -67,7 +67,7 @@ impl EvictionOptions {
             age_min: self.image_minimum_gc_age,
             age_max: self.image_maximum_gc_age,
         };
-        images.check().map_err(CliError::Usage)?;
+        images.check().map_err(|error| CliError::Usage(error.to_string()))?;
         Ok((eviction, images))
     }
 }

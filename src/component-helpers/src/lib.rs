@@ -1,4 +1,4 @@
-//! Scheduling rules and constants shared by the scheduler, the kubelet and the controllers, like `k8s.io/component-helpers`.
+//! Scheduling rules and constants shared by the scheduler, kubelet and controllers, like `k8s.io/component-helpers`.
 //!
 //! The kubelet has the final say on whether a Pod runs, and controllers predict where Pods can run. All three call the
 //! same functions so that they agree on a Pod's requests and on the nodes that it fits.

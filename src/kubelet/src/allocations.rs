@@ -1,8 +1,8 @@
-//! What pods have of this node, who is taken, and who waits for more.
+//! Tracks the node resources allocated to each Pod, for admission and in-place resize.
 //!
-//! A pod that comes to this node is taken if it fits: the scheduler saw to that, unless somebody else sent it. One that asks for
-//! more while it is here (a resize) gets it when there is room, and waits otherwise. Room that others leave goes to who waits,
-//! the most important first, before anybody is told.
+//! A new Pod is admitted if it fits, which it normally does unless it bypassed the scheduler. A resize is granted if
+//! there is capacity and deferred otherwise. Freed capacity is assigned to deferred resizes in priority order before
+//! their workers are woken.
 
 use std::{
     cmp::Reverse,
@@ -23,94 +23,94 @@ use tokio::sync::watch;
 
 use crate::{
     pod::{
-        admission::Rejected,
-        predicates::{Misfit, NodeView, Others, misfits},
+        admission::AdmissionRejection,
+        predicates::{NodeView, OtherPods, PredicateFailure, check_predicates},
         preemption::pods_to_preempt,
         traits::PodExt,
     },
     status::qos_class,
 };
 
-/// Why a pod does not get what it asks for now, as the reason of its condition, and for people.
+/// The reason and message of a `PodResizePending` condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Refusal {
-    /// `Deferred`, or `Infeasible` when waiting is no use.
+pub struct ResizeRejection {
+    /// `Deferred`, or `Infeasible` if the resize can never fit this node.
     pub reason: &'static str,
-    /// What there is too little of.
+    /// Describes the insufficient resource.
     pub message: String,
 }
 
-/// What the pods of one node have.
+/// The resource allocations of all Pods on the node.
 pub struct Allocations {
-    /// What the node has, whatever the API server says.
+    /// The locally measured allocatable resources, which override those in the Node object.
     own: Resources,
     state: Mutex<State>,
-    is_known: watch::Sender<bool>,
+    node_synced: watch::Sender<bool>,
 }
 
 #[derive(Default)]
 struct State {
     node: NodeView,
-    /// By the uids of pods.
-    promised: HashMap<String, Share>,
-    /// What they have together.
+    /// Allocations by Pod UID.
+    pods: HashMap<String, PodAllocation>,
+    /// The sum of all allocations.
     used: Resources,
-    /// The most important first, then who has waited longest.
-    waiting: Vec<Waiting>,
+    /// Deferred resizes, ordered by priority, then Guaranteed QoS first, then by age.
+    deferred: Vec<DeferredResize>,
 }
 
-/// What one pod has of its node.
+/// The node resources that one Pod holds or requests.
 #[derive(Debug, Clone, Default)]
-pub struct Share {
-    /// What it asks for.
+pub struct PodAllocation {
+    /// The Pod's effective requests.
     pub requests: Resources,
-    /// The node's ports that it takes.
+    /// The host ports that the Pod binds.
     pub host_ports: BTreeSet<HostPort>,
-    /// How much it is promised of what it may use.
-    pub quality: Quality,
-    /// More is more important.
+    /// The Pod's QoS class.
+    pub qos: QosClass,
+    /// The Pod's `spec.priority`.
     pub priority: Option<i32>,
-    /// The node or the cluster does not work without it.
+    /// Whether this is a static or system-critical Pod.
     pub is_critical: bool,
 }
 
-/// How much a pod is promised of what it may use: who is promised more goes later.
+/// A QoS class. Lower classes are preempted first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
-pub enum Quality {
-    /// Nothing.
+pub enum QosClass {
+    /// No requests or limits.
     #[default]
     BestEffort,
-    /// A part.
+    /// Some requests or limits.
     Burstable,
-    /// All.
+    /// Requests equal limits.
     Guaranteed,
 }
 
-struct Waiting {
+struct DeferredResize {
     uid: String,
-    wanted: Share,
+    desired: PodAllocation,
     wake: Arc<dyn Fn() + Send + Sync>,
 }
 
-impl Waiting {
+impl DeferredResize {
     fn rank(&self) -> (Reverse<i32>, bool) {
-        (Reverse(self.wanted.priority.unwrap_or(0)), self.wanted.quality != Quality::Guaranteed)
+        (Reverse(self.desired.priority.unwrap_or(0)), self.desired.qos != QosClass::Guaranteed)
     }
 }
 
-impl Share {
-    /// What `pod` asks for.
+impl PodAllocation {
+    /// Computes the allocation that `pod` requests.
     pub fn of(pod: &Pod) -> Self {
         let spec = pod.pod_spec();
-        let quality = match qos_class(pod) {
-            "Guaranteed" => Quality::Guaranteed,
-            "Burstable" => Quality::Burstable,
-            _ => Quality::BestEffort,
+        let qos = match qos_class(pod) {
+            "Guaranteed" => QosClass::Guaranteed,
+            "Burstable" => QosClass::Burstable,
+            _ => QosClass::BestEffort,
         };
         Self {
             requests: spec.map(|spec| Requests::of(spec).real).unwrap_or_default(),
             host_ports: spec.map(HostPort::all_of).unwrap_or_default(),
-            quality,
+            qos,
             priority: spec.and_then(|spec| spec.priority),
             is_critical: pod.is_critical(),
         }
@@ -118,158 +118,156 @@ impl Share {
 }
 
 impl State {
-    fn give(&mut self, uid: &str, share: Share) {
-        self.take(uid);
-        self.used.add(&share.requests);
-        self.promised.insert(uid.to_owned(), share);
+    fn insert(&mut self, uid: &str, allocation: PodAllocation) {
+        self.remove(uid);
+        self.used.add(&allocation.requests);
+        self.pods.insert(uid.to_owned(), allocation);
     }
 
-    fn take(&mut self, uid: &str) {
-        if let Some(share) = self.promised.remove(uid) {
-            self.used.subtract(&share.requests);
+    fn remove(&mut self, uid: &str) {
+        if let Some(allocation) = self.pods.remove(uid) {
+            self.used.subtract(&allocation.requests);
         }
     }
 
-    fn judge(&self, uid: &str, wanted: &Share) -> Result<(), Refusal> {
-        let has = self.promised.get(uid);
-        let part = |name: &'static str| {
-            let has = has.map_or(0, |share| share.requests.get(name));
-            (name, wanted.requests.get(name), has, self.used.get(name) - has, self.node.allocatable.get(name))
+    fn check_resize(&self, uid: &str, desired: &PodAllocation) -> Result<(), ResizeRejection> {
+        let current = self.pods.get(uid);
+        let usage = |name: &'static str| {
+            let current = current.map_or(0, |allocation| allocation.requests.get(name));
+            (name, desired.requests.get(name), current, self.used.get(name) - current, self.node.allocatable.get(name))
         };
-        // Who wants no more of something than it has is in nobody's way.
-        let more: Vec<_> =
-            ["cpu", "memory"].map(part).into_iter().filter(|(_, wanted, has, ..)| wanted > has).collect();
-        if let Some((name, wanted, _, _, node)) = more.iter().rfind(|(_, wanted, _, _, node)| wanted > node) {
-            let message = format!("Node didn't have enough capacity: {name}, requested: {wanted}, capacity: {node}");
-            return Err(Refusal { reason: "Infeasible", message });
+        // Only resources that grow can fail to fit.
+        let growing: Vec<_> =
+            ["cpu", "memory"].map(usage).into_iter().filter(|(_, desired, current, ..)| desired > current).collect();
+        if let Some((name, desired, _, _, node)) = growing.iter().rfind(|(_, desired, _, _, node)| desired > node) {
+            let message = format!("Node didn't have enough capacity: {name}, requested: {desired}, capacity: {node}");
+            return Err(ResizeRejection { reason: "Infeasible", message });
         }
-        match more.iter().find(|(_, wanted, _, used, node)| wanted.saturating_add(*used) > *node) {
-            Some((name, wanted, _, used, node)) => {
+        match growing.iter().find(|(_, desired, _, used, node)| desired.saturating_add(*used) > *node) {
+            Some((name, desired, _, used, node)) => {
                 let message = format!(
-                    "Node didn't have enough resource: {name}, requested: {wanted}, used: {used}, capacity: {node}"
+                    "Node didn't have enough resource: {name}, requested: {desired}, used: {used}, capacity: {node}"
                 );
-                Err(Refusal { reason: "Deferred", message })
+                Err(ResizeRejection { reason: "Deferred", message })
             }
             None => Ok(()),
         }
     }
 
-    fn give_to_waiting(&mut self) {
-        let mut place = 0;
-        while let Some(Waiting { uid, wanted, .. }) = self.waiting.get(place) {
-            if self.judge(uid, wanted).is_err() {
-                place += 1;
+    fn grant_deferred(&mut self) {
+        let mut index = 0;
+        while let Some(DeferredResize { uid, desired, .. }) = self.deferred.get(index) {
+            if self.check_resize(uid, desired).is_err() {
+                index += 1;
                 continue;
             }
-            let Waiting { uid, wanted, wake } = self.waiting.remove(place);
-            self.give(&uid, wanted);
+            let DeferredResize { uid, desired, wake } = self.deferred.remove(index);
+            self.insert(&uid, desired);
             wake();
         }
     }
 }
 
 impl Allocations {
-    /// Nobody has anything yet of a node that has `own`, and is `node` as far as it knows itself.
+    /// Creates an empty tracker. `node` describes the node until the API server's version is known.
     pub fn new(own: &BTreeMap<String, Quantity>, node: NodeView) -> Self {
         let own = Resources::from_list(Some(own));
         let state = State { node: NodeView { allocatable: own.clone(), ..node }, ..State::default() };
-        Self { own, state: Mutex::new(state), is_known: watch::Sender::new(false) }
+        Self { own, state: Mutex::new(state), node_synced: watch::Sender::new(false) }
     }
 
-    /// The API server has this of the node.
-    pub fn see_node(&self, node: &Node) {
+    /// Updates the node's labels, taints and extended resources from its API object.
+    pub fn update_node(&self, node: &Node) {
         let mut view = NodeView::of(node);
         self.own.iter().for_each(|(name, amount)| view.allocatable.set(name, amount));
         self.state.lock().node = view;
-        self.is_known.send_replace(true);
+        self.node_synced.send_replace(true);
     }
 
-    /// Returns once the API server has said what it has of the node.
-    pub async fn node_is_known(&self) {
-        // The sender is in `self`: it cannot be gone.
-        let _ = self.is_known.subscribe().wait_for(|known| *known).await;
+    /// Waits until the Node object has been received from the API server.
+    pub async fn wait_for_node(&self) {
+        // `self` owns the sender, so the channel cannot close.
+        let _ = self.node_synced.subscribe().wait_for(|known| *known).await;
     }
 
-    /// The uid that the node has in the API.
+    /// Returns the UID of the Node object, or an empty string if it is not known yet.
     pub fn node_uid(&self) -> String {
         self.state.lock().node.uid.clone()
     }
 
-    /// Whether the pod asked for other nodes, as far as is known of this one.
-    pub fn is_misplaced(&self, pod: &Pod) -> bool {
+    /// Returns whether the cached Node fails the Pod's `nodeSelector` or required node affinity.
+    pub fn violates_node_affinity(&self, pod: &Pod) -> bool {
         !self.state.lock().node.is_selected(pod)
     }
 
-    /// Takes a pod that is new here. Others (by uid) may have to go for it: they have nothing any more.
+    /// Admits a new Pod. Returns the UIDs of the Pods to preempt, whose allocations are already released.
     ///
     /// # Errors
-    /// With why it is not taken.
-    pub fn admit(&self, pod: &Pod) -> Result<Vec<String>, Rejected> {
-        let share = Share::of(pod);
+    /// Returns the first predicate that the Pod fails.
+    pub fn admit(&self, pod: &Pod) -> Result<Vec<String>, AdmissionRejection> {
+        let allocation = PodAllocation::of(pod);
         let mut state = self.state.lock();
-        let others = Others {
+        let others = OtherPods {
             used: &state.used,
-            count: state.promised.len(),
-            host_ports: &|port| {
-                state.promised.values().any(|other| other.host_ports.iter().any(|own| port.conflicts(own)))
-            },
+            count: state.pods.len(),
+            host_ports: &|port| state.pods.values().any(|other| other.host_ports.iter().any(|own| port.conflicts(own))),
         };
-        let mut found = misfits(pod, &share, &state.node, &others);
+        let mut failures = check_predicates(pod, &allocation, &state.node, &others);
         let mut preempted = Vec::new();
-        if share.is_critical && !found.is_empty() {
-            let is_lacking = |misfit: &Misfit| matches!(misfit, Misfit::Lacking(_));
-            if found.iter().all(is_lacking) {
-                preempted = pods_to_preempt(&share, &found, &state.promised)?;
-                found.clear();
+        if allocation.is_critical && !failures.is_empty() {
+            let is_lacking = |failure: &PredicateFailure| matches!(failure, PredicateFailure::Insufficient(_));
+            if failures.iter().all(is_lacking) {
+                preempted = pods_to_preempt(&allocation, &failures, &state.pods)?;
+                failures.clear();
             }
-            found.retain(|misfit| !is_lacking(misfit));
+            failures.retain(|failure| !is_lacking(failure));
         }
-        if let Some(first) = found.first() {
+        if let Some(first) = failures.first() {
             return Err(first.into());
         }
-        preempted.iter().for_each(|uid| state.take(uid));
-        state.give(pod.uid(), share);
+        preempted.iter().for_each(|uid| state.remove(uid));
+        state.insert(pod.uid(), allocation);
         Ok(preempted)
     }
 
-    /// The pod has what it asks for, and waits for nothing else.
-    pub fn hold(&self, pod: &Pod) {
+    /// Allocates the Pod's current requests unconditionally and cancels its deferred resize.
+    pub fn allocate(&self, pod: &Pod) {
         let mut state = self.state.lock();
-        state.waiting.retain(|waiting| waiting.uid != pod.uid());
-        state.give(pod.uid(), Share::of(pod));
-        state.give_to_waiting();
+        state.deferred.retain(|deferred| deferred.uid != pod.uid());
+        state.insert(pod.uid(), PodAllocation::of(pod));
+        state.grant_deferred();
     }
 
-    /// The pod has ended.
+    /// Releases the allocation of a terminated Pod.
     pub fn release(&self, uid: &str) {
         let mut state = self.state.lock();
-        state.waiting.retain(|waiting| waiting.uid != uid);
-        state.take(uid);
-        state.give_to_waiting();
+        state.deferred.retain(|deferred| deferred.uid != uid);
+        state.remove(uid);
+        state.grant_deferred();
     }
 
-    /// The pod wants to be as `wanted` is. When it has to wait, `wake` is called as soon as it need not any more.
+    /// Requests a resize to the resources in `pod`. If it is deferred, `wake` is called once it has been granted.
     ///
     /// # Errors
-    /// With why it does not get that now, or never.
-    pub fn ask(&self, pod: &Pod, wake: Arc<dyn Fn() + Send + Sync>) -> Result<(), Refusal> {
-        let (uid, wanted) = (pod.uid(), Share::of(pod));
+    /// Returns a rejection if the resize is deferred or infeasible.
+    pub fn request_resize(&self, pod: &Pod, wake: Arc<dyn Fn() + Send + Sync>) -> Result<(), ResizeRejection> {
+        let (uid, desired) = (pod.uid(), PodAllocation::of(pod));
         let mut state = self.state.lock();
-        let judged = state.judge(uid, &wanted);
-        let waits = judged.as_ref().is_err_and(|refusal| refusal.reason == "Deferred");
-        if !waits {
-            state.waiting.retain(|waiting| waiting.uid != uid);
-        } else if let Some(waiting) = state.waiting.iter_mut().find(|waiting| waiting.uid == uid) {
-            waiting.wanted = wanted.clone();
+        let result = state.check_resize(uid, &desired);
+        let is_deferred = result.as_ref().is_err_and(|rejection| rejection.reason == "Deferred");
+        if !is_deferred {
+            state.deferred.retain(|deferred| deferred.uid != uid);
+        } else if let Some(deferred) = state.deferred.iter_mut().find(|deferred| deferred.uid == uid) {
+            deferred.desired = desired.clone();
         } else {
-            state.waiting.push(Waiting { uid: uid.to_owned(), wanted: wanted.clone(), wake });
-            state.waiting.sort_by_key(Waiting::rank);
+            state.deferred.push(DeferredResize { uid: uid.to_owned(), desired: desired.clone(), wake });
+            state.deferred.sort_by_key(DeferredResize::rank);
         }
-        if judged.is_ok() {
-            state.give(uid, wanted);
-            state.give_to_waiting();
+        if result.is_ok() {
+            state.insert(uid, desired);
+            state.grant_deferred();
         }
-        judged
+        result
     }
 }
 
@@ -296,15 +294,18 @@ mod tests {
         Allocations::new(&own, NodeView { name: "n".to_owned(), ..NodeView::default() })
     }
 
-    fn said(outcome: Result<Vec<String>, Rejected>) -> String {
-        outcome.map_or_else(|rejected| format!("{}: {}", rejected.reason, rejected.message), |gone| gone.join(","))
+    fn describe(outcome: Result<Vec<String>, AdmissionRejection>) -> String {
+        outcome.map_or_else(
+            |rejected| format!("{}: {}", rejected.reason, rejected.message),
+            |preempted| preempted.join(","),
+        )
     }
 
     #[test]
-    fn who_waits_for_room_gets_it_by_importance() {
-        let all = node("4", "9");
+    fn deferred_resizes_are_granted_by_priority() {
+        let allocations = node("4", "9");
         for uid in ["a", "b", "c"] {
-            all.hold(&pod(uid, "1", 0));
+            allocations.allocate(&pod(uid, "1", 0));
         }
         let woken = Arc::new(AtomicUsize::new(0));
         let wake = || -> Arc<dyn Fn() + Send + Sync> {
@@ -313,44 +314,51 @@ mod tests {
                 woken.fetch_add(1, Ordering::Relaxed);
             })
         };
-        let refused = |asked: Result<(), Refusal>| asked.expect_err("there is no room");
-        let never = refused(all.ask(&pod("a", "5", 0), wake()));
-        assert_eq!(never.message, "Node didn't have enough capacity: cpu, requested: 5000, capacity: 4000");
-        let later = refused(all.ask(&pod("a", "2500m", 0), wake()));
-        let why = "Node didn't have enough resource: cpu, requested: 2500, used: 2000, capacity: 4000";
-        assert_eq!((never.reason, later.reason, later.message.as_str()), ("Infeasible", "Deferred", why));
-        assert_eq!(refused(all.ask(&pod("b", "2500m", 9), wake())).reason, "Deferred");
-        all.release("c");
+        let rejected = |result: Result<(), ResizeRejection>| result.expect_err("insufficient capacity");
+        let infeasible = rejected(allocations.request_resize(&pod("a", "5", 0), wake()));
+        assert_eq!(infeasible.message, "Node didn't have enough capacity: cpu, requested: 5000, capacity: 4000");
+        let postponed = rejected(allocations.request_resize(&pod("a", "2500m", 0), wake()));
+        let cause = "Node didn't have enough resource: cpu, requested: 2500, used: 2000, capacity: 4000";
+        assert_eq!(
+            (infeasible.reason, postponed.reason, postponed.message.as_str()),
+            ("Infeasible", "Deferred", cause)
+        );
+        assert_eq!(rejected(allocations.request_resize(&pod("b", "2500m", 9), wake())).reason, "Deferred");
+        allocations.release("c");
         assert_eq!(woken.load(Ordering::Relaxed), 1);
-        assert_eq!(all.ask(&pod("b", "2500m", 9), wake()), Ok(()), "it was given the room");
-        assert_eq!(refused(all.ask(&pod("a", "2500m", 0), wake())).reason, "Deferred");
-        assert_eq!(all.ask(&pod("a", "500m", 0), wake()), Ok(()), "less is always possible");
+        assert_eq!(
+            allocations.request_resize(&pod("b", "2500m", 9), wake()),
+            Ok(()),
+            "the deferred resize was granted"
+        );
+        assert_eq!(rejected(allocations.request_resize(&pod("a", "2500m", 0), wake())).reason, "Deferred");
+        assert_eq!(allocations.request_resize(&pod("a", "500m", 0), wake()), Ok(()), "shrinking always fits");
     }
 
     #[test]
-    fn who_does_not_fit_is_not_taken_and_who_ran_before_is_not_asked() {
-        let all = node("2", "2");
-        all.hold(&pod("before", "1900m", 0));
-        let why = "OutOfcpu: Node didn't have enough resource: cpu, requested: 4000, used: 1900, capacity: 2000";
-        assert_eq!(said(all.admit(&pod("new", "4", 0))), why);
-        assert_eq!(said(all.admit(&pod("small", "100m", 0))), "");
-        let why = "OutOfpods: Node didn't have enough resource: pods, requested: 1, used: 2, capacity: 2";
-        assert_eq!(said(all.admit(&pod("third", "0", 0))), why);
-        all.release("before");
-        assert_eq!(said(all.admit(&pod("third", "1", 0))), "", "who is not taken has nothing");
+    fn new_pods_must_fit_beside_existing_allocations() {
+        let allocations = node("2", "2");
+        allocations.allocate(&pod("before", "1900m", 0));
+        let cause = "OutOfcpu: Node didn't have enough resource: cpu, requested: 4000, used: 1900, capacity: 2000";
+        assert_eq!(describe(allocations.admit(&pod("new", "4", 0))), cause);
+        assert_eq!(describe(allocations.admit(&pod("small", "100m", 0))), "");
+        let cause = "OutOfpods: Node didn't have enough resource: pods, requested: 1, used: 2, capacity: 2";
+        assert_eq!(describe(allocations.admit(&pod("third", "0", 0))), cause);
+        allocations.release("before");
+        assert_eq!(describe(allocations.admit(&pod("third", "1", 0))), "", "a rejected Pod holds no allocation");
     }
 
     #[test]
-    fn others_go_for_a_critical_pod_unless_that_is_no_use() {
-        let all = node("2", "9");
-        all.hold(&pod("large", "1500m", 0));
-        all.hold(&pod("small", "400m", 0));
+    fn critical_pod_preempts_others_only_if_that_helps() {
+        let allocations = node("2", "9");
+        allocations.allocate(&pod("large", "1500m", 0));
+        allocations.allocate(&pod("small", "400m", 0));
         let critical = pod("critical", "500m", 2_000_000_000);
-        assert_eq!(said(all.admit(&critical)), "small", "less is lost");
-        assert_eq!(said(all.admit(&pod("late", "1", 0))).split(':').next(), Some("OutOfcpu"));
-        let why = "UnexpectedAdmissionError: Unexpected error while attempting to recover from admission failure: preemption: \
+        assert_eq!(describe(allocations.admit(&critical)), "small", "the smaller Pod is preempted");
+        assert_eq!(describe(allocations.admit(&pod("late", "1", 0))).split(':').next(), Some("OutOfcpu"));
+        let cause = "UnexpectedAdmissionError: Unexpected error while attempting to recover from admission failure: preemption: \
                    error finding a set of pods to preempt: no set of running pods found to reclaim resources: \
                    [(res: cpu, q: 1500), ]";
-        assert_eq!(said(all.admit(&pod("huge", "3", 2_000_000_000))), why);
+        assert_eq!(describe(allocations.admit(&pod("huge", "3", 2_000_000_000))), cause);
     }
 }

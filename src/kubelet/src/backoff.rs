@@ -1,16 +1,16 @@
-//! Kubernetes' back-off: a first failure is retried at once, later ones after 10 s, 20 s, … 5 min; ten good minutes
-//! forget them.
+//! Exponential backoff as in the upstream kubelet: the first failure is retried immediately, later ones after 10 s, 20
+//! s, … 5 min. Ten minutes without a failure reset it.
 
 use std::{collections::HashMap, hash::Hash, time::Duration};
 
 use jiff::{SignedDuration, Timestamp};
 
-/// The back-off of a kubelet's container restarts and image pulls.
-pub const DELAY_FIRST: Duration = Duration::from_secs(10);
-/// The longest time between two attempts.
-pub const DELAY_MAX: Duration = Duration::from_secs(300);
+/// The initial delay for container restarts and image pulls.
+pub const INITIAL_DELAY: Duration = Duration::from_secs(10);
+/// The maximum delay between two attempts.
+pub const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// How long each of a set of failing things still waits. Pure: the caller says what time it is.
+/// Per-key backoff state. The caller supplies all timestamps.
 #[derive(Debug)]
 pub struct Backoff<K> {
     entries: HashMap<K, Entry>,
@@ -29,7 +29,7 @@ impl<K> Default for Backoff<K> {
 }
 
 impl<K: Eq + Hash> Backoff<K> {
-    /// How long `key`, which failed at `failed`, must still wait at `now`; `None` when it may go on.
+    /// Returns the remaining delay at `now` for a failure at `failed`, or `None` if `key` may be retried.
     pub fn remaining<Q>(&self, key: &Q, failed: Timestamp, now: Timestamp) -> Option<Duration>
     where
         K: std::borrow::Borrow<Q>,
@@ -39,30 +39,30 @@ impl<K: Eq + Hash> Backoff<K> {
         if self.is_stale(entry, failed) {
             return None;
         }
-        // Whose failure lies ahead has seen the clock set back, and would wait for hours.
+        // A failure in the future means that the clock was set back. Waiting could then take hours.
         let waited = Duration::try_from(now.duration_since(failed)).ok()?;
         entry.delay.checked_sub(waited).filter(|rest| !rest.is_zero())
     }
 
-    /// The delay that is in force for `key`.
+    /// Returns the current delay for `key`.
     pub fn delay<Q>(&self, key: &Q) -> Duration
     where
         K: std::borrow::Borrow<Q>,
         Q: Eq + Hash + ?Sized,
     {
-        self.entries.get(key).map_or(DELAY_FIRST, |entry| entry.delay)
+        self.entries.get(key).map_or(INITIAL_DELAY, |entry| entry.delay)
     }
 
-    /// Notes that `key`, which failed at `failed`, is tried again at `now`: its next failure waits longer.
+    /// Records a retry at `now` after a failure at `failed`, and increases the delay for the next failure.
     pub fn next(&mut self, key: K, failed: Timestamp, now: Timestamp) {
         let delay = match self.entries.get(&key) {
-            Some(entry) if !self.is_stale(entry, failed) => (entry.delay * 2).min(DELAY_MAX),
-            _ => DELAY_FIRST,
+            Some(entry) if !self.is_stale(entry, failed) => (entry.delay * 2).min(MAX_DELAY),
+            _ => INITIAL_DELAY,
         };
         self.entries.insert(key, Entry { delay, updated: now });
     }
 
-    /// Forgets `key`.
+    /// Resets the backoff for `key`.
     pub fn forget<Q>(&mut self, key: &Q)
     where
         K: std::borrow::Borrow<Q>,
@@ -71,9 +71,9 @@ impl<K: Eq + Hash> Backoff<K> {
         self.entries.remove(key);
     }
 
-    /// It ran well for twice the longest delay before it failed.
+    /// Returns whether more than twice the maximum delay passed between the last retry and this failure.
     fn is_stale(&self, entry: &Entry, failed: Timestamp) -> bool {
-        let max = SignedDuration::try_from(DELAY_MAX).unwrap_or(SignedDuration::MAX);
+        let max = SignedDuration::try_from(MAX_DELAY).unwrap_or(SignedDuration::MAX);
         failed.duration_since(entry.updated) > max.saturating_mul(2)
     }
 }
@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_restart_is_immediate_and_later_ones_wait_twice_as_long() {
+    fn first_restart_is_immediate_then_delay_doubles() {
         let mut backoff = Backoff::default();
         assert_eq!(backoff.remaining("c", at(100), at(100)), None);
         backoff.next("c".to_owned(), at(100), at(100));
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_waits_for_a_clock_that_was_set_back() {
+    fn clock_set_back_cancels_delay() {
         let mut backoff = Backoff::default();
         backoff.next("c".to_owned(), at(7200), at(7200));
         assert!(backoff.remaining("c", at(7205), at(7206)).is_some());
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn ten_good_minutes_are_a_new_start() {
+    fn backoff_resets_after_ten_minutes() {
         let mut backoff = Backoff::default();
         for _ in 0..5 {
             backoff.next("c".to_owned(), at(0), at(0));

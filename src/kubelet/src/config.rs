@@ -1,4 +1,4 @@
-//! What a kubelet is told when it is started.
+//! Kubelet configuration.
 
 use std::{collections::BTreeMap, io, net::IpAddr, net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -10,92 +10,97 @@ use tokio::{net::TcpStream, sync::watch};
 
 use crate::{eviction::EvictionSettings, image_gc::ImageGcPolicy, server::ServingCertificate};
 
-/// What a kubelet is told when it is started. Everything that reads the environment happened before.
+/// Kubelet configuration. The caller resolves flags and environment variables beforehand.
 #[derive(Clone)]
 pub struct Config {
-    /// The name of its node.
+    /// The name of the Node object.
     pub node_name: String,
-    /// The node's address, as other nodes and the API server reach it.
+    /// The IP at which other nodes and the API server reach this node.
     pub node_ip: IpAddr,
-    /// Where it keeps volumes, logs and termination messages.
+    /// The directory for Pod volumes, logs and termination messages.
     pub root_dir: PathBuf,
-    /// Where the volumes are that it makes by itself, which outlive its pods.
+    /// The directory for provisioned local volumes, which outlive their Pods.
     pub volumes_dir: PathBuf,
-    /// Whether it makes more of them.
+    /// Whether to provision new local volumes.
     pub local_volumes: bool,
-    /// A client of the API server, as `system:node:NAME`.
+    /// An API client authenticated as `system:node:NAME`.
     pub client: kube::Client,
-    /// Whether the API server has listed the node's pods since the start. Until then the client may answer from memory, and nobody
-    /// is removed who is not in there.
+    /// Reports whether the API server has listed this node's Pods since startup. Until then the client may respond from
+    /// the offline cache, so Pods missing from a list are not cleaned up as orphans.
     pub has_listed_pods: Arc<dyn Fn() -> bool + Send + Sync>,
-    /// Where the runtime listens.
+    /// The path of the CRI socket.
     pub cri_socket: PathBuf,
-    /// Where its own HTTPS server listens; port 0 takes a free one.
+    /// The listen address of the kubelet API. Port 0 selects a free port.
     pub listen: SocketAddr,
-    /// The certificates of that server.
+    /// The TLS configuration of the kubelet API.
     pub tls: TlsFiles,
-    /// The cluster's name servers, which pods use.
+    /// The cluster DNS servers that Pods use.
     pub cluster_dns: Vec<IpAddr>,
-    /// The cluster's domain.
+    /// The cluster's DNS domain.
     pub cluster_domain: String,
-    /// The node's own `resolv.conf`, as text.
+    /// The contents of the node's `resolv.conf`.
     pub resolv_conf: String,
-    /// How many pods the node takes.
+    /// Maximum number of Pods on the node.
     pub max_pods: u32,
-    /// How many processes a pod may have.
+    /// Maximum number of processes per Pod.
     pub pod_pids_max: Option<u32>,
-    /// Settings of the kernel that pods may have though they are not safe: names, or their beginnings and a `*`.
+    /// Unsafe sysctls that Pods may set, as names or as prefixes ending in `*`.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// When pods have to go so that the node stays usable.
+    /// Node-pressure eviction thresholds.
     pub eviction: EvictionSettings,
-    /// Which images are removed.
+    /// The image garbage collection policy.
     pub image_gc: ImageGcPolicy,
-    /// The folder, or one file, that says which static pods run.
+    /// A directory of static Pod manifests, or a single manifest.
     pub static_pod_path: Option<PathBuf>,
-    /// At which ports the node answers for Services of type LoadBalancer, if it does: an annotation says so.
+    /// The ports on which the node serves LoadBalancer Services, if it does. Published as a Node annotation.
     pub load_balancer: Option<watch::Receiver<Offer>>,
-    /// Labels of the node besides those that every kubelet sets.
+    /// Node labels in addition to the well-known ones.
     pub labels: BTreeMap<String, String>,
     /// Taints that the node is registered with.
     pub taints: Vec<Taint>,
-    /// The port at which a pod's port is really served; below 1024 it may be another one.
+    /// Maps a container port to the port that is actually bound, which can differ below 1024.
     pub listen_port: fn(u16) -> u16,
-    /// Connects to the node's pods for those of other nodes.
+    /// Connects to local Pods on behalf of Pods on other nodes.
     pub dial_pod: DialPod,
-    /// The version it reports, `v1.36.0+coracle.1`.
+    /// The reported kubelet version, such as `v1.36.0+coracle.1`.
     pub version: String,
-    /// A log file is rotated when it is larger.
+    /// The size in bytes above which a container log is rotated.
     pub log_bytes_max: u64,
-    /// How many files of a container's log are kept.
+    /// Maximum number of log files per container.
     pub log_files_max: usize,
-    /// The time of day.
+    /// The wall clock.
     pub clock: SharedClock,
-    /// Randomness.
+    /// The source of randomness.
     pub entropy: SharedEntropy,
-    /// Where its metrics are registered.
+    /// The registry for the kubelet's metrics.
     pub metrics: Metrics,
 }
 
-/// Connects to a pod of this node, on behalf of the client that has this address, if one is named.
+/// Connects to a local Pod, optionally on behalf of the client with the given IP.
 pub type DialPod = Arc<dyn Fn(SocketAddr, Option<IpAddr>) -> BoxFuture<'static, io::Result<TcpStream>> + Send + Sync>;
 
-/// The certificates of the kubelet's HTTPS server.
+/// The certificates of the kubelet API.
 #[derive(Clone)]
 pub struct TlsFiles {
-    /// What it serves with; may come later, and be replaced.
+    /// The serving certificate, which can be set or rotated after startup.
     pub certificate: Arc<ServingCertificate>,
-    /// The authority whose client certificates are accepted, PEM.
+    /// The CA (PEM) that verifies client certificates.
     pub client_ca: Vec<u8>,
 }
 
-/// 10 MiB, as a kubelet rotates.
+/// The upstream default of `containerLogMaxSize`, 10 MiB.
 pub const LOG_BYTES_MAX: u64 = 10 << 20;
-/// Five, as a kubelet keeps.
+/// The upstream default of `containerLogMaxFiles`.
 pub const LOG_FILES_MAX: usize = 5;
-/// A Wasm pod costs kilobytes: a node takes thousands.
+/// The default Pod limit. It is high because a Wasm Pod needs only kilobytes.
 pub const MAX_PODS: u32 = 10_000;
-/// Where a kubelet serves.
+/// The default port of the kubelet API.
 pub const PORT: u16 = 10_250;
+
+/// An invalid eviction threshold, duration or image garbage collection policy.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct ConfigError(pub(crate) String);
 
 impl std::fmt::Debug for Config {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

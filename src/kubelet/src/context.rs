@@ -1,4 +1,4 @@
-//! What all parts of one kubelet share.
+//! State shared by all components of a kubelet.
 
 use std::sync::Arc;
 
@@ -15,54 +15,54 @@ use crate::{
     eviction::Pressures,
     images::Images,
     logs::rotation::Rotation,
-    pod::{admission::Admission, config::DnsSettings, fields::NodeFacts},
+    object_cache::ObjectCache,
+    pod::{admission::Admission, config::DnsSettings, fields::NodeInfo},
     probes::Prober,
     services::Services,
-    sources::Sources,
     static_pods::Mirrors,
     volumes::{LocalVolumes, Tokens},
 };
 
-/// What all parts of one kubelet share.
+/// The clients, caches and managers that Pod workers and node-level tasks share.
 pub struct Context {
-    /// What it was told.
+    /// The startup configuration.
     pub config: Config,
-    /// The runtime.
+    /// The CRI clients.
     pub cri: cri::Clients,
-    /// The runtime's name, which begins every container id.
+    /// The runtime name, which prefixes container IDs in Pod status.
     pub runtime_name: ArcSwap<String>,
-    /// Says what happens.
+    /// The event recorder.
     pub recorder: Recorder,
-    /// Pulls images.
+    /// The image puller.
     pub images: Images,
-    /// Service-account tokens.
+    /// The service account token cache.
     pub tokens: Tokens,
-    /// The volumes that the node makes by itself.
+    /// The node's provisioned local volumes.
     pub local_volumes: LocalVolumes,
-    /// The ConfigMaps that pods refer to.
-    pub config_maps: Sources<ConfigMap>,
-    /// The Secrets that pods refer to.
-    pub secrets: Sources<Secret>,
+    /// The ConfigMaps that Pods reference.
+    pub config_maps: ObjectCache<ConfigMap>,
+    /// The Secrets that Pods reference.
+    pub secrets: ObjectCache<Secret>,
     /// All Services, for environment variables.
     pub services: Services,
-    /// Makes probes.
+    /// Runs probes and lifecycle hook handlers.
     pub prober: Arc<Prober>,
-    /// Which containers crashed when.
+    /// Container restart backoff, keyed by Pod UID, container name and container hash.
     pub restarts: Mutex<Backoff<String>>,
-    /// What pods are promised of the node.
+    /// The node resources allocated to Pods.
     pub allocations: Allocations,
-    /// What the API server shows of static pods.
+    /// The mirror Pods of static Pods.
     pub mirrors: Mirrors,
-    /// What the node has too little of.
+    /// The node's current pressure conditions.
     pub pressures: watch::Sender<Pressures>,
-    /// What pods learn of the node.
-    pub node: ArcSwap<NodeFacts>,
-    /// How names are resolved.
+    /// Node information for the downward API.
+    pub node: ArcSwap<NodeInfo>,
+    /// Cluster and host DNS settings.
     pub dns: DnsSettings,
-    /// The node's memory.
+    /// The node's memory capacity in bytes.
     pub memory_capacity: i64,
-    /// Which pods are taken.
+    /// Admission checks for sysctls, AppArmor and unsupported features.
     pub admission: Admission,
-    /// Keeps logs small.
+    /// Container log rotation.
     pub rotation: Rotation,
 }

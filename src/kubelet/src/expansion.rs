@@ -1,6 +1,6 @@
-//! `$(NAME)` in commands, arguments and environment values.
+//! Expansion of `$(NAME)` references in commands, arguments and environment values.
 
-/// Replaces each `$(NAME)` that `lookup` knows; others stay as they are, and `$$` stands for one `$`.
+/// Replaces each `$(NAME)` that `lookup` resolves and leaves the others unchanged. `$$` is an escaped `$`.
 pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> String {
     let mut output = String::with_capacity(input.len());
     let mut rest = input;
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn references_are_replaced_as_kubernetes_does() {
+    fn expansion_matches_kubernetes() {
         let lookup = |name: &str| match name {
             "A" => Some("alpha"),
             "EMPTY" => Some(""),

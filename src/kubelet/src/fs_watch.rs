@@ -1,6 +1,6 @@
-//! Waiting for changes of files, without asking again and again.
+//! File change notifications through inotify.
 //!
-//! One inotify instance serves all who wait: the system allows a user only 128 of them.
+//! All watches share one inotify instance, because Linux allows only 128 instances per user by default.
 
 use std::{
     collections::HashMap,
@@ -18,14 +18,14 @@ use rustix::{
 };
 use tokio::{io::unix::AsyncFd, sync::Notify};
 
-/// Everything that concerns a log file or a folder of them.
+/// The events of interest for a log file or log directory.
 const FLAGS: WatchFlags = WatchFlags::MODIFY
     .union(WatchFlags::CREATE)
     .union(WatchFlags::MOVED_TO)
     .union(WatchFlags::MOVE_SELF)
     .union(WatchFlags::DELETE_SELF);
 
-/// Files that come, go, or have other content once they were written.
+/// The events for directory entries that are created, removed, renamed or closed after a write.
 const ENTRIES: WatchFlags = WatchFlags::CLOSE_WRITE
     .union(WatchFlags::CREATE)
     .union(WatchFlags::DELETE)
@@ -34,16 +34,16 @@ const ENTRIES: WatchFlags = WatchFlags::CLOSE_WRITE
     .union(WatchFlags::MOVE_SELF)
     .union(WatchFlags::DELETE_SELF);
 
-/// The files that somebody waits for.
+/// A shared inotify instance that dispatches events to [`Watch`]es.
 #[derive(Clone)]
 pub struct FsWatch(Arc<Inner>);
 
 struct Inner {
     instance: AsyncFd<OwnedFd>,
-    waiting: Mutex<HashMap<i32, Vec<Arc<Notify>>>>,
+    subscribers: Mutex<HashMap<i32, Vec<Arc<Notify>>>>,
 }
 
-/// Somebody's interest in a file or folder; it ends when it is dropped.
+/// A watch on a file or directory, removed on drop.
 pub struct Watch {
     hub: FsWatch,
     id: i32,
@@ -51,47 +51,47 @@ pub struct Watch {
 }
 
 impl FsWatch {
-    /// Nothing is watched yet. [`FsWatch::run`] must run for changes to arrive.
+    /// Creates the instance. Events are delivered only while [`FsWatch::run`] is running.
     pub fn new() -> io::Result<Self> {
         let instance = open()?;
-        Ok(Self(Arc::new(Inner { instance, waiting: Mutex::default() })))
+        Ok(Self(Arc::new(Inner { instance, subscribers: Mutex::default() })))
     }
 
-    /// Watches a file or folder, while it is written too.
+    /// Watches a file or directory, including each write.
     pub fn watch(&self, path: &Path) -> io::Result<Watch> {
         self.watch_for(path, FLAGS)
     }
 
-    /// Watches which files a folder has, and what was written into them.
-    pub fn watch_entries(&self, folder: &Path) -> io::Result<Watch> {
-        self.watch_for(folder, ENTRIES)
+    /// Watches a directory for added, removed and completely written files.
+    pub fn watch_entries(&self, dir: &Path) -> io::Result<Watch> {
+        self.watch_for(dir, ENTRIES)
     }
 
     fn watch_for(&self, path: &Path, flags: WatchFlags) -> io::Result<Watch> {
         let changed = Arc::new(Notify::new());
-        // Under the lock, so that nobody removes the watch between the two steps.
-        let mut waiting = self.0.waiting.lock();
+        // Hold the lock so that a concurrent drop cannot remove the watch before it is registered.
+        let mut subscribers = self.0.subscribers.lock();
         let id = inotify::add_watch(self.0.instance.get_ref(), path, flags | WatchFlags::MASK_ADD)?;
-        waiting.entry(id).or_default().push(changed.clone());
-        drop(waiting);
+        subscribers.entry(id).or_default().push(changed.clone());
+        drop(subscribers);
         Ok(Watch { hub: self.clone(), id, changed })
     }
 
-    /// Delivers changes until it is dropped.
+    /// Dispatches events until the future is dropped.
     pub async fn run(self) {
         let outcome = read(&self.0.instance, |id| {
-            for changed in self.0.waiting.lock().get(&id).into_iter().flatten() {
+            for changed in self.0.subscribers.lock().get(&id).into_iter().flatten() {
                 changed.notify_one();
             }
         });
         if let Err(error) = outcome.await {
-            tracing::error!(%error, "file changes cannot be read");
+            tracing::error!(%error, "failed to read inotify events");
         }
     }
 }
 
 impl Watch {
-    /// Returns when something changed since it returned last.
+    /// Waits for a change. Returns immediately if one occurred since the previous call.
     pub async fn changed(&self) {
         self.changed.notified().await;
     }
@@ -99,26 +99,26 @@ impl Watch {
 
 impl Drop for Watch {
     fn drop(&mut self) {
-        let mut waiting = self.hub.0.waiting.lock();
-        if let Some(list) = waiting.get_mut(&self.id) {
+        let mut subscribers = self.hub.0.subscribers.lock();
+        if let Some(list) = subscribers.get_mut(&self.id) {
             list.retain(|other| !Arc::ptr_eq(other, &self.changed));
             if list.is_empty() {
-                waiting.remove(&self.id);
-                // The file may be gone, and its watch with it.
+                subscribers.remove(&self.id);
+                // This fails if the file was deleted, which also removed the watch.
                 let _ = inotify::remove_watch(self.hub.0.instance.get_ref(), self.id);
             }
         }
     }
 }
 
-/// A new inotify instance.
+/// Creates a non-blocking inotify instance.
 pub(crate) fn open() -> io::Result<AsyncFd<OwnedFd>> {
     let instance = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-    // SAFETY: an `OwnedFd` keeps its descriptor open until it is dropped, and nobody can replace it in here.
+    // SAFETY: the `OwnedFd` keeps its descriptor open until it is dropped, and nothing replaces it.
     Ok(unsafe { AsyncFd::register(instance) }?)
 }
 
-/// Calls `event` with the watch of every event, for ever.
+/// Calls `event` with the watch descriptor of each event. Returns only on error.
 pub(crate) async fn read(instance: &AsyncFd<OwnedFd>, mut event: impl FnMut(i32)) -> io::Result<()> {
     loop {
         let mut ready = instance.readable().await?;

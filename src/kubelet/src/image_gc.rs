@@ -1,8 +1,8 @@
-//! Removes images that nobody uses: when their disk is filling up, the longest unused first, and those that nobody has used
-//! for very long.
+//! Image garbage collection. Unused images are removed, least recently used first, when their filesystem fills up or
+//! when they exceed the maximum age.
 //!
-//! What this node has not seen for a while may be about to be used, and stays; so does what containers have, also ended
-//! ones, what pods of this node wait for, and what the runtime says is pinned.
+//! An image is kept if it was detected only recently, is used by a container (even an exited one), is needed by a Pod
+//! on this node, or is pinned by the runtime.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -14,57 +14,58 @@ use cri::v1;
 use tokio::time::{Instant, sleep};
 
 use crate::{
+    config::ConfigError,
     context::Context,
     events::Severity,
-    eviction::{FileSystem, Gauge},
+    eviction::{FileSystem, SignalObserver},
     pod::{traits::PodExt, worker::Snapshot},
     pods::Pods,
 };
 
-/// As often as a kubelet looks.
-const LOOK_EVERY: Duration = Duration::from_secs(300);
+/// The upstream image garbage collection period.
+const GC_PERIOD: Duration = Duration::from_secs(300);
 
-/// Which images go.
+/// The image garbage collection policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageGcPolicy {
-    /// Images go when so many percent of their disk are taken.
+    /// Disk usage, in percent, at which garbage collection starts.
     pub high_percent: u32,
-    /// Until no more than that are.
+    /// Disk usage, in percent, at which garbage collection stops.
     pub low_percent: u32,
-    /// Only those go that have been here for so long.
+    /// Minimum time since an image was first detected before it can be removed.
     pub age_min: Duration,
-    /// Those go always that nobody has used for so long; zero for never.
+    /// Time after which an unused image is removed regardless of disk usage. Zero disables this.
     pub age_max: Duration,
 }
 
 impl ImageGcPolicy {
-    /// Whether it makes sense.
+    /// Validates the policy.
     ///
     /// # Errors
-    /// With what does not.
-    pub fn check(&self) -> Result<(), String> {
+    /// Fails if a threshold is out of range or two settings contradict each other.
+    pub fn check(&self) -> Result<(), ConfigError> {
         let Self { high_percent, low_percent, age_min, age_max } = self;
         if *high_percent > 100 {
-            return Err(format!("--image-gc-high-threshold {high_percent} must be between 0 and 100"));
+            return Err(ConfigError(format!("--image-gc-high-threshold {high_percent} must be between 0 and 100")));
         }
         if low_percent >= high_percent {
-            return Err(format!(
+            return Err(ConfigError(format!(
                 "--image-gc-low-threshold {low_percent} must be less than --image-gc-high-threshold {high_percent}"
-            ));
+            )));
         }
         if !age_max.is_zero() && age_max <= age_min {
-            return Err("--image-maximum-gc-age must be greater than --image-minimum-gc-age".to_owned());
+            return Err(ConfigError("--image-maximum-gc-age must be greater than --image-minimum-gc-age".to_owned()));
         }
         Ok(())
     }
 
-    /// How much has to go of a disk.
+    /// Returns how much must be freed, if usage has reached the high threshold.
     fn excess(&self, disk: FileSystem) -> Option<Excess> {
         let (available, capacity) = (i128::from(disk.space.available), i128::from(disk.space.capacity));
         let used_percent = 100 - available * 100 / capacity.max(1);
-        let wanted = capacity * i128::from(100 - self.low_percent) / 100 - available;
+        let to_free = capacity * i128::from(100 - self.low_percent) / 100 - available;
         (capacity > 0 && used_percent >= self.high_percent.into())
-            .then(|| Excess { used_percent, bytes: u64::try_from(wanted).unwrap_or(0) })
+            .then(|| Excess { used_percent, bytes: u64::try_from(to_free).unwrap_or(0) })
     }
 }
 
@@ -74,62 +75,69 @@ struct Excess {
     bytes: u64,
 }
 
-/// What is known of the images of this node.
+/// Detection and last-use times, by image ID.
 #[derive(Debug, Default)]
 struct Records(HashMap<String, Record>);
 
 #[derive(Debug)]
 struct Record {
-    came: Instant,
+    first_detected: Instant,
     used: Option<Instant>,
 }
 
-/// An image that may go.
+/// An image that is eligible for removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Unused {
+struct UnusedImage {
     used: Option<Instant>,
-    came: Instant,
+    first_detected: Instant,
     id: String,
     size: u64,
 }
 
 impl Records {
-    /// These images are here now, and of them those are `used` that have such an id or name. The others may go, in that order.
-    fn see(&mut self, images: Vec<v1::Image>, used: &HashSet<String>, now: Instant) -> Vec<Unused> {
-        let here: HashSet<&str> = images.iter().map(|image| image.id.as_str()).collect();
-        self.0.retain(|id, _| here.contains(id.as_str()));
+    /// Records the current `images`, where `used` holds the IDs and names in use. Returns the rest in removal order.
+    fn update(&mut self, images: Vec<v1::Image>, used: &HashSet<String>, now: Instant) -> Vec<UnusedImage> {
+        let present: HashSet<&str> = images.iter().map(|image| image.id.as_str()).collect();
+        self.0.retain(|id, _| present.contains(id.as_str()));
         let mut unused = Vec::new();
         for image in images {
-            let record = self.0.entry(image.id.clone()).or_insert(Record { came: now, used: None });
+            let record = self.0.entry(image.id.clone()).or_insert(Record { first_detected: now, used: None });
             let is_used = |name: &String| used.contains(name);
             if is_used(&image.id) || image.repo_tags.iter().chain(&image.repo_digests).any(is_used) {
                 record.used = Some(now);
             } else if !image.pinned {
-                unused.push(Unused { used: record.used, came: record.came, id: image.id, size: image.size });
+                unused.push(UnusedImage {
+                    used: record.used,
+                    first_detected: record.first_detected,
+                    id: image.id,
+                    size: image.size,
+                });
             }
         }
-        unused.sort_by(|one, other| (one.used, one.came, &one.id).cmp(&(other.used, other.came, &other.id)));
+        unused.sort_by(|one, other| {
+            (one.used, one.first_detected, &one.id).cmp(&(other.used, other.first_detected, &other.id))
+        });
         unused
     }
 }
 
-/// Removes images; see the module's head.
+/// The image garbage collector.
 pub struct ImageGc {
     context: Arc<Context>,
     pods: Pods,
-    gauge: Arc<Gauge>,
-    /// Locked while images go, so that only one does it.
+    observer: Arc<SignalObserver>,
+    /// Held throughout a collection, so that only one runs at a time.
     records: tokio::sync::Mutex<Records>,
-    begun: Instant,
+    started_at: Instant,
 }
 
 impl ImageGc {
-    /// For the images that `pods` use.
-    pub fn new(context: Arc<Context>, pods: Pods, gauge: Arc<Gauge>) -> Self {
-        Self { context, pods, gauge, records: Default::default(), begun: Instant::now() }
+    /// Creates a collector that keeps the images that `pods` need.
+    pub fn new(context: Arc<Context>, pods: Pods, observer: Arc<SignalObserver>) -> Self {
+        Self { context, pods, observer, records: Default::default(), started_at: Instant::now() }
     }
 
-    /// Looks for ever, unless nothing is ever to go.
+    /// Collects periodically. Returns immediately if the policy disables collection.
     pub async fn run(self: Arc<Self>) {
         let policy = &self.context.config.image_gc;
         if policy.high_percent == 100 && policy.age_max.is_zero() {
@@ -139,14 +147,14 @@ impl ImageGc {
         loop {
             let outcome = self.collect(policy).await;
             if let Err(error) = &outcome {
-                tracing::warn!(error, "images cannot be removed");
-                // The first time the runtime may have been busy with itself.
+                tracing::warn!(error, "failed to garbage collect images");
+                // Record an event only for repeated failures. The runtime may still have been starting.
                 if has_failed {
                     self.context.recorder.node(None, Severity::Warning, "ImageGCFailed", error.as_str());
                 }
             }
             has_failed = outcome.is_err();
-            sleep(LOOK_EVERY).await;
+            sleep(GC_PERIOD).await;
         }
     }
 
@@ -154,21 +162,22 @@ impl ImageGc {
         let mut records = self.records.lock().await;
         let now = Instant::now();
         let mut unused = self.unused(&mut records, now).await?;
-        if !policy.age_max.is_zero() && now.duration_since(self.begun) > policy.age_max {
-            let is_old = |image: &Unused| now.duration_since(image.used.unwrap_or(image.came)) > policy.age_max;
+        if !policy.age_max.is_zero() && now.duration_since(self.started_at) > policy.age_max {
+            let is_old =
+                |image: &UnusedImage| now.duration_since(image.used.unwrap_or(image.first_detected)) > policy.age_max;
             let (old, others): (Vec<_>, Vec<_>) = unused.into_iter().partition(is_old);
             self.free(&old, u64::MAX).await?;
             unused = others;
         }
-        let folder = self.gauge.image_folder().await.map_err(|status| crate::rpc_error(&status))?;
-        let disk = FileSystem::of(folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        let dir = self.observer.image_dir().await.map_err(|status| crate::rpc_error(&status))?;
+        let disk = FileSystem::of(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         if disk.space.capacity == 0 {
-            let why = "invalid capacity 0 on image filesystem";
-            self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", why);
-            return Err(why.to_owned());
+            let message = "invalid capacity 0 on image filesystem";
+            self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", message);
+            return Err(message.to_owned());
         }
         let Some(Excess { used_percent, bytes }) = policy.excess(disk) else { return Ok(()) };
-        unused.retain(|image| now.duration_since(image.came) >= policy.age_min);
+        unused.retain(|image| now.duration_since(image.first_detected) >= policy.age_min);
         let freed = self.free(&unused, bytes).await?;
         if freed >= bytes {
             return Ok(());
@@ -177,54 +186,54 @@ impl ImageGc {
             "Insufficient free disk space on the node's image filesystem ({used_percent}% of {} used). Failed to free \
              sufficient space by deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be used by \
              active images, logs, volumes, or other data.",
-            shown(disk.space.capacity)
+            format_size(disk.space.capacity)
         );
         self.context.recorder.node(None, Severity::Warning, "FreeDiskSpaceFailed", message.as_str());
         Err(message)
     }
 
-    /// Removes all images that may go, because the disk is full.
+    /// Removes all unused images that have reached the minimum age, to relieve disk pressure.
     ///
     /// # Errors
-    /// When some stay that could have gone.
+    /// Fails if images cannot be listed or an eligible image cannot be removed.
     pub async fn delete_unused(&self) -> Result<(), String> {
         let mut records = self.records.lock().await;
         let now = Instant::now();
         let mut unused = self.unused(&mut records, now).await?;
-        unused.retain(|image| now.duration_since(image.came) >= self.context.config.image_gc.age_min);
+        unused.retain(|image| now.duration_since(image.first_detected) >= self.context.config.image_gc.age_min);
         self.free(&unused, u64::MAX).await.map(drop)
     }
 
-    async fn unused(&self, records: &mut Records, now: Instant) -> Result<Vec<Unused>, String> {
+    async fn unused(&self, records: &mut Records, now: Instant) -> Result<Vec<UnusedImage>, String> {
         let failed = |status: tonic::Status| crate::rpc_error(&status);
         let (mut images, mut runtime) = (self.context.cri.images.clone(), self.context.cri.runtime.clone());
-        // In this order: who begins to use one meanwhile is seen.
-        let here =
+        // List images before containers, so that an image that comes into use in between is seen as used.
+        let present =
             images.list_images(v1::ListImagesRequest { filter: None }).await.map_err(failed)?.into_inner().images;
         let containers = runtime.list_containers(v1::ListContainersRequest { filter: None }).await.map_err(failed)?;
         let containers = containers.into_inner().containers.into_iter();
         let mut used: HashSet<String> = containers
             .flat_map(|container| [container.image_id, container.image_ref, container.image.unwrap_or_default().image])
             .collect();
-        for name in awaited(&self.pods.all()) {
-            // One that is not here yet cannot be removed.
+        for name in required_images(&self.pods.all()) {
+            // An image that has not been pulled has no ID and needs no protection.
             used.extend(self.context.images.id_of(&name).await);
         }
-        Ok(records.see(here, &used, now))
+        Ok(records.update(present, &used, now))
     }
 
-    /// Removes one after the other until so many bytes are free; how many are.
-    async fn free(&self, images: &[Unused], bytes: u64) -> Result<u64, String> {
+    /// Removes images in order until `bytes` are freed. Returns the number of bytes freed.
+    async fn free(&self, images: &[UnusedImage], bytes: u64) -> Result<u64, String> {
         let (mut freed, mut errors) = (0_u64, Vec::new());
         for image in images {
             if freed >= bytes {
                 break;
             }
-            let asked = v1::ImageSpec { image: image.id.clone(), ..Default::default() };
-            let request = v1::RemoveImageRequest { image: Some(asked) };
+            let spec = v1::ImageSpec { image: image.id.clone(), ..Default::default() };
+            let request = v1::RemoveImageRequest { image: Some(spec) };
             match self.context.cri.images.clone().remove_image(request).await {
                 Ok(_) => {
-                    tracing::info!(image = image.id, size = image.size, "an image that nobody used was removed");
+                    tracing::info!(image = image.id, size = image.size, "removed unused image");
                     freed = freed.saturating_add(image.size);
                 }
                 Err(status) => errors.push(crate::rpc_error(&status)),
@@ -237,12 +246,12 @@ impl ImageGc {
     }
 }
 
-/// The images that pods are about to use, or have as volumes, by the names that pods have for them.
-fn awaited(pods: &[Snapshot]) -> HashSet<String> {
+/// Returns the image references of containers that have not been created yet, and of image volumes.
+fn required_images(pods: &[Snapshot]) -> HashSet<String> {
     let mut names = HashSet::new();
     for Snapshot { pod, observed } in pods.iter().filter(|snapshot| !snapshot.pod.is_terminal()) {
-        let own = pod.init_containers().iter().chain(pod.containers()).map(|one| (&one.name, &one.image));
-        let all = own.chain(pod.ephemeral_containers().iter().map(|one| (&one.name, &one.image)));
+        let regular = pod.init_containers().iter().chain(pod.containers()).map(|one| (&one.name, &one.image));
+        let all = regular.chain(pod.ephemeral_containers().iter().map(|one| (&one.name, &one.image)));
         names.extend(all.filter(|(name, _)| observed.latest(name).is_none()).filter_map(|(_, image)| image.clone()));
         let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
         names.extend(volumes.iter().filter_map(|volume| volume.image.as_ref()?.reference.clone()));
@@ -250,8 +259,8 @@ fn awaited(pods: &[Snapshot]) -> HashSet<String> {
     names
 }
 
-/// As a kubelet writes sizes of disks.
-fn shown(bytes: i64) -> String {
+/// Formats a disk size like the upstream kubelet.
+fn format_size(bytes: i64) -> String {
     let (mut size, mut unit) = (bytes as f64, "B");
     for larger in ["KiB", "MiB", "GiB", "TiB"] {
         if size < 1024.0 {
@@ -269,7 +278,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pod::observed::Observed;
+    use crate::pod::observed_pod::ObservedPod;
 
     const POLICY: ImageGcPolicy =
         ImageGcPolicy { high_percent: 85, low_percent: 80, age_min: Duration::from_secs(120), age_max: Duration::ZERO };
@@ -279,23 +288,23 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_unused_go_first_and_never_what_is_used_or_pinned() {
+    fn unused_unpinned_images_are_ordered_least_recently_used_first() {
         let all = || vec![image("a", false), image("b", false), image("c", false), image("d", true)];
-        let (mut records, begun) = (Records::default(), Instant::now());
-        let mut see = |images, used: &[&str], second| {
+        let (mut records, started_at) = (Records::default(), Instant::now());
+        let mut update = |images, used: &[&str], second| {
             let used = used.iter().map(|name| (*name).to_owned()).collect();
-            let unused = records.see(images, &used, begun + Duration::from_secs(second));
+            let unused = records.update(images, &used, started_at + Duration::from_secs(second));
             unused.into_iter().map(|image| image.id).collect::<Vec<_>>()
         };
-        assert_eq!(see(all(), &["a", "b:v1"], 0), ["c"]);
-        assert_eq!(see(all(), &["a"], 10), ["c", "b"]);
-        assert_eq!(see(all(), &[], 20), ["c", "b", "a"]);
-        assert_eq!(see(vec![image("a", false)], &[], 30), ["a"]);
-        assert_eq!(see(all(), &[], 40), ["b", "c", "a"], "those that came again are new");
+        assert_eq!(update(all(), &["a", "b:v1"], 0), ["c"]);
+        assert_eq!(update(all(), &["a"], 10), ["c", "b"]);
+        assert_eq!(update(all(), &[], 20), ["c", "b", "a"]);
+        assert_eq!(update(vec![image("a", false)], &[], 30), ["a"]);
+        assert_eq!(update(all(), &[], 40), ["b", "c", "a"], "re-pulled images count as never used");
     }
 
     #[test]
-    fn as_much_goes_as_is_over_the_lower_mark_once_the_higher_is_passed() {
+    fn high_threshold_triggers_collection_down_to_low_threshold() {
         let disk = |available| {
             let mut disk = FileSystem::of(Path::new("/")).expect("a file system");
             (disk.space.available, disk.space.capacity) = (available, 1_000);
@@ -307,15 +316,15 @@ mod tests {
         assert_eq!(POLICY.check(), Ok(()));
         assert!(ImageGcPolicy { low_percent: 85, ..POLICY }.check().is_err());
         assert!(ImageGcPolicy { age_max: Duration::from_secs(60), ..POLICY }.check().is_err());
-        assert_eq!((shown(1_000).as_str(), shown(30 << 30).as_str()), ("1000 B", "30.0 GiB"));
+        assert_eq!((format_size(1_000).as_str(), format_size(30 << 30).as_str()), ("1000 B", "30.0 GiB"));
     }
 
     #[test]
-    fn what_a_pod_waits_for_or_has_as_a_volume_is_used() {
+    fn pending_container_and_volume_images_count_as_used() {
         let spec = json!({"containers": [{"name": "c", "image": "app:1"}],
             "volumes": [{"name": "v", "image": {"reference": "data:1"}}]});
         let pod = Arc::new(serde_json::from_value(json!({"spec": spec})).expect("a pod"));
-        let waiting = Snapshot { pod, observed: Arc::new(Observed::default()) };
-        assert_eq!(awaited(&[waiting]), ["app:1".to_owned(), "data:1".to_owned()].into());
+        let waiting = Snapshot { pod, observed: Arc::new(ObservedPod::default()) };
+        assert_eq!(required_images(&[waiting]), ["app:1".to_owned(), "data:1".to_owned()].into());
     }
 }

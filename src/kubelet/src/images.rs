@@ -1,4 +1,4 @@
-//! Images: whether they must be pulled, with whose credentials, and when again.
+//! The image manager: pull policy, registry credentials and pull backoff.
 
 use std::{
     collections::HashMap,
@@ -24,17 +24,17 @@ use crate::{
     wasm_image,
 };
 
-/// When somebody who waits for an image is told how far it is; the next times come after twice as long each.
+/// The delay before the first pull progress event. It doubles for each later one.
 const PROGRESS_AFTER: Duration = Duration::from_secs(5);
 
-/// Why an image is not there, as a container's waiting reason.
+/// An image failure, reported as the container's waiting reason.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ImageError {
     /// `ErrImagePull`, `ImagePullBackOff`, `ErrImageNeverPull`, `InvalidImageName`, `ImageInspectError`.
     pub reason: &'static str,
-    /// What a person reads.
+    /// The message of the waiting state.
     pub message: String,
-    /// When it makes sense to try again; `None`: when something changes.
+    /// The delay before a retry, or `None` if retrying is pointless until something changes.
     pub retry_in: Option<Duration>,
 }
 
@@ -57,17 +57,18 @@ struct Failures {
 }
 
 impl Images {
-    /// With the runtime's image service.
+    /// Creates a manager that uses the CRI image service.
     pub fn new(client: cri::Clients, recorder: Recorder, clock: SharedClock) -> Self {
         Self { pulls: Pulls::new(client.clone()), client, recorder, clock, backoff: Arc::default() }
     }
 
-    /// Resolves when an image was pulled since this was last asked. One may ask at a time.
+    /// Resolves once an image has been pulled since the previous call. Supports only one waiter at a time.
     pub async fn pulled(&self) {
         self.pulls.pulled().await;
     }
 
-    /// Makes sure that the container's image is there, by its pull policy. Returns how the runtime names it.
+    /// Ensures that the container's image is present, according to its pull policy. Returns the runtime's image
+    /// reference.
     pub async fn ensure(
         &self,
         pod: &Pod,
@@ -75,40 +76,41 @@ impl Images {
         objects: &PodObjects,
         sandbox: v1::PodSandboxConfig,
     ) -> Result<String, ImageError> {
-        let named = container.image.clone().unwrap_or_default();
-        let image = with_default_tag(&named).map_err(|why| {
-            let message = format!("Failed to apply default image tag \"{named}\": {why}");
+        let requested = container.image.clone().unwrap_or_default();
+        let image = with_default_tag(&requested).map_err(|cause| {
+            let message = format!("Failed to apply default image tag \"{requested}\": {cause}");
             self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
             ImageError { reason: "InvalidImageName", message, retry_in: None }
         })?;
         let policy = container.image_pull_policy.as_deref().unwrap_or(default_policy(&image));
         if policy != "Always" {
             let present = self.present(&image).await.map_err(|status| {
-                let message = format!("Failed to inspect image \"{named}\": {}", crate::rpc_error(&status));
+                let message = format!("Failed to inspect image \"{requested}\": {}", crate::rpc_error(&status));
                 self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
                 ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
             })?;
             if let Some(reference) = present {
-                let message =
-                    format!("Container image \"{named}\" already present on machine and can be accessed by the pod");
+                let message = format!(
+                    "Container image \"{requested}\" already present on machine and can be accessed by the pod"
+                );
                 self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
                 return Ok(reference);
             }
             if policy == "Never" {
-                let message = format!("Container image \"{named}\" is not present with pull policy of Never");
+                let message = format!("Container image \"{requested}\" is not present with pull policy of Never");
                 self.recorder.container(pod, &container.name, Severity::Warning, "ErrImageNeverPull", &*message);
                 return Err(ImageError {
                     reason: "ErrImageNeverPull",
                     message,
-                    // `coracle image import` may bring it.
+                    // `coracle image import` may add the image later.
                     retry_in: Some(Duration::from_secs(10)),
                 });
             }
         }
-        self.pull_or_back_off(pod, container, &named, &image, objects, sandbox).await
+        self.pull_or_back_off(pod, container, &requested, &image, objects, sandbox).await
     }
 
-    /// Makes sure that the images are there which the container has as volumes.
+    /// Ensures that the images of the container's image volumes are present.
     pub async fn ensure_volumes(
         &self,
         pod: &Pod,
@@ -118,17 +120,17 @@ impl Images {
     ) -> Result<(), ImageError> {
         for image in image_volumes(pod, container) {
             let (image, image_pull_policy) = (image.reference.clone(), image.pull_policy.clone());
-            // What happens to one without a name happens to the pod.
-            let nobody = Container { image, image_pull_policy, ..Default::default() };
-            self.ensure(pod, &nobody, objects, sandbox.clone()).await?;
+            // Events for a container without a name are recorded on the Pod.
+            let unnamed = Container { image, image_pull_policy, ..Default::default() };
+            self.ensure(pod, &unnamed, objects, sandbox.clone()).await?;
         }
         Ok(())
     }
 
-    /// How the runtime calls an image that is there.
-    pub async fn id_of(&self, named: &str) -> Result<String, String> {
-        let found = self.present(&with_default_tag(named)?).await.map_err(|status| crate::rpc_error(&status))?;
-        found.ok_or_else(|| format!("image \"{named}\" is not on this node any more"))
+    /// Returns the runtime's ID for an image that is present.
+    pub async fn id_of(&self, requested: &str) -> Result<String, String> {
+        let found = self.present(&with_default_tag(requested)?).await.map_err(|status| crate::rpc_error(&status))?;
+        found.ok_or_else(|| format!("image \"{requested}\" is no longer present on the node"))
     }
 
     async fn present(&self, image: &str) -> Result<Option<String>, tonic::Status> {
@@ -142,23 +144,23 @@ impl Images {
         &self,
         pod: &Pod,
         container: &Container,
-        named: &str,
+        requested: &str,
         image: &str,
         objects: &PodObjects,
         sandbox: v1::PodSandboxConfig,
     ) -> Result<String, ImageError> {
-        let key = (pod.uid().to_owned(), named.to_owned());
+        let key = (pod.uid().to_owned(), requested.to_owned());
         let waiting = {
             let failures = self.backoff.lock();
-            failures.last.get(&key).and_then(|(failed, why)| {
+            failures.last.get(&key).and_then(|(failed, cause)| {
                 let rest = failures.backoff.remaining(&key, *failed, self.clock.now())?;
-                Some((rest, why.clone()))
+                Some((rest, cause.clone()))
             })
         };
-        if let Some((rest, why)) = waiting {
-            let message = format!("Back-off pulling image \"{named}\"");
+        if let Some((rest, cause)) = waiting {
+            let message = format!("Back-off pulling image \"{requested}\"");
             self.recorder.container(pod, &container.name, Severity::Normal, "BackOff", &*message);
-            let message = format!("{message}: ErrImagePull: {why}");
+            let message = format!("{message}: ErrImagePull: {cause}");
             return Err(ImageError { reason: "ImagePullBackOff", message, retry_in: Some(rest) });
         }
         self.recorder.container(
@@ -166,67 +168,69 @@ impl Images {
             &container.name,
             Severity::Normal,
             "Pulling",
-            format!("Pulling image \"{named}\""),
+            format!("Pulling image \"{requested}\""),
         );
-        let begun = Instant::now();
+        let start = Instant::now();
         let credentials = credentials(pod, objects, image);
         let pulled = tokio::select! {
-            pulled = self.pulls.pull(image, named, credentials, sandbox) => pulled,
-            never = self.tell_progress(pod, container, named, image) => match never {},
+            pulled = self.pulls.pull(image, requested, credentials, sandbox) => pulled,
+            never = self.report_progress(pod, container, requested, image) => match never {},
         };
         match pulled {
             Ok((reference, pulling)) => {
                 self.forget(&key);
                 let size = self.size(&reference).await;
                 let message = format!(
-                    "Successfully pulled image \"{named}\" in {} ({} including waiting). Image size: {size} bytes.",
+                    "Successfully pulled image \"{requested}\" in {} ({} including waiting). Image size: {size} bytes.",
                     go_duration(pulling),
-                    go_duration(begun.elapsed()),
+                    go_duration(start.elapsed()),
                 );
                 self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
                 Ok(reference)
             }
-            Err(why) => {
-                let why = wasm_image::explain(&self.client, image, why).await;
+            Err(cause) => {
+                let cause = wasm_image::explain(&self.client, image, cause).await;
                 let now = self.clock.now();
                 let mut failures = self.backoff.lock();
                 failures.backoff.next(key.clone(), now, now);
-                failures.last.insert(key, (now, why.clone()));
+                failures.last.insert(key, (now, cause.clone()));
                 drop(failures);
-                let message = format!("Failed to pull image \"{named}\": {why}");
+                let message = format!("Failed to pull image \"{requested}\": {cause}");
                 self.recorder.container(pod, &container.name, Severity::Warning, "Failed", message);
-                // Soon it is said that one backs off, as a kubelet's next look does.
-                Err(ImageError { reason: "ErrImagePull", message: why, retry_in: Some(Duration::from_secs(2)) })
+                // Retry soon so that the status changes to `ImagePullBackOff`, as on upstream's next sync.
+                Err(ImageError { reason: "ErrImagePull", message: cause, retry_in: Some(Duration::from_secs(2)) })
             }
         }
     }
 
-    /// Says how far a long pull has come, where the runtime knows it: ever more seldom, since events are written to disks.
-    async fn tell_progress(&self, pod: &Pod, container: &Container, named: &str, image: &str) -> Infallible {
-        let mut pause = PROGRESS_AFTER;
+    /// Records progress events for a long pull, if the runtime reports progress. The interval grows because each event
+    /// is a write to storage.
+    async fn report_progress(&self, pod: &Pod, container: &Container, requested: &str, image: &str) -> Infallible {
+        let mut delay = PROGRESS_AFTER;
         loop {
-            tokio::time::sleep(pause).await;
-            pause *= 2;
+            tokio::time::sleep(delay).await;
+            delay *= 2;
             let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
             let request = v1::ImageStatusRequest { image, verbose: true };
-            let Ok(answer) = self.client.images.clone().image_status(request).await else { continue };
-            let Some(progress) = answer.into_inner().info.get(labels::PULL_PROGRESS).and_then(|it| megabytes(it))
+            let Ok(response) = self.client.images.clone().image_status(request).await else { continue };
+            let Some(progress) =
+                response.into_inner().info.get(labels::PULL_PROGRESS).and_then(|value| megabytes(value))
             else {
                 continue;
             };
-            let message = format!("Pulling image \"{named}\": {progress}");
+            let message = format!("Pulling image \"{requested}\": {progress}");
             self.recorder.container(pod, &container.name, Severity::Normal, "Pulling", message);
         }
     }
 
-    /// Forgets the failures of a pod's image.
+    /// Resets the pull backoff of one Pod and image.
     fn forget(&self, key: &BackoffKey) {
         let mut failures = self.backoff.lock();
         failures.backoff.forget(key);
         failures.last.remove(key);
     }
 
-    /// Forgets the failures of a pod that is gone.
+    /// Resets the pull backoff of all images of a deleted Pod.
     pub fn forget_pod(&self, pod: &Pod) {
         let images = pod.containers().iter().chain(pod.init_containers()).map(|container| &container.image);
         let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -240,12 +244,12 @@ impl Images {
     async fn size(&self, reference: &str) -> u64 {
         let image = Some(v1::ImageSpec { image: reference.to_owned(), ..Default::default() });
         let request = v1::ImageStatusRequest { image, verbose: false };
-        let answer = self.client.images.clone().image_status(request).await;
-        answer.ok().and_then(|answer| answer.into_inner().image).map_or(0, |image| image.size)
+        let response = self.client.images.clone().image_status(request).await;
+        response.ok().and_then(|response| response.into_inner().image).map_or(0, |image| image.size)
     }
 }
 
-/// What [`labels::PULL_PROGRESS`] says, for people.
+/// Formats the value of [`labels::PULL_PROGRESS`] in megabytes.
 fn megabytes(progress: &str) -> Option<String> {
     let (received, expected) = progress.split_once('/')?;
     let tenths = |bytes: &str| Some(bytes.parse::<u64>().ok()? / 100_000);
@@ -253,14 +257,14 @@ fn megabytes(progress: &str) -> Option<String> {
     Some(format!("{}.{} of {}.{} MB", received / 10, received % 10, expected / 10, expected % 10))
 }
 
-/// `Always` for what may change under its name.
+/// Returns the default pull policy: `Always` for the mutable `latest` tag.
 fn default_policy(image: &str) -> &'static str {
     if image.ends_with(":latest") { "Always" } else { "IfNotPresent" }
 }
 
-/// The image with `:latest` when it has neither tag nor digest.
+/// Validates an image reference and appends `:latest` if it has neither tag nor digest.
 fn with_default_tag(image: &str) -> Result<String, String> {
-    let invalid = |why: &str| Err(format!("couldn't parse image name \"{image}\": {why}"));
+    let invalid = |cause: &str| Err(format!("couldn't parse image name \"{image}\": {cause}"));
     if image.is_empty() || image.chars().any(|c| c.is_whitespace() || c.is_control()) {
         return invalid("invalid reference format");
     }
@@ -270,7 +274,7 @@ fn with_default_tag(image: &str) -> Result<String, String> {
         Some((_, tag)) => (&name[..name.len() - tag.len() - 1], Some(tag)),
         None => (name, None),
     };
-    // A first part with a dot, a port or the name localhost is a host, which may have capitals.
+    // A first component with a dot or port, or `localhost`, is a registry host and may contain upper case.
     let path = match repository.split_once('/') {
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => rest,
         _ => repository,
@@ -303,12 +307,12 @@ struct DockerAuth {
     registrytoken: String,
 }
 
-/// What the pod's pull secrets hold for the image's registry; the longest match first.
+/// Returns the credentials in the Pod's pull secrets that match `image`, longest registry match first.
 fn credentials(pod: &Pod, objects: &PodObjects, image: &str) -> Vec<v1::AuthConfig> {
     let names = pod.pod_spec().and_then(|spec| spec.image_pull_secrets.as_ref()).into_iter().flatten();
     let mut found: Vec<(usize, v1::AuthConfig)> = Vec::new();
     for name in names {
-        // A pull secret that is not there is no reason not to try.
+        // A missing pull secret does not prevent the pull.
         let Ok(Some(secret)) = objects.secret(&name.name, true) else { continue };
         for (registry, auth) in docker_auths(secret) {
             if matches_registry(&registry, image) {
@@ -348,8 +352,8 @@ fn login(auth: &DockerAuth) -> (String, String) {
     text.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned())).unwrap_or_default()
 }
 
-/// Whether credentials for `registry` are for `image`: same host (a `*` stands for one label) and a path it begins
-/// with.
+/// Returns whether credentials for `registry` apply to `image`. The hosts must match, where `*` matches one DNS label,
+/// and the registry's path must be a prefix of the image's.
 fn matches_registry(registry: &str, image: &str) -> bool {
     let registry = registry.trim_start_matches("https://").trim_start_matches("http://").trim_end_matches('/');
     let registry = registry.trim_end_matches("/v1").trim_end_matches("/v2");
@@ -368,7 +372,7 @@ fn matches_registry(registry: &str, image: &str) -> bool {
     same_host && (path.is_empty() || under(path))
 }
 
-/// As Go writes a duration, to the millisecond.
+/// Formats a duration in Go syntax with millisecond precision.
 fn go_duration(duration: Duration) -> String {
     let milliseconds = duration.as_millis();
     if milliseconds < 1_000 {
@@ -387,7 +391,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_image_without_tag_is_the_latest() {
+    fn untagged_image_defaults_to_latest() {
         for (image, expected) in [
             ("hello", "hello:latest"),
             ("localhost:5000/hello", "localhost:5000/hello:latest"),
@@ -402,13 +406,13 @@ mod tests {
     }
 
     #[test]
-    fn progress_is_told_in_megabytes() {
+    fn pull_progress_is_formatted_in_megabytes() {
         assert_eq!(megabytes("1234567/20000000").as_deref(), Some("1.2 of 20.0 MB"));
         assert_eq!(megabytes("x/1"), None);
     }
 
     #[test]
-    fn credentials_go_only_where_they_belong() {
+    fn credentials_match_only_their_registry_and_path() {
         for (registry, image, expected) in [
             ("registry.example", "registry.example/team/app:1", true),
             ("https://registry.example/v2/", "registry.example/team/app:1", true),
@@ -425,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_read_like_gos() {
+    fn durations_are_formatted_like_go() {
         for (milliseconds, expected) in [(5, "5ms"), (1_250, "1.25s"), (2_000, "2s"), (61_500, "1m1.5s")] {
             assert_eq!(go_duration(Duration::from_millis(milliseconds)), expected);
         }

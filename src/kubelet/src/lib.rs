@@ -1,4 +1,4 @@
-//! The node agent: makes what the API server wants of this node true, through CRI and nothing else.
+//! The kubelet: runs the Pods assigned to this node, using only CRI to reach the container runtime.
 //!
 //! ```text
 //!   API server ── pods ──► pods.rs ──► pod/worker ── CRI ──► runtime
@@ -6,13 +6,13 @@
 //!        └── status, events ◄─────────────┘  └── events ◄───────┘
 //! ```
 //!
-//! [`start`] registers the node, keeps its Lease and status, and gives every pod a worker (`pod/worker`). What to do for
-//! a pod is decided by a pure function (`pod/actions.rs`), what its status is by another (`status/generate.rs`). A
-//! restarted kubelet asks the runtime what it has and goes on from there.
+//! [`start`] registers the node, maintains its Lease and status, and runs one worker per Pod (`pod/worker`). Pure
+//! functions compute a Pod's actions (`pod/actions.rs`) and its status (`status/generate.rs`). After a restart, the
+//! kubelet recovers its state from the runtime.
 //!
-//! Nothing is polled: pods, ConfigMaps, Secrets, Services and the node are watched, container events are streamed, log
-//! files and the runtime's socket are watched by inotify. Timers exist where time itself is meant: probes, back-off,
-//! tokens, the Lease; and for runtimes that tell of no events (`runtime_events`).
+//! The kubelet is event-driven. It watches Pods, ConfigMaps, Secrets, Services and its Node, streams container events,
+//! and uses inotify for log files and the runtime socket. Timers drive only time-based work (probes, backoff, tokens,
+//! the Lease) and the relisting of runtimes that have no event stream (`runtime_events`).
 
 mod allocations;
 mod backoff;
@@ -26,21 +26,21 @@ mod image_gc;
 mod images;
 mod logs;
 mod node;
+mod object_cache;
 mod pod;
 mod pods;
 mod probes;
 mod pulls;
 mod quantity;
+mod retry;
 mod runtime_events;
 mod runtime_state;
 mod server;
 mod services;
-mod sources;
 mod static_pods;
 mod status;
 mod volumes;
 mod wasm_image;
-mod watching;
 
 use std::sync::Arc;
 
@@ -49,72 +49,72 @@ use component_base::{CannotListen, Tasks, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
-pub use config::{Config, DialPod, TlsFiles};
-pub use eviction::{EvictionSettings, duration};
+pub use config::{Config, ConfigError, DialPod, TlsFiles};
+pub use eviction::{EvictionSettings, parse_duration};
 pub use image_gc::ImageGcPolicy;
-pub use pod::objects::needed;
+pub use pod::objects::required_objects;
 pub use server::{ServingCertificate, TlsError};
 
 use crate::{
     allocations::Allocations,
     context::Context,
     events::Recorder,
-    eviction::Gauge,
+    eviction::SignalObserver,
     fs_watch::FsWatch,
     image_gc::ImageGc,
     images::Images,
     logs::rotation::Rotation,
-    node::{Capacity, NodeManager, RuntimeLink, own_labels},
-    pod::{admission::Admission, config::DnsSettings, fields::NodeFacts, predicates::NodeView},
+    node::{Capacity, NodeManager, RuntimeLink, node_labels},
+    object_cache::ObjectCache,
+    pod::{admission::Admission, config::DnsSettings, fields::NodeInfo, predicates::NodeView},
     pods::Pods,
     probes::Prober,
     server::{Api, Usage},
     services::Services,
-    sources::Sources,
     static_pods::Mirrors,
     volumes::{LocalVolumes, Tokens},
 };
 
-/// Why a kubelet does not start.
+/// An error that prevents the kubelet from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeletError {
-    /// Its folder cannot be made.
-    #[error("create the kubelet's folder {path}: {source}")]
-    Folder {
-        /// The folder.
+    /// A kubelet directory could not be created.
+    #[error("failed to create kubelet directory {path}: {source}")]
+    Directory {
+        /// The directory.
         path: std::path::PathBuf,
-        /// What the operating system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// Its port cannot be opened.
+    /// The kubelet API port could not be bound.
     #[error(transparent)]
     Listen(#[from] CannotListen),
-    /// The operating system does not tell of file changes.
-    #[error("watch files: {0}")]
+    /// An inotify instance could not be created.
+    #[error("failed to initialize inotify: {0}")]
     Files(std::io::Error),
-    /// Pods would change the node's own settings.
-    #[error("allowed unsafe sysctls: {0}")]
+    /// An allowed unsafe sysctl is not namespaced, so Pods could change it for the whole node.
+    #[error("invalid allowed unsafe sysctls: {0}")]
     Sysctls(String),
-    /// Its certificates cannot be used.
+    /// The TLS configuration is invalid.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
-/// Starts a kubelet, whose parts are tasks of `tasks`. When those stop, containers are left as they are: the next kubelet
+/// Starts a kubelet whose components run in `tasks`. Containers keep running when the tasks stop, and the next kubelet
 /// adopts them.
 ///
 /// # Errors
-/// When its folder, port or certificates cannot be used.
+/// Fails if the root directory, the listener or the certificates cannot be set up.
 pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     let root = config.root_dir.clone();
-    let failed = |source| KubeletError::Folder { path: root.clone(), source };
+    let failed = |source| KubeletError::Directory { path: root.clone(), source };
     std::fs::create_dir_all(root.join("pods")).map_err(failed)?;
-    // Volumes hold secrets.
+    // Volumes contain Secrets.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     std::fs::set_permissions(&root, private).map_err(failed)?;
     let volumes = config.volumes_dir.clone();
     let local_volumes = LocalVolumes::open(&volumes, config.local_volumes, &*config.entropy)
-        .map_err(|source| KubeletError::Folder { path: volumes, source })?;
+        .map_err(|source| KubeletError::Directory { path: volumes, source })?;
     let acceptor = server::acceptor(&config.tls)?;
     let (listener, address) = listen(config.listen, "the kubelet's API", "--kubelet-listen").await?;
     let port = address.port();
@@ -128,18 +128,18 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     let pods = Pods::new(context.clone(), tasks.clone());
     register_metrics(&context, &pods);
 
-    let (link, linked) = watch::channel(RuntimeLink::default());
-    let manager = NodeManager::new(context.clone(), capacity, port, linked);
+    let (link, link_receiver) = watch::channel(RuntimeLink::default());
+    let manager = NodeManager::new(context.clone(), capacity, port, link_receiver);
     let metrics = context.config.metrics.clone();
     let usage = Usage::new(context.config.clock.now());
     let api = Arc::new(Api { context: context.clone(), pods: pods.clone(), files: files.clone(), metrics, usage });
-    let counted = api.clone();
-    let gauge = Arc::new(Gauge::new(root, context.cri.clone()));
-    let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), gauge.clone()));
-    let eviction = eviction::Manager::new(context.clone(), pods.clone(), gauge, image_gc.clone());
+    let sampler = api.clone();
+    let observer = Arc::new(SignalObserver::new(root, context.cri.clone()));
+    let image_gc = Arc::new(ImageGc::new(context.clone(), pods.clone(), observer.clone()));
+    let eviction = eviction::Manager::new(context.clone(), pods.clone(), observer, image_gc.clone());
     tasks.spawn("image-gc", image_gc.run());
     tasks.spawn("eviction", eviction.run());
-    tasks.spawn("usage", async move { counted.usage.count(&counted.context).await });
+    tasks.spawn("usage", async move { sampler.usage.count(&sampler.context).await });
     tasks.spawn("event-writer", writing);
     tasks.spawn("file-changes", files.clone().run());
     tasks.spawn("log-rotation", context.rotation.clone().run());
@@ -150,11 +150,11 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     tasks.spawn("clock", pods.clone().follow_clock());
     match context.config.static_pod_path.clone() {
         Some(path) => tasks.spawn("static-pods", static_pods::follow(path, context.clone(), files, pods.clone())),
-        None => pods.all_from_files(Vec::new()),
+        None => pods.replace_static_pods(Vec::new()),
     }
-    tasks.spawn("mirror-pods", Mirrors::keep(context.clone()));
+    tasks.spawn("mirror-pods", Mirrors::reconcile(context.clone()));
     tasks.spawn("pods", pods.follow());
-    tracing::info!(node = context.config.node_name, port, "the kubelet runs");
+    tracing::info!(node = context.config.node_name, port, "kubelet started");
     Ok(())
 }
 
@@ -168,14 +168,14 @@ fn build_context(
     let cri = cri::connect(&config.cri_socket);
     let clock = config.clock.clone();
     let rotation = Rotation::new(cri.clone(), clock.clone(), config.log_bytes_max, config.log_files_max)?;
-    let node = NodeFacts {
+    let node = NodeInfo {
         name: config.node_name.clone(),
         ip: config.node_ip.to_string(),
         allocatable: capacity.allocatable(),
     };
     let as_registered = NodeView {
         name: config.node_name.clone(),
-        labels: own_labels(&config),
+        labels: node_labels(&config),
         taints: config.taints.clone(),
         ..NodeView::default()
     };
@@ -185,8 +185,8 @@ fn build_context(
         images: Images::new(cri.clone(), recorder.clone(), clock.clone()),
         tokens: Tokens::new(config.client.clone(), clock.clone()),
         local_volumes,
-        config_maps: Sources::new(config.client.clone()),
-        secrets: Sources::new(config.client.clone()),
+        config_maps: ObjectCache::new(config.client.clone()),
+        secrets: ObjectCache::new(config.client.clone()),
         services: Services::default(),
         prober: Arc::new(Prober::new(cri.clone(), config.listen_port)),
         restarts: Mutex::default(),
@@ -209,18 +209,18 @@ fn build_context(
     })
 }
 
-/// Hands the runtime's events to the pods, and says whether the runtime is there.
+/// Forwards runtime events to the Pod workers and publishes whether the runtime is connected.
 async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link: watch::Sender<RuntimeLink>) {
     let socket = context.config.cri_socket.clone();
     let listed = |runtime_name, list| {
-        // First: it begins the ids of all containers that are told of.
+        // Store the name first, because it prefixes the container IDs that the workers will report.
         context.runtime_name.store(Arc::new(runtime_name));
         pods.runtime_listed(list);
         link.send_modify(|link| *link = RuntimeLink { up: true, generation: link.generation + 1 });
     };
     let lost = |status: &tonic::Status| {
         if link.borrow().up {
-            tracing::warn!(%status, "the runtime is gone");
+            tracing::warn!(%status, "lost connection to the container runtime");
         }
         link.send_if_modified(|link| std::mem::replace(&mut link.up, false));
     };
@@ -228,13 +228,13 @@ async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link:
 }
 
 fn register_metrics(context: &Context, pods: &Pods) {
-    struct Running(Box<dyn Fn() -> usize + Send + Sync>);
-    impl std::fmt::Debug for Running {
+    struct RunningPods(Box<dyn Fn() -> usize + Send + Sync>);
+    impl std::fmt::Debug for RunningPods {
         fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-            f.write_str("Running")
+            f.write_str("RunningPods")
         }
     }
-    impl prometheus_client::collector::Collector for Running {
+    impl prometheus_client::collector::Collector for RunningPods {
         fn encode(&self, mut encoder: prometheus_client::encoding::DescriptorEncoder<'_>) -> std::fmt::Result {
             use prometheus_client::encoding::EncodeMetric;
             let count = i64::try_from((self.0)()).unwrap_or(i64::MAX);
@@ -246,11 +246,11 @@ fn register_metrics(context: &Context, pods: &Pods) {
     }
     let pods = pods.clone();
     context.config.metrics.register("kubelet", |registry| {
-        registry.register_collector(Box::new(Running(Box::new(move || pods.len()))));
+        registry.register_collector(Box::new(RunningPods(Box::new(move || pods.len()))));
     });
 }
 
-/// The name servers and search domains of a `resolv.conf`.
+/// Parses the DNS servers and search domains of a `resolv.conf`.
 fn resolv_conf(text: &str) -> (Vec<String>, Vec<String>) {
     let mut servers = Vec::new();
     let mut searches = Vec::new();
@@ -258,7 +258,7 @@ fn resolv_conf(text: &str) -> (Vec<String>, Vec<String>) {
         let mut words = line.split_whitespace();
         match words.next() {
             Some("nameserver") => servers.extend(words.next().map(str::to_owned)),
-            // The last such line counts.
+            // The last `search` or `domain` line wins.
             Some("search" | "domain") => searches = words.map(str::to_owned).collect(),
             _ => {}
         }
@@ -266,7 +266,7 @@ fn resolv_conf(text: &str) -> (Vec<String>, Vec<String>) {
     (servers, searches)
 }
 
-/// A failed call in the words in which Go's gRPC shows it, which people search for.
+/// Formats a gRPC error like grpc-go, which is the form that users search for.
 fn rpc_error(status: &tonic::Status) -> String {
     let code = match status.code() {
         tonic::Code::Ok => "OK",
@@ -295,13 +295,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hosts_resolver_is_read() {
+    fn host_resolv_conf_is_parsed() {
         let text = "# c\nnameserver 10.0.0.1\nsearch a b\nnameserver 10.0.0.2\nsearch c\noptions x\n";
         assert_eq!(resolv_conf(text), (vec!["10.0.0.1".to_owned(), "10.0.0.2".to_owned()], vec!["c".to_owned()]));
     }
 
     #[test]
-    fn errors_of_the_runtime_read_as_people_know_them() {
+    fn rpc_errors_are_formatted_like_grpc_go() {
         let status = tonic::Status::failed_precondition("privileged is not possible");
         assert_eq!(rpc_error(&status), "rpc error: code = FailedPrecondition desc = privileged is not possible");
     }

@@ -1,4 +1,4 @@
-//! Pulls that are under way. Pods that want the same image with the same credentials at the same time share one.
+//! Deduplicates image pulls: concurrent pulls of one image with the same credentials share a CRI call.
 
 use std::{
     collections::HashMap,
@@ -16,44 +16,44 @@ use tokio::sync::Notify;
 
 type Pull = Shared<BoxFuture<'static, Result<String, String>>>;
 
-/// The pulls of one node.
+/// The node's in-flight image pulls.
 #[derive(Clone)]
 pub struct Pulls {
     client: cri::Clients,
-    /// By image and credentials.
-    under_way: Arc<Mutex<HashMap<String, Pull>>>,
+    /// Keyed by image and credentials.
+    in_flight: Arc<Mutex<HashMap<String, Pull>>>,
     pulled: Arc<Notify>,
 }
 
 impl Pulls {
-    /// With the runtime's image service.
+    /// Creates a tracker that uses the CRI image service.
     pub fn new(client: cri::Clients) -> Self {
-        Self { client, under_way: Arc::default(), pulled: Arc::default() }
+        Self { client, in_flight: Arc::default(), pulled: Arc::default() }
     }
 
-    /// Resolves when an image was pulled since this was last asked. One may ask at a time.
+    /// Resolves once an image has been pulled since the previous call. Supports only one waiter at a time.
     pub async fn pulled(&self) {
         self.pulled.notified().await;
     }
 
-    /// Pulls with one credential after the other. Returns how the runtime names the image, and how long it took.
+    /// Pulls an image, trying each credential in turn. Returns the runtime's image reference and the elapsed time.
     pub async fn pull(
         &self,
         image: &str,
-        named: &str,
+        requested: &str,
         credentials: Vec<v1::AuthConfig>,
         sandbox: v1::PodSandboxConfig,
     ) -> Result<(String, Duration), String> {
-        let begun = Instant::now();
+        let started_at = Instant::now();
         let attempts: Vec<Option<v1::AuthConfig>> =
             if credentials.is_empty() { vec![None] } else { credentials.into_iter().map(Some).collect() };
         let mut errors = Vec::new();
         for auth in attempts {
             let key = format!("{image}\0{auth:?}");
-            let start = |key: &String| self.start(key.clone(), image, named, auth, &sandbox);
-            let pull = self.under_way.lock().entry(key).or_insert_with_key(start).clone();
+            let start = |key: &String| self.start(key.clone(), image, requested, auth, &sandbox);
+            let pull = self.in_flight.lock().entry(key).or_insert_with_key(start).clone();
             match pull.await {
-                Ok(reference) => return Ok((reference, begun.elapsed())),
+                Ok(reference) => return Ok((reference, started_at.elapsed())),
                 Err(error) => errors.push(error),
             }
         }
@@ -68,7 +68,7 @@ impl Pulls {
         &self,
         key: String,
         image: &str,
-        named: &str,
+        requested: &str,
         auth: Option<v1::AuthConfig>,
         sandbox: &v1::PodSandboxConfig,
     ) -> Pull {
@@ -76,22 +76,22 @@ impl Pulls {
         let request = v1::PullImageRequest {
             image: Some(v1::ImageSpec {
                 image: image.to_owned(),
-                user_specified_image: named.to_owned(),
+                user_specified_image: requested.to_owned(),
                 annotations: sandbox.annotations.clone(),
                 ..Default::default()
             }),
             auth,
             sandbox_config: Some(sandbox.clone()),
         };
-        let (under_way, pulled) = (self.under_way.clone(), self.pulled.clone());
-        // In a task of its own, so that it goes on when the pod that began it is deleted meanwhile.
+        let (in_flight, pulled) = (self.in_flight.clone(), self.pulled.clone());
+        // Use a separate task so that the pull continues if the Pod that started it is deleted.
         let task = tokio::spawn(async move {
-            let answer = client.pull_image(request).await;
-            under_way.lock().remove(&key);
-            match answer {
-                Ok(answer) => {
+            let response = client.pull_image(request).await;
+            in_flight.lock().remove(&key);
+            match response {
+                Ok(response) => {
                     pulled.notify_one();
-                    Ok(answer.into_inner().image_ref)
+                    Ok(response.into_inner().image_ref)
                 }
                 Err(status) => Err(crate::rpc_error(&status)),
             }
@@ -105,12 +105,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_came_of_a_pull_that_nobody_waited_for_is_not_the_answer_to_the_next() {
+    async fn abandoned_pull_result_is_not_reused() {
         let pulls = Pulls::new(cri::connect("/nowhere/cri.sock"));
         let pull = pulls.pull("hello:latest", "hello", Vec::new(), v1::PodSandboxConfig::default());
-        assert_eq!(pull.now_or_never(), None, "its pod is deleted meanwhile");
-        let left = pulls.under_way.lock().values().next().cloned();
-        left.expect("it goes on").await.expect_err("there is no runtime");
-        assert!(pulls.under_way.lock().is_empty());
+        assert_eq!(pull.now_or_never(), None, "the caller drops the pull while it is pending");
+        let abandoned = pulls.in_flight.lock().values().next().cloned();
+        abandoned.expect("the pull is still in flight").await.expect_err("there is no runtime");
+        assert!(pulls.in_flight.lock().is_empty());
     }
 }

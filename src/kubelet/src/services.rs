@@ -1,4 +1,4 @@
-//! The Services of the cluster, for the environment variables that name them.
+//! A cache of the cluster's Services, for Service environment variables.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -11,41 +11,41 @@ use kube::{
 use parking_lot::RwLock;
 use tokio::sync::watch;
 
-use crate::watching::Patience;
+use crate::retry::RetryBackoff;
 
 type Key = (String, String);
 
-/// The Services as last seen.
+/// A Service informer cache.
 #[derive(Clone)]
 pub struct Services {
-    known: Arc<RwLock<HashMap<Key, Arc<Service>>>>,
+    cache: Arc<RwLock<HashMap<Key, Arc<Service>>>>,
     synced: watch::Sender<bool>,
 }
 
 impl Default for Services {
     fn default() -> Self {
-        Self { known: Arc::default(), synced: watch::Sender::new(false) }
+        Self { cache: Arc::default(), synced: watch::Sender::new(false) }
     }
 }
 
 impl Services {
-    /// The Services of `namespace` and the API server's own, once all are known.
-    pub async fn seen_from(&self, namespace: &str) -> Vec<Arc<Service>> {
-        // The sender is in `self`: it cannot be gone.
+    /// Waits for the cache to sync, then returns the Services in `namespace` and the `kubernetes` Service.
+    pub async fn list_synced(&self, namespace: &str) -> Vec<Arc<Service>> {
+        // `self` owns the sender, so the channel cannot close.
         let _ = self.synced.subscribe().wait_for(|synced| *synced).await;
-        self.known_from(namespace)
+        self.list_cached(namespace)
     }
 
-    /// The same as far as they are known now.
-    pub fn known_from(&self, namespace: &str) -> Vec<Arc<Service>> {
-        let own = |key: &Key| key.0 == namespace || (key.0 == "default" && key.1 == "kubernetes");
-        self.known.read().iter().filter(|(key, _)| own(key)).map(|(_, service)| service.clone()).collect()
+    /// Like [`Self::list_synced`], but does not wait for the cache to sync.
+    pub fn list_cached(&self, namespace: &str) -> Vec<Arc<Service>> {
+        let is_visible = |key: &Key| key.0 == namespace || (key.0 == "default" && key.1 == "kubernetes");
+        self.cache.read().iter().filter(|(key, _)| is_visible(key)).map(|(_, service)| service.clone()).collect()
     }
 
-    /// Keeps them up to date until it is dropped.
+    /// Keeps the cache up to date until the future is dropped.
     pub async fn follow(self, client: Client) {
         let api: Api<Service> = Api::all(client);
-        let mut events = api_client::watcher(api, watcher::Config::default()).backoff(Patience::default()).boxed();
+        let mut events = api_client::watcher(api, watcher::Config::default()).backoff(RetryBackoff::default()).boxed();
         let mut listing = HashMap::new();
         let key = |service: &Service| (service.namespace().unwrap_or_default(), service.name_any());
         while let Some(event) = events.next().await {
@@ -55,16 +55,16 @@ impl Services {
                     listing.insert(key(&service), Arc::new(service));
                 }
                 Ok(watcher::Event::InitDone) => {
-                    *self.known.write() = std::mem::take(&mut listing);
+                    *self.cache.write() = std::mem::take(&mut listing);
                     self.synced.send_replace(true);
                 }
                 Ok(watcher::Event::Apply(service)) => {
-                    self.known.write().insert(key(&service), Arc::new(service));
+                    self.cache.write().insert(key(&service), Arc::new(service));
                 }
                 Ok(watcher::Event::Delete(service)) => {
-                    self.known.write().remove(&key(&service));
+                    self.cache.write().remove(&key(&service));
                 }
-                Err(error) => tracing::debug!(%error, "services cannot be watched"),
+                Err(error) => tracing::debug!(%error, "failed to watch services"),
             }
         }
     }

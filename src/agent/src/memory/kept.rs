@@ -67,7 +67,7 @@ pub fn leads_to(question: &str, object: &Value) -> Vec<String> {
     match resource(question) {
         "pods" => {
             let pod: Pod = serde_json::from_value(object.clone()).unwrap_or_default();
-            let needed = kubelet::needed(&pod).into_iter().map(|(resource, name)| match resource {
+            let needed = kubelet::required_objects(&pod).into_iter().map(|(resource, name)| match resource {
                 "runtimeclasses" => format!("{resource}//{name}"),
                 _ => format!("{resource}/{namespace}/{name}"),
             });

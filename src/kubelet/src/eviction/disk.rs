@@ -1,4 +1,4 @@
-//! What a pod takes of the node's disks: what its containers write, their logs, and its volumes.
+//! A Pod's ephemeral storage usage: writable layers, logs and volumes.
 
 use std::collections::HashMap;
 
@@ -10,32 +10,32 @@ use crate::{
     context::Context,
     pod::{
         config::{log_directory, pod_directory},
-        observed::Observed,
+        observed_pod::ObservedPod,
         traits::PodExt,
     },
 };
 
-/// What a pod takes.
+/// The ephemeral storage that one Pod uses.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PodDisk {
-    /// What its containers write, and their logs, by their names.
+    /// Writable layer plus logs, by container name.
     pub containers: Vec<(String, DiskUsage)>,
-    /// Its volumes that go with it.
+    /// The volumes in the Pod directory.
     pub volumes: DiskUsage,
 }
 
 impl PodDisk {
-    /// Counts what `pod` takes, of whose containers the runtime has `observed`.
-    pub async fn of(context: &Context, pod: &Pod, observed: &Observed) -> Self {
-        let mut written: HashMap<String, DiskUsage> = HashMap::new();
+    /// Measures the usage of `pod` through CRI and by walking its directories.
+    pub async fn of(context: &Context, pod: &Pod, observed: &ObservedPod) -> Self {
+        let mut layers: HashMap<String, DiskUsage> = HashMap::new();
         for container in observed.alive() {
             let request = v1::ContainerStatsRequest { container_id: container.id.clone() };
             let stats = context.cri.runtime.clone().container_stats(request).await;
-            // One that has just ended takes no more than it did.
+            // A container that has just exited has no stats and counts as zero.
             let layer = stats.ok().and_then(|stats| stats.into_inner().stats?.writable_layer).unwrap_or_default();
             let count = |value: Option<v1::UInt64Value>| value.map_or(0, |value| value.value);
-            let taken = DiskUsage { bytes: count(layer.used_bytes), inodes: count(layer.inodes_used) };
-            *written.entry(container.name.clone()).or_default() += taken;
+            let usage = DiskUsage { bytes: count(layer.used_bytes), inodes: count(layer.inodes_used) };
+            *layers.entry(container.name.clone()).or_default() += usage;
         }
         let root = &context.config.root_dir;
         let (logs, volumes) = (log_directory(root, pod), pod_directory(root, pod.uid()).join("volumes"));
@@ -43,19 +43,19 @@ impl PodDisk {
         let names: Vec<String> = names.collect();
         let count = move || {
             let containers = names.into_iter().map(|name| {
-                let mut taken = written.remove(&name).unwrap_or_default();
-                taken += DiskUsage::below(&logs.join(&name));
-                (name, taken)
+                let mut usage = layers.remove(&name).unwrap_or_default();
+                usage += DiskUsage::below(&logs.join(&name));
+                (name, usage)
             });
             Self { containers: containers.collect(), volumes: DiskUsage::below(&volumes) }
         };
         tokio::task::spawn_blocking(count).await.unwrap_or_default()
     }
 
-    /// All of it.
+    /// Returns the sum over containers and volumes.
     pub fn total(&self) -> DiskUsage {
         let mut total = self.volumes;
-        self.containers.iter().for_each(|(_, taken)| total += *taken);
+        self.containers.iter().for_each(|(_, usage)| total += *usage);
         total
     }
 }

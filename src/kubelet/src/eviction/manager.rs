@@ -1,4 +1,4 @@
-//! Looks at the node now and then, and does something about what it has too little of.
+//! The eviction manager: monitors the node and reclaims resources when a threshold is met.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -10,9 +10,9 @@ use tokio::{
 };
 
 use super::{
-    EVICTED, EvictionSettings, Gauge, Pressure, Signal,
+    EVICTED, EvictionSettings, Pressure, Signal, SignalObserver,
     disk::PodDisk,
-    pressure::{Judge, Observation, Observations},
+    pressure::{Observation, Observations, ThresholdTracker},
     ranking::{Candidate, message, rank},
     thresholds::Threshold,
 };
@@ -27,138 +27,144 @@ use crate::{
     pods::Pods,
 };
 
-/// As often as a kubelet looks.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// What a pod that goes gives back shows when it has ended; longer it is not waited for.
-const ENDING_MAX: Duration = Duration::from_secs(30);
-/// So many pods are counted at once.
-const COUNTS_AT_ONCE: usize = 16;
+/// The upstream eviction monitoring period.
+const MONITORING_PERIOD: Duration = Duration::from_secs(10);
+/// How long to wait for an evicted Pod to terminate and free its resources before measuring again.
+const POD_CLEANUP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum number of Pods whose disk usage is measured concurrently.
+const MAX_CONCURRENT_MEASUREMENTS: usize = 16;
 
-/// Keeps the node usable.
+/// Evicts Pods under node pressure.
 pub struct Manager {
     context: Arc<Context>,
     pods: Pods,
-    gauge: Arc<Gauge>,
+    observer: Arc<SignalObserver>,
     images: Arc<ImageGc>,
-    judge: Judge,
+    tracker: ThresholdTracker,
 }
 
 impl Manager {
-    /// For the node's `pods` and images.
-    pub fn new(context: Arc<Context>, pods: Pods, gauge: Arc<Gauge>, images: Arc<ImageGc>) -> Self {
+    /// Creates a manager with the thresholds from the kubelet configuration.
+    pub fn new(context: Arc<Context>, pods: Pods, observer: Arc<SignalObserver>, images: Arc<ImageGc>) -> Self {
         let settings: EvictionSettings = context.config.eviction.clone();
-        Self { context, pods, gauge, images, judge: Judge::new(settings) }
+        Self { context, pods, observer, images, tracker: ThresholdTracker::new(settings) }
     }
 
-    /// Looks for ever.
+    /// Monitors the node until the task is cancelled.
     pub async fn run(mut self) {
         loop {
-            match self.look().await {
-                Some(mut leaving) => {
-                    let has_ended = |snapshot: &Snapshot| snapshot.observed.alive().next().is_none();
-                    // Whose worker is gone has ended too.
-                    let _ = timeout(ENDING_MAX, leaving.wait_for(has_ended)).await;
+            match self.synchronize().await {
+                Some(mut evicted) => {
+                    let has_terminated = |snapshot: &Snapshot| snapshot.observed.alive().next().is_none();
+                    // A closed channel means that the worker has finished, so the Pod has terminated too.
+                    let _ = timeout(POD_CLEANUP_TIMEOUT, evicted.wait_for(has_terminated)).await;
                 }
-                None => sleep(LOOK_EVERY).await,
+                None => sleep(MONITORING_PERIOD).await,
             }
         }
     }
 
-    /// The pod that has to go, if one does.
-    async fn look(&mut self) -> Option<watch::Receiver<Snapshot>> {
-        let seen = self.gauge.observe().await;
-        let (pressures, due) = self.judge.judge(&seen, Instant::now());
+    /// Updates the pressure conditions and evicts at most one Pod, which is returned.
+    async fn synchronize(&mut self) -> Option<watch::Receiver<Snapshot>> {
+        let observed_signals = self.observer.observe().await;
+        let (pressures, due) = self.tracker.update(&observed_signals, Instant::now());
         self.context.pressures.send_if_modified(|known| {
-            let is_news = *known != pressures;
+            let changed = *known != pressures;
             *known = pressures;
-            is_news
+            changed
         });
         let threshold = due.into_iter().next()?;
         let resource = threshold.signal.resource();
-        let what = format!("Attempting to reclaim {resource}");
-        self.context.recorder.node(None, Severity::Warning, "EvictionThresholdMet", what);
-        if threshold.signal.pressure() == Pressure::Disk && self.make_room(threshold.signal).await {
-            tracing::info!(resource, "there is enough again, and no pod had to go");
+        let message = format!("Attempting to reclaim {resource}");
+        self.context.recorder.node(None, Severity::Warning, "EvictionThresholdMet", message);
+        if threshold.signal.pressure() == Pressure::Disk && self.reclaim_disk(threshold.signal).await {
+            tracing::info!(resource, "reclaimed enough resources without evicting a pod");
             return None;
         }
-        self.evict_one(&threshold, &seen).await
+        self.evict_one(&threshold, &observed_signals).await
     }
 
-    /// Removes what nobody needs any more. Whether that was enough.
-    async fn make_room(&self, signal: Signal) -> bool {
-        self.pods.clear_ended().await;
+    /// Removes terminated Pods' data and unused images. Returns whether all thresholds are now satisfied.
+    async fn reclaim_disk(&self, signal: Signal) -> bool {
+        self.pods.reclaim_terminated().await;
         let is_for_images = matches!(signal, Signal::ImageFs | Signal::ImageFsInodes);
-        if (is_for_images || !self.gauge.has_image_disk().await)
+        if (is_for_images || !self.observer.has_image_disk().await)
             && let Err(error) = self.images.delete_unused().await
         {
-            tracing::warn!(error, "unused images stay");
+            tracing::warn!(error, "failed to delete unused images");
         }
-        self.judge.is_relieved(&self.gauge.observe().await)
+        self.tracker.is_relieved(&self.observer.observe().await)
     }
 
-    async fn evict_one(&self, threshold: &Threshold, seen: &Observations) -> Option<watch::Receiver<Snapshot>> {
+    async fn evict_one(
+        &self,
+        threshold: &Threshold,
+        observed_signals: &Observations,
+    ) -> Option<watch::Receiver<Snapshot>> {
         let mut candidates = self.candidates(threshold.signal).await;
         rank(threshold.signal, &mut candidates);
-        let seen: Observation = *seen.get(&threshold.signal)?;
-        let leaving = candidates.iter().find_map(|candidate| {
-            let message = message(threshold, seen, candidate);
+        let observed_signals: Observation = *observed_signals.get(&threshold.signal)?;
+        let evicted = candidates.iter().find_map(|candidate| {
+            let message = message(threshold, observed_signals, candidate);
             let eviction = Eviction { reason: EVICTED, message: message.clone(), disruption: message };
             self.pods.evict(candidate.pod.uid(), eviction)
         });
-        if leaving.is_none() {
+        if evicted.is_none() {
             let resource = threshold.signal.resource();
-            tracing::debug!(resource, "the node has too little of it, and no pod that may go");
+            tracing::debug!(resource, "eviction threshold met but no pod can be evicted");
         }
-        leaving
+        evicted
     }
 
-    /// All pods that run and may go, with what they use.
+    /// Returns the running non-critical Pods with their usage of the starved resource.
     async fn candidates(&self, signal: Signal) -> Vec<Candidate> {
-        let may_go = |snapshot: &Snapshot| {
+        let is_evictable = |snapshot: &Snapshot| {
             let pod = &snapshot.pod;
-            let is_over = pod.is_terminal() || pod.is_deleted() || snapshot.observed.alive().next().is_none();
-            !is_over && !pod.is_critical()
+            let has_terminated = pod.is_terminal() || pod.is_deleted() || snapshot.observed.alive().next().is_none();
+            !has_terminated && !pod.is_critical()
         };
-        let running: Vec<Snapshot> = self.pods.all().into_iter().filter(may_go).collect();
+        let running: Vec<Snapshot> = self.pods.all().into_iter().filter(is_evictable).collect();
         match signal.pressure() {
             Pressure::Memory => {
                 let used = self.memory_used().await;
                 let candidates = running.into_iter().map(|Snapshot { pod, observed }| {
-                    let own = observed.alive().filter_map(|one| Some((one.name.clone(), *used.get(&one.id)?)));
-                    let containers: Vec<(String, i64)> = own.collect();
+                    let usage = observed
+                        .alive()
+                        .filter_map(|container| Some((container.name.clone(), *used.get(&container.id)?)));
+                    let containers: Vec<(String, i64)> = usage.collect();
                     Candidate { pod, used: containers.iter().map(|(_, used)| used).sum(), containers }
                 });
                 candidates.collect()
             }
             Pressure::Disk => {
                 let counts = stream::iter(running).map(|snapshot| self.disk_used(signal, snapshot));
-                counts.buffer_unordered(COUNTS_AT_ONCE).collect().await
+                counts.buffer_unordered(MAX_CONCURRENT_MEASUREMENTS).collect().await
             }
             Pressure::Pids => {
                 let used = self.processes().await;
                 let candidates = running.into_iter().map(|Snapshot { pod, observed }| {
-                    let own = observed.sandbox().and_then(|sandbox| used.get(&sandbox.id));
-                    Candidate { pod, used: own.copied().unwrap_or(0), containers: Vec::new() }
+                    let usage = observed.sandbox().and_then(|sandbox| used.get(&sandbox.id));
+                    Candidate { pod, used: usage.copied().unwrap_or(0), containers: Vec::new() }
                 });
                 candidates.collect()
             }
         }
     }
 
-    /// By container.
+    /// Returns the memory working set by container ID.
     async fn memory_used(&self) -> HashMap<String, i64> {
         let request = v1::ListContainerStatsRequest { filter: None };
-        let told = self.context.cri.runtime.clone().list_container_stats(request).await;
-        let stats = told.map(|told| told.into_inner().stats).unwrap_or_default().into_iter();
+        let response = self.context.cri.runtime.clone().list_container_stats(request).await;
+        let stats = response.map(|response| response.into_inner().stats).unwrap_or_default().into_iter();
         let used = stats.filter_map(|stats| Some((stats.attributes?.id, number(stats.memory?.working_set_bytes?))));
         used.collect()
     }
 
-    /// By sandbox, where the runtime counts them.
+    /// Returns the process count by sandbox ID, if the runtime reports it.
     async fn processes(&self) -> HashMap<String, i64> {
         let request = v1::ListPodSandboxStatsRequest { filter: None };
-        let told = self.context.cri.runtime.clone().list_pod_sandbox_stats(request).await;
-        let stats = told.map(|told| told.into_inner().stats).unwrap_or_default().into_iter();
+        let response = self.context.cri.runtime.clone().list_pod_sandbox_stats(request).await;
+        let stats = response.map(|response| response.into_inner().stats).unwrap_or_default().into_iter();
         let used = stats.filter_map(|stats| Some((stats.attributes?.id, number(stats.linux?.process?.process_count?))));
         used.collect()
     }
@@ -170,7 +176,7 @@ impl Manager {
         if matches!(signal, Signal::NodeFsInodes | Signal::ImageFsInodes) {
             return Candidate { pod, used: signed(total.inodes), containers: Vec::new() };
         }
-        let containers = disk.containers.into_iter().map(|(name, taken)| (name, signed(taken.bytes))).collect();
+        let containers = disk.containers.into_iter().map(|(name, usage)| (name, signed(usage.bytes))).collect();
         Candidate { pod, used: signed(total.bytes), containers }
     }
 }

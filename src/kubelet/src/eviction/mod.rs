@@ -1,30 +1,30 @@
-//! What happens when the node runs out of memory, disk or processes, and when a pod takes more of the disk than it may.
+//! Node-pressure eviction (memory, disk and PIDs) and enforcement of Pods' local storage limits.
 //!
 //! ```text
-//!   /proc, file systems ── gauge ──► pressure (pure) ──► conditions of the node, which pods are taken
-//!                                       │ for as long as a threshold allows
-//!                                       ▼
-//!        what ended pods left, unused images ──► still too little: ranking (pure) ──► one pod goes, and again from the top
+//!   /proc, filesystems ── observer ──► pressure (pure) ──► node conditions, Pod admission
+//!                                         │ threshold met and grace period over
+//!                                         ▼
+//!     remove terminated Pods and unused images ──► still low: ranking (pure) ──► evict one Pod and repeat
 //! ```
 //!
-//! A look costs some files of `/proc` and a call for each file system, however many pods there are. What a single pod uses
-//! is only counted when one has to go, or where it has a [limit](Limits).
+//! Each check reads a few `/proc` files and makes one syscall per filesystem, regardless of the number of Pods. Per-Pod
+//! usage is measured only to choose a Pod to evict, or for a Pod that has a [limit](Limits).
 
 mod admission;
 mod disk;
-mod gauge;
 mod limits;
 mod manager;
+mod observer;
 mod pressure;
 mod ranking;
 mod thresholds;
 
 pub use admission::check_pressures;
-pub use gauge::{FileSystem, Gauge, memory};
 pub use limits::Limits;
 pub use manager::Manager;
+pub use observer::{FileSystem, SignalObserver, memory};
 pub use pressure::{Pressure, Pressures};
-pub use thresholds::{EvictionSettings, Signal, duration};
+pub use thresholds::{EvictionSettings, Signal, parse_duration};
 
-/// The reason of a pod that the node has put out.
+/// The `status.reason` of an evicted Pod.
 pub const EVICTED: &str = "Evicted";

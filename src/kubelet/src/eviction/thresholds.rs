@@ -1,24 +1,25 @@
-//! When the node has too little of something, in the words of a kubelet's flags. Pure.
+//! Eviction thresholds, parsed from the syntax of the upstream kubelet's flags.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use apimachinery::quantity::{Format, Quantity};
 
 use super::Pressure;
+use crate::config::ConfigError;
 
-/// Thousandths of a percent in the whole.
-const WHOLE: i64 = 100_000;
+/// 100 %, in thousandths of a percent.
+const HUNDRED_PERCENT: i64 = 100_000;
 
-/// Something of which the node may have too little.
+/// An eviction signal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     /// `memory.available`
     Memory,
-    /// `nodefs.available`: where volumes and logs are.
+    /// `nodefs.available`: the filesystem with volumes and logs.
     NodeFs,
     /// `nodefs.inodesFree`
     NodeFsInodes,
-    /// `imagefs.available`: where images are, and what containers write.
+    /// `imagefs.available`: the filesystem with images and writable layers.
     ImageFs,
     /// `imagefs.inodesFree`
     ImageFsInodes,
@@ -27,7 +28,7 @@ pub enum Signal {
 }
 
 impl Signal {
-    fn called(name: &str) -> Result<Self, String> {
+    fn from_name(name: &str) -> Result<Self, ConfigError> {
         Ok(match name {
             "memory.available" => Self::Memory,
             "nodefs.available" => Self::NodeFs,
@@ -35,11 +36,11 @@ impl Signal {
             "imagefs.available" => Self::ImageFs,
             "imagefs.inodesFree" => Self::ImageFsInodes,
             "pid.available" => Self::Pids,
-            _ => return Err(format!("unsupported eviction signal {name}")),
+            _ => return Err(ConfigError(format!("unsupported eviction signal {name}"))),
         })
     }
 
-    /// What the node is under then.
+    /// Returns the node condition that this signal maps to.
     pub fn pressure(self) -> Pressure {
         match self {
             Self::Memory => Pressure::Memory,
@@ -48,7 +49,7 @@ impl Signal {
         }
     }
 
-    /// What there is too little of, as people are told.
+    /// Returns the resource name used in events and status messages.
     pub fn resource(self) -> &'static str {
         match self {
             Self::Memory => "memory",
@@ -58,8 +59,8 @@ impl Signal {
         }
     }
 
-    /// An amount of it as people are told.
-    pub fn shown(self, amount: i64) -> String {
+    /// Formats an amount of this signal as a canonical quantity.
+    pub fn format_quantity(self, amount: i64) -> String {
         let format = match self {
             Self::Memory | Self::NodeFs | Self::ImageFs => Format::BinarySi,
             _counted => Format::DecimalSi,
@@ -68,91 +69,96 @@ impl Signal {
     }
 }
 
-/// So much, or such a part of what there is.
+/// An absolute quantity or a percentage of capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Value {
-    Amount(i64),
+    Absolute(i64),
     /// In thousandths of a percent.
-    Part(i64),
+    Percentage(i64),
 }
 
 impl Value {
-    fn parse(text: &str) -> Result<Self, String> {
-        let number = |text: &str| text.parse::<Quantity>().map_err(|error| format!("{text:?}: {error}"));
+    fn parse(text: &str) -> Result<Self, ConfigError> {
+        let number = |text: &str| {
+            text.parse::<Quantity>().map_err(|error| ConfigError(format!("invalid quantity {text:?}: {error}")))
+        };
         match text.strip_suffix('%') {
-            Some(percent) => Ok(Self::Part(number(percent)?.milli_value())),
-            None => Ok(Self::Amount(number(text)?.value())),
+            Some(percent) => Ok(Self::Percentage(number(percent)?.milli_value())),
+            None => Ok(Self::Absolute(number(text)?.value())),
         }
     }
 
     fn of(self, capacity: i64) -> i64 {
         match self {
-            Self::Amount(amount) => amount,
-            Self::Part(part) => {
-                i64::try_from(i128::from(capacity) * i128::from(part) / i128::from(WHOLE)).unwrap_or(i64::MAX)
+            Self::Absolute(amount) => amount,
+            Self::Percentage(percentage) => {
+                i64::try_from(i128::from(capacity) * i128::from(percentage) / i128::from(HUNDRED_PERCENT))
+                    .unwrap_or(i64::MAX)
             }
         }
     }
 }
 
-/// From when on there is too little of something.
+/// A hard or soft eviction threshold.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Threshold {
-    /// Of what.
+    /// The signal that is compared with the threshold.
     pub signal: Signal,
     value: Value,
-    /// For how long that is let be.
+    /// How long the threshold must be met before eviction. Zero for a hard threshold.
     pub grace: Duration,
-    /// How much more is to be had before it is over.
+    /// The minimum amount to reclaim beyond the threshold.
     reclaim: Option<Value>,
 }
 
 impl Threshold {
-    /// The least that is enough of `capacity`.
-    pub fn least(&self, capacity: i64) -> i64 {
+    /// Returns the amount of `capacity` that must stay available.
+    pub fn min_available(&self, capacity: i64) -> i64 {
         self.value.of(capacity)
     }
 
-    /// The least at which it is over once something was done about it.
-    pub fn goal(&self, capacity: i64) -> i64 {
-        self.least(capacity).saturating_add(self.reclaim.map_or(0, |more| more.of(capacity)))
+    /// Returns the threshold plus the minimum reclaim, the level at which eviction stops.
+    pub fn reclaim_target(&self, capacity: i64) -> i64 {
+        self.min_available(capacity).saturating_add(self.reclaim.map_or(0, |reclaim| reclaim.of(capacity)))
     }
 }
 
-/// When pods have to go so that the node stays usable.
+/// Node-pressure eviction configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EvictionSettings {
-    /// In the order in which they are looked at.
+    /// The hard thresholds followed by the soft ones.
     pub thresholds: Vec<Threshold>,
-    /// For how long the node says that it is under pressure after it was.
+    /// How long a pressure condition stays true after its threshold was last met.
     pub transition: Duration,
 }
 
 impl EvictionSettings {
-    /// From what a kubelet's flags say: `hard` and `soft` as `memory.available<100Mi` or `nodefs.available<10%`,
-    /// `soft_grace` as `memory.available=1m30s`, and `reclaim` as `nodefs.available=1Gi`.
+    /// Parses flag values: `hard` and `soft` like `memory.available<100Mi` or `nodefs.available<10%`, `soft_grace` like
+    /// `memory.available=1m30s`, and `reclaim` like `nodefs.available=1Gi`.
     ///
     /// # Errors
-    /// With what is not written so, or means nothing.
+    /// Fails if a value is malformed or out of range, or if a soft threshold has no grace period.
     pub fn parse(
         hard: &[String],
         soft: &[String],
         soft_grace: &[String],
         reclaim: &[String],
         transition: Duration,
-    ) -> Result<Self, String> {
-        let periods = pairs(soft_grace, '=')?.into_iter().map(|(signal, text)| Ok((signal, duration(text)?)));
-        let periods: BTreeMap<Signal, Duration> = periods.collect::<Result<_, String>>()?;
-        let reclaimed = pairs(reclaim, '=')?.into_iter().map(|(signal, text)| Ok((signal, more(text)?)));
-        let reclaimed: BTreeMap<Signal, Value> = reclaimed.collect::<Result<_, String>>()?;
+    ) -> Result<Self, ConfigError> {
+        let periods = pairs(soft_grace, '=')?.into_iter().map(|(signal, text)| Ok((signal, parse_duration(text)?)));
+        let periods: BTreeMap<Signal, Duration> = periods.collect::<Result<_, ConfigError>>()?;
+        let reclaimed = pairs(reclaim, '=')?.into_iter().map(|(signal, text)| Ok((signal, parse_min_reclaim(text)?)));
+        let reclaimed: BTreeMap<Signal, Value> = reclaimed.collect::<Result<_, ConfigError>>()?;
         let mut thresholds = Vec::new();
         for (statements, is_soft) in [(hard, false), (soft, true)] {
             for (signal, text) in pairs(statements, '<')? {
-                let Some(value) = least(text)? else { continue };
+                let Some(value) = parse_threshold(text)? else { continue };
                 let grace = match periods.get(&signal) {
                     _ if !is_soft => Duration::ZERO,
                     Some(period) => *period,
-                    None => return Err(format!("{text}: a soft threshold needs a grace period of that signal")),
+                    None => {
+                        return Err(ConfigError(format!("soft threshold {text} needs a grace period for its signal")));
+                    }
                 };
                 thresholds.push(Threshold { signal, value, grace, reclaim: reclaimed.get(&signal).copied() });
             }
@@ -160,109 +166,120 @@ impl EvictionSettings {
         Ok(Self { thresholds, transition })
     }
 
-    /// How much of `capacity` is never for pods.
-    pub fn kept(&self, signal: Signal, capacity: u64) -> u64 {
+    /// Returns the part of `capacity` that hard thresholds exclude from the node's allocatable.
+    pub fn reserved(&self, signal: Signal, capacity: u64) -> u64 {
         let capacity = i64::try_from(capacity).unwrap_or(i64::MAX);
-        let hard = self.thresholds.iter().filter(|one| one.signal == signal && one.grace.is_zero());
-        let most = hard.map(|threshold| threshold.least(capacity)).max().unwrap_or(0);
-        u64::try_from(most).unwrap_or(0)
+        let hard = self.thresholds.iter().filter(|threshold| threshold.signal == signal && threshold.grace.is_zero());
+        let max = hard.map(|threshold| threshold.min_available(capacity)).max().unwrap_or(0);
+        u64::try_from(max).unwrap_or(0)
     }
 }
 
-fn pairs(statements: &[String], between: char) -> Result<Vec<(Signal, &str)>, String> {
+fn pairs(statements: &[String], separator: char) -> Result<Vec<(Signal, &str)>, ConfigError> {
     let statements = statements.iter().map(|text| text.trim()).filter(|text| !text.is_empty());
     let pairs = statements.map(|text| {
-        let (signal, value) =
-            text.split_once(between).ok_or_else(|| format!("malformed pair {text:?}, expect signal{between}value"))?;
-        Ok((Signal::called(signal.trim())?, value.trim()))
+        let (signal, value) = text
+            .split_once(separator)
+            .ok_or_else(|| ConfigError(format!("malformed pair {text:?}, expect signal{separator}value")))?;
+        Ok((Signal::from_name(signal.trim())?, value.trim()))
     });
     pairs.collect()
 }
 
-/// `None` for what never happens.
-fn least(text: &str) -> Result<Option<Value>, String> {
+/// Returns `None` for 0 % and 100 %, which disable the threshold.
+fn parse_threshold(text: &str) -> Result<Option<Value>, ConfigError> {
     match Value::parse(text)? {
-        Value::Part(0 | WHOLE) => Ok(None),
-        Value::Part(part) if !(0..=WHOLE).contains(&part) => Err(format!("{text}: not between 0% and 100%")),
-        Value::Amount(amount) if amount <= 0 => Err(format!("{text}: an eviction threshold must be positive")),
+        Value::Percentage(0 | HUNDRED_PERCENT) => Ok(None),
+        Value::Percentage(percentage) if !(0..=HUNDRED_PERCENT).contains(&percentage) => {
+            Err(ConfigError(format!("eviction threshold {text} must be between 0% and 100%")))
+        }
+        Value::Absolute(amount) if amount <= 0 => {
+            Err(ConfigError(format!("eviction threshold {text} must be positive")))
+        }
         value => Ok(Some(value)),
     }
 }
 
-fn more(text: &str) -> Result<Value, String> {
+fn parse_min_reclaim(text: &str) -> Result<Value, ConfigError> {
     match Value::parse(text)? {
-        Value::Part(part) if part <= 0 => Err(format!("{text}: a part to reclaim must be positive")),
-        Value::Amount(amount) if amount < 0 => Err(format!("{text}: an amount to reclaim cannot be negative")),
+        Value::Percentage(percentage) if percentage <= 0 => {
+            Err(ConfigError(format!("minimum reclaim {text} must be positive")))
+        }
+        Value::Absolute(amount) if amount < 0 => Err(ConfigError(format!("minimum reclaim {text} cannot be negative"))),
         value => Ok(value),
     }
 }
 
-/// A time as Go writes it: `90s`, `1m30s`, `5m0s`, `0`.
+/// Parses a duration in Go syntax, such as `90s`, `1m30s`, `5m0s` or `0`.
 ///
 /// # Errors
-/// When it is none, or negative.
-pub fn duration(text: &str) -> Result<Duration, String> {
+/// Fails if the duration is malformed or negative.
+pub fn parse_duration(text: &str) -> Result<Duration, ConfigError> {
     if text == "0" {
         return Ok(Duration::ZERO);
     }
     let parsed: Option<jiff::SignedDuration> = text.parse().ok();
     let parsed = parsed.and_then(|parsed| Duration::try_from(parsed).ok());
-    parsed.ok_or_else(|| format!("{text:?} is no time: write it as 90s, 1m30s or 2h"))
+    parsed.ok_or_else(|| ConfigError(format!("invalid duration {text:?}: expected a value such as 90s, 1m30s or 2h")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn parse(hard: &str, soft: &str, grace: &str, reclaim: &str) -> Result<EvictionSettings, String> {
+    fn parse(hard: &str, soft: &str, grace: &str, reclaim: &str) -> Result<EvictionSettings, ConfigError> {
         let list = |text: &str| text.split(',').map(str::to_owned).collect::<Vec<_>>();
         EvictionSettings::parse(&list(hard), &list(soft), &list(grace), &list(reclaim), Duration::ZERO)
     }
 
     #[test]
-    fn thresholds_are_read_as_a_kubelet_reads_them() {
+    fn thresholds_parse_upstream_flag_syntax() {
         let hard = "memory.available<100Mi,nodefs.available<10%,imagefs.available<0%";
         let settings = parse(hard, "nodefs.available<12.5%", "nodefs.available=1m30s", "nodefs.available=1Gi");
-        let settings = settings.expect("all is well");
-        let told = settings
-            .thresholds
-            .iter()
-            .map(|one| (one.signal, one.least(1 << 40), one.goal(1 << 40) - one.least(1 << 40), one.grace.as_secs()));
+        let settings = settings.expect("valid settings");
+        let parsed = settings.thresholds.iter().map(|threshold| {
+            (
+                threshold.signal,
+                threshold.min_available(1 << 40),
+                threshold.reclaim_target(1 << 40) - threshold.min_available(1 << 40),
+                threshold.grace.as_secs(),
+            )
+        });
         assert_eq!(
-            told.collect::<Vec<_>>(),
+            parsed.collect::<Vec<_>>(),
             [
                 (Signal::Memory, 100 << 20, 0, 0),
                 (Signal::NodeFs, (1 << 40) / 10, 1 << 30, 0),
                 (Signal::NodeFs, 1 << 37, 1 << 30, 90),
             ]
         );
-        assert_eq!(settings.kept(Signal::NodeFs, 1_000), 100);
-        assert_eq!(settings.kept(Signal::Pids, 1_000), 0);
+        assert_eq!(settings.reserved(Signal::NodeFs, 1_000), 100);
+        assert_eq!(settings.reserved(Signal::Pids, 1_000), 0);
         assert_eq!(parse("", "", "", ""), Ok(EvictionSettings { thresholds: Vec::new(), transition: Duration::ZERO }));
     }
 
     #[test]
-    fn what_means_nothing_is_refused() {
-        for (hard, soft, grace, reclaim, why) in [
+    fn invalid_thresholds_are_rejected() {
+        for (hard, soft, grace, reclaim, expected) in [
             ("disk<1Gi", "", "", "", "unsupported eviction signal disk"),
             ("memory.available=1Gi", "", "", "", "expect signal<value"),
             ("memory.available<much", "", "", "", "much"),
             ("memory.available<0", "", "", "", "must be positive"),
             ("memory.available<101%", "", "", "", "between"),
             ("", "memory.available<1Gi", "", "", "needs a grace period"),
-            ("", "memory.available<1Gi", "memory.available=-1s", "", "no time"),
+            ("", "memory.available<1Gi", "memory.available=-1s", "", "invalid duration"),
             ("", "", "", "memory.available=-1Gi", "cannot be negative"),
         ] {
-            let said = parse(hard, soft, grace, reclaim).expect_err(why);
-            assert!(said.contains(why), "{said}");
+            let message = parse(hard, soft, grace, reclaim).expect_err(expected).to_string();
+            assert!(message.contains(expected), "{message}");
         }
     }
 
     #[test]
-    fn times_are_written_as_go_writes_them() {
+    fn durations_parse_go_syntax() {
         for (text, seconds) in [("5m0s", 300), ("90s", 90), ("1h30m", 5_400), ("0", 0), ("0s", 0)] {
-            assert_eq!(duration(text), Ok(Duration::from_secs(seconds)), "{text}");
+            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
         }
-        assert!(duration("5").is_err() && duration("").is_err());
+        assert!(parse_duration("5").is_err() && parse_duration("").is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Container logs: files in CRI log format, below the pod's folder.
+//! Container logs, stored in CRI format under the Pod's log directory.
 //!
 //! ```text
 //!   <root>/pods/<namespace>_<name>_<uid>/<container>/<restart count>.log
@@ -16,16 +16,16 @@ use std::{
 
 pub use reader::{Options, follow};
 
-use crate::pod::observed::ObservedContainer;
+use crate::pod::observed_pod::ObservedContainer;
 
-/// As much of a termination message is kept.
+/// Maximum size of a termination message.
 const MESSAGE_BYTES_MAX: u64 = 4_096;
-/// As much of a log stands in for it.
+/// Maximum size of the log tail that replaces a missing termination message.
 const LOG_TAIL_BYTES_MAX: u64 = 2_048;
 const LOG_TAIL_LINES_MAX: usize = 80;
 
-/// What an ended container left to say: its termination message, or the end of its log when it failed without one and
-/// its policy says so. `None` leaves what the runtime said.
+/// Returns an exited container's termination message, or its log tail under `FallbackToLogsOnError`. Returns `None` if
+/// the runtime's message should be kept.
 pub fn termination_message(container: &ObservedContainer) -> Option<String> {
     let written = container.termination_file.as_deref().and_then(|path| head(path, MESSAGE_BYTES_MAX));
     if written.is_some() {
@@ -65,7 +65,7 @@ fn tail(path: &Path, bytes_max: u64) -> Option<Vec<u8>> {
     let mut text = Vec::new();
     file.take(bytes_max).read_to_end(&mut text).ok()?;
     if start > 0 {
-        // It begins in the middle of a line.
+        // Drop the partial first line.
         let next = text.iter().position(|byte| *byte == b'\n').map_or(text.len(), |end| end + 1);
         text.drain(..next);
     }

@@ -1,4 +1,4 @@
-//! Reading a log: the end of it, since when, and on as it grows.
+//! Reads container logs, with support for `tail`, `since` and `follow`.
 
 use std::{
     io::SeekFrom,
@@ -19,24 +19,25 @@ use crate::fs_watch::FsWatch;
 
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What of a log is wanted.
+/// The options of a log request, as in `PodLogOptions`.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Go on as the log grows.
+    /// Keep streaming as the log grows.
     pub follow: bool,
-    /// Only the last so many lines.
+    /// Return only this many lines from the end.
     pub tail: Option<usize>,
-    /// Only what was written since then.
+    /// Return only lines written at or after this time.
     pub since: Option<Timestamp>,
-    /// Each line with its timestamp.
+    /// Prefix each line with its timestamp.
     pub timestamps: bool,
-    /// No more than so many bytes.
+    /// Maximum number of bytes to return.
     pub limit: Option<usize>,
-    /// Only `stdout` or `stderr`.
+    /// Return only `stdout` or only `stderr`.
     pub stream: Option<String>,
 }
 
-/// Sends the log at `path` to `sink`, and on as it grows until `ended` resolves and all is sent, or nobody listens.
+/// Sends the log at `path` to `sink`. When following, continues until `ended` resolves and the log is drained, or until
+/// the receiver is dropped.
 pub async fn follow(
     path: PathBuf,
     options: Options,
@@ -45,7 +46,7 @@ pub async fn follow(
     sink: mpsc::Sender<std::io::Result<Bytes>>,
 ) {
     if let Err(error) = send(&path, &options, &files, ended, &sink).await {
-        // Who does not listen any more does not mind.
+        // The receiver may already be gone.
         let _ = sink.send(Err(error)).await;
     }
 }
@@ -57,11 +58,11 @@ async fn send(
     ended: impl Future<Output = ()>,
     sink: &mpsc::Sender<std::io::Result<Bytes>>,
 ) -> std::io::Result<()> {
-    // Before the first look, so that no change is missed.
-    let folder = path.parent().unwrap_or(path);
-    let folder = if options.follow { Some(files.watch(folder)?) } else { None };
+    // Watch before the first read, so that no change is missed.
+    let dir = path.parent().unwrap_or(path);
+    let dir = if options.follow { Some(files.watch(dir)?) } else { None };
     let mut growth = if options.follow { Some(files.watch(path)?) } else { None };
-    let mut file = begin(path, options.tail).await?;
+    let mut file = open_at_start(path, options.tail).await?;
     let mut output = Output { options, sent: 0 };
     let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
     let mut last = !options.follow;
@@ -75,7 +76,7 @@ async fn send(
             }
             continue;
         }
-        // Is there a new file under the old name, then the old one has been read to its end.
+        // A different inode means that the log was rotated. The old file has been read to its end.
         let inode = file.metadata().await?.ino();
         match tokio::fs::metadata(path).await {
             Ok(now) if now.ino() != inode => {
@@ -88,11 +89,11 @@ async fn send(
         if last {
             return Ok(());
         }
-        let (Some(folder), Some(growth)) = (&folder, &growth) else { return Ok(()) };
+        let (Some(dir), Some(growth)) = (&dir, &growth) else { return Ok(()) };
         tokio::select! {
             () = growth.changed() => {}
-            () = folder.changed() => {}
-            // What was written before the end is still read.
+            () = dir.changed() => {}
+            // Read once more to drain the output written before the container exited.
             () = &mut ended, if !last => last = true,
             () = sink.closed() => return Ok(()),
         }
@@ -105,14 +106,14 @@ struct Output<'a> {
 }
 
 impl Output<'_> {
-    /// Takes whole lines out of `buffer`; true when no more is wanted.
+    /// Consumes the complete lines in `buffer`. Also returns whether the byte limit was reached.
     fn render(&mut self, buffer: &mut BytesMut) -> (Bytes, bool) {
         let Some(end) = buffer.iter().rposition(|byte| *byte == b'\n') else { return (Bytes::new(), false) };
-        let whole = buffer.split_to(end + 1);
-        let mut text = BytesMut::with_capacity(whole.len());
-        for raw in whole.split_inclusive(|byte| *byte == b'\n') {
+        let complete = buffer.split_to(end + 1);
+        let mut text = BytesMut::with_capacity(complete.len());
+        for raw in complete.split_inclusive(|byte| *byte == b'\n') {
             let Some(line) = line::parse(raw) else { continue };
-            if self.options.stream.as_ref().is_some_and(|wanted| wanted.as_bytes() != line.stream) {
+            if self.options.stream.as_ref().is_some_and(|stream| stream.as_bytes() != line.stream) {
                 continue;
             }
             if let (Some(since), Some(time)) = (self.options.since, line.time())
@@ -141,9 +142,9 @@ impl Output<'_> {
     }
 }
 
-/// Where to begin to read. That is in what was rotated out last, unless the log itself has all that is wanted: right after a
-/// rotation it is empty, and who looks then at a program that says much would see nothing.
-async fn begin(path: &Path, mut tail: Option<usize>) -> std::io::Result<File> {
+/// Opens the file to read first and seeks to the start position. This is the most recently rotated file unless the
+/// current log covers the whole tail. Otherwise a request right after a rotation would return nothing.
+async fn open_at_start(path: &Path, mut tail: Option<usize>) -> std::io::Result<File> {
     let older = rotated_files(path)?.into_iter().max();
     if let Some(lines) = tail
         && let Ok(mut file) = File::open(path).await
@@ -161,14 +162,14 @@ async fn begin(path: &Path, mut tail: Option<usize>) -> std::io::Result<File> {
     Ok(file)
 }
 
-/// Goes to where the last `lines` lines begin. Returns how many there are, up to that.
+/// Seeks to the start of the last `lines` lines. Returns how many were found.
 async fn seek_tail(file: &mut File, lines: usize) -> std::io::Result<usize> {
     let (start, found) = tail_start(file, lines).await?;
     file.seek(SeekFrom::Start(start)).await?;
     Ok(found)
 }
 
-/// Where the last `lines` lines begin, and how many there are, up to that.
+/// Returns the offset of the last `lines` lines and how many were found.
 async fn tail_start(file: &mut File, lines: usize) -> std::io::Result<(u64, usize)> {
     let length = file.metadata().await?.len();
     if lines == 0 || length == 0 {
@@ -183,12 +184,12 @@ async fn tail_start(file: &mut File, lines: usize) -> std::io::Result<(u64, usiz
         let size = usize::try_from(end - start).unwrap_or(CHUNK_BYTES);
         file.seek(SeekFrom::Start(start)).await?;
         file.read_exact(&mut block[..size]).await?;
-        for place in (0..size).rev() {
-            // The newline at the very end ends the last line; it does not begin another.
-            if block[place] == b'\n' && start + place as u64 + 1 != length {
+        for offset in (0..size).rev() {
+            // A newline at the very end terminates the last line and does not start another.
+            if block[offset] == b'\n' && start + offset as u64 + 1 != length {
                 seen += 1;
                 if seen == lines {
-                    return Ok((start + place as u64 + 1, lines));
+                    return Ok((start + offset as u64 + 1, lines));
                 }
             }
         }
@@ -209,8 +210,8 @@ mod tests {
     }
 
     async fn read(text: &str, options: Options) -> String {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("0.log");
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("0.log");
         std::fs::write(&path, text).expect("a log");
         read_at(path, options).await
     }
@@ -227,7 +228,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_log_is_cut_as_asked() {
+    async fn log_options_filter_and_limit_output() {
         let log = format!("{}2026-11-24T02:30:58Z stderr P half\n2026-11-24T02:30:59Z stderr F -full\n", raw(0..3));
         assert_eq!(read(&log, Options::default()).await, "line 0\nline 1\nline 2\nhalf-full\n");
         let tail = Options { tail: Some(3), ..Default::default() };
@@ -240,25 +241,25 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_was_rotated_out_last_still_belongs_to_the_log() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("0.log");
+    async fn latest_rotated_file_is_included() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("0.log");
         for (name, lines) in [("0.log.20261124-023000", 0..2), ("0.log.20261124-023100", 2..5), ("0.log", 5..7)] {
-            std::fs::write(folder.path().join(name), raw(lines)).expect("a log");
+            std::fs::write(dir.path().join(name), raw(lines)).expect("a log");
         }
         let text = |lines: std::ops::Range<u32>| lines.map(|n| format!("line {n}\n")).collect::<String>();
         for (tail, expected) in [(None, 2..7), (Some(9), 2..7), (Some(3), 4..7), (Some(2), 5..7), (Some(1), 6..7)] {
             assert_eq!(read_at(path.clone(), Options { tail, ..Default::default() }).await, text(expected), "{tail:?}");
         }
-        // The runtime has not opened the new one yet.
+        // The runtime has not reopened the log yet.
         std::fs::remove_file(&path).expect("removed");
         assert_eq!(read_at(path, Options { tail: Some(1), ..Default::default() }).await, text(4..5));
     }
 
     #[tokio::test]
-    async fn following_sees_growth_and_rotation_and_ends_with_the_container() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("0.log");
+    async fn follow_handles_growth_rotation_and_container_exit() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("0.log");
         std::fs::write(&path, raw(0..1)).expect("a log");
         let files = FsWatch::new().expect("inotify");
         tokio::spawn(files.clone().run());
@@ -272,7 +273,7 @@ mod tests {
         let mut seen = String::new();
         let mut next = async |expected: &str| {
             while seen != expected {
-                let chunk = tokio::time::timeout(Duration::from_secs(5), source.recv()).await.expect("in time");
+                let chunk = tokio::time::timeout(Duration::from_secs(5), source.recv()).await.expect("no timeout");
                 seen.push_str(std::str::from_utf8(&chunk.expect("open").expect("no error")).expect("text"));
             }
             seen.clear();
@@ -281,16 +282,16 @@ mod tests {
         let mut file = std::fs::OpenOptions::new().append(true).open(&path).expect("the log");
         file.write_all(raw(1..3).as_bytes()).expect("more");
         next("line 1\nline 2\n").await;
-        std::fs::rename(&path, folder.path().join("0.log.old")).expect("a rotation");
+        std::fs::rename(&path, dir.path().join("0.log.old")).expect("a rotation");
         std::fs::write(&path, raw(3..4)).expect("a new log");
         next("line 3\n").await;
-        end.send(()).expect("it listens");
-        tokio::time::timeout(Duration::from_secs(5), following).await.expect("in time").expect("no panic");
+        end.send(()).expect("the follower is running");
+        tokio::time::timeout(Duration::from_secs(5), following).await.expect("no timeout").expect("no panic");
     }
 
     proptest::proptest! {
         #[test]
-        fn the_tail_is_the_last_lines(lengths in proptest::collection::vec(0usize..5_000, 0..60), tail in 0usize..70) {
+        fn tail_returns_last_lines(lengths in proptest::collection::vec(0usize..5_000, 0..60), tail in 0usize..70) {
             let lines: Vec<String> = lengths.iter().map(|length| format!("{}\n", "x".repeat(*length))).collect();
             let expected: String = lines[lines.len().saturating_sub(tail)..].concat();
             let log: String =

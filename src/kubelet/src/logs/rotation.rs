@@ -1,8 +1,7 @@
-//! Keeping logs small: a file that has grown too large gets another name, and the runtime opens a new one.
+//! Container log rotation: an oversized log is renamed and the runtime reopens the original path.
 //!
-//! Nobody asks silent containers for the size of their logs. A write to a watched log wakes this once; ten seconds
-//! later it looks at the size, and only then watches again. A chatty container thus costs a look every ten seconds, and
-//! a silent one nothing.
+//! Log sizes are not polled. A write triggers a one-shot inotify watch, the size is checked ten seconds later, and the
+//! watch is then re-armed. A busy container costs one check every ten seconds and an idle one costs nothing.
 
 use std::{
     collections::HashMap,
@@ -21,9 +20,9 @@ use tokio::io::unix::AsyncFd;
 
 use crate::fs_watch;
 
-const LOOK_AFTER: Duration = Duration::from_secs(10);
+const CHECK_DELAY: Duration = Duration::from_secs(10);
 
-/// Keeps the logs of this node's containers small.
+/// Rotates the logs of this node's containers.
 #[derive(Clone)]
 pub struct Rotation(Arc<Inner>);
 
@@ -43,42 +42,42 @@ struct Log {
 }
 
 impl Rotation {
-    /// Rotates files of more than `bytes_max` bytes, and keeps `files_max` of a container.
+    /// Creates a rotator for logs larger than `bytes_max` that keeps `files_max` files per container.
     pub fn new(cri: cri::Clients, clock: SharedClock, bytes_max: u64, files_max: usize) -> io::Result<Self> {
         let instance = fs_watch::open()?;
         Ok(Self(Arc::new(Inner { instance, armed: Mutex::default(), cri, clock, bytes_max, files_max })))
     }
 
-    /// Watches the log of a container that runs.
+    /// Starts watching the log of a running container.
     pub fn watch(&self, container_id: &str, path: &Path) {
         let log = Log { container_id: container_id.to_owned(), path: path.to_owned() };
         let mut armed = self.0.armed.lock();
-        // A log that is gone, or never was, needs no rotation.
+        // A missing log needs no rotation.
         if let Ok(id) = inotify::add_watch(&self.0.instance, path, WatchFlags::MODIFY | WatchFlags::ONESHOT) {
             armed.insert(id, log);
         }
     }
 
-    /// Rotates until it is dropped.
+    /// Rotates logs until the future is dropped.
     pub async fn run(self) {
         let outcome = fs_watch::read(&self.0.instance, |id| {
-            // The second event of a watch says that the first one ended it.
+            // A one-shot watch fires a second event (`IN_IGNORED`) when it is removed.
             let Some(log) = self.0.armed.lock().remove(&id) else { return };
             let rotation = self.clone();
             tokio::spawn(async move {
-                tokio::time::sleep(LOOK_AFTER).await;
-                if let Err(error) = rotation.look(&log).await {
-                    tracing::warn!(%error, path = %log.path.display(), "a log cannot be rotated");
+                tokio::time::sleep(CHECK_DELAY).await;
+                if let Err(error) = rotation.rotate_if_needed(&log).await {
+                    tracing::warn!(%error, path = %log.path.display(), "failed to rotate container log");
                 }
                 rotation.watch(&log.container_id, &log.path);
             });
         });
         if let Err(error) = outcome.await {
-            tracing::error!(%error, "log changes cannot be read");
+            tracing::error!(%error, "failed to read inotify events for container logs");
         }
     }
 
-    async fn look(&self, log: &Log) -> io::Result<()> {
+    async fn rotate_if_needed(&self, log: &Log) -> io::Result<()> {
         match tokio::fs::metadata(&log.path).await {
             Ok(metadata) if metadata.len() > self.0.bytes_max => {}
             Ok(_) => return Ok(()),
@@ -90,7 +89,7 @@ impl Rotation {
         tokio::fs::rename(&log.path, &rotated).await?;
         let request = v1::ReopenContainerLogRequest { container_id: log.container_id.clone() };
         if let Err(status) = self.0.cri.runtime.clone().reopen_container_log(request).await {
-            // It goes on writing to the old file, which therefore keeps its name.
+            // The runtime still writes to the old file, so restore its name.
             tokio::fs::rename(&rotated, &log.path).await?;
             return Err(io::Error::other(status.message().to_owned()));
         }
@@ -103,21 +102,21 @@ impl Rotation {
         Ok(())
     }
 
-    /// Removes a log and what was rotated out of it.
+    /// Removes a log and its rotated files.
     pub async fn remove(&self, path: &Path) {
         for path in rotated_files(path).unwrap_or_default().iter().map(PathBuf::as_path).chain([path]) {
-            // What is not there need not be removed.
+            // The file may not exist.
             let _ = tokio::fs::remove_file(path).await;
         }
     }
 }
 
-/// `0.log.20261124-023000` and its kin.
+/// Lists the rotated files of a log, such as `0.log.20261124-023000`.
 pub(super) fn rotated_files(path: &Path) -> io::Result<Vec<PathBuf>> {
-    let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(Vec::new()) };
+    let (Some(dir), Some(name)) = (path.parent(), path.file_name()) else { return Ok(Vec::new()) };
     let prefix = format!("{}.", name.to_string_lossy());
     let mut found = Vec::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().starts_with(&prefix) {
             found.push(entry.path());

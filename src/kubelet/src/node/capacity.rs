@@ -1,4 +1,4 @@
-//! What the node has, as the operating system tells.
+//! Node capacity and system information, read from the operating system.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -6,39 +6,39 @@ use k8s_openapi::{api::core::v1::NodeSystemInfo, apimachinery::pkg::api::resourc
 
 use crate::eviction::{self, EvictionSettings, Signal};
 
-/// What the node has.
+/// The node's resource capacity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Capacity {
-    /// Processors.
+    /// The number of CPUs.
     pub cpus: usize,
-    /// Bytes.
+    /// Memory in bytes.
     pub memory: u64,
-    /// Bytes of the file system of the kubelet's folder.
+    /// The size in bytes of the filesystem that holds the kubelet's root directory.
     pub storage: u64,
-    /// Pods.
+    /// Maximum number of Pods.
     pub pods: u32,
-    /// So many bytes of memory and of storage are nobody's: pods have to go before they take them.
-    pub kept: [u64; 2],
+    /// Bytes of memory and storage that hard eviction thresholds exclude from allocatable.
+    pub reserved: [u64; 2],
 }
 
 impl Capacity {
-    /// What this machine has, and what a control group leaves of it.
+    /// Measures the host's capacity, subject to the limits of the enclosing cgroup.
     pub fn read(root: &Path, pods: u32, eviction: &EvictionSettings) -> Self {
         let cpus = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let memory = eviction::memory().and_then(|memory| u64::try_from(memory.capacity).ok()).unwrap_or(0);
         let storage = rustix::fs::statvfs(root).map_or(0, |fs| fs.f_blocks.saturating_mul(fs.f_frsize));
-        let kept = [eviction.kept(Signal::Memory, memory), eviction.kept(Signal::NodeFs, storage)];
-        Self { cpus, memory, storage, pods, kept }
+        let reserved = [eviction.reserved(Signal::Memory, memory), eviction.reserved(Signal::NodeFs, storage)];
+        Self { cpus, memory, storage, pods, reserved }
     }
 
-    /// As the node's status shows it.
+    /// Returns the node's `status.capacity`.
     pub fn capacity(&self) -> BTreeMap<String, Quantity> {
         self.list(self.memory, self.storage)
     }
 
-    /// What pods may use of it.
+    /// Returns the node's `status.allocatable`.
     pub fn allocatable(&self) -> BTreeMap<String, Quantity> {
-        let [memory, storage] = self.kept;
+        let [memory, storage] = self.reserved;
         self.list(self.memory.saturating_sub(memory), self.storage.saturating_sub(storage))
     }
 
@@ -54,19 +54,19 @@ impl Capacity {
     }
 }
 
-/// The bytes of one line of `/proc/meminfo`.
+/// Returns a field of `/proc/meminfo` in bytes.
 pub fn meminfo(text: &str, name: &str) -> Option<u64> {
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':'))?;
     let kibibytes: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
     kibibytes.checked_mul(1024)
 }
 
-/// What the node is.
+/// Returns the node's `status.nodeInfo`.
 pub(super) fn system_info(version: &str, runtime: &str) -> NodeSystemInfo {
     let read = |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
     let machine_id = [read("/etc/machine-id"), read("/var/lib/dbus/machine-id")];
     let machine_id = machine_id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
-    // Only root may read it; the machine's id stands in.
+    // Only root can read the product UUID. The machine ID is the fallback.
     let system_uuid = Some(read("/sys/class/dmi/id/product_uuid")).filter(|id| !id.is_empty());
     let os_image = read("/etc/os-release")
         .lines()
@@ -87,7 +87,7 @@ pub(super) fn system_info(version: &str, runtime: &str) -> NodeSystemInfo {
     }
 }
 
-/// As Go names it.
+/// Returns the CPU architecture as a `GOARCH` name.
 pub(super) fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -101,14 +101,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_read_from_the_kernel() {
+    fn capacity_is_read_from_the_kernel() {
         assert_eq!(meminfo("MemFree: 1 kB\nMemTotal:       16384 kB\n", "MemTotal"), Some(16384 * 1024));
         assert_eq!(meminfo("nothing", "MemTotal"), None);
         let hard = ["memory.available<1Mi".to_owned()];
-        let eviction = EvictionSettings::parse(&hard, &[], &[], &[], Default::default()).expect("all is well");
-        let here = Capacity::read(Path::new("/"), 7, &eviction);
-        assert!(here.cpus > 0 && here.memory > 0 && here.storage > 0);
-        assert_eq!(here.kept, [1 << 20, 0]);
-        assert_eq!(here.capacity()["pods"].0, "7");
+        let eviction = EvictionSettings::parse(&hard, &[], &[], &[], Default::default()).expect("valid settings");
+        let capacity = Capacity::read(Path::new("/"), 7, &eviction);
+        assert!(capacity.cpus > 0 && capacity.memory > 0 && capacity.storage > 0);
+        assert_eq!(capacity.reserved, [1 << 20, 0]);
+        assert_eq!(capacity.capacity()["pods"].0, "7");
     }
 }

@@ -1,4 +1,4 @@
-//! The node's Lease: the sign of life by which the cluster knows that the node is there.
+//! The node's heartbeat Lease.
 
 use std::time::Duration;
 
@@ -18,12 +18,12 @@ use serde_json::json;
 
 const NAMESPACE: &str = "kube-node-lease";
 const DURATION_SECONDS: i32 = 40;
-/// A quarter of it, as a kubelet renews.
-const RENEW_EVERY: Duration = Duration::from_secs(10);
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+/// A quarter of the lease duration, as upstream.
+const RENEW_INTERVAL: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Renews the Lease of the node for ever.
-pub(super) async fn keep(client: Client, clock: SharedClock, node_name: String) {
+/// Renews the node's Lease until the task is cancelled.
+pub(super) async fn renew_forever(client: Client, clock: SharedClock, node_name: String) {
     let (api, nodes) = (Api::<Lease>::namespaced(client.clone(), NAMESPACE), Api::<Node>::all(client));
     loop {
         let now = MicroTime(clock.now());
@@ -31,7 +31,8 @@ pub(super) async fn keep(client: Client, clock: SharedClock, node_name: String) 
             "holderIdentity": node_name, "leaseDurationSeconds": DURATION_SECONDS, "renewTime": now}});
         let renewed = match api.patch(&node_name, &PatchParams::default(), &Patch::Merge(&renewal)).await {
             Err(kube::Error::Api(status)) if status.code == 404 => {
-                // Asked for now: the node may have been deleted, which took its Lease along, and registered again.
+                // Fetch the Node for its current UID. It may have been deleted, along with its Lease, and
+                // re-registered.
                 let node = nodes.get(&node_name).await;
                 let lease = |node: Node| Lease {
                     metadata: ObjectMeta {
@@ -51,14 +52,14 @@ pub(super) async fn keep(client: Client, clock: SharedClock, node_name: String) 
             }
             other => other,
         };
-        let pause = match renewed {
-            Ok(_) => RENEW_EVERY,
+        let delay = match renewed {
+            Ok(_) => RENEW_INTERVAL,
             Err(error) => {
-                tracing::warn!(%error, "the node's lease cannot be renewed");
-                AGAIN_AFTER
+                tracing::warn!(%error, "failed to renew node lease");
+                RETRY_DELAY
             }
         };
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(delay).await;
     }
 }
 

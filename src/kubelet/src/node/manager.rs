@@ -23,34 +23,34 @@ use super::{
     capacity::{self, Capacity},
     images, lease, status,
 };
-use crate::{Config, context::Context, events::Severity, watching::Patience};
+use crate::{Config, context::Context, events::Severity, retry::RetryBackoff};
 
-/// However quiet it is, the status is written that often.
-const REPORT_EVERY: Duration = Duration::from_secs(300);
-/// A runtime that is back within that time was never away.
-const PATIENCE_WITH_RUNTIME: Duration = Duration::from_secs(10);
+/// The interval at which the status is reported even if it has not changed.
+const REPORT_INTERVAL: Duration = Duration::from_secs(300);
+/// How long the runtime may be unreachable before the node becomes NotReady.
+const RUNTIME_DOWN_GRACE: Duration = Duration::from_secs(10);
 
-/// What events say of the node's conditions: as they become true, and as they cease to be.
-const TOLD: [(&str, &str, &str); 4] = [
+/// For each node condition, the event reasons for becoming true and for becoming false.
+const CONDITION_EVENTS: [(&str, &str, &str); 4] = [
     ("Ready", "NodeReady", "NodeNotReady"),
     ("MemoryPressure", "NodeHasInsufficientMemory", "NodeHasSufficientMemory"),
     ("DiskPressure", "NodeHasDiskPressure", "NodeHasNoDiskPressure"),
     ("PIDPressure", "NodeHasInsufficientPID", "NodeHasSufficientPID"),
 ];
 
-/// Pods that come together bring their images together, and these are told at once.
-const IMAGES_SETTLE: Duration = Duration::from_secs(10);
+/// The delay that batches the pulls of Pods started together into one status update.
+const IMAGES_DEBOUNCE: Duration = Duration::from_secs(10);
 
-/// Whether the runtime is there.
+/// The state of the connection to the container runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct RuntimeLink {
-    /// It answers.
+    /// Whether the runtime is connected.
     pub up: bool,
-    /// How often it was connected; each time is another runtime.
+    /// Counts connections. Each one may be to a restarted or different runtime.
     pub generation: u64,
 }
 
-/// Keeps the node.
+/// Registers the Node and keeps its annotations and status up to date.
 pub struct NodeManager {
     context: Arc<Context>,
     capacity: Capacity,
@@ -59,21 +59,21 @@ pub struct NodeManager {
     node: Option<Node>,
     info: NodeSystemInfo,
     images: Option<Vec<ContainerImage>>,
-    /// What the runtime says it can do.
+    /// The runtime's latest status, including its handlers and features.
     runtime: v1::StatusResponse,
-    /// What it says is wrong with it.
-    runtime_trouble: Option<String>,
-    asked: u64,
+    /// The reason that the runtime is not ready, if any.
+    runtime_error: Option<String>,
+    synced_generation: u64,
     pod_cidr: Option<String>,
     down_since: Option<Instant>,
 }
 
 impl NodeManager {
-    /// The kubelet serves at `port`, and `link` tells of the runtime.
+    /// Creates a manager. `port` is the kubelet API port and `link` reports the runtime connection.
     pub fn new(context: Arc<Context>, capacity: Capacity, port: u16, link: watch::Receiver<RuntimeLink>) -> Self {
         let info = capacity::system_info(&context.config.version, "");
         let down_since = Some(Instant::now());
-        let runtime_trouble = Some("container runtime status check may not have completed yet".to_owned());
+        let runtime_error = Some("container runtime status check may not have completed yet".to_owned());
         Self {
             context,
             capacity,
@@ -83,131 +83,137 @@ impl NodeManager {
             info,
             images: None,
             runtime: v1::StatusResponse::default(),
-            runtime_trouble,
-            asked: 0,
+            runtime_error,
+            synced_generation: 0,
             pod_cidr: None,
             down_since,
         }
     }
 
-    /// Keeps the node for ever.
+    /// Maintains the Node until the task is cancelled.
     pub async fn run(mut self, tasks: Tasks) {
-        self.ask_runtime().await;
+        self.query_runtime().await;
         let config = &self.context.config;
         let api: Api<Node> = Api::all(config.client.clone());
         let own = watcher::Config::default().fields(&format!("metadata.name={}", config.node_name));
-        let mut events = api_client::watcher(api, own).backoff(Patience::default()).boxed();
-        self.begin(&mut events).await;
+        let mut events = api_client::watcher(api, own).backoff(RetryBackoff::default()).boxed();
+        self.register_with_retry(&mut events).await;
         let config = &self.context.config;
-        tasks.spawn("node-lease", lease::keep(config.client.clone(), config.clock.clone(), config.node_name.clone()));
+        tasks.spawn(
+            "node-lease",
+            lease::renew_forever(config.client.clone(), config.clock.clone(), config.node_name.clone()),
+        );
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
-        let mut report_at = Instant::now() + REPORT_EVERY;
-        let mut images_at = Some(Instant::now() + IMAGES_SETTLE);
+        let mut report_at = Instant::now() + REPORT_INTERVAL;
+        let mut images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
         let mut is_listed = true;
         loop {
             let heartbeat = report_at <= Instant::now();
-            if heartbeat || images_at.is_some_and(|moment| moment <= Instant::now()) {
+            if heartbeat || images_at.is_some_and(|deadline| deadline <= Instant::now()) {
                 images_at = None;
                 self.list_images().await;
             }
-            self.look_at_runtime().await;
-            let mut look_at = report_at;
-            match self.write(heartbeat).await {
+            self.sync_runtime().await;
+            let mut next_sync = report_at;
+            match self.sync_node(heartbeat).await {
                 Ok(()) if heartbeat => {
-                    report_at = Instant::now() + REPORT_EVERY;
-                    look_at = report_at;
+                    report_at = Instant::now() + REPORT_INTERVAL;
+                    next_sync = report_at;
                 }
                 Ok(()) => {}
                 Err(error) => {
-                    tracing::warn!(%error, "the node cannot be written");
-                    look_at = Instant::now() + Duration::from_secs(1);
+                    tracing::warn!(%error, "failed to update node");
+                    next_sync = Instant::now() + Duration::from_secs(1);
                 }
             }
             if let Some(since) = self.down_since {
-                let verdict_at = since + PATIENCE_WITH_RUNTIME;
-                if verdict_at > Instant::now() {
-                    look_at = look_at.min(verdict_at);
+                let grace_expiry = since + RUNTIME_DOWN_GRACE;
+                if grace_expiry > Instant::now() {
+                    next_sync = next_sync.min(grace_expiry);
                 }
             }
-            look_at = images_at.map_or(look_at, |moment| look_at.min(moment));
+            next_sync = images_at.map_or(next_sync, |deadline| next_sync.min(deadline));
             tokio::select! {
                 Some(event) = events.next() => match event {
                     Ok(watcher::Event::Init) => is_listed = false,
                     Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => {
                         is_listed = true;
-                        self.know(node);
+                        self.set_node(node);
                     }
                     Ok(watcher::Event::InitDone) if is_listed => {}
                     Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => self.node = None,
-                    Err(error) => tracing::debug!(%error, "the node cannot be watched"),
+                    Err(error) => tracing::debug!(%error, "failed to watch node"),
                 },
-                Ok(()) = self.link.changed() => self.see_link(),
+                Ok(()) = self.link.changed() => self.on_link_change(),
                 Ok(()) = pressures.changed() => {}
                 Some(()) = changed(load_balancer.as_mut()) => {}
                 () = self.context.images.pulled(), if images_at.is_none() => {
-                    images_at = Some(Instant::now() + IMAGES_SETTLE);
+                    images_at = Some(Instant::now() + IMAGES_DEBOUNCE);
                 }
-                () = tokio::time::sleep_until(look_at) => {}
+                () = tokio::time::sleep_until(next_sync) => {}
             }
         }
     }
 
-    /// Registers the node. Until that is done, what the API server had of it before is enough for its pods to start.
-    async fn begin(&mut self, events: &mut BoxStream<'static, Result<watcher::Event<Node>, watcher::Error>>) {
-        let mut patience = Patience::default();
-        let mut pause = Duration::ZERO;
+    /// Registers the node, retrying until it succeeds. Meanwhile, a previously registered Node lets Pods start.
+    async fn register_with_retry(
+        &mut self,
+        events: &mut BoxStream<'static, Result<watcher::Event<Node>, watcher::Error>>,
+    ) {
+        let mut backoff = RetryBackoff::default();
+        let mut delay = Duration::ZERO;
         loop {
-            let registering = register(self.context.clone(), self.present_status());
+            let registering = register(self.context.clone(), self.current_status());
             let mut registering = pin!(async move {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
                 registering.await
             });
             let registered = loop {
-                self.look_at_runtime().await;
+                self.sync_runtime().await;
                 tokio::select! {
                     registered = &mut registering => break registered,
                     Some(event) = events.next() => {
                         if let Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) = event {
-                            self.know(node);
+                            self.set_node(node);
                         }
                     }
-                    Ok(()) = self.link.changed() => self.see_link(),
+                    Ok(()) = self.link.changed() => self.on_link_change(),
                 }
             };
             match registered {
-                Ok(node) => return self.know(node),
-                Err(error) => tracing::warn!(%error, "the node cannot be registered"),
+                Ok(node) => return self.set_node(node),
+                Err(error) => tracing::warn!(%error, "failed to register node"),
             }
-            pause = patience.next().unwrap_or(REPORT_EVERY);
+            delay = backoff.next().unwrap_or(REPORT_INTERVAL);
         }
     }
 
-    fn see_link(&mut self) {
+    fn on_link_change(&mut self) {
         let up = self.link.borrow_and_update().up;
         self.down_since = if up { None } else { self.down_since.or(Some(Instant::now())) };
     }
 
-    async fn look_at_runtime(&mut self) {
-        self.tell_pod_cidr().await;
-        if self.asked != self.link.borrow().generation {
-            self.ask_runtime().await;
+    async fn sync_runtime(&mut self) {
+        self.update_pod_cidr().await;
+        if self.synced_generation != self.link.borrow().generation {
+            self.query_runtime().await;
         }
     }
 
-    fn know(&mut self, node: Node) {
-        self.context.allocations.see_node(&node);
+    fn set_node(&mut self, node: Node) {
+        self.context.allocations.update_node(&node);
         self.node = Some(node);
     }
 
-    fn present_status(&self) -> NodeStatus {
+    fn current_status(&self) -> NodeStatus {
         let config = &self.context.config;
-        let down = self.down_since.is_some_and(|since| since.elapsed() >= PATIENCE_WITH_RUNTIME);
-        let not_ready = if down { Some("container runtime is down".to_owned()) } else { self.runtime_trouble.clone() };
+        let down = self.down_since.is_some_and(|since| since.elapsed() >= RUNTIME_DOWN_GRACE);
+        let not_ready = if down { Some("container runtime is down".to_owned()) } else { self.runtime_error.clone() };
         status::generate(
             self.node.as_ref(),
-            &status::Facts {
+            &status::StatusInputs {
                 capacity: &self.capacity,
                 info: &self.info,
                 address: config.node_ip.to_string(),
@@ -222,91 +228,91 @@ impl NodeManager {
         )
     }
 
-    /// Brings the API server's node in line with this one, which is here also where somebody has deleted it.
-    async fn write(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
+    /// Reconciles the Node object, and re-registers it if it was deleted.
+    async fn sync_node(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
         if self.node.is_none() {
-            let node = register(self.context.clone(), self.present_status()).await?;
-            self.know(node);
+            let node = register(self.context.clone(), self.current_status()).await?;
+            self.set_node(node);
         }
         let annotated = self.annotate().await;
         self.report(heartbeat).await.and(annotated)
     }
 
-    /// Writes those annotations that are the kubelet's and say something else.
+    /// Patches the kubelet's own annotations if they differ.
     async fn annotate(&mut self) -> Result<(), kube::Error> {
         let Some(node) = &self.node else { return Ok(()) };
-        let written = node.metadata.annotations.as_ref();
-        let mut wanted = own_annotations(&self.context);
-        wanted.retain(|name, value| written.and_then(|written| written.get(*name)) != value.as_ref());
-        if wanted.is_empty() {
+        let current = node.metadata.annotations.as_ref();
+        let mut desired = node_annotations(&self.context);
+        desired.retain(|name, value| current.and_then(|current| current.get(*name)) != value.as_ref());
+        if desired.is_empty() {
             return Ok(());
         }
         let api: Api<Node> = Api::all(self.context.config.client.clone());
-        let patch = json!({"metadata": {"annotations": wanted}});
+        let patch = json!({"metadata": {"annotations": desired}});
         let node = api.patch(&self.context.config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
-        self.know(node);
+        self.set_node(node);
         Ok(())
     }
 
     async fn report(&mut self, heartbeat: bool) -> Result<(), kube::Error> {
         let Some(node) = &self.node else { return Ok(()) };
-        let wanted = self.present_status();
-        let Some(patch) = status::patch(node, &wanted, heartbeat) else { return Ok(()) };
+        let desired = self.current_status();
+        let Some(patch) = status::patch(node, &desired, heartbeat) else { return Ok(()) };
         let before = node.status.clone();
         let api: Api<Node> = Api::all(self.context.config.client.clone());
         let name = &self.context.config.node_name;
         let node = api.patch_status(name, &PatchParams::default(), &Patch::Strategic(&patch)).await?;
-        for (condition, if_true, if_false) in TOLD {
+        for (condition, if_true, if_false) in CONDITION_EVENTS {
             let is_true = is_true(node.status.as_ref(), condition);
             if is_true != self::is_true(before.as_ref(), condition) {
-                let what = if is_true { if_true } else { if_false };
-                let message = format!("Node {name} status is now: {what}");
-                self.context.recorder.node(Some(&node), Severity::Normal, what, message);
+                let reason = if is_true { if_true } else { if_false };
+                let message = format!("Node {name} status is now: {reason}");
+                self.context.recorder.node(Some(&node), Severity::Normal, reason, message);
             }
         }
-        self.know(node);
+        self.set_node(node);
         Ok(())
     }
 
-    /// Asks the runtime who it is and how it is.
-    async fn ask_runtime(&mut self) {
+    /// Queries the runtime's version and status.
+    async fn query_runtime(&mut self) {
         let link = *self.link.borrow();
         if !link.up {
             return;
         }
-        self.asked = link.generation;
+        self.synced_generation = link.generation;
         let mut runtime = self.context.cri.runtime.clone();
         let version = runtime.version(v1::VersionRequest { version: "v1".to_owned() }).await;
         if let Ok(version) = version {
             let version = version.into_inner();
             self.info.container_runtime_version = format!("{}://{}", version.runtime_name, version.runtime_version);
         }
-        // The address range of its pods, before it is asked whether its network is ready.
+        // Send the Pod CIDR first, because network readiness depends on it.
         self.pod_cidr = None;
-        self.tell_pod_cidr().await;
-        self.ask_condition().await;
+        self.update_pod_cidr().await;
+        self.query_runtime_status().await;
         self.down_since = None;
     }
 
     async fn list_images(&mut self) {
         match images::list(&self.context.cri).await {
             Ok(images) => self.images = Some(images),
-            Err(status) => tracing::debug!(%status, "the runtime does not tell its images"),
+            Err(status) => tracing::debug!(%status, "failed to list images"),
         }
     }
 
-    async fn ask_condition(&mut self) {
+    async fn query_runtime_status(&mut self) {
         let status = self.context.cri.runtime.clone().status(v1::StatusRequest { verbose: false }).await;
-        self.runtime_trouble = match status {
+        self.runtime_error = match status {
             Ok(status) => {
                 self.runtime = status.into_inner();
-                trouble(&self.runtime.status.clone().unwrap_or_default())
+                not_ready_message(&self.runtime.status.clone().unwrap_or_default())
             }
             Err(status) => Some(format!("container runtime status check failed: {}", status.message())),
         };
     }
 
-    async fn tell_pod_cidr(&mut self) {
+    async fn update_pod_cidr(&mut self) {
         let cidr = self.node.as_ref().and_then(|node| node.spec.as_ref()?.pod_cidr.clone());
         if cidr.is_none() || cidr == self.pod_cidr || !self.link.borrow().up {
             return;
@@ -317,22 +323,22 @@ impl NodeManager {
         match self.context.cri.runtime.clone().update_runtime_config(request).await {
             Ok(_) => {
                 self.pod_cidr = cidr;
-                self.ask_condition().await;
+                self.query_runtime_status().await;
             }
-            Err(status) => tracing::warn!(%status, "the runtime cannot be told its address range"),
+            Err(status) => tracing::warn!(%status, "failed to send pod CIDR to the runtime"),
         }
     }
 }
 
-/// Makes the node, or takes over the one that is there.
+/// Creates the Node, or updates the labels and annotations of an existing one.
 async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kube::Error> {
     let config = &context.config;
     let api: Api<Node> = Api::all(config.client.clone());
-    let labels = own_labels(config);
-    let annotations = own_annotations(&context);
+    let labels = node_labels(config);
+    let annotations = node_annotations(&context);
     let present = annotations.iter().filter_map(|(name, value)| Some(((*name).to_owned(), value.clone()?))).collect();
     let taints = Some(config.taints.clone()).filter(|taints| !taints.is_empty());
-    let wanted = Node {
+    let desired = Node {
         metadata: ObjectMeta {
             name: Some(config.node_name.clone()),
             labels: Some(labels.clone()),
@@ -342,9 +348,9 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
         spec: Some(NodeSpec { taints, ..Default::default() }),
         status: Some(status),
     };
-    match api.create(&PostParams::default(), &wanted).await {
+    match api.create(&PostParams::default(), &desired).await {
         Ok(node) => {
-            tracing::info!(node = config.node_name, "the node is registered");
+            tracing::info!(node = config.node_name, "registered node");
             Ok(node)
         }
         Err(kube::Error::Api(status)) if status.code == 409 => {
@@ -355,8 +361,8 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
     }
 }
 
-/// The labels that the node has from its kubelet.
-pub fn own_labels(config: &Config) -> BTreeMap<String, String> {
+/// Returns the well-known and configured labels that the kubelet sets on its Node.
+pub fn node_labels(config: &Config) -> BTreeMap<String, String> {
     let arch = capacity::architecture();
     let own = [
         ("beta.kubernetes.io/arch", arch),
@@ -369,14 +375,14 @@ pub fn own_labels(config: &Config) -> BTreeMap<String, String> {
     own.into_iter().chain(config.labels.clone()).collect()
 }
 
-/// The annotations by which the node says what it offers beyond a kubelet's; `None` where it does not.
-fn own_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
-    let balances = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
-    let volumes = context.local_volumes.offered().map(str::to_owned);
-    [(load_balancer::OFFER, balances), (local_volumes::DIRECTORY, volumes)].into()
+/// Returns the annotations that advertise Coracle-specific capabilities. `None` removes an annotation.
+fn node_annotations(context: &Context) -> BTreeMap<&'static str, Option<String>> {
+    let load_balancer_ports = context.config.load_balancer.as_ref().map(|offer| offer.borrow().to_string());
+    let volumes = context.local_volumes.provisioning_dir().map(str::to_owned);
+    [(load_balancer::OFFER, load_balancer_ports), (local_volumes::DIRECTORY, volumes)].into()
 }
 
-/// Returns when there is something new; `None` when there never will be.
+/// Waits for a change. Returns `None` if there is no receiver or the channel is closed.
 async fn changed<T>(receiver: Option<&mut watch::Receiver<T>>) -> Option<()> {
     receiver?.changed().await.ok()
 }
@@ -386,21 +392,21 @@ fn is_true(status: Option<&NodeStatus>, name: &str) -> bool {
     conditions.iter().any(|condition| condition.type_ == name && condition.status == "True")
 }
 
-/// What a kubelet says of a runtime that is not ready.
-fn trouble(status: &v1::RuntimeStatus) -> Option<String> {
-    let mut found = Vec::new();
-    for (name, what) in
+/// Returns the upstream message for a runtime that is not ready.
+fn not_ready_message(status: &v1::RuntimeStatus) -> Option<String> {
+    let mut errors = Vec::new();
+    for (name, reason) in
         [("RuntimeReady", "container runtime not ready"), ("NetworkReady", "container runtime network not ready")]
     {
         match status.conditions.iter().find(|condition| condition.r#type == name) {
             Some(condition) if condition.status => {}
             Some(condition) => {
-                found.push(format!("{what}: {name}=false reason:{} message:{}", condition.reason, condition.message))
+                errors.push(format!("{reason}: {name}=false reason:{} message:{}", condition.reason, condition.message))
             }
-            None => found.push(format!("{what}: {name} is not set")),
+            None => errors.push(format!("{reason}: {name} is not set")),
         }
     }
-    match found.as_slice() {
+    match errors.as_slice() {
         [] => None,
         [one] => Some(one.clone()),
         many => Some(format!("[{}]", many.join(", "))),

@@ -1,4 +1,4 @@
-//! The node itself: registered, described, and kept alive in the eyes of the cluster.
+//! Node registration, status reporting and heartbeats.
 
 mod capacity;
 mod images;
@@ -7,4 +7,4 @@ mod manager;
 mod status;
 
 pub use capacity::{Capacity, meminfo};
-pub use manager::{NodeManager, RuntimeLink, own_labels};
+pub use manager::{NodeManager, RuntimeLink, node_labels};

@@ -1,4 +1,4 @@
-//! The node's status. Pure.
+//! Computes the node's status and the patch that applies it.
 
 use cri::v1::StatusResponse;
 use jiff::Timestamp;
@@ -14,69 +14,69 @@ use serde_json::{Map, Value, json};
 use super::capacity::Capacity;
 use crate::eviction::{Pressure, Pressures};
 
-/// What an API server may ask of this node and not of every other: WebSocket connections for streams, as clients open them, and
-/// other resources for a whole pod while it runs.
+/// The node's declared features: WebSocket streams passed through from clients, and in-place resize of Pod-level
+/// resources.
 const DECLARED_FEATURES: [&str; 2] = ["ExtendWebSocketsToKubelet", "InPlacePodLevelResourcesVerticalScaling"];
 
-/// What a status is made from.
-pub(super) struct Facts<'a> {
+/// The inputs to [`generate`].
+pub(super) struct StatusInputs<'a> {
     pub capacity: &'a Capacity,
     pub info: &'a NodeSystemInfo,
     pub address: String,
     pub hostname: &'a str,
     pub port: u16,
-    /// What images are there; `None` as long as nobody knows.
+    /// The node's images, or `None` if they have not been listed yet.
     pub images: Option<&'a [ContainerImage]>,
-    /// What there is too little of.
+    /// The pressure conditions that are true.
     pub pressures: Pressures,
-    /// What the runtime can do, as it says itself.
+    /// The runtime's status, including its handlers and features.
     pub runtime: &'a StatusResponse,
-    /// Why no pod can be started; `None` when all is well.
+    /// The reason that the node is not ready, if any.
     pub not_ready: Option<String>,
     pub now: Timestamp,
 }
 
-/// The status of the node, with the conditions of `old` carried on.
-pub(super) fn generate(old: Option<&Node>, facts: &Facts<'_>) -> NodeStatus {
+/// Computes the node status. Unchanged conditions keep their transition times from `old`.
+pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeStatus {
     let old = old.and_then(|node| node.status.as_ref());
     let address = |kind: &str, address: &str| NodeAddress { type_: kind.to_owned(), address: address.to_owned() };
-    let ready = match &facts.not_ready {
+    let ready = match &inputs.not_ready {
         None => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
-        Some(why) => condition("Ready", false, "KubeletNotReady", why),
+        Some(cause) => condition("Ready", false, "KubeletNotReady", cause),
     };
     let conditions = [
-        pressure(Pressure::Memory, &facts.pressures),
-        pressure(Pressure::Disk, &facts.pressures),
-        pressure(Pressure::Pids, &facts.pressures),
+        pressure(Pressure::Memory, &inputs.pressures),
+        pressure(Pressure::Disk, &inputs.pressures),
+        pressure(Pressure::Pids, &inputs.pressures),
         ready,
     ];
-    let dated = conditions.map(|mut condition| {
+    let timestamped = conditions.map(|mut condition| {
         let known = old.and_then(|old| old.conditions.as_ref()?.iter().find(|known| known.type_ == condition.type_));
-        let kept =
+        let last_transition =
             known.filter(|known| known.status == condition.status).and_then(|known| known.last_transition_time.clone());
-        condition.last_transition_time = kept.or(Some(Time(facts.now)));
-        condition.last_heartbeat_time = Some(Time(facts.now));
+        condition.last_transition_time = last_transition.or(Some(Time(inputs.now)));
+        condition.last_heartbeat_time = Some(Time(inputs.now));
         condition
     });
-    let handlers = facts.runtime.runtime_handlers.iter().map(|handler| NodeRuntimeHandler {
+    let handlers = inputs.runtime.runtime_handlers.iter().map(|handler| NodeRuntimeHandler {
         name: Some(handler.name.clone()),
         features: handler.features.as_ref().map(|features| NodeRuntimeHandlerFeatures {
             recursive_read_only_mounts: Some(features.recursive_read_only_mounts),
             user_namespaces: Some(features.user_namespaces),
         }),
     });
-    let features = facts.runtime.features.as_ref();
-    let images = facts.images.map(<[_]>::to_vec).or_else(|| old?.images.clone());
+    let features = inputs.runtime.features.as_ref();
+    let images = inputs.images.map(<[_]>::to_vec).or_else(|| old?.images.clone());
     NodeStatus {
-        addresses: Some(vec![address("InternalIP", &facts.address), address("Hostname", facts.hostname)]),
-        capacity: Some(facts.capacity.capacity()),
-        allocatable: Some(facts.capacity.allocatable()),
-        conditions: Some(dated.into()),
+        addresses: Some(vec![address("InternalIP", &inputs.address), address("Hostname", inputs.hostname)]),
+        capacity: Some(inputs.capacity.capacity()),
+        allocatable: Some(inputs.capacity.allocatable()),
+        conditions: Some(timestamped.into()),
         daemon_endpoints: Some(NodeDaemonEndpoints {
-            kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(facts.port) }),
+            kubelet_endpoint: Some(DaemonEndpoint { port: i32::from(inputs.port) }),
         }),
         images: images.filter(|images| !images.is_empty()),
-        node_info: Some(facts.info.clone()),
+        node_info: Some(inputs.info.clone()),
         runtime_handlers: Some(handlers.collect()).filter(|handlers: &Vec<_>| !handlers.is_empty()),
         features: features
             .map(|known| NodeFeatures { supplemental_groups_policy: Some(known.supplemental_groups_policy) }),
@@ -86,8 +86,8 @@ pub(super) fn generate(old: Option<&Node>, facts: &Facts<'_>) -> NodeStatus {
 }
 
 fn pressure(kind: Pressure, all: &Pressures) -> NodeCondition {
-    let is_under = all.contains(&kind);
-    let (reason, message) = match (kind, is_under) {
+    let is_true = all.contains(&kind);
+    let (reason, message) = match (kind, is_true) {
         (Pressure::Memory, false) => ("KubeletHasSufficientMemory", "kubelet has sufficient memory available"),
         (Pressure::Memory, true) => ("KubeletHasInsufficientMemory", "kubelet has insufficient memory available"),
         (Pressure::Disk, false) => ("KubeletHasNoDiskPressure", "kubelet has no disk pressure"),
@@ -95,7 +95,7 @@ fn pressure(kind: Pressure, all: &Pressures) -> NodeCondition {
         (Pressure::Pids, false) => ("KubeletHasSufficientPID", "kubelet has sufficient PID available"),
         (Pressure::Pids, true) => ("KubeletHasInsufficientPID", "kubelet has insufficient PID available"),
     };
-    condition(&kind.to_string(), is_under, reason, message)
+    condition(&kind.to_string(), is_true, reason, message)
 }
 
 fn condition(name: &str, status: bool, reason: &str, message: &str) -> NodeCondition {
@@ -108,26 +108,29 @@ fn condition(name: &str, status: bool, reason: &str, message: &str) -> NodeCondi
     }
 }
 
-/// The strategic merge patch that brings `wanted` about; `None` when only heartbeats differ and `heartbeat` is false.
-pub(super) fn patch(old: &Node, wanted: &NodeStatus, heartbeat: bool) -> Option<Value> {
+/// Returns the strategic merge patch from `old` to `desired`. Returns `None` if only heartbeat times differ, unless
+/// `heartbeat` is set.
+pub(super) fn patch(old: &Node, desired: &NodeStatus, heartbeat: bool) -> Option<Value> {
     let encode = |status: &NodeStatus| match serde_json::to_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
     let before = encode(&old.status.clone().unwrap_or_default());
     let mut fields = Map::new();
-    for (name, value) in encode(wanted) {
+    for (name, value) in encode(desired) {
         let known = before.get(&name);
         if name == "conditions" {
-            let still = |value: &Value| {
+            let without_heartbeat = |value: &Value| {
                 let mut value = value.clone();
                 if let Some(fields) = value.as_object_mut() {
                     fields.remove("lastHeartbeatTime");
                 }
                 value
             };
-            let known: Vec<Value> = known.and_then(Value::as_array).into_iter().flatten().map(still).collect();
-            let all_known = value.as_array().into_iter().flatten().all(|condition| known.contains(&still(condition)));
+            let known: Vec<Value> =
+                known.and_then(Value::as_array).into_iter().flatten().map(without_heartbeat).collect();
+            let all_known =
+                value.as_array().into_iter().flatten().all(|condition| known.contains(&without_heartbeat(condition)));
             if heartbeat || !all_known {
                 fields.insert(name, value);
             }
@@ -135,7 +138,7 @@ pub(super) fn patch(old: &Node, wanted: &NodeStatus, heartbeat: bool) -> Option<
             fields.insert(name, value);
         }
     }
-    if wanted.images.is_none() && before.contains_key("images") {
+    if desired.images.is_none() && before.contains_key("images") {
         fields.insert("images".to_owned(), Value::Null);
     }
     if let Some(Value::Array(addresses)) = fields.get_mut("addresses")
@@ -151,11 +154,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_heartbeat_alone_is_not_worth_a_write() {
-        let capacity = Capacity { cpus: 2, memory: 1 << 30, storage: 1 << 30, pods: 10, kept: [0, 0] };
+    fn patch_contains_only_changes_unless_heartbeat_is_due() {
+        let capacity = Capacity { cpus: 2, memory: 1 << 30, storage: 1 << 30, pods: 10, reserved: [0, 0] };
         let info = NodeSystemInfo::default();
         let runtime = StatusResponse::default();
-        let at = |second: i64, not_ready: Option<&str>| Facts {
+        let at = |second: i64, not_ready: Option<&str>| StatusInputs {
             capacity: &capacity,
             info: &info,
             address: "127.0.0.1".to_owned(),
@@ -172,25 +175,25 @@ mod tests {
         assert_eq!(patch(&node, &later, false), None);
         assert!(patch(&node, &later, true).is_some());
         let broken = generate(Some(&node), &at(60, Some("container runtime is down")));
-        let patched = patch(&node, &broken, false).expect("it matters");
+        let patched = patch(&node, &broken, false).expect("a patch");
         assert_eq!(patched["status"]["conditions"][3]["lastTransitionTime"], "1970-01-01T00:01:00Z");
         assert_eq!(patched["status"]["conditions"][0]["lastTransitionTime"], "1970-01-01T00:00:01Z");
         assert_eq!(patched["status"].as_object().map(Map::len), Some(1));
 
-        let under = Facts { pressures: [Pressure::Disk].into(), ..at(60, None) };
-        let patched = patch(&node, &generate(Some(&node), &under), false).expect("it matters");
-        let told = &patched["status"]["conditions"][1];
-        assert_eq!((&told["type"], &told["status"]), (&json!("DiskPressure"), &json!("True")));
-        assert_eq!(told["reason"], "KubeletHasDiskPressure");
+        let under = StatusInputs { pressures: [Pressure::Disk].into(), ..at(60, None) };
+        let patched = patch(&node, &generate(Some(&node), &under), false).expect("a patch");
+        let condition = &patched["status"]["conditions"][1];
+        assert_eq!((&condition["type"], &condition["status"]), (&json!("DiskPressure"), &json!("True")));
+        assert_eq!(condition["reason"], "KubeletHasDiskPressure");
 
         let image = [ContainerImage { names: Some(vec!["app:1".to_owned()]), size_bytes: Some(1) }];
-        let with = |images| Facts { images: Some(images), ..at(60, None) };
-        let having = generate(Some(&node), &with(&image));
-        let patched = patch(&node, &having, false).expect("it matters");
+        let with = |images| StatusInputs { images: Some(images), ..at(60, None) };
+        let with_images = generate(Some(&node), &with(&image));
+        let patched = patch(&node, &with_images, false).expect("a patch");
         assert_eq!(patched["status"], json!({"images": [{"names": ["app:1"], "sizeBytes": 1}]}));
-        let node = Node { status: Some(having), ..Default::default() };
-        assert_eq!(patch(&node, &generate(Some(&node), &at(60, None)), false), None, "nobody looked");
-        let patched = patch(&node, &generate(Some(&node), &with(&[])), false).expect("it matters");
+        let node = Node { status: Some(with_images), ..Default::default() };
+        assert_eq!(patch(&node, &generate(Some(&node), &at(60, None)), false), None, "unlisted images are kept");
+        let patched = patch(&node, &generate(Some(&node), &with(&[])), false).expect("a patch");
         assert_eq!(patched["status"], json!({"images": null}));
     }
 }

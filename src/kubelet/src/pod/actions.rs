@@ -1,7 +1,7 @@
-//! What to do for a pod, from what is wanted and what was seen. Pure.
+//! Computes the actions for a Pod from its spec and its observed state, like upstream's `computePodActions`.
 //!
-//! The decisions are those of Kubernetes' kubelet, in its order: the sandbox, then init containers one after the
-//! other (sidecars among them stay), then the containers side by side.
+//! The order is upstream's: the sandbox, then the init containers one at a time (sidecars keep running), then the
+//! regular containers in parallel.
 
 use std::collections::HashSet;
 
@@ -9,32 +9,32 @@ use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod};
 
 use super::{
     config::container_hash,
-    observed::{Observed, ObservedContainer, Phase},
+    observed_pod::{ObservedContainer, ObservedPod, Phase},
     restart::{restarts_after, restarts_on_failure, should_start},
     traits::{PodExt, is_sidecar},
 };
 use crate::probes::{Outcome, ProbeKind};
 
-/// What [`compute_pod_actions`] looks at.
-pub struct View<'a> {
-    /// What is wanted.
+/// The inputs to [`compute_pod_actions`].
+pub struct ActionInputs<'a> {
+    /// The desired state.
     pub pod: &'a Pod,
-    /// What the runtime has.
-    pub observed: &'a Observed,
-    /// What a probe of a container said last.
+    /// The state in the runtime.
+    pub observed: &'a ObservedPod,
+    /// Returns the latest probe result for a container ID.
     pub probe: &'a dyn Fn(&str, ProbeKind) -> Option<Outcome>,
-    /// Containers (by name) that were stopped in order to be started again, whatever their policy says.
+    /// Names of containers that were stopped for a restart, which overrides their restart policy.
     pub restarting: &'a HashSet<String>,
 }
 
-/// What to do.
+/// The actions that bring a Pod closer to its spec.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PodActions {
-    /// Everything of the pod ends; with `create_sandbox` it then begins anew.
+    /// Stop all containers and the sandbox. With `create_sandbox`, the Pod then starts again.
     pub kill_pod: bool,
-    /// A sandbox is made.
+    /// Create a new sandbox.
     pub create_sandbox: bool,
-    /// The how-manieth one it is.
+    /// The attempt number of the new sandbox.
     pub attempt: u32,
     /// Init containers to start, by index.
     pub init_to_start: Vec<usize>,
@@ -46,27 +46,27 @@ pub struct PodActions {
     pub to_kill: Vec<Kill>,
 }
 
-/// A container to stop, and why.
+/// A request to stop a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Kill {
-    /// The runtime's id.
+    /// The container ID.
     pub id: String,
-    /// Its name in the pod.
+    /// The container name.
     pub name: String,
-    /// What the event says.
+    /// The message of the `Killing` event.
     pub message: String,
-    /// The probe that failed, whose own grace period counts.
+    /// The failed probe, whose `terminationGracePeriodSeconds` applies.
     pub probe: Option<ProbeKind>,
-    /// It is started again, whatever its policy says.
+    /// Whether to restart the container regardless of its restart policy.
     pub restart: bool,
 }
 
-/// What to do for a pod.
-pub fn compute_pod_actions(view: &View<'_>) -> PodActions {
+/// Computes the next actions for a Pod. A pure function.
+pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
     let (pod, observed) = (view.pod, view.observed);
     let mut actions = PodActions::default();
     let sandbox = observed.sandbox();
-    let usable = |sandbox: &super::observed::ObservedSandbox| {
+    let usable = |sandbox: &super::observed_pod::ObservedSandbox| {
         sandbox.ready && (pod.is_host_network() || !sandbox.ips.is_empty())
     };
     if !sandbox.is_some_and(usable) {
@@ -75,7 +75,7 @@ pub fn compute_pod_actions(view: &View<'_>) -> PodActions {
         if pod.restart_policy() == "Never" && actions.attempt != 0 && !observed.containers.is_empty() {
             return actions;
         }
-        let to_start: Vec<usize> = wanted_in_new_sandbox(pod, observed);
+        let to_start: Vec<usize> = containers_for_new_sandbox(pod, observed);
         if to_start.is_empty() {
             return actions;
         }
@@ -88,7 +88,7 @@ pub fn compute_pod_actions(view: &View<'_>) -> PodActions {
         return actions;
     }
 
-    // They never start again, and need not wait for init containers.
+    // Ephemeral containers never restart and do not wait for init containers.
     let ephemeral = pod.ephemeral_containers().iter().enumerate();
     let is_new = |(_, container): &(usize, &EphemeralContainer)| observed.latest(&container.name).is_none();
     actions.ephemeral_to_start = ephemeral.filter(is_new).map(|(index, _)| index).collect();
@@ -104,12 +104,12 @@ pub fn compute_pod_actions(view: &View<'_>) -> PodActions {
             }
             continue;
         };
-        let Some((what, probe, always)) = why_kill(view, container, status) else {
+        let Some((reason, probe, always)) = kill_reason(view, container, status) else {
             keep += 1;
             continue;
         };
         let restart = always || restarts_on_failure(pod, container);
-        let mut message = format!("Container {} {what}", container.name);
+        let mut message = format!("Container {} {reason}", container.name);
         if restart {
             message.push_str(", will be restarted");
             actions.to_start.push(index);
@@ -130,8 +130,8 @@ pub fn compute_pod_actions(view: &View<'_>) -> PodActions {
     actions
 }
 
-/// With a new sandbox all containers begin again, except those that have done what they had to do.
-fn wanted_in_new_sandbox(pod: &Pod, observed: &Observed) -> Vec<usize> {
+/// Returns the containers to start in a new sandbox: all except those that exited and must not restart.
+fn containers_for_new_sandbox(pod: &Pod, observed: &ObservedPod) -> Vec<usize> {
     let done = |container: &Container| {
         observed
             .latest(&container.name)
@@ -141,9 +141,9 @@ fn wanted_in_new_sandbox(pod: &Pod, observed: &Observed) -> Vec<usize> {
     all.filter(|(_, container)| !done(container)).map(|(index, _)| index).collect()
 }
 
-/// Why a running container is stopped, and whether it starts again whatever its policy says.
-fn why_kill(
-    view: &View<'_>,
+/// Returns why a running container must be stopped, the failed probe, and whether the restart is unconditional.
+fn kill_reason(
+    view: &ActionInputs<'_>,
     container: &Container,
     status: &ObservedContainer,
 ) -> Option<(&'static str, Option<ProbeKind>, bool)> {
@@ -159,22 +159,22 @@ fn why_kill(
     }
 }
 
-/// Plans the init containers; true when all have done their part.
+/// Plans the init containers. Returns whether the Pod is initialized.
 ///
-/// It looks from the last to the first, since the records of those that are done may have been removed: the last that
-/// has a record tells how far the pod is. Behind it only sidecars are looked after.
-fn plan_init_containers(view: &View<'_>, actions: &mut PodActions) -> bool {
+/// The scan runs from last to first because completed containers may have been garbage collected. The last one with a
+/// status marks the Pod's progress, and before it only sidecars need attention.
+fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bool {
     let (pod, observed) = (view.pod, view.observed);
     let containers = pod.init_containers();
     if containers.is_empty() {
         return true;
     }
-    let begun = |container: &Container| {
+    let was_created = |container: &Container| {
         observed
             .current(&container.name)
             .is_some_and(|status| matches!(status.phase, Phase::Created | Phase::Running | Phase::Exited))
     };
-    let mut initialized = pod.containers().iter().any(begun);
+    let mut initialized = pod.containers().iter().any(was_created);
     let mut found = initialized;
     for (index, container) in containers.iter().enumerate().rev() {
         let sidecar = is_sidecar(container);
@@ -188,7 +188,7 @@ fn plan_init_containers(view: &View<'_>, actions: &mut PodActions) -> bool {
             continue;
         }
         let last = index + 1 == containers.len();
-        // What comes after this one, when this is the one that tells how far the pod is.
+        // Start the next init container if this one marks the Pod's progress.
         let mut advance = |actions: &mut PodActions| {
             if last {
                 initialized = true;
@@ -198,9 +198,9 @@ fn plan_init_containers(view: &View<'_>, actions: &mut PodActions) -> bool {
         };
         match status.phase {
             Phase::Created => actions.init_to_start.push(index),
-            Phase::Running if sidecar => match why_kill(view, container, status) {
-                Some((what, probe, always)) => {
-                    let message = format!("Init container {} {what}", container.name);
+            Phase::Running if sidecar => match kill_reason(view, container, status) {
+                Some((reason, probe, always)) => {
+                    let message = format!("Init container {} {reason}", container.name);
                     let (id, name) = (status.id.clone(), container.name.clone());
                     actions.to_kill.push(Kill { id, name, message, probe, restart: always });
                     actions.init_to_start.push(index);

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::pod::observed::tests::{container, sandbox};
+use crate::pod::observed_pod::tests::{container, sandbox};
 
 fn pod(policy: &str, spec: Value) -> Pod {
     let mut pod = json!({"metadata": {"name": "p", "uid": "u"}, "spec": {
@@ -12,17 +12,17 @@ fn pod(policy: &str, spec: Value) -> Pod {
     serde_json::from_value(pod).expect("a pod")
 }
 
-fn observed(containers: Vec<ObservedContainer>) -> Observed {
-    Observed { sandboxes: vec![sandbox("s", 0, true)], containers }
+fn observed(containers: Vec<ObservedContainer>) -> ObservedPod {
+    ObservedPod { sandboxes: vec![sandbox("s", 0, true)], containers }
 }
 
-fn actions(pod: &Pod, observed: &Observed, restarting: &[&str]) -> PodActions {
+fn actions(pod: &Pod, observed: &ObservedPod, restarting: &[&str]) -> PodActions {
     let restarting = restarting.iter().map(|name| (*name).to_owned()).collect();
-    compute_pod_actions(&View { pod, observed, probe: &|_, _| None, restarting: &restarting })
+    compute_pod_actions(&ActionInputs { pod, observed, probe: &|_, _| None, restarting: &restarting })
 }
 
 #[test]
-fn a_container_of_another_image_starts_again_whatever_its_policy_says() {
+fn image_change_restarts_container_regardless_of_policy() {
     let pod = pod("Never", json!({}));
     let mut old = container("c", "s", 0, Phase::Running);
     old.hash = "of another image".to_owned();
@@ -31,8 +31,8 @@ fn a_container_of_another_image_starts_again_whatever_its_policy_says() {
     assert_eq!((planned.kill_pod, planned.to_start), (false, vec![0]));
     old.phase = Phase::Exited;
     let observed = observed(vec![old]);
-    assert_eq!(actions(&pod, &observed, &["c"]).to_start, [0], "it was stopped for that");
-    assert!(actions(&pod, &observed, &[]).kill_pod, "it ended by itself");
+    assert_eq!(actions(&pod, &observed, &["c"]).to_start, [0], "it was stopped for a restart");
+    assert!(actions(&pod, &observed, &[]).kill_pod, "it exited on its own");
 }
 
 #[test]
@@ -47,26 +47,30 @@ fn ephemeral_containers_start_once_and_do_not_wait_for_init_containers() {
 }
 
 #[test]
-fn ephemeral_containers_do_not_keep_a_pod() {
+fn ephemeral_containers_do_not_keep_pod_alive() {
     let pod = pod("Never", json!({"ephemeralContainers": [{"name": "d", "image": "image:1"}]}));
     let ended = container("c", "s", 0, Phase::Exited);
-    let looking = container("d", "s", 0, Phase::Running);
-    assert!(actions(&pod, &observed(vec![ended, looking]), &[]).kill_pod);
+    let debugger = container("d", "s", 0, Phase::Running);
+    assert!(actions(&pod, &observed(vec![ended, debugger]), &[]).kill_pod);
 }
 
 #[test]
-fn an_init_containers_own_policy_decides_whether_its_pod_goes_on() {
-    for (of_pod, own, restarts) in
+fn init_container_restart_policy_overrides_pod_policy() {
+    for (pod_policy, container_policy, restarts) in
         [("Always", "Never", false), ("Never", "Always", true), ("Never", "OnFailure", true), ("OnFailure", "", true)]
     {
         let mut init = json!({"name": "i", "image": "image:1"});
-        if !own.is_empty() {
-            init["restartPolicy"] = own.into();
+        if !container_policy.is_empty() {
+            init["restartPolicy"] = container_policy.into();
         }
-        let pod = pod(of_pod, json!({"initContainers": [init]}));
+        let pod = pod(pod_policy, json!({"initContainers": [init]}));
         let mut failed = container("i", "s", 0, Phase::Exited);
         failed.exit_code = 1;
         let planned = actions(&pod, &observed(vec![failed]), &[]);
-        assert_eq!((planned.kill_pod, !planned.init_to_start.is_empty()), (!restarts, restarts), "{of_pod} {own}");
+        assert_eq!(
+            (planned.kill_pod, !planned.init_to_start.is_empty()),
+            (!restarts, restarts),
+            "{pod_policy} {container_policy}"
+        );
     }
 }

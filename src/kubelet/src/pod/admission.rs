@@ -1,4 +1,4 @@
-//! Whether this node takes a pod. One that it does not take has failed, for the reason that a kubelet gives.
+//! Kubelet admission checks. A rejected Pod fails with the upstream kubelet's reason.
 
 use std::borrow::Cow;
 
@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{AppArmorProfile, Container, Pod};
 
 use super::traits::PodExt;
 
-/// Settings of the kernel that are a pod's own, and that can harm nobody else.
+/// Sysctls that are namespaced and cannot affect other Pods or the node.
 const SAFE_SYSCTLS: [&str; 12] = [
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -23,30 +23,30 @@ const SAFE_SYSCTLS: [&str; 12] = [
     "net.ipv4.tcp_wmem",
 ];
 
-/// What a pod may ask of this node.
+/// Checks the sysctls, AppArmor profiles and restart rules of a Pod against what the node supports.
 #[derive(Debug, Clone)]
 pub struct Admission {
-    /// Names, or their beginnings and a `*`.
+    /// Names, or prefixes ending in `*`.
     unsafe_sysctls: Vec<String>,
     has_app_armor: bool,
 }
 
-/// Why a pod is not taken.
+/// The reason that the kubelet rejected a Pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Rejected {
-    /// In one word.
+pub struct AdmissionRejection {
+    /// The CamelCase `status.reason`.
     pub reason: Cow<'static, str>,
-    /// For a person.
+    /// The human-readable explanation.
     pub message: String,
 }
 
 impl Admission {
-    /// With `unsafe_sysctls` besides those that are safe, each a name or the beginning of names and a `*`.
+    /// Allows `unsafe_sysctls` in addition to the safe ones. Each is a name or a prefix ending in `*`.
     ///
     /// # Errors
-    /// With one that is the whole node's.
+    /// Fails if a pattern is not known to be namespaced.
     pub fn new(unsafe_sysctls: &[String]) -> Result<Self, String> {
-        let unsafe_sysctls: Vec<String> = unsafe_sysctls.iter().map(|pattern| with_dots(pattern)).collect();
+        let unsafe_sysctls: Vec<String> = unsafe_sysctls.iter().map(|pattern| normalize_sysctl(pattern)).collect();
         match unsafe_sysctls.iter().find(|pattern| Namespace::of_sysctl(pattern.trim_end_matches('*')).is_none()) {
             Some(pattern) => Err(format!("the sysctls {pattern:?} are not known to be namespaced")),
             None => {
@@ -56,26 +56,28 @@ impl Admission {
         }
     }
 
-    /// Whether the pod is taken.
+    /// Checks whether the node can run `pod`.
     ///
     /// # Errors
-    /// With why not.
-    pub fn check(&self, pod: &Pod) -> Result<(), Rejected> {
+    /// Returns the first failed check.
+    pub fn check(&self, pod: &Pod) -> Result<(), AdmissionRejection> {
         self.check_app_armor(pod)?;
         check_restart_rules(pod)?;
-        self.check_sysctls(pod)
-            .map_err(|why| Rejected { reason: "SysctlForbidden".into(), message: format!("forbidden sysctl: {why}") })
+        self.check_sysctls(pod).map_err(|cause| AdmissionRejection {
+            reason: "SysctlForbidden".into(),
+            message: format!("forbidden sysctl: {cause}"),
+        })
     }
 
     fn check_sysctls(&self, pod: &Pod) -> Result<(), String> {
         let Some(spec) = pod.pod_spec() else { return Ok(()) };
         for sysctl in spec.security_context.iter().flat_map(|security| security.sysctls.iter().flatten()) {
-            let name = with_dots(&sysctl.name);
-            let is_meant = |pattern: &String| match pattern.strip_suffix('*') {
-                Some(beginning) => name.starts_with(beginning),
+            let name = normalize_sysctl(&sysctl.name);
+            let matches = |pattern: &String| match pattern.strip_suffix('*') {
+                Some(prefix) => name.starts_with(prefix),
                 None => *pattern == name,
             };
-            if !SAFE_SYSCTLS.contains(&name.as_str()) && !self.unsafe_sysctls.iter().any(is_meant) {
+            if !SAFE_SYSCTLS.contains(&name.as_str()) && !self.unsafe_sysctls.iter().any(matches) {
                 return Err(format!("{name:?} not allowlisted"));
             }
             let is_shared = |own: &Namespace| match own {
@@ -89,21 +91,21 @@ impl Admission {
         Ok(())
     }
 
-    fn check_app_armor(&self, pod: &Pod) -> Result<(), Rejected> {
-        let of_pod = pod.pod_spec().and_then(|spec| spec.security_context.as_ref()?.app_armor_profile.as_ref());
+    fn check_app_armor(&self, pod: &Pod) -> Result<(), AdmissionRejection> {
+        let pod_level = pod.pod_spec().and_then(|spec| spec.security_context.as_ref()?.app_armor_profile.as_ref());
         let own = pod.init_containers().iter().chain(pod.containers());
         let own = own.filter_map(|container| container.security_context.as_ref()?.app_armor_profile.as_ref());
         let is_local = |profile: &AppArmorProfile| profile.type_ == "Localhost";
-        if self.has_app_armor || !of_pod.into_iter().chain(own).any(is_local) {
+        if self.has_app_armor || !pod_level.into_iter().chain(own).any(is_local) {
             return Ok(());
         }
         let message = "Cannot enforce AppArmor: AppArmor is not enabled on the host".to_owned();
-        Err(Rejected { reason: "AppArmor".into(), message })
+        Err(AdmissionRejection { reason: "AppArmor".into(), message })
     }
 }
 
-/// One container can start again by its rules, and not yet all others with it.
-fn check_restart_rules(pod: &Pod) -> Result<(), Rejected> {
+/// Rejects the `RestartAllContainers` action. Only rules that restart a single container are supported.
+fn check_restart_rules(pod: &Pod) -> Result<(), AdmissionRejection> {
     let mut all = pod.init_containers().iter().chain(pod.containers());
     let restarts_all = |container: &Container| {
         container.restart_policy_rules.iter().flatten().any(|rule| rule.action == "RestartAllContainers")
@@ -113,18 +115,18 @@ fn check_restart_rules(pod: &Pod) -> Result<(), Rejected> {
     }
     let feature = "RestartAllContainersOnContainerExits";
     let message = format!("Pod requires node features that are not available: {feature}");
-    Err(Rejected { reason: "PodFeatureUnsupported".into(), message })
+    Err(AdmissionRejection { reason: "PodFeatureUnsupported".into(), message })
 }
 
-/// `net/ipv4/conf/eth0.1/mtu` is `net.ipv4.conf.eth0/1.mtu`.
-fn with_dots(name: &str) -> String {
+/// Normalizes a sysctl name: `net/ipv4/conf/eth0.1/mtu` becomes `net.ipv4.conf.eth0/1.mtu`.
+fn normalize_sysctl(name: &str) -> String {
     if name.find(['.', '/']).is_none_or(|first| name.as_bytes()[first] == b'.') {
         return name.to_owned();
     }
-    let other = |letter| match letter {
+    let other = |c| match c {
         '/' => '.',
         '.' => '/',
-        letter => letter,
+        c => c,
     };
     name.chars().map(other).collect()
 }
@@ -141,45 +143,46 @@ mod tests {
     }
 
     #[test]
-    fn only_safe_settings_of_the_kernel_are_taken_unless_others_are_allowed() {
+    fn unsafe_sysctls_are_rejected_unless_allowed() {
         let with = |sysctl: &str, host: &str| {
             let sysctls = json!([{"name": sysctl, "value": "1"}]);
             json!({"containers": [], host: true, "securityContext": {"sysctls": sysctls}})
         };
-        let strict = Admission::new(&[]).expect("nothing is wrong");
-        let said = |sysctl, host| check(&strict, with(sysctl, host)).map(|(_, message)| message).unwrap_or_default();
-        assert_eq!(said("kernel.shm_rmid_forced", "hostNetwork"), "");
-        assert_eq!(said("net/ipv4/tcp_syncookies", "hostIPC"), "");
-        assert_eq!(said("kernel.msgmax", "hostPID"), "forbidden sysctl: \"kernel.msgmax\" not allowlisted");
+        let strict = Admission::new(&[]).expect("valid settings");
+        let message_for =
+            |sysctl, host| check(&strict, with(sysctl, host)).map(|(_, message)| message).unwrap_or_default();
+        assert_eq!(message_for("kernel.shm_rmid_forced", "hostNetwork"), "");
+        assert_eq!(message_for("net/ipv4/tcp_syncookies", "hostIPC"), "");
+        assert_eq!(message_for("kernel.msgmax", "hostPID"), "forbidden sysctl: \"kernel.msgmax\" not allowlisted");
         let shared = "forbidden sysctl: \"net.ipv4.tcp_syncookies\" not allowed with host Net enabled";
-        assert_eq!(said("net.ipv4.tcp_syncookies", "hostNetwork"), shared);
+        assert_eq!(message_for("net.ipv4.tcp_syncookies", "hostNetwork"), shared);
 
         let allowed = ["kernel.msg*", "net.core.somaxconn"].map(str::to_owned);
-        let lax = Admission::new(&allowed).expect("both are a pod's own");
+        let lax = Admission::new(&allowed).expect("both are namespaced");
         assert_eq!(check(&lax, with("kernel.msgmax", "hostPID")), None);
         assert_eq!(check(&lax, with("net.core.somaxconn", "hostPID")), None);
         assert_eq!(
             check(&lax, with("net.core.somaxconn1", "hostPID")).map(|(reason, _)| reason),
             Some("SysctlForbidden".into())
         );
-        let wrong = Admission::new(&["vm.swappiness".to_owned()]).expect_err("it is the node's");
-        assert!(wrong.contains("vm.swappiness"), "{wrong}");
+        let error = Admission::new(&["vm.swappiness".to_owned()]).expect_err("it is not namespaced");
+        assert!(error.contains("vm.swappiness"), "{error}");
     }
 
     #[test]
-    fn a_rule_that_cannot_be_followed_is_not_ignored() {
+    fn unsupported_restart_rule_is_rejected() {
         let with = |action: &str| {
             let rules = json!([{"action": action, "exitCodes": {"operator": "In", "values": [1]}}]);
             json!({"containers": [{"name": "c", "restartPolicyRules": rules}]})
         };
-        let admission = Admission::new(&[]).expect("nothing is wrong");
+        let admission = Admission::new(&[]).expect("valid settings");
         assert_eq!(check(&admission, with("Restart")), None);
         let rejected = check(&admission, with("RestartAllContainers")).expect("rejected");
         assert_eq!(rejected.0, "PodFeatureUnsupported");
     }
 
     #[test]
-    fn a_profile_needs_a_kernel_that_has_them() {
+    fn localhost_apparmor_profile_requires_kernel_support() {
         let [with, without] =
             [true, false].map(|has_app_armor| Admission { unsafe_sysctls: Vec::new(), has_app_armor });
         let profile = |kind: &str| {
@@ -188,7 +191,7 @@ mod tests {
         };
         assert_eq!(check(&with, profile("Localhost")), None);
         assert_eq!(check(&without, profile("RuntimeDefault")), None);
-        let why = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
-        assert_eq!(check(&without, profile("Localhost")), Some(("AppArmor".into(), why.to_owned())));
+        let cause = "Cannot enforce AppArmor: AppArmor is not enabled on the host";
+        assert_eq!(check(&without, profile("Localhost")), Some(("AppArmor".into(), cause.to_owned())));
     }
 }

@@ -1,4 +1,4 @@
-//! A pod in the words of CRI: the configuration of its sandbox and of its containers. Pure.
+//! Translates a Pod into CRI sandbox and container configurations.
 
 use std::{
     net::IpAddr,
@@ -15,20 +15,20 @@ use super::{
 };
 use crate::expansion::expand;
 
-/// How names are resolved in this cluster.
+/// The DNS settings from which a Pod's `resolv.conf` is built.
 #[derive(Debug, Clone, Default)]
 pub struct DnsSettings {
-    /// The cluster's name servers.
+    /// The cluster DNS servers.
     pub servers: Vec<IpAddr>,
-    /// The cluster's domain.
+    /// The cluster domain.
     pub domain: String,
-    /// The node's own name servers.
+    /// The host's DNS servers.
     pub host_servers: Vec<String>,
-    /// The node's own search domains.
+    /// The host's search domains.
     pub host_searches: Vec<String>,
 }
 
-/// What of a container's specification may not change while it runs.
+/// Hashes the container's name and image. A change to the hash restarts the container.
 pub fn container_hash(container: &Container) -> String {
     let digest = Sha256::new()
         .chain_update(&container.name)
@@ -37,17 +37,17 @@ pub fn container_hash(container: &Container) -> String {
     hex::encode(&digest.finalize()[..8])
 }
 
-/// The folder of a pod's logs.
+/// Returns the directory of a Pod's logs.
 pub fn log_directory(root: &Path, pod: &Pod) -> PathBuf {
     root.join("pods").join(format!("{}_{}_{}", pod.namespace(), pod.name(), pod.uid()))
 }
 
-/// The folder of a pod's volumes and termination messages.
+/// Returns the directory of a Pod's volumes and termination messages.
 pub fn pod_directory(root: &Path, uid: &str) -> PathBuf {
     root.join("pods").join(uid)
 }
 
-/// The configuration of a pod's sandbox.
+/// Builds the CRI configuration of a Pod's sandbox.
 pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -> v1::PodSandboxConfig {
     let spec = pod.pod_spec();
     let security = spec.and_then(|spec| spec.security_context.clone()).unwrap_or_default();
@@ -66,7 +66,7 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
     let all = pod.init_containers().iter().chain(pod.containers()).map(|container| &container.image);
     let all = all.chain(pod.ephemeral_containers().iter().map(|container| &container.image));
     let images: Vec<&str> = all.filter_map(|image| image.as_deref()).collect();
-    let images = serde_json::to_string(&images).expect("words always encode");
+    let images = serde_json::to_string(&images).expect("strings always serialize");
     let source = if pod.is_static() { "file" } else { API_SOURCE };
     v1::PodSandboxConfig {
         metadata: Some(v1::PodSandboxMetadata {
@@ -75,7 +75,7 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
             namespace: pod.namespace().to_owned(),
             attempt,
         }),
-        // In the node's network a pod has the node's name, and runtimes refuse to set another.
+        // A host-network Pod uses the node's hostname, and runtimes reject any other.
         hostname: if pod.is_host_network() { String::new() } else { kernel_hostname(pod, &dns.domain) },
         log_directory: log_directory(root, pod).to_string_lossy().into_owned(),
         dns_config: Some(dns_config(pod, dns)),
@@ -111,30 +111,30 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
     }
 }
 
-/// A container's configuration, from what was prepared for it.
-pub struct ContainerParts<'a> {
-    /// Its pod.
+/// The inputs to [`container_config`].
+pub struct ContainerInputs<'a> {
+    /// The container's Pod.
     pub pod: &'a Pod,
-    /// Its specification.
+    /// The container spec.
     pub container: &'a Container,
-    /// The container whose processes it sees besides its own, as the runtime calls it.
-    pub beside: Option<String>,
-    /// How often it was started before.
+    /// The ID of the container whose PID namespace an ephemeral container joins.
+    pub target_id: Option<String>,
+    /// The number of previous starts.
     pub restart_count: u32,
-    /// The image as the runtime named it when it was pulled.
+    /// The image reference that the runtime returned.
     pub image_ref: String,
-    /// Its environment.
+    /// The resolved environment variables.
     pub environment: Vec<(String, String)>,
-    /// Its mounts.
+    /// The resolved mounts.
     pub mounts: Vec<v1::Mount>,
-    /// The node's memory, for the order in which the kernel would end processes.
+    /// The node's memory in bytes, for `oom_score_adj`.
     pub memory_capacity: i64,
-    /// The kubelet's folder, which has the node's own profiles.
+    /// The kubelet's root directory, which holds localhost seccomp profiles.
     pub root: &'a Path,
 }
 
-/// The configuration of one container.
-pub fn container_config(parts: ContainerParts<'_>) -> v1::ContainerConfig {
+/// Builds the CRI configuration of a container.
+pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
     let (pod, container) = (parts.pod, parts.container);
     let lookup =
         |name: &str| parts.environment.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str());
@@ -143,13 +143,13 @@ pub fn container_config(parts: ContainerParts<'_>) -> v1::ContainerConfig {
     };
     let (command, args) = (expanded(&container.command), expanded(&container.args));
     let mut security = security_context(pod, container, parts.root);
-    // In a pod that shares them it sees them all anyway.
-    if let Some(beside) = parts.beside
+    // If the Pod shares its PID namespace, the target's processes are already visible.
+    if let Some(target_id) = parts.target_id
         && let Some(options) = security.namespace_options.as_mut()
         && options.pid() == v1::NamespaceMode::Container
     {
         options.set_pid(v1::NamespaceMode::Target);
-        options.target_id = beside;
+        options.target_id = target_id;
     }
     v1::ContainerConfig {
         metadata: Some(v1::ContainerMetadata { name: container.name.clone(), attempt: parts.restart_count }),
@@ -218,33 +218,33 @@ fn container_annotations(
     annotations
 }
 
-/// Where a container writes why it ended, when it does not say otherwise.
+/// The default `terminationMessagePath`.
 pub const TERMINATION_MESSAGE_PATH: &str = "/dev/termination-log";
 
-/// What a pod calls itself.
+/// Returns the Pod's short hostname.
 pub fn hostname(pod: &Pod) -> String {
     let spec = pod.pod_spec();
     if let Some(name) = spec.and_then(|spec| spec.hostname_override.clone()).filter(|name| !name.is_empty()) {
         return name;
     }
     let name = spec.and_then(|spec| spec.hostname.as_deref()).filter(|name| !name.is_empty()).unwrap_or(pod.name());
-    // A host name has at most 63 characters and does not end in a hyphen or a dot.
-    let cut = name.char_indices().nth(63).map_or(name, |(end, _)| &name[..end]);
-    cut.trim_end_matches(['-', '.']).to_owned()
+    // A hostname has at most 63 characters and does not end in a hyphen or a dot.
+    let truncated = name.char_indices().nth(63).map_or(name, |(end, _)| &name[..end]);
+    truncated.trim_end_matches(['-', '.']).to_owned()
 }
 
-/// The same with the domain that the pod has below a Service; `None` where it has none.
-pub fn full_hostname(pod: &Pod, domain: &str) -> Option<String> {
+/// Returns the Pod's FQDN, or `None` if it has no subdomain or overrides its hostname.
+pub fn fqdn(pod: &Pod, domain: &str) -> Option<String> {
     let spec = pod.pod_spec()?;
-    let is_own = spec.hostname_override.as_ref().is_some_and(|name| !name.is_empty());
-    let subdomain = spec.subdomain.as_deref().filter(|name| !name.is_empty() && !is_own)?;
+    let is_overridden = spec.hostname_override.as_ref().is_some_and(|name| !name.is_empty());
+    let subdomain = spec.subdomain.as_deref().filter(|name| !name.is_empty() && !is_overridden)?;
     Some(format!("{}.{subdomain}.{}.svc.{domain}", hostname(pod), pod.namespace()))
 }
 
-/// What the kernel calls the pod (`setHostnameAsFQDN`).
+/// Returns the hostname for the UTS namespace, honoring `setHostnameAsFQDN`.
 fn kernel_hostname(pod: &Pod, domain: &str) -> String {
-    let wants_full = pod.pod_spec().is_some_and(|spec| spec.set_hostname_as_fqdn == Some(true));
-    full_hostname(pod, domain).filter(|_| wants_full).unwrap_or_else(|| hostname(pod))
+    let as_fqdn = pod.pod_spec().is_some_and(|spec| spec.set_hostname_as_fqdn == Some(true));
+    fqdn(pod, domain).filter(|_| as_fqdn).unwrap_or_else(|| hostname(pod))
 }
 
 fn dns_config(pod: &Pod, dns: &DnsSettings) -> v1::DnsConfig {
@@ -277,8 +277,8 @@ fn dns_config(pod: &Pod, dns: &DnsSettings) -> v1::DnsConfig {
         append_missing(&mut config.searches, extra.searches.iter().flatten().cloned());
         for option in extra.options.iter().flatten() {
             let Some(name) = option.name.as_deref() else { continue };
-            let of_that_name = |known: &String| known.split(':').next() == Some(name);
-            config.options.retain(|known| !of_that_name(known));
+            let same_name = |known: &String| known.split(':').next() == Some(name);
+            config.options.retain(|known| !same_name(known));
             config.options.push(match option.value.as_deref() {
                 Some(value) if !value.is_empty() => format!("{name}:{value}"),
                 _ => name.to_owned(),
@@ -303,7 +303,7 @@ fn is_privileged(container: &Container) -> bool {
 fn seccomp(profile: &SeccompProfile, root: &Path) -> v1::SecurityProfile {
     let (profile_type, localhost_ref) = match profile.type_.as_str() {
         "Localhost" => {
-            // An empty name stays empty: it must not be taken for a file, and the runtime refuses it.
+            // Keep an empty name empty, so that the runtime rejects it instead of treating it as a path.
             let name = profile.localhost_profile.as_deref().filter(|name| !name.is_empty());
             let path = name.map(|name| root.join("seccomp").join(name).to_string_lossy().into_owned());
             (v1::security_profile::ProfileType::Localhost, path.unwrap_or_default())
@@ -324,7 +324,7 @@ fn app_armor(profile: &AppArmorProfile) -> v1::SecurityProfile {
     v1::SecurityProfile { profile_type: profile_type as i32, localhost_ref }
 }
 
-/// What of `/proc` and `/sys` tells or changes more of the node than a container is to know.
+/// Paths under `/proc` and `/sys` that would expose or modify host state.
 const MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -342,7 +342,7 @@ const MASKED_PATHS: [&str; 12] = [
 const READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
 fn security_context(pod: &Pod, container: &Container, root: &Path) -> v1::LinuxContainerSecurityContext {
-    let of_pod = pod.pod_spec().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
+    let pod_level = pod.pod_spec().and_then(|spec| spec.security_context.clone()).unwrap_or_default();
     let own: SecurityContext = container.security_context.clone().unwrap_or_default();
     let is_unmasked = own.proc_mount.as_deref() == Some("Unmasked");
     let paths =
@@ -353,19 +353,19 @@ fn security_context(pod: &Pod, container: &Container, root: &Path) -> v1::LinuxC
             drop_capabilities: drop.unwrap_or_default(),
             ..Default::default()
         }),
-        supplemental_groups_policy: match of_pod.supplemental_groups_policy.as_deref() {
+        supplemental_groups_policy: match pod_level.supplemental_groups_policy.as_deref() {
             Some("Strict") => v1::SupplementalGroupsPolicy::Strict,
             _ => v1::SupplementalGroupsPolicy::Merge,
         } as i32,
         privileged: own.privileged.unwrap_or(false),
         namespace_options: Some(namespaces(pod)),
-        run_as_user: own.run_as_user.or(of_pod.run_as_user).map(|value| v1::Int64Value { value }),
-        run_as_group: own.run_as_group.or(of_pod.run_as_group).map(|value| v1::Int64Value { value }),
+        run_as_user: own.run_as_user.or(pod_level.run_as_user).map(|value| v1::Int64Value { value }),
+        run_as_group: own.run_as_group.or(pod_level.run_as_group).map(|value| v1::Int64Value { value }),
         readonly_rootfs: own.read_only_root_filesystem.unwrap_or(false),
-        supplemental_groups: of_pod.supplemental_groups.into_iter().flatten().chain(of_pod.fs_group).collect(),
+        supplemental_groups: pod_level.supplemental_groups.into_iter().flatten().chain(pod_level.fs_group).collect(),
         no_new_privs: own.allow_privilege_escalation == Some(false),
-        seccomp: own.seccomp_profile.or(of_pod.seccomp_profile).as_ref().map(|profile| seccomp(profile, root)),
-        apparmor: own.app_armor_profile.or(of_pod.app_armor_profile).as_ref().map(app_armor),
+        seccomp: own.seccomp_profile.or(pod_level.seccomp_profile).as_ref().map(|profile| seccomp(profile, root)),
+        apparmor: own.app_armor_profile.or(pod_level.app_armor_profile).as_ref().map(app_armor),
         masked_paths: paths(&MASKED_PATHS),
         readonly_paths: paths(&READ_ONLY_PATHS),
         ..Default::default()
@@ -397,7 +397,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_in_the_nodes_network_is_given_no_name_of_its_own() {
+    fn host_network_pod_has_no_hostname() {
         let named = |is_host: bool| {
             let pod = json!({"metadata": {"name": "p"}, "spec": {"hostNetwork": is_host, "containers": []}});
             let pod: Pod = serde_json::from_value(pod).expect("a pod");
@@ -407,7 +407,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_is_called_by_its_full_name_where_it_wants_to_and_has_one() {
+    fn set_hostname_as_fqdn_requires_subdomain() {
         let dns = DnsSettings { domain: "cluster.local".to_owned(), ..DnsSettings::default() };
         let named = |subdomain: Option<&str>, is_full: bool| {
             let spec = json!({"subdomain": subdomain, "setHostnameAsFQDN": is_full, "containers": []});

@@ -1,52 +1,51 @@
-//! A container's environment. Pure.
+//! Resolves a container's environment variables.
 //!
-//! In Kubernetes' order: the variables of Services, then `envFrom`, then `env`, where later ones win and each value
-//! may refer to those before it.
+//! Service variables come first, then `envFrom`, then `env`. Later values override earlier ones and may reference them.
 
 use std::collections::HashMap;
 
 use k8s_openapi::api::core::v1::{Container, Pod, Service};
 
 use super::{
-    fields::{self, FieldError, NodeFacts},
+    fields::{self, FieldError, NodeInfo},
     objects::{ObjectError, PodObjects},
     traits::PodExt,
 };
 use crate::expansion::expand;
 
-/// What an environment is made from, besides the pod.
-pub struct Sources<'a> {
-    /// The pod's ConfigMaps and Secrets.
+/// The inputs, besides the Pod, from which the environment is resolved.
+pub struct EnvSources<'a> {
+    /// The Pod's ConfigMaps and Secrets.
     pub objects: &'a PodObjects,
-    /// All Services of the pod's namespace and of `default`.
+    /// The Services in the Pod's namespace and the `kubernetes` Service.
     pub services: &'a [std::sync::Arc<Service>],
-    /// The node.
-    pub node: &'a NodeFacts,
-    /// The pod's addresses.
+    /// Node information for the downward API.
+    pub node: &'a NodeInfo,
+    /// The Pod's IPs.
     pub pod_ips: &'a [String],
 }
 
-/// Why a container has no environment.
+/// An error resolving an environment variable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum EnvironmentError {
-    /// A ConfigMap or Secret.
+    /// A referenced ConfigMap, Secret or key is unavailable.
     #[error(transparent)]
     Object(#[from] ObjectError),
-    /// A field.
+    /// A downward API reference is invalid.
     #[error(transparent)]
     Field(#[from] FieldError),
-    /// A source that this kubelet does not know.
+    /// The `valueFrom` source is not supported.
     #[error("environment variable {0} has a source that is not supported")]
     UnsupportedSource(String),
 }
 
-/// The environment of `container`, in order.
+/// Returns the environment of `container` in definition order.
 pub fn environment(
     pod: &Pod,
     container: &Container,
-    sources: &Sources<'_>,
+    sources: &EnvSources<'_>,
 ) -> Result<Vec<(String, String)>, EnvironmentError> {
-    let mut result = Ordered::default();
+    let mut result = OrderedEnv::default();
     for (name, value) in service_variables(pod, sources.services) {
         result.set(name, value);
     }
@@ -80,26 +79,26 @@ pub fn environment(
     Ok(result.variables)
 }
 
-/// Variables in the order they were first set, each with its last value.
+/// Variables in the order that they were first set, each with its latest value.
 #[derive(Default)]
-struct Ordered {
+struct OrderedEnv {
     variables: Vec<(String, String)>,
-    places: HashMap<String, usize>,
+    indices: HashMap<String, usize>,
 }
 
-impl Ordered {
+impl OrderedEnv {
     fn set(&mut self, name: String, value: String) {
-        match self.places.get(&name) {
-            Some(place) => self.variables[*place].1 = value,
+        match self.indices.get(&name) {
+            Some(index) => self.variables[*index].1 = value,
             None => {
-                self.places.insert(name.clone(), self.variables.len());
+                self.indices.insert(name.clone(), self.variables.len());
                 self.variables.push((name, value));
             }
         }
     }
 
     fn get(&self, name: &str) -> Option<&str> {
-        self.places.get(name).map(|place| self.variables[*place].1.as_str())
+        self.indices.get(name).map(|index| self.variables[*index].1.as_str())
     }
 }
 
@@ -108,7 +107,7 @@ fn value_from(
     container: &Container,
     name: &str,
     source: &k8s_openapi::api::core::v1::EnvVarSource,
-    sources: &Sources<'_>,
+    sources: &EnvSources<'_>,
 ) -> Result<Option<String>, EnvironmentError> {
     if let Some(field) = &source.field_ref {
         return Ok(Some(fields::field_text_env(pod, &field.field_path, sources.node, sources.pod_ips)?));
@@ -141,8 +140,8 @@ fn value_from(
     Err(EnvironmentError::UnsupportedSource(name.to_owned()))
 }
 
-/// `NAME_SERVICE_HOST` and its kin: of the API server's Service always, of the others of the pod's namespace when
-/// `enableServiceLinks` says so.
+/// Returns `NAME_SERVICE_HOST` and related variables: always for the `kubernetes` Service, and for the Services in the
+/// Pod's namespace if `enableServiceLinks` is set.
 fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> Vec<(String, String)> {
     let links = pod.pod_spec().and_then(|spec| spec.enable_service_links).unwrap_or(true);
     let mut chosen: HashMap<&str, &Service> = HashMap::new();
@@ -163,13 +162,13 @@ fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> Vec<(St
 
 fn variables_of(name: &str, service: &Service) -> Vec<(String, String)> {
     let spec = service.spec.as_ref();
-    let address = spec.and_then(|spec| spec.cluster_ip.as_deref()).filter(|ip| !ip.is_empty() && *ip != "None");
+    let cluster_ip = spec.and_then(|spec| spec.cluster_ip.as_deref()).filter(|ip| !ip.is_empty() && *ip != "None");
     let ports = spec.and_then(|spec| spec.ports.as_deref()).unwrap_or_default();
-    let (Some(address), Some(first)) = (address, ports.first()) else { return Vec::new() };
+    let (Some(cluster_ip), Some(first)) = (cluster_ip, ports.first()) else { return Vec::new() };
     let upper = name.to_uppercase().replace('-', "_");
-    let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
+    let host = if cluster_ip.contains(':') { format!("[{cluster_ip}]") } else { cluster_ip.to_owned() };
     let mut variables = vec![
-        (format!("{upper}_SERVICE_HOST"), address.to_owned()),
+        (format!("{upper}_SERVICE_HOST"), cluster_ip.to_owned()),
         (format!("{upper}_SERVICE_PORT"), first.port.to_string()),
     ];
     for port in ports {
@@ -189,7 +188,7 @@ fn variables_of(name: &str, service: &Service) -> Vec<(String, String)> {
         variables.push((prefix.clone(), url));
         variables.push((format!("{prefix}_PROTO"), lower));
         variables.push((format!("{prefix}_PORT"), port.port.to_string()));
-        variables.push((format!("{prefix}_ADDR"), address.to_owned()));
+        variables.push((format!("{prefix}_ADDR"), cluster_ip.to_owned()));
     }
     variables
 }

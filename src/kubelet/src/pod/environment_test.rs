@@ -14,9 +14,9 @@ fn check(pod: Value, services: Vec<Value>) -> Result<Vec<(String, String)>, Envi
     objects.secrets.insert("login".to_owned(), Lookup::Found(Arc::new(secret)));
     let services: Vec<_> =
         services.into_iter().map(|service| Arc::new(serde_json::from_value(service).expect("a service"))).collect();
-    let node = NodeFacts { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable: Default::default() };
+    let node = NodeInfo { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable: Default::default() };
     let ips = ["127.64.0.9".to_owned()];
-    let sources = Sources { objects: &objects, services: &services, node: &node, pod_ips: &ips };
+    let sources = EnvSources { objects: &objects, services: &services, node: &node, pod_ips: &ips };
     environment(&pod, &pod.containers()[0], &sources)
 }
 
@@ -32,7 +32,7 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn every_source_gives_its_value_and_later_ones_win() {
+fn all_sources_resolve_and_later_values_win() {
     let container = json!({
         "envFrom": [{"prefix": "P_", "configMapRef": {"name": "settings"}}, {"secretRef": {"name": "login"}}],
         "env": [
@@ -61,7 +61,7 @@ fn every_source_gives_its_value_and_later_ones_win() {
 }
 
 #[test]
-fn what_is_missing_is_named_as_kubernetes_names_it() {
+fn missing_references_use_upstream_messages() {
     for (source, message) in [
         (json!({"configMapKeyRef": {"name": "none", "key": "k"}}), "configmap \"none\" not found"),
         (
@@ -76,7 +76,7 @@ fn what_is_missing_is_named_as_kubernetes_names_it() {
 }
 
 #[test]
-fn services_show_only_when_links_are_enabled_but_the_api_always() {
+fn service_links_are_optional_except_for_kubernetes_service() {
     let service = |namespace: &str, name: &str, port: u16| {
         json!({"metadata": {"name": name, "namespace": namespace},
                "spec": {"clusterIP": "127.96.0.7", "ports": [{"name": "web", "port": port}]}})

@@ -1,4 +1,4 @@
-//! The downward API: fields and resources of a pod as text.
+//! The downward API: renders Pod fields and container resources as strings.
 
 use std::collections::BTreeMap;
 
@@ -10,35 +10,35 @@ use k8s_openapi::{
 use super::{resources::inherited, traits::PodExt};
 use crate::quantity;
 
-/// What a pod learns of the node it is on.
+/// The node information that the downward API exposes.
 #[derive(Debug, Clone, Default)]
-pub struct NodeFacts {
-    /// The node's name.
+pub struct NodeInfo {
+    /// The node name.
     pub name: String,
-    /// The node's address.
+    /// The node IP.
     pub ip: String,
-    /// What pods may use of the node; the limit of a container that has none.
+    /// The node's allocatable resources, which are the default for unset container limits.
     pub allocatable: BTreeMap<String, Quantity>,
 }
 
-/// Why a field has no text.
+/// An invalid downward API reference.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FieldError {
-    /// There is no such field.
+    /// The field path is not supported.
     #[error("unsupported fieldPath: {0}")]
     UnsupportedPath(String),
-    /// There is no such container.
+    /// The referenced container does not exist.
     #[error("container {0} not found")]
     NoContainer(String),
-    /// There is no such resource.
+    /// The resource is not supported.
     #[error("unsupported container resource : {0}")]
     UnsupportedResource(String),
-    /// A quantity is not one.
+    /// The resource's quantity does not parse.
     #[error("quantity of {0} is not a number")]
     NotANumber(String),
 }
 
-/// The text of a metadata or specification field, as environment variables and volumes may show it.
+/// Renders a field that is available to both environment variables and volumes.
 pub fn field_text(pod: &Pod, path: &str) -> Result<String, FieldError> {
     if let Some((field, key)) = subscript(path) {
         let map = match field {
@@ -58,8 +58,8 @@ pub fn field_text(pod: &Pod, path: &str) -> Result<String, FieldError> {
     }
 }
 
-/// As [`field_text`], with what only environment variables may show: node, service account, addresses.
-pub fn field_text_env(pod: &Pod, path: &str, node: &NodeFacts, pod_ips: &[String]) -> Result<String, FieldError> {
+/// Like [`field_text`], plus the fields available only to environment variables: node name, service account and IPs.
+pub fn field_text_env(pod: &Pod, path: &str, node: &NodeInfo, pod_ips: &[String]) -> Result<String, FieldError> {
     let spec = pod.pod_spec();
     match path {
         "spec.nodeName" => Ok(node.name.clone()),
@@ -71,12 +71,12 @@ pub fn field_text_env(pod: &Pod, path: &str, node: &NodeFacts, pod_ips: &[String
     }
 }
 
-/// The text of a container's request or limit. A limit that is not set is the pod's or else the node's.
+/// Renders a container's request or limit. An unset limit defaults to the Pod's limit, then to node allocatable.
 pub fn resource_text(
     pod: &Pod,
     selector: &ResourceFieldSelector,
     container: Option<&Container>,
-    node: &NodeFacts,
+    node: &NodeInfo,
 ) -> Result<String, FieldError> {
     let named = selector.container_name.as_deref().filter(|name| !name.is_empty());
     let find = |name: &str| pod.find_container(name).ok_or_else(|| FieldError::NoContainer(name.to_owned()));
@@ -99,19 +99,19 @@ pub fn resource_text(
     quantity::divided(quantity, selector.divisor.as_ref()).ok_or(FieldError::NotANumber(selector.resource.clone()))
 }
 
-/// `metadata.labels['key']` as its two parts.
+/// Splits `metadata.labels['key']` into the field path and the key.
 fn subscript(path: &str) -> Option<(&str, &str)> {
     let (field, rest) = path.strip_suffix("']")?.split_once("['")?;
     Some((field, rest))
 }
 
-/// A line `key="value"` an entry, sorted.
+/// Renders a map as sorted `key="value"` lines.
 fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
     let lines: Vec<String> = map.into_iter().flatten().map(|(key, value)| format!("{key}={}", quote(value))).collect();
     lines.join("\n")
 }
 
-/// As Go's `strconv.Quote` does for what occurs in labels and annotations.
+/// Quotes like Go's `strconv.Quote`, for the characters that occur in labels and annotations.
 fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
@@ -145,13 +145,13 @@ mod tests {
         .expect("a pod")
     }
 
-    fn node() -> NodeFacts {
+    fn node() -> NodeInfo {
         let allocatable = [("cpu".to_owned(), Quantity("2".to_owned()))].into();
-        NodeFacts { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable }
+        NodeInfo { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable }
     }
 
     #[test]
-    fn fields_have_their_text() {
+    fn field_paths_resolve() {
         let ips = ["127.64.0.2".to_owned()];
         for (path, expected) in [
             ("metadata.name", "p"),
@@ -165,11 +165,11 @@ mod tests {
         ] {
             assert_eq!(field_text_env(&pod(), path, &node(), &ips).as_deref(), Ok(expected), "{path}");
         }
-        assert!(field_text(&pod(), "spec.nodeName").is_err(), "volumes do not show it");
+        assert!(field_text(&pod(), "spec.nodeName").is_err(), "not available in volumes");
     }
 
     #[test]
-    fn a_missing_limit_is_the_pods_or_the_nodes() {
+    fn unset_limit_defaults_to_pod_limit_or_node_allocatable() {
         let mut pod = pod();
         let text = |pod: &Pod, resource: &str, divisor: &str| {
             let selector = ResourceFieldSelector {
@@ -184,7 +184,7 @@ mod tests {
         assert_eq!(text(&pod, "limits.memory", "1Mi").as_deref(), Ok("64"));
         assert!(text(&pod, "limits.bananas", "1").is_err());
         let limits = json!({"limits": {"cpu": "1", "memory": "1Gi"}});
-        pod.spec.as_mut().expect("it has one").resources = serde_json::from_value(limits).expect("resources");
+        pod.spec.as_mut().expect("is set").resources = serde_json::from_value(limits).expect("resources");
         assert_eq!(text(&pod, "limits.cpu", "1").as_deref(), Ok("1"));
         assert_eq!(text(&pod, "limits.memory", "1Mi").as_deref(), Ok("64"));
     }

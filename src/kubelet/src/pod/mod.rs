@@ -1,4 +1,4 @@
-//! What a kubelet knows of one pod: what is wanted, what was seen, and what follows from both.
+//! Everything about a single Pod: its desired state, its observed state, and the worker that reconciles them.
 
 pub mod actions;
 pub mod admission;
@@ -8,7 +8,7 @@ pub mod fields;
 mod hosts;
 mod non_root;
 pub mod objects;
-pub mod observed;
+pub mod observed_pod;
 pub mod operations;
 pub mod predicates;
 pub mod preemption;
@@ -18,5 +18,5 @@ pub mod restart;
 pub mod start;
 pub mod stop;
 pub mod traits;
-mod users;
+mod user_namespace;
 pub mod worker;

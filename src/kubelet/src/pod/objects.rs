@@ -1,4 +1,4 @@
-//! The ConfigMaps and Secrets a pod refers to.
+//! The ConfigMaps and Secrets that a Pod references.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,23 +10,23 @@ use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret};
 use super::traits::{PodExt, as_container};
 use crate::volumes;
 
-/// The names of the ConfigMaps and Secrets that a pod refers to.
+/// The names of the ConfigMaps and Secrets that a Pod references.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct References {
-    /// ConfigMaps.
+    /// ConfigMap names.
     pub config_maps: BTreeSet<String>,
-    /// Secrets, those for pulling images among them.
+    /// Secret names, including image pull secrets.
     pub secrets: BTreeSet<String>,
 }
 
-/// One object as last seen.
+/// The last observed state of one object.
 #[derive(Debug)]
 pub enum Lookup<T> {
-    /// It is there.
+    /// The object exists.
     Found(Arc<T>),
-    /// It is not there.
+    /// The object does not exist.
     Absent,
-    /// The API server did not say.
+    /// The watch failed before the object was ever observed.
     Failed(String),
 }
 
@@ -35,12 +35,12 @@ impl<T> Clone for Lookup<T> {
         match self {
             Self::Found(object) => Self::Found(object.clone()),
             Self::Absent => Self::Absent,
-            Self::Failed(why) => Self::Failed(why.clone()),
+            Self::Failed(cause) => Self::Failed(cause.clone()),
         }
     }
 }
 
-/// The objects of a pod as they were at one moment.
+/// A snapshot of the objects that a Pod references.
 #[derive(Debug, Clone, Default)]
 pub struct PodObjects {
     /// ConfigMaps by name.
@@ -49,36 +49,36 @@ pub struct PodObjects {
     pub secrets: BTreeMap<String, Lookup<Secret>>,
 }
 
-/// Why an object, or a key of it, cannot be used.
+/// An error looking up an object or one of its keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ObjectError {
-    /// It is not there.
+    /// The object does not exist.
     #[error("{kind} \"{name}\" not found")]
     NotFound {
         /// `configmap` or `secret`.
         kind: &'static str,
-        /// Its name.
+        /// The object name.
         name: String,
     },
-    /// It has no such key.
+    /// The object lacks the key.
     #[error("couldn't find key {key} in {kind} {namespace}/{name}")]
     NoKey {
         /// `ConfigMap` or `Secret`.
         kind: &'static str,
         /// The namespace.
         namespace: String,
-        /// Its name.
+        /// The object name.
         name: String,
-        /// The key.
+        /// The missing key.
         key: String,
     },
-    /// The API server did not say.
+    /// The object could not be fetched.
     #[error("{0}")]
     Failed(String),
 }
 
 impl References {
-    /// What `pod` refers to.
+    /// Collects the references in a Pod's environment, volumes and pull secrets.
     pub fn of(pod: &Pod) -> Self {
         let mut references = Self::default();
         let Some(spec) = pod.pod_spec() else { return references };
@@ -108,8 +108,9 @@ impl References {
     }
 }
 
-/// What a pod needs of the API before it starts, besides tokens: resources and names, in its own namespace where they have one.
-pub fn needed(pod: &Pod) -> Vec<(&'static str, String)> {
+/// Returns the resource and name of each API object, other than tokens, that a Pod needs in order to start. Namespaced
+/// objects are in the Pod's namespace.
+pub fn required_objects(pod: &Pod) -> Vec<(&'static str, String)> {
     let References { config_maps, secrets } = References::of(pod);
     let class = pod.pod_spec().and_then(|spec| spec.runtime_class_name.clone());
     let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
@@ -121,12 +122,12 @@ pub fn needed(pod: &Pod) -> Vec<(&'static str, String)> {
 }
 
 impl PodObjects {
-    /// The ConfigMap of that name; `None` when it is optional and not there.
+    /// Looks up a ConfigMap. Returns `None` if it is optional and does not exist.
     pub fn config_map(&self, name: &str, optional: bool) -> Result<Option<&Arc<ConfigMap>>, ObjectError> {
         find(&self.config_maps, "configmap", name, optional)
     }
 
-    /// The Secret of that name; `None` when it is optional and not there.
+    /// Looks up a Secret. Returns `None` if it is optional and does not exist.
     pub fn secret(&self, name: &str, optional: bool) -> Result<Option<&Arc<Secret>>, ObjectError> {
         find(&self.secrets, "secret", name, optional)
     }

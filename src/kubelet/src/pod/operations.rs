@@ -1,4 +1,4 @@
-//! The operations of a pod's worker, and what comes out of them.
+//! The asynchronous operations of a Pod worker, and their results.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,68 +15,68 @@ use serde_json::Value;
 
 use super::{
     config::{log_directory, sandbox_config},
-    fields::NodeFacts,
+    fields::NodeInfo,
     objects::PodObjects,
-    observed::{Observed, ObservedContainer, ObservedSandbox},
-    resources::Whole,
+    observed_pod::{ObservedContainer, ObservedPod, ObservedSandbox},
+    resources::PodResources,
     start::StartError,
     traits::PodExt,
-    users,
+    user_namespace,
 };
 use crate::{
     context::Context,
     events::Severity,
     images::ImageError,
-    sources::Reference,
+    object_cache::Subscription,
     volumes::{self, PodVolumes, VolumeError},
 };
 
-/// What came out of an operation.
-#[expect(clippy::large_enum_variant, reason = "moved once from an operation to its worker and never kept")]
-pub enum Done {
-    /// A sandbox was made.
+/// The result of an operation, delivered to the worker that spawned it.
+#[expect(clippy::large_enum_variant, reason = "moved once to the worker and never stored")]
+pub enum OperationResult {
+    /// Sandbox creation finished.
     Sandbox(Result<ObservedSandbox, tonic::Status>),
-    /// The pod's objects were read and its volumes prepared.
+    /// The Pod's ConfigMaps and Secrets were read and its volumes set up.
     Volumes(Arc<PodObjects>, Result<Arc<PodVolumes>, VolumeError>),
-    /// An image is there.
+    /// The image pull for the named container finished.
     Image(String, Result<String, ImageError>),
-    /// A container was started.
+    /// The start of the named container finished.
     Started(String, Result<ObservedContainer, StartError>),
-    /// A container was told to stop.
+    /// Stopping the container with this ID finished.
     Stopped(String, Result<Option<ObservedContainer>, tonic::Status>),
-    /// Containers that run were given other resources.
-    Resized(Resized),
-    /// It was counted what the pod takes of the disk: what is said if that is too much, and how long it took.
-    Measured(Option<String>, Duration),
-    /// Everything of the pod was told to stop.
-    Killed(Result<Observed, tonic::Status>),
-    /// What was in the way of the container of that name was removed.
-    WayCleared(String),
-    /// Leftovers were removed.
-    Tidied,
-    /// Pods that had to go for this one have ended.
-    RoomMade,
-    /// What the pod left is removed, but the API server still has it.
-    Cleared(Result<(), tonic::Status>),
-    /// The status was written; the pod as it is now.
+    /// An in-place resize finished.
+    Resized(ResizeResult),
+    /// Disk usage was measured: the eviction message if a limit is exceeded, and the time that measuring took.
+    DiskMeasured(Option<String>, Duration),
+    /// Stopping the whole Pod finished.
+    Killed(Result<ObservedPod, tonic::Status>),
+    /// A stale instance of the named container was removed, so a new one can be created.
+    StaleContainerRemoved(String),
+    /// An old container or sandbox was removed.
+    GarbageCollected,
+    /// The Pods that this Pod preempted or replaces have terminated.
+    PredecessorsTerminated,
+    /// A terminated Pod's local data was removed to reclaim disk space. The Pod object remains.
+    DiskReclaimed(Result<(), tonic::Status>),
+    /// A status patch finished. Holds the updated Pod.
     Status(Result<Pod, kube::Error>),
-    /// The API server was told that the pod is gone.
+    /// Deleting the Pod object finished.
     Deleted(Result<(), kube::Error>),
-    /// Nothing is left of the pod on this node.
+    /// Removing all of the Pod's local state finished.
     Removed(Result<(), tonic::Status>),
 }
 
-/// The objects a pod refers to, each watched as long as this is kept.
+/// Subscriptions to the objects that a Pod references. Dropping this ends them.
 #[derive(Default)]
-pub struct Watched {
+pub struct ObjectWatches {
     /// ConfigMaps by name.
-    pub config_maps: Vec<(String, Reference<k8s_openapi::api::core::v1::ConfigMap>)>,
+    pub config_maps: Vec<(String, Subscription<k8s_openapi::api::core::v1::ConfigMap>)>,
     /// Secrets by name.
-    pub secrets: Vec<(String, Reference<k8s_openapi::api::core::v1::Secret>)>,
+    pub secrets: Vec<(String, Subscription<k8s_openapi::api::core::v1::Secret>)>,
 }
 
-impl Watched {
-    /// All objects as they are now, once each is known.
+impl ObjectWatches {
+    /// Returns a snapshot of all objects, waiting for each one's initial state.
     pub async fn read(&self) -> PodObjects {
         let maps = futures::future::join_all(
             self.config_maps.iter().map(|(name, reference)| async { (name.clone(), reference.get().await) }),
@@ -88,16 +88,16 @@ impl Watched {
         PodObjects { config_maps: config_maps.into_iter().collect(), secrets: secrets.into_iter().collect() }
     }
 
-    /// None is watched.
+    /// Returns whether the Pod references no objects.
     pub fn is_empty(&self) -> bool {
         self.config_maps.is_empty() && self.secrets.is_empty()
     }
 }
 
-/// Of the name that Linux has for a host.
+/// The Linux limit on hostname length.
 const HOSTNAME_BYTES_MAX: usize = 64;
 
-/// Makes a sandbox.
+/// Runs a new sandbox and returns its status.
 pub async fn create_sandbox(context: &Context, pod: &Pod, attempt: u32) -> Result<ObservedSandbox, tonic::Status> {
     let mut config = sandbox_config(pod, attempt, &context.config.root_dir, &context.dns);
     let name = &config.hostname;
@@ -109,15 +109,15 @@ pub async fn create_sandbox(context: &Context, pod: &Pod, attempt: u32) -> Resul
         )));
     }
     if let Some(linux) = &mut config.linux {
-        let processes = context.config.pod_pids_max.map(|most| ("pids.max".to_owned(), most.to_string()));
+        let processes = context.config.pod_pids_max.map(|max| ("pids.max".to_owned(), max.to_string()));
         let unified = processes.into_iter().collect();
-        linux.resources = Some(v1::LinuxContainerResources { unified, ..Whole::of(pod).limits });
+        linux.resources = Some(v1::LinuxContainerResources { unified, ..PodResources::of(pod).limits });
     }
     let logs = log_directory(&context.config.root_dir, pod);
     std::fs::create_dir_all(&logs)
-        .map_err(|error| tonic::Status::internal(format!("create {}: {error}", logs.display())))?;
+        .map_err(|error| tonic::Status::internal(format!("failed to create {}: {error}", logs.display())))?;
     let runtime_handler = runtime_handler(context, pod).await?;
-    users::put(&mut config, users::give(context, pod, &runtime_handler).await?);
+    user_namespace::set_sandbox_options(&mut config, user_namespace::allocate(context, pod, &runtime_handler).await?);
     let mut runtime = context.cri.runtime.clone();
     let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
     let id = runtime.run_pod_sandbox(request).await?.into_inner().pod_sandbox_id;
@@ -125,7 +125,7 @@ pub async fn create_sandbox(context: &Context, pod: &Pod, attempt: u32) -> Resul
     let status = runtime.pod_sandbox_status(request).await?.into_inner().status;
     status
         .map(|status| ObservedSandbox::from_cri(&status))
-        .ok_or_else(|| tonic::Status::internal("the runtime has no status of the sandbox it made"))
+        .ok_or_else(|| tonic::Status::internal("the runtime returned no status for the new sandbox"))
 }
 
 async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::Status> {
@@ -144,8 +144,13 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
     }
 }
 
-/// Reads the pod's objects and prepares its volumes.
-pub async fn prepare_volumes(context: &Context, pod: &Arc<Pod>, watched: &Watched, node: &NodeFacts) -> Done {
+/// Reads the Pod's ConfigMaps and Secrets and sets up its volumes.
+pub async fn prepare_volumes(
+    context: &Context,
+    pod: &Arc<Pod>,
+    watched: &ObjectWatches,
+    node: &NodeInfo,
+) -> OperationResult {
     let objects = Arc::new(watched.read().await);
     let preparing = async {
         let (pod, read_only) = volumes::with_claims(&context.config.client, &context.local_volumes, pod).await?;
@@ -156,51 +161,51 @@ pub async fn prepare_volumes(context: &Context, pod: &Arc<Pod>, watched: &Watche
         Ok(Arc::new(prepared))
     };
     let prepared = preparing.await;
-    Done::Volumes(objects, prepared)
+    OperationResult::Volumes(objects, prepared)
 }
 
-/// Other resources for a container that runs.
-pub struct Change {
-    /// The runtime's id of it.
+/// An in-place resource update for a running container.
+pub struct ContainerResize {
+    /// The container ID.
     pub id: String,
-    /// Its name in the pod.
+    /// The container name.
     pub name: String,
-    /// What it is given, in the runtime's words.
+    /// The new resources in CRI form.
     pub resources: v1::LinuxContainerResources,
-    /// The same in the pod's.
-    pub wanted: ResourceRequirements,
-    /// Its limit of memory in bytes, where that becomes less.
+    /// The new resources in API form.
+    pub desired: ResourceRequirements,
+    /// The new memory limit in bytes, if it is lower than the current one.
     pub shrinks_to: Option<i128>,
 }
 
-/// Other limits for all containers of a pod together.
-pub struct Together {
-    /// The runtime's id of its sandbox.
+/// An in-place update of the Pod cgroup's limits.
+pub struct PodResize {
+    /// The sandbox ID.
     pub sandbox: String,
-    /// What they have.
+    /// The current limits.
     pub before: v1::LinuxContainerResources,
-    /// What they are given.
-    pub after: Whole,
+    /// The new resources.
+    pub after: PodResources,
 }
 
-/// What came of changes.
-pub struct Resized {
-    /// What all have together now, if that was to change.
-    pub together: Option<Whole>,
-    /// What containers (by name) have now.
+/// The result of an in-place resize, which may have been applied partially.
+pub struct ResizeResult {
+    /// The new Pod-level resources, if they were applied.
+    pub pod_resize: Option<PodResources>,
+    /// The resources that were applied, by container name.
     pub applied: Vec<(String, ResourceRequirements)>,
-    /// Why some have not.
+    /// The error that stopped the resize, if any.
     pub outcome: Result<(), String>,
 }
 
-/// Gives containers other resources, unless one uses more memory than it is to have, or all do together.
-pub async fn resize(context: &Context, together: Option<Together>, changes: Vec<Change>) -> Resized {
-    let (mut applied, mut done) = (Vec::new(), None);
-    if let Err(why) = check_memory(context, together.as_ref(), &changes).await {
-        return Resized { together: done, applied, outcome: Err(why) };
+/// Applies a resize, unless a new memory limit is below the current usage of its container or of the Pod.
+pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: Vec<ContainerResize>) -> ResizeResult {
+    let (mut applied, mut applied_pod) = (Vec::new(), None);
+    if let Err(cause) = check_memory(context, pod_resize.as_ref(), &changes).await {
+        return ResizeResult { pod_resize: applied_pod, applied, outcome: Err(cause) };
     }
-    // Others have no call for what all have together.
-    let is_ours = **context.runtime_name.load() == cri::RUNTIME_NAME;
+    // Only Coracle's runtime can update a sandbox's resources through this call.
+    let is_builtin_runtime = **context.runtime_name.load() == cri::RUNTIME_NAME;
     let mut runtime = context.cri.runtime.clone();
     let mut update = async |id: &str, resources: v1::LinuxContainerResources| {
         let (container_id, linux) = (id.to_owned(), Some(resources));
@@ -208,127 +213,134 @@ pub async fn resize(context: &Context, together: Option<Together>, changes: Vec<
         runtime.update_container_resources(request).await.map_err(|status| crate::rpc_error(&status))
     };
     let applying = async {
-        // A container never has more than all together: they are given more first, and less at last.
-        if let Some(Together { sandbox, before, after }) = together.as_ref().filter(|_| is_ours) {
-            update(sandbox, larger(before, &after.limits)).await?;
+        // A container's limit must never exceed the Pod's, so raise the Pod's limits first and lower them last.
+        if let Some(PodResize { sandbox, before, after }) = pod_resize.as_ref().filter(|_| is_builtin_runtime) {
+            update(sandbox, max_limits(before, &after.limits)).await?;
         }
-        for Change { id, name, resources, wanted, .. } in changes {
+        for ContainerResize { id, name, resources, desired, .. } in changes {
             update(&id, resources).await?;
-            applied.push((name, wanted));
+            applied.push((name, desired));
         }
-        if let Some(Together { sandbox, after, .. }) = together {
-            if is_ours {
+        if let Some(PodResize { sandbox, after, .. }) = pod_resize {
+            if is_builtin_runtime {
                 update(&sandbox, after.limits.clone()).await?;
             }
-            done = Some(after);
+            applied_pod = Some(after);
         }
         Ok::<_, String>(())
     };
     let outcome = applying.await;
-    Resized { together: done, applied, outcome }
+    ResizeResult { pod_resize: applied_pod, applied, outcome }
 }
 
-/// Whether nobody uses more memory by now than is to be left. Who does not know lets the kernel judge.
-async fn check_memory(context: &Context, together: Option<&Together>, changes: &[Change]) -> Result<(), String> {
+/// Checks that each lowered memory limit is above current usage. Without stats, the kernel decides.
+async fn check_memory(
+    context: &Context,
+    pod_resize: Option<&PodResize>,
+    changes: &[ContainerResize],
+) -> Result<(), String> {
     let mut runtime = context.cri.runtime.clone();
-    let judge = |what: String, limit: i128, used: Option<v1::UInt64Value>| match used {
+    let check = |subject: String, limit: i128, used: Option<v1::UInt64Value>| match used {
         Some(used) if i128::from(used.value) >= limit => Err(format!(
-            "cannot decrease memory limits: attempting to set {what} memory limit ({limit}) below current usage ({})",
+            "cannot decrease memory limits: attempting to set {subject} memory limit ({limit}) below current usage ({})",
             used.value
         )),
         _ => Ok(()),
     };
-    for Change { id, name, shrinks_to, .. } in changes {
+    for ContainerResize { id, name, shrinks_to, .. } in changes {
         let Some(limit) = shrinks_to else { continue };
         let stats = runtime.container_stats(v1::ContainerStatsRequest { container_id: id.clone() }).await;
         let used = stats.ok().and_then(|stats| stats.into_inner().stats?.memory?.usage_bytes);
-        judge(format!("container {name:?}"), *limit, used)?;
+        check(format!("container {name:?}"), *limit, used)?;
     }
-    let Some(Together { sandbox, before, after }) = together else { return Ok(()) };
+    let Some(PodResize { sandbox, before, after }) = pod_resize else { return Ok(()) };
     let (before, after) = (before.memory_limit_in_bytes, after.limits.memory_limit_in_bytes);
     if after == 0 || before != 0 && before <= after {
         return Ok(());
     }
     let stats = runtime.pod_sandbox_stats(v1::PodSandboxStatsRequest { pod_sandbox_id: sandbox.clone() }).await;
     let used = stats.ok().and_then(|stats| stats.into_inner().stats?.linux?.memory?.usage_bytes);
-    judge("pod".to_owned(), after.into(), used)
+    check("pod".to_owned(), after.into(), used)
 }
 
-/// The more of each limit; none is the most.
-pub fn larger(one: &v1::LinuxContainerResources, other: &v1::LinuxContainerResources) -> v1::LinuxContainerResources {
-    let most = |one: i64, other: i64| if one == 0 || other == 0 { 0 } else { one.max(other) };
+/// Returns the larger of each limit, where zero means unlimited.
+pub fn max_limits(
+    one: &v1::LinuxContainerResources,
+    other: &v1::LinuxContainerResources,
+) -> v1::LinuxContainerResources {
+    let max = |one: i64, other: i64| if one == 0 || other == 0 { 0 } else { one.max(other) };
     v1::LinuxContainerResources {
-        cpu_quota: most(one.cpu_quota, other.cpu_quota),
-        memory_limit_in_bytes: most(one.memory_limit_in_bytes, other.memory_limit_in_bytes),
+        cpu_quota: max(one.cpu_quota, other.cpu_quota),
+        memory_limit_in_bytes: max(one.memory_limit_in_bytes, other.memory_limit_in_bytes),
         ..other.clone()
     }
 }
 
-/// Writes the status.
+/// Patches the Pod's status subresource.
 pub async fn write_status(context: &Context, pod: &Pod, patch: &Value) -> Result<Pod, kube::Error> {
     let api: Api<Pod> = Api::namespaced(context.config.client.clone(), pod.namespace());
     api.patch_status(pod.name(), &PatchParams::default(), &Patch::Strategic(patch)).await
 }
 
-/// Tells the API server that the pod is gone from this node.
+/// Deletes the Pod object with a zero grace period, once its containers have stopped.
 pub async fn delete(context: &Context, pod: &Pod) -> Result<(), kube::Error> {
     let api: Api<Pod> = Api::namespaced(context.config.client.clone(), pod.namespace());
-    let exactly = Preconditions { uid: pod.metadata.uid.clone(), ..Default::default() };
-    api.delete(pod.name(), &DeleteParams::default().grace_period(0).preconditions(exactly)).await.map(drop)
+    let preconditions = Preconditions { uid: pod.metadata.uid.clone(), ..Default::default() };
+    api.delete(pod.name(), &DeleteParams::default().grace_period(0).preconditions(preconditions)).await.map(drop)
 }
 
-/// Removes a container that has ended, with its log.
+/// Removes an exited container and its log.
 pub async fn remove_container(context: &Context, container: &ObservedContainer) -> Result<(), tonic::Status> {
     let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
-    absent_is_fine(context.cri.runtime.clone().remove_container(request).await)?;
+    ignore_not_found(context.cri.runtime.clone().remove_container(request).await)?;
     context.rotation.remove(&container.log_path).await;
     Ok(())
 }
 
-/// Removes a sandbox that nothing is in.
+/// Removes an empty sandbox. Failures are only logged.
 pub async fn remove_sandbox(context: &Context, id: String) {
     let request = v1::RemovePodSandboxRequest { pod_sandbox_id: id };
     if let Err(status) = context.cri.runtime.clone().remove_pod_sandbox(request).await {
-        tracing::debug!(%status, "an old sandbox cannot be removed");
+        tracing::debug!(%status, "failed to remove old sandbox");
     }
 }
 
-/// Removes all that this node still has of a pod: containers, sandboxes, volumes, logs.
+/// Removes a Pod's containers, sandboxes, volumes and logs from the node.
 pub async fn remove_pod(context: &Context, uid: &str, logs: Option<std::path::PathBuf>) -> Result<(), tonic::Status> {
     let observed = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();
     let mut runtime = context.cri.runtime.clone();
     for container in &observed.containers {
         let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
-        absent_is_fine(runtime.remove_container(request).await)?;
+        ignore_not_found(runtime.remove_container(request).await)?;
     }
     for sandbox in &observed.sandboxes {
         let id = sandbox.id.clone();
-        absent_is_fine(runtime.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: id.clone() }).await)?;
-        absent_is_fine(runtime.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: id }).await)?;
+        ignore_not_found(runtime.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: id.clone() }).await)?;
+        ignore_not_found(runtime.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: id }).await)?;
     }
     volumes::remove(&context.config.root_dir, uid).await;
     if let Some(logs) = logs {
-        // Logs that were never written are as good as removed.
+        // The directory does not exist if nothing was logged.
         let _ = tokio::fs::remove_dir_all(logs).await;
     }
     Ok(())
 }
 
-pub(super) fn absent_is_fine<T>(answer: Result<tonic::Response<T>, tonic::Status>) -> Result<(), tonic::Status> {
-    match answer {
+pub(super) fn ignore_not_found<T>(response: Result<tonic::Response<T>, tonic::Status>) -> Result<(), tonic::Status> {
+    match response {
         Err(status) if status.code() != tonic::Code::NotFound => Err(status),
         _ => Ok(()),
     }
 }
 
-/// Says that a sandbox could not be made, and how long to wait.
+/// Records a `FailedCreatePodSandBox` event and returns the retry delay.
 pub fn sandbox_failed(context: &Context, pod: &Pod, status: &tonic::Status, failures: u32) -> Duration {
     let message = format!("Failed to create pod sandbox: {}", crate::rpc_error(status));
     context.recorder.pod(pod, Severity::Warning, "FailedCreatePodSandBox", message);
-    growing(failures)
+    retry_delay(failures)
 }
 
-/// 250 ms, 500 ms, … 30 s.
-pub fn growing(failures: u32) -> Duration {
+/// Returns an exponential backoff: 250 ms, 500 ms, … 30 s.
+pub fn retry_delay(failures: u32) -> Duration {
     Duration::from_millis(250).saturating_mul(1 << failures.min(7)).min(Duration::from_secs(30))
 }

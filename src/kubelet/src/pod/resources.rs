@@ -1,10 +1,10 @@
-//! What a pod and its containers ask for and may use, in the words of the API and of CRI. Pure.
+//! Computes Pod and container requests and limits, in API and CRI form.
 
 use std::collections::BTreeMap;
 
 use apimachinery::{
     pod_resources::{Resources, add, at_most, raise},
-    quantity::Quantity as Amount,
+    quantity::Quantity as ParsedQuantity,
 };
 use cri::v1;
 use k8s_openapi::{
@@ -18,80 +18,86 @@ use crate::{quantity, status::qos_class};
 const CPU_PERIOD_MICROSECONDS: i64 = 100_000;
 
 type List = BTreeMap<String, Quantity>;
-type Side = fn(&ResourceRequirements) -> Option<&List>;
+type Selector = fn(&ResourceRequirements) -> Option<&List>;
 
-/// What `pod` asks for as a whole.
+/// Returns the Pod's effective requests, including overhead.
 pub fn requests(pod: &Pod) -> Resources {
     let mut all = total(pod, |resources| resources.requests.as_ref());
     add(&mut all, &overhead(pod));
     all
 }
 
-/// What `pod` may use as a whole, of that which one of its containers has a limit of.
+/// Returns the Pod's effective limits. Overhead is added only to resources that have a limit.
 pub fn limits(pod: &Pod) -> Resources {
     let mut all = total(pod, |resources| resources.limits.as_ref());
-    let mut beside = overhead(pod);
-    beside.retain(|name, _| all.contains_key(name));
-    add(&mut all, &beside);
+    let mut overhead_limits = overhead(pod);
+    overhead_limits.retain(|name, _| all.contains_key(name));
+    add(&mut all, &overhead_limits);
     all
 }
 
-/// A pod as a whole, as its control group is made.
+/// The resources of a Pod's cgroup.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Whole {
-    /// What it has, in the words of its status.
-    pub shown: ResourceRequirements,
-    /// What its containers together may use, in the runtime's words.
+pub struct PodResources {
+    /// The resources as reported in `status.resources`.
+    pub status: ResourceRequirements,
+    /// The cgroup limits in CRI form.
     pub limits: v1::LinuxContainerResources,
 }
 
-impl Whole {
-    /// What `pod` has. Where a container has no limit there is none for all together, unless the pod has one itself.
+impl PodResources {
+    /// Computes the resources of `pod`. A resource is limited only if every container or the Pod itself sets a limit.
     pub fn of(pod: &Pod) -> Self {
-        let of_whole = pod.pod_spec().and_then(|spec| spec.resources.as_ref());
+        let pod_level = pod.pod_spec().and_then(|spec| spec.resources.as_ref());
         let has = |resources: Option<&ResourceRequirements>, name: &str| {
-            resources.is_some_and(|resources| amount(resources.limits.as_ref(), name) > 0)
+            resources.is_some_and(|resources| milli_of(resources.limits.as_ref(), name) > 0)
         };
         let all = || pod.containers().iter().chain(pod.init_containers());
-        let is_limited = |name: &str| has(of_whole, name) || all().all(|one| has(one.resources.as_ref(), name));
+        let is_limited = |name: &str| has(pod_level, name) || all().all(|one| has(one.resources.as_ref(), name));
         let mut limits = limits(pod);
         limits.retain(|name, _| matches!(name.as_str(), "cpu" | "memory") && is_limited(name));
         let mut requests = requests(pod);
         requests.retain(|name, _| matches!(name.as_str(), "cpu" | "memory"));
-        let milli = |list: &Resources| list.get("cpu").map_or(0, Amount::milli_value);
+        let milli = |list: &Resources| list.get("cpu").map_or(0, ParsedQuantity::milli_value);
         Self {
             limits: v1::LinuxContainerResources {
                 cpu_shares: shares(milli(&requests)),
-                memory_limit_in_bytes: limits.get("memory").map_or(0, Amount::value),
+                memory_limit_in_bytes: limits.get("memory").map_or(0, ParsedQuantity::value),
                 ..with_quota(milli(&limits))
             },
-            shown: ResourceRequirements { requests: shown(&requests), limits: shown(&limits), claims: None },
+            status: ResourceRequirements {
+                requests: to_resource_list(&requests),
+                limits: to_resource_list(&limits),
+                claims: None,
+            },
         }
     }
 }
 
-/// Quantities as a status has them; `None` for none.
-pub fn shown(all: &Resources) -> Option<List> {
-    let all = all.iter().map(|(name, amount)| (name.clone(), Quantity(amount.canonical())));
+/// Converts quantities to a ResourceList. Returns `None` if there are none.
+pub fn to_resource_list(all: &Resources) -> Option<List> {
+    let all = all.iter().map(|(name, milli_of)| (name.clone(), Quantity(milli_of.canonical())));
     Some(all.collect::<List>()).filter(|all| !all.is_empty())
 }
 
-/// What a container has in `pod` that says `own` of itself: who has no limit has the pod's.
+/// Returns a container's `own` resources with unset CPU and memory limits inherited from the Pod.
 pub fn inherited(pod: &Pod, own: &ResourceRequirements) -> ResourceRequirements {
     let mut all = own.clone();
-    let of_pod = pod.pod_spec().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
+    let pod_level = pod.pod_spec().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
     for name in ["cpu", "memory"] {
-        if let Some(limit) = of_pod.and_then(|list| list.get(name)).filter(|_| amount(own.limits.as_ref(), name) == 0) {
+        if let Some(limit) =
+            pod_level.and_then(|list| list.get(name)).filter(|_| milli_of(own.limits.as_ref(), name) == 0)
+        {
             all.limits.get_or_insert_default().insert(name.to_owned(), limit.clone());
         }
     }
     all
 }
 
-/// What a container may use, on a node with that much memory.
+/// Returns a container's CRI resources on a node with `memory_capacity` bytes of memory.
 pub fn of_container(pod: &Pod, container: &Container, memory_capacity: i64) -> v1::LinuxContainerResources {
     let all = inherited(pod, &container.resources.clone().unwrap_or_default());
-    let milli = |list: &Option<List>, name: &str| i64::try_from(amount(list.as_ref(), name)).unwrap_or(i64::MAX);
+    let milli = |list: &Option<List>, name: &str| i64::try_from(milli_of(list.as_ref(), name)).unwrap_or(i64::MAX);
     let (request, limit) = (milli(&all.requests, "cpu"), milli(&all.limits, "cpu"));
     v1::LinuxContainerResources {
         cpu_shares: shares(if request == 0 { limit } else { request }),
@@ -105,7 +111,7 @@ fn shares(milli: i64) -> i64 {
     (milli.saturating_mul(1_024) / 1_000).clamp(2, 262_144)
 }
 
-/// Thousandths of a processor in each period of time; none is no limit.
+/// Converts a CPU limit in millicores to a CFS quota. Zero means unlimited.
 fn with_quota(milli: i64) -> v1::LinuxContainerResources {
     if milli <= 0 {
         return v1::LinuxContainerResources::default();
@@ -114,7 +120,7 @@ fn with_quota(milli: i64) -> v1::LinuxContainerResources {
     v1::LinuxContainerResources { cpu_period: CPU_PERIOD_MICROSECONDS, cpu_quota, ..Default::default() }
 }
 
-/// Who asks for much of the memory it is promised ends last.
+/// Returns `oom_score_adj`. The larger a container's memory request, the later it is OOM-killed.
 fn oom_score(pod: &Pod, container: &Container, memory_capacity: i64) -> i64 {
     let class = pod.pod_spec().and_then(|spec| spec.priority_class_name.as_deref());
     match qos_class(pod) {
@@ -122,11 +128,11 @@ fn oom_score(pod: &Pod, container: &Container, memory_capacity: i64) -> i64 {
         "BestEffort" => 1_000,
         _ => {
             let request = |container: &Container| {
-                amount(container.resources.as_ref().and_then(|resources| resources.requests.as_ref()), "memory")
+                milli_of(container.resources.as_ref().and_then(|resources| resources.requests.as_ref()), "memory")
             };
             let mut own = request(container);
             if is_sidecar(container) {
-                // It does not end before those that it is there for.
+                // A sidecar must not be killed before the containers that it supports.
                 own = own.max(pod.containers().iter().map(request).min().unwrap_or(0));
             }
             let share = (own + unshared_memory(pod)) / i128::from(memory_capacity.max(1));
@@ -135,29 +141,29 @@ fn oom_score(pod: &Pod, container: &Container, memory_capacity: i64) -> i64 {
     }
 }
 
-/// What a pod as a whole asks for beyond its containers, for each of them: thousandths of bytes.
+/// Returns each container's share of the Pod-level memory request that no container requests, in milli-bytes.
 fn unshared_memory(pod: &Pod) -> i128 {
-    let of_whole = pod.pod_spec().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
+    let pod_level = pod.pod_spec().and_then(|spec| spec.resources.as_ref()?.requests.as_ref());
     let of_containers = of_containers(pod, |resources| resources.requests.as_ref());
-    let rest = amount(of_whole, "memory") - of_containers.get("memory").map_or(0, |all| all.milli_value().into());
+    let rest = milli_of(pod_level, "memory") - of_containers.get("memory").map_or(0, |all| all.milli_value().into());
     let count = pod.containers().len() + pod.init_containers().len();
     rest.max(0) / i128::try_from(count.max(1)).unwrap_or(i128::MAX)
 }
 
-/// Thousandths; nothing where it is not said.
-fn amount(list: Option<&List>, name: &str) -> i128 {
+/// Returns a quantity in milli-units, or zero if it is unset.
+fn milli_of(list: Option<&List>, name: &str) -> i128 {
     list.and_then(|list| list.get(name)).and_then(quantity::milli).unwrap_or(0)
 }
 
-fn total(pod: &Pod, side: Side) -> Resources {
-    let mut sum = of_containers(pod, side);
-    // What is said of the pod as a whole counts instead.
-    sum.extend(parsed(pod.pod_spec().and_then(|spec| spec.resources.as_ref().and_then(side))));
+fn total(pod: &Pod, select: Selector) -> Resources {
+    let mut sum = of_containers(pod, select);
+    // Pod-level resources override the sum over containers.
+    sum.extend(parsed(pod.pod_spec().and_then(|spec| spec.resources.as_ref().and_then(select))));
     sum
 }
 
-fn of_containers(pod: &Pod, side: Side) -> Resources {
-    let of = |container: &Container| parsed(container.resources.as_ref().and_then(side));
+fn of_containers(pod: &Pod, select: Selector) -> Resources {
+    let of = |container: &Container| parsed(container.resources.as_ref().and_then(select));
     let init = pod.init_containers().iter().map(|container| (of(container), is_sidecar(container)));
     at_most(pod.containers().iter().map(of), init, add, raise)
 }
@@ -186,44 +192,45 @@ mod tests {
     }
 
     #[test]
-    fn a_container_without_a_limit_has_the_pods() {
+    fn container_inherits_unset_limits_from_pod() {
         let limits = json!({"limits": {"cpu": "1", "memory": "1Gi"}});
         let pod =
             pod(json!({"resources": limits, "containers": [container(json!({"cpu": "500m"})), {"name": "none"}]}));
-        let given = |index: usize| {
-            let given = of_container(&pod, &pod.containers()[index], 1 << 30);
-            (given.cpu_quota, given.memory_limit_in_bytes)
+        let resources = |index: usize| {
+            let resources = of_container(&pod, &pod.containers()[index], 1 << 30);
+            (resources.cpu_quota, resources.memory_limit_in_bytes)
         };
-        assert_eq!((given(0), given(1)), ((50_000, 1 << 30), (100_000, 1 << 30)));
+        assert_eq!((resources(0), resources(1)), ((50_000, 1 << 30), (100_000, 1 << 30)));
     }
 
     #[test]
-    fn all_together_are_limited_where_each_is_or_the_pod_says_so() {
+    fn pod_cgroup_is_limited_by_pod_level_or_complete_container_limits() {
         let limits = |spec: Value| {
-            let Whole { limits, .. } = Whole::of(&pod(spec));
+            let PodResources { limits, .. } = PodResources::of(&pod(spec));
             (limits.cpu_shares, limits.cpu_quota, limits.memory_limit_in_bytes)
         };
         let both = container(json!({"cpu": "500m", "memory": "1Mi"}));
         let one = container(json!({"memory": "1Mi"}));
         assert_eq!(limits(json!({"containers": [both, both]})), (204, 100_000, 2 << 20));
         assert_eq!(limits(json!({"containers": [both, one]})), (204, 0, 2 << 20));
-        let whole = json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}});
-        let spec = json!({"containers": [both, one, {"name": "none"}], "resources": whole, "overhead": {"cpu": "1"}});
+        let pod_level = json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}});
+        let spec =
+            json!({"containers": [both, one, {"name": "none"}], "resources": pod_level, "overhead": {"cpu": "1"}});
         assert_eq!(limits(spec), (2_048, 300_000, 0));
         assert_eq!(limits(json!({"containers": [{"name": "none"}]})), (2, 0, 0));
     }
 
     #[test]
-    fn who_is_promised_memory_ends_late_also_where_the_whole_pod_is() {
+    fn oom_score_reflects_container_and_pod_memory_requests() {
         let score = |spec: Value| {
             let pod = pod(spec);
             oom_score(&pod, &pod.containers()[0], 1 << 30)
         };
-        let asks = json!({"name": "c", "resources": {"requests": {"memory": "256Mi"}}});
-        assert_eq!(score(json!({"containers": [asks]})), 750);
-        let whole = json!({"requests": {"memory": "768Mi"}});
-        assert_eq!(score(json!({"containers": [asks, {"name": "d"}], "resources": whole})), 500);
+        let burstable = json!({"name": "c", "resources": {"requests": {"memory": "256Mi"}}});
+        assert_eq!(score(json!({"containers": [burstable]})), 750);
+        let pod_level = json!({"requests": {"memory": "768Mi"}});
+        assert_eq!(score(json!({"containers": [burstable, {"name": "d"}], "resources": pod_level})), 500);
         assert_eq!(score(json!({"containers": [{"name": "c"}]})), 1_000);
-        assert_eq!(score(json!({"containers": [asks], "priorityClassName": "system-node-critical"})), -997);
+        assert_eq!(score(json!({"containers": [burstable], "priorityClassName": "system-node-critical"})), -997);
     }
 }

@@ -1,4 +1,4 @@
-//! Whether a container that ended is started again.
+//! Container restart policy.
 
 use std::time::Duration;
 
@@ -6,28 +6,28 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{
-    observed::{Observed, ObservedContainer, Phase},
+    observed_pod::{ObservedContainer, ObservedPod, Phase},
     traits::PodExt,
 };
 
-/// How a runtime says that it died under a container, and so does not know how that ended.
-const LOST: &str = "ContainerStatusUnknown";
-/// A container that ran this long when its runtime died is not what killed it.
-const INNOCENT_AFTER: Duration = crate::backoff::DELAY_FIRST;
+/// The exit reason that the runtime reports for a container that was lost when the runtime crashed.
+const STATUS_UNKNOWN: &str = "ContainerStatusUnknown";
+/// A container that had run this long when the runtime crashed is assumed not to be the cause.
+const STABLE_AFTER: Duration = crate::backoff::INITIAL_DELAY;
 
-/// Whether `container` is to be started, as things are: it never was, or ended and its rules say so.
-pub fn should_start(pod: &Pod, container: &Container, observed: &Observed) -> bool {
+/// Returns whether `container` should be started: it has never run, or it exited and its policy requires a restart.
+pub fn should_start(pod: &Pod, container: &Container, observed: &ObservedPod) -> bool {
     if pod.is_deleted() {
         return false;
     }
     match observed.current(&container.name) {
         Some(status) => match status.phase {
             Phase::Running => false,
-            // It should have been started in the same breath as it was made.
+            // Creating and starting are one operation, so this start was interrupted.
             Phase::Created | Phase::Unknown => true,
             Phase::Exited => restarts_after(pod, container, status.exit_code),
         },
-        // In an earlier sandbox it may have done what it had to do.
+        // It may have run to completion in an earlier sandbox.
         None => match observed.latest(&container.name) {
             Some(earlier) if earlier.phase == Phase::Exited => restarts_after(pod, container, earlier.exit_code),
             _ => true,
@@ -35,7 +35,7 @@ pub fn should_start(pod: &Pod, container: &Container, observed: &Observed) -> bo
     }
 }
 
-/// Whether a container that ended with `exit_code` is started again: by its own rules, its own policy, or its pod's.
+/// Returns whether a container restarts after `exit_code`, checking its rules, its own policy and then the Pod's.
 pub fn restarts_after(pod: &Pod, container: &Container, exit_code: i32) -> bool {
     for rule in container.restart_policy_rules.iter().flatten() {
         let Some(exit_codes) = &rule.exit_codes else { continue };
@@ -56,7 +56,7 @@ pub fn restarts_after(pod: &Pod, container: &Container, exit_code: i32) -> bool 
     }
 }
 
-/// Whether a container is started again of which nobody knows with what it ends: its rules say nothing then.
+/// Returns whether a container restarts after a failure with an unknown exit code, to which no rule applies.
 pub fn restarts_on_failure(pod: &Pod, container: &Container) -> bool {
     policy(pod, container) != "Never"
 }
@@ -65,12 +65,11 @@ fn policy<'p>(pod: &'p Pod, container: &'p Container) -> &'p str {
     container.restart_policy.as_deref().unwrap_or_else(|| pod.restart_policy())
 }
 
-/// When a container ended that has to wait before it is started again. One that only went down with its runtime has not: it
-/// serves again as soon as the runtime does, however often that dies; unless it had just been started, and then may be
-/// what brings the runtime down.
+/// Returns the exit time if the container's restart is subject to backoff. A container lost in a runtime crash restarts
+/// without backoff, unless it had only just started and so may have caused the crash.
 pub fn failed_at(container: &ObservedContainer) -> Option<Timestamp> {
     let ran = Duration::from_nanos(u64::try_from(container.finished_at - container.started_at).unwrap_or(0));
-    if container.phase != Phase::Exited || container.reason == LOST && ran >= INNOCENT_AFTER {
+    if container.phase != Phase::Exited || container.reason == STATUS_UNKNOWN && ran >= STABLE_AFTER {
         return None;
     }
     Timestamp::from_nanosecond(i128::from(container.finished_at)).ok()
@@ -79,14 +78,18 @@ pub fn failed_at(container: &ObservedContainer) -> Option<Timestamp> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pod::observed::tests::container;
+    use crate::pod::observed_pod::tests::container;
 
     #[test]
-    fn a_container_that_went_down_with_its_runtime_need_not_wait_unless_it_may_be_the_cause() {
+    fn runtime_crash_skips_backoff_unless_container_just_started() {
         let second = 1_000_000_000;
-        for (reason, ran, waits) in
-            [("Error", 100, true), ("Completed", 1, true), (LOST, 9, true), (LOST, 10, false), (LOST, 1000, false)]
-        {
+        for (reason, ran, waits) in [
+            ("Error", 100, true),
+            ("Completed", 1, true),
+            (STATUS_UNKNOWN, 9, true),
+            (STATUS_UNKNOWN, 10, false),
+            (STATUS_UNKNOWN, 1000, false),
+        ] {
             let mut ended = container("c", "s", 0, Phase::Exited);
             (ended.started_at, ended.finished_at) = (5 * second, (5 + ran) * second);
             ended.reason = reason.to_owned();

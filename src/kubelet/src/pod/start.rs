@@ -1,4 +1,5 @@
-//! Starting one container: environment, mounts, then the runtime's two calls and the postStart hook.
+//! Starts a container: resolves its environment and mounts, creates and starts it through CRI, and runs its postStart
+//! hook.
 
 use std::{
     error::Error,
@@ -13,86 +14,86 @@ use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::{
     config::{
-        ContainerParts, TERMINATION_MESSAGE_PATH, container_config, log_directory, pod_directory, sandbox_config,
+        ContainerInputs, TERMINATION_MESSAGE_PATH, container_config, log_directory, pod_directory, sandbox_config,
     },
-    environment::{Sources, environment},
+    environment::{EnvSources, environment},
     objects::PodObjects,
-    observed::{ObservedContainer, ObservedSandbox, Phase},
+    observed_pod::{ObservedContainer, ObservedSandbox, Phase},
     traits::PodExt,
-    users,
+    user_namespace,
 };
 use crate::{
     context::Context,
     events::{Recorder, Severity},
     probes::Target,
-    volumes::{PodVolumes, bind_parts, image_mounts, mounts},
+    volumes::{PodVolumes, bind_subpaths, image_mounts, mounts},
     wasm_image,
 };
 
-/// What a start needs.
-pub struct Start {
-    /// The pod.
+/// The inputs for starting one container.
+pub struct StartRequest {
+    /// The container's Pod.
     pub pod: Arc<Pod>,
-    /// The container's name.
+    /// The container name.
     pub container: String,
-    /// The container whose processes it sees, as the runtime calls it, or why there is none.
-    pub beside: Option<Result<String, String>>,
-    /// How the runtime names its image.
+    /// For an ephemeral container with a target: the target's container ID, or the lookup error.
+    pub target_id: Option<Result<String, String>>,
+    /// The image reference that the runtime returned.
     pub image: String,
-    /// How often it was started before.
+    /// The number of previous starts.
     pub restart_count: u32,
-    /// Where it runs.
+    /// The sandbox to create the container in.
     pub sandbox: ObservedSandbox,
-    /// The pod's volumes.
+    /// The Pod's prepared volumes.
     pub volumes: Arc<PodVolumes>,
-    /// The pod's ConfigMaps and Secrets.
+    /// The Pod's ConfigMaps and Secrets.
     pub objects: Arc<PodObjects>,
 }
 
-/// Why a container was not started, as its waiting reason.
+/// A failed container start, reported as the container's waiting reason.
 #[derive(Debug, Clone)]
 pub struct StartError {
     /// `CreateContainerConfigError`, `CreateContainerError`, `RunContainerError`, `PostStartHookError`.
     pub reason: &'static str,
-    /// What a person reads.
+    /// The message of the waiting state.
     pub message: String,
-    /// The runtime has not answered.
-    pub runtime_away: Option<Away>,
-    /// What the runtime has of it: a container that has ended.
+    /// Set if the runtime was unreachable rather than returning an error.
+    pub runtime_outage: Option<RuntimeOutage>,
+    /// The exited container, if the failed start left one.
     pub ended: Option<Box<ObservedContainer>>,
 }
 
-/// How a runtime does not answer.
+/// When the runtime became unreachable, relative to a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Away {
-    /// It was not there.
+pub enum RuntimeOutage {
+    /// It was already down.
     Before,
-    /// It went while it was asked, and perhaps for that reason.
+    /// It went down during the call, possibly because of it.
     During,
 }
 
 impl StartError {
     fn new(reason: &'static str, message: impl Into<String>) -> Self {
-        Self { reason, message: message.into(), runtime_away: None, ended: None }
+        Self { reason, message: message.into(), runtime_outage: None, ended: None }
     }
 
-    fn of_runtime(reason: &'static str, status: &tonic::Status) -> Self {
-        let runtime_away = match status.code() {
-            tonic::Code::Unavailable => Some(Away::Before),
-            // Only what went wrong on this side has a source: a connection that breaks has any code.
-            _ => status.source().map(|_| Away::During),
+    fn from_status(reason: &'static str, status: &tonic::Status) -> Self {
+        let runtime_outage = match status.code() {
+            tonic::Code::Unavailable => Some(RuntimeOutage::Before),
+            // Only client-side errors have a source. A broken connection can have any status code.
+            _ => status.source().map(|_| RuntimeOutage::During),
         };
-        Self { runtime_away, ..Self::new(reason, status.message()) }
+        Self { runtime_outage, ..Self::new(reason, status.message()) }
     }
 }
 
-/// Starts a container. Returns it as it runs.
-pub async fn start(context: &Context, start: Start) -> Result<ObservedContainer, StartError> {
+/// Starts a container and returns its status.
+pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedContainer, StartError> {
     let pod = &start.pod;
     let Some((container, _)) = pod.find_container(&start.container) else {
-        return Err(StartError::new("CreateContainerConfigError", "the container is not in the pod any more"));
+        return Err(StartError::new("CreateContainerConfigError", "the container is no longer in the pod spec"));
     };
-    let run = Run {
+    let run = StartCall {
         cri: context.cri.clone(),
         recorder: context.recorder.clone(),
         pod: pod.clone(),
@@ -104,37 +105,38 @@ pub async fn start(context: &Context, start: Start) -> Result<ObservedContainer,
         Ok(id) => id,
         Err(error) => return Err(run.failed(error).await),
     };
-    // In a task of its own: a program may end, and its pod with it, before the runtime answers. What happened is told all
-    // the same.
+    // Use a separate task so that the event is recorded even if the container exits, and the Pod terminates, before the
+    // runtime responds.
     let started = tokio::spawn(run.run(id.clone())).await;
     started.unwrap_or_else(|error| Err(StartError::new("RunContainerError", error.to_string())))?;
     if let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref()) {
         let target = Target { ip: start.sandbox.ips.first().cloned().unwrap_or_default() };
         let limit = Duration::from_secs(60);
-        if let Err(why) = super::stop::run_hook(context, &container, &id, hook, &target, limit).await {
-            // What the hook wrote may be secret, and is in the status alone.
+        if let Err(cause) = super::stop::run_hook(context, &container, &id, hook, &target, limit).await {
+            // The hook's output may contain secrets, so it appears only in the status and not in the event.
             let message = "PostStartHook failed";
             context.recorder.container(pod, &container.name, Severity::Warning, "FailedPostStartHook", message);
             let grace = pod.termination_grace_seconds();
             let _ = super::stop::stop_container(context, pod, &container.name, &id, grace, "FailedPostStartHook").await;
-            let left = status_of(context, &start.sandbox.id, &id).await.ok().flatten();
-            let ended = left.filter(|left| left.phase == Phase::Exited).map(Box::new);
-            return Err(StartError { ended, ..StartError::new("PostStartHookError", why) });
+            let status = status_of(context, &start.sandbox.id, &id).await.ok().flatten();
+            let ended = status.filter(|status| status.phase == Phase::Exited).map(Box::new);
+            return Err(StartError { ended, ..StartError::new("PostStartHookError", cause) });
         }
     }
     let running = status_of(context, &start.sandbox.id, &id).await;
-    let running = running.map_err(|status| StartError::of_runtime("RunContainerError", &status))?;
-    running.ok_or_else(|| StartError::new("RunContainerError", "the container ended and was removed at once"))
+    let running = running.map_err(|status| StartError::from_status("RunContainerError", &status))?;
+    running.ok_or_else(|| StartError::new("RunContainerError", "the container exited and was removed immediately"))
 }
 
-/// Makes the container. Returns the runtime's id of it.
-async fn create(context: &Context, start: &Start, container: &Container) -> Result<String, StartError> {
+/// Creates the container and returns its ID.
+async fn create(context: &Context, start: &StartRequest, container: &Container) -> Result<String, StartError> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
-    let wrong = |message| StartError::new("CreateContainerConfigError", message);
-    let mut config = configure(context, start, container).await.map_err(wrong)?;
+    let config_error = |message| StartError::new("CreateContainerConfigError", message);
+    let mut config = configure(context, start, container).await.map_err(config_error)?;
     let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
-    users::tell(root, pod, &mut config, &mut sandbox_config).map_err(|error| wrong(error.to_string()))?;
+    user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
+        .map_err(|error| config_error(error.to_string()))?;
     let request = v1::CreateContainerRequest {
         pod_sandbox_id: start.sandbox.id.clone(),
         config: Some(config),
@@ -142,13 +144,13 @@ async fn create(context: &Context, start: &Start, container: &Container) -> Resu
     };
     let created = context.cri.runtime.clone().create_container(request).await;
     let id =
-        created.map_err(|status| StartError::of_runtime("CreateContainerError", &status))?.into_inner().container_id;
+        created.map_err(|status| StartError::from_status("CreateContainerError", &status))?.into_inner().container_id;
     context.recorder.container(pod, &container.name, Severity::Normal, "Created", "Container created");
     Ok(id)
 }
 
-/// What a start needs that goes on without the pod's worker.
-struct Run {
+/// The state of a `StartContainer` call, which can outlive the Pod worker.
+struct StartCall {
     cri: cri::Clients,
     recorder: Recorder,
     pod: Arc<Pod>,
@@ -157,29 +159,29 @@ struct Run {
     image: String,
 }
 
-impl Run {
-    /// Has the runtime run what it made, and says how that went.
+impl StartCall {
+    /// Starts the created container and records an event with the result.
     async fn run(self, id: String) -> Result<(), StartError> {
         let mut runtime = self.cri.runtime.clone();
         let Err(status) = runtime.start_container(v1::StartContainerRequest { container_id: id.clone() }).await else {
             self.recorder.container(&self.pod, &self.container, Severity::Normal, "Started", "Container started");
             return Ok(());
         };
-        let mut error = self.failed(StartError::of_runtime("RunContainerError", &status)).await;
+        let mut error = self.failed(StartError::from_status("RunContainerError", &status)).await;
         let request = v1::ContainerStatusRequest { container_id: id.clone(), verbose: false };
-        let seen = runtime.container_status(request).await.ok().and_then(|answer| answer.into_inner().status);
-        let ended = seen.filter(|seen| seen.state() == v1::ContainerState::ContainerExited);
+        let current = runtime.container_status(request).await.ok().and_then(|response| response.into_inner().status);
+        let ended = current.filter(|current| current.state() == v1::ContainerState::ContainerExited);
         error.ended = ended.and_then(|ended| ObservedContainer::from_cri(&self.sandbox, &ended)).map(Box::new);
         if error.ended.is_none() {
-            // It never ran: its record would only be in the way.
+            // The container never ran, and would block the next attempt.
             let _ = runtime.remove_container(v1::RemoveContainerRequest { container_id: id }).await;
         }
         Err(error)
     }
 
-    /// Says why it was not started.
+    /// Records a `Failed` event, unless the runtime was unreachable.
     async fn failed(&self, mut error: StartError) -> StartError {
-        if error.runtime_away.is_none() {
+        if error.runtime_outage.is_none() {
             error.message = wasm_image::explain(&self.cri, &self.image, error.message).await;
             let message = format!("Error: {}", error.message);
             self.recorder.container(&self.pod, &self.container, Severity::Warning, "Failed", message);
@@ -188,7 +190,7 @@ impl Run {
     }
 }
 
-/// The container as the runtime has it now.
+/// Fetches a container's status. Returns `None` if it does not exist.
 pub async fn status_of(
     context: &Context,
     sandbox_id: &str,
@@ -196,8 +198,8 @@ pub async fn status_of(
 ) -> Result<Option<ObservedContainer>, tonic::Status> {
     let request = v1::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
     match context.cri.runtime.clone().container_status(request).await {
-        Ok(answer) => {
-            let status = answer.into_inner().status;
+        Ok(response) => {
+            let status = response.into_inner().status;
             Ok(status.and_then(|status| ObservedContainer::from_cri(sandbox_id, &status)))
         }
         Err(status) if status.code() == tonic::Code::NotFound => Ok(None),
@@ -205,26 +207,30 @@ pub async fn status_of(
     }
 }
 
-async fn configure(context: &Context, start: &Start, container: &Container) -> Result<v1::ContainerConfig, String> {
+async fn configure(
+    context: &Context,
+    start: &StartRequest,
+    container: &Container,
+) -> Result<v1::ContainerConfig, String> {
     let pod = &start.pod;
     let root = &context.config.root_dir;
     super::non_root::check(context, pod, container, &start.image).await?;
-    // A static pod runs without an API server too, and has then no variables of Services.
+    // A static Pod must start without an API server, so it does not wait for Services to sync.
     let services = match pod.is_static() {
-        true => context.services.known_from(pod.namespace()),
-        false => context.services.seen_from(pod.namespace()).await,
+        true => context.services.list_cached(pod.namespace()),
+        false => context.services.list_synced(pod.namespace()).await,
     };
     let node = context.node.load_full();
     let ips = if pod.is_host_network() { vec![node.ip.clone()] } else { start.sandbox.ips.clone() };
-    let sources = Sources { objects: &start.objects, services: &services, node: &node, pod_ips: &ips };
+    let sources = EnvSources { objects: &start.objects, services: &services, node: &node, pod_ips: &ips };
     let environment = environment(pod, container, &sources).map_err(|error| error.to_string())?;
     let runtime_name = context.runtime_name.load();
     let mounts = mounts(container, &start.volumes, &environment, &runtime_name);
     let mut mounts = mounts.map_err(|error| error.to_string())?;
-    bind_parts(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
+    bind_subpaths(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
     mounts.extend(image_mounts(&context.images, container, &start.volumes, &environment).await?);
     let logs = log_directory(root, pod).join(&container.name);
-    std::fs::create_dir_all(&logs).map_err(|error| format!("create {}: {error}", logs.display()))?;
+    std::fs::create_dir_all(&logs).map_err(|error| format!("failed to create {}: {error}", logs.display()))?;
     let message_path = container.termination_message_path.as_deref().unwrap_or(TERMINATION_MESSAGE_PATH);
     if !message_path.is_empty() {
         let host_path = termination_file(context, pod, container, root)?;
@@ -235,11 +241,11 @@ async fn configure(context: &Context, start: &Start, container: &Container) -> R
         });
     }
     super::hosts::mount(root, pod, &ips, &context.config.cluster_domain, &mut mounts)
-        .map_err(|error| format!("write the pod's hosts file: {error}"))?;
-    Ok(container_config(ContainerParts {
+        .map_err(|error| format!("failed to write the pod's hosts file: {error}"))?;
+    Ok(container_config(ContainerInputs {
         pod,
         container,
-        beside: start.beside.clone().transpose()?,
+        target_id: start.target_id.clone().transpose()?,
         restart_count: start.restart_count,
         image_ref: start.image.clone(),
         environment,
@@ -249,19 +255,19 @@ async fn configure(context: &Context, start: &Start, container: &Container) -> R
     }))
 }
 
-/// An empty file for the termination message; each instance of a container has its own.
+/// Creates an empty termination message file, unique to this container instance.
 fn termination_file(context: &Context, pod: &Pod, container: &Container, root: &Path) -> Result<PathBuf, String> {
     let mut random = [0; 4];
     context.config.entropy.fill(&mut random);
-    let folder = pod_directory(root, pod.uid()).join("containers").join(&container.name);
-    let path = folder.join(hex::encode(random));
-    let make = || {
-        std::fs::create_dir_all(&folder)?;
+    let dir = pod_directory(root, pod.uid()).join("containers").join(&container.name);
+    let path = dir.join(hex::encode(random));
+    let create_file = || {
+        std::fs::create_dir_all(&dir)?;
         std::fs::File::create(&path)?;
-        // The guest may run as somebody else.
+        // The container may run as any user.
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o666))
     };
-    make().map_err(|error| format!("create {}: {error}", path.display()))?;
+    create_file().map_err(|error| format!("failed to create {}: {error}", path.display()))?;
     Ok(path)
 }
 
@@ -272,21 +278,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_runtime_that_dies_during_a_call_is_away_and_has_refused_nothing() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let socket = folder.path().join("cri.sock");
+    async fn runtime_crash_during_call_is_an_outage_not_an_error() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let socket = dir.path().join("cri.sock");
         let listener = UnixListener::bind(&socket).expect("a socket");
-        let dying = async {
-            let (mut connection, _) = listener.accept().await.expect("it is called");
-            let mut heard = Vec::new();
-            while !heard.ends_with(b"the-id") {
-                heard.push(connection.read_u8().await.expect("the call comes"));
+        let crashing = async {
+            let (mut connection, _) = listener.accept().await.expect("a connection");
+            let mut received = Vec::new();
+            while !received.ends_with(b"the-id") {
+                received.push(connection.read_u8().await.expect("the request"));
             }
         };
         let mut runtime = cri::connect(&socket).runtime;
         let call = runtime.start_container(v1::StartContainerRequest { container_id: "the-id".to_owned() });
-        let status = tokio::join!(call, dying).0.expect_err("nobody has answered");
-        assert_eq!(StartError::of_runtime("RunContainerError", &status).runtime_away, Some(Away::During), "{status:?}");
-        assert_eq!(StartError::of_runtime("RunContainerError", &tonic::Status::unknown("no")).runtime_away, None);
+        let status = tokio::join!(call, crashing).0.expect_err("no response was sent");
+        assert_eq!(
+            StartError::from_status("RunContainerError", &status).runtime_outage,
+            Some(RuntimeOutage::During),
+            "{status:?}"
+        );
+        assert_eq!(StartError::from_status("RunContainerError", &tonic::Status::unknown("no")).runtime_outage, None);
     }
 }

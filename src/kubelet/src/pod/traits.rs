@@ -1,48 +1,48 @@
-//! Short questions to a pod.
+//! Convenience accessors for Pods.
 
 use std::borrow::Cow;
 
 use cri::labels;
 use k8s_openapi::api::core::v1::{Container, EphemeralContainer, Pod, PodSpec};
 
-/// Where pods come from that the API server has.
+/// The `kubernetes.io/config.source` of Pods from the API server.
 pub const API_SOURCE: &str = "api";
-/// From that priority on nothing works without a pod.
+/// The priority at and above which a Pod is system-critical.
 const CRITICAL_PRIORITY: i32 = 2_000_000_000;
 
-/// The questions.
+/// Accessors that hide the `Option`s in a [`Pod`] and apply API defaults.
 pub trait PodExt {
-    /// Its name.
+    /// Returns the name, or an empty string.
     fn name(&self) -> &str;
-    /// Its namespace.
+    /// Returns the namespace, or `default`.
     fn namespace(&self) -> &str;
-    /// Its uid.
+    /// Returns the UID, or an empty string.
     fn uid(&self) -> &str;
-    /// Its specification, when it has one; the API server admits none without.
+    /// Returns the spec, which every validated Pod has.
     fn pod_spec(&self) -> Option<&PodSpec>;
-    /// Its containers that run side by side.
+    /// Returns the regular containers.
     fn containers(&self) -> &[Container];
-    /// Its containers that run one after the other before those, and sidecars.
+    /// Returns the init containers, including sidecars.
     fn init_containers(&self) -> &[Container];
-    /// Containers that somebody put beside the others to look into them.
+    /// Returns the ephemeral (debug) containers.
     fn ephemeral_containers(&self) -> &[EphemeralContainer];
-    /// `Always`, `OnFailure` or `Never`.
+    /// Returns `Always`, `OnFailure` or `Never`.
     fn restart_policy(&self) -> &str;
-    /// `name_namespace(uid)`, as a kubelet writes it.
+    /// Returns `name_namespace(uid)`, the upstream kubelet's format.
     fn display(&self) -> String;
-    /// It shall end.
+    /// Returns whether the Pod has a deletion timestamp.
     fn is_deleted(&self) -> bool;
-    /// It shares the node's address.
+    /// Returns whether the Pod uses the host's network namespace.
     fn is_host_network(&self) -> bool;
-    /// The container of that name and the field path by which events name it.
+    /// Returns the named container and its field path for events.
     fn find_container(&self, name: &str) -> Option<(Cow<'_, Container>, String)>;
-    /// How long its containers have to end.
+    /// Returns the deletion grace period if the Pod is being deleted, and otherwise the one in its spec.
     fn termination_grace_seconds(&self) -> i64;
-    /// Its phase is final.
+    /// Returns whether the phase is `Succeeded` or `Failed`.
     fn is_terminal(&self) -> bool;
-    /// It comes from a file of this node.
+    /// Returns whether the Pod comes from a manifest on this node.
     fn is_static(&self) -> bool;
-    /// The node or the cluster does not work without it.
+    /// Returns whether the Pod is static or has system-critical priority.
     fn is_critical(&self) -> bool;
 }
 
@@ -128,13 +128,13 @@ impl PodExt for Pod {
     }
 }
 
-/// An ephemeral container as any other; what it has besides is whose processes it sees.
+/// Converts an ephemeral container to a regular one, dropping `targetContainerName`.
 pub fn as_container(ephemeral: &EphemeralContainer) -> Container {
-    let fields = serde_json::to_value(ephemeral).expect("what was JSON encodes");
+    let fields = serde_json::to_value(ephemeral).expect("an API object always serializes");
     serde_json::from_value(fields).expect("an ephemeral container has the fields of a container")
 }
 
-/// An init container that goes on running beside the others.
+/// Returns whether an init container is a sidecar, which keeps running beside the regular containers.
 pub fn is_sidecar(container: &Container) -> bool {
     container.restart_policy.as_deref() == Some("Always")
 }

@@ -1,4 +1,4 @@
-//! The HTTP request of a probe, and errors in Go's words, which people search for.
+//! HTTP probes. Errors are worded as in Go, which is the form that users search for.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -11,15 +11,15 @@ use tokio::{net::TcpStream, time::timeout};
 use tokio_rustls::TlsConnector;
 
 const REDIRECTS_MAX: usize = 10;
-/// So much of a body is read, lest a guest keep the probe busy.
+/// Maximum body size to read, so that a container cannot keep the probe busy.
 const BODY_BYTES_MAX: usize = 10 << 10;
 
-/// Makes requests. A probe checks that something answers, not who it is: certificates are not verified.
+/// The probe HTTP client. As upstream, it does not verify certificates.
 pub(super) struct Client {
     tls: TlsConnector,
 }
 
-/// A request.
+/// An HTTP GET probe request.
 #[derive(Debug, Clone)]
 pub(super) struct Get {
     pub host: String,
@@ -46,12 +46,12 @@ impl Client {
         Self { tls: TlsConnector::from(Arc::new(component_base::tls::unverified())) }
     }
 
-    /// `Ok` when the answer is from 200 to 399.
+    /// Succeeds if the response status is in the range 200 to 399.
     pub(super) async fn get(&self, mut get: Get, limit: Duration) -> Result<(), String> {
         let url = get.url();
         let following = async {
             for _ in 0..REDIRECTS_MAX {
-                let (status, location) = self.once(&get).await?;
+                let (status, location) = self.send_once(&get).await?;
                 let redirect = location.filter(|_| (300..400).contains(&status)).and_then(|to| same_host(&get, &to));
                 match redirect {
                     Some(path) => get.path = path,
@@ -64,19 +64,19 @@ impl Client {
         match timeout(limit, following).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Failure::Status(status))) => Err(format!("HTTP probe failed with statuscode: {status}")),
-            Ok(Err(Failure::Transport(why))) => Err(format!("Get \"{url}\": {why}")),
+            Ok(Err(Failure::Transport(cause))) => Err(format!("Get \"{url}\": {cause}")),
             Err(_elapsed) => Err(format!(
                 "Get \"{url}\": context deadline exceeded (Client.Timeout exceeded while awaiting headers)"
             )),
         }
     }
 
-    async fn once(&self, get: &Get) -> Result<(u16, Option<String>), Failure> {
-        let shown = join(&get.host, get.port);
+    async fn send_once(&self, get: &Get) -> Result<(u16, Option<String>), Failure> {
+        let address = join(&get.host, get.port);
         let stream = TcpStream::connect((get.host.as_str(), get.real_port))
             .await
-            .map_err(|error| Failure::Transport(format!("dial tcp {shown}: {}", connect_error(&error))))?;
-        // A probe is one small request: waiting for more to send only costs time.
+            .map_err(|error| Failure::Transport(format!("dial tcp {address}: {}", connect_error(&error))))?;
+        // A probe is one small request, so Nagle's algorithm only adds latency.
         let _ = stream.set_nodelay(true);
         if !get.https {
             return exchange(get, TokioIo::new(stream)).await;
@@ -98,29 +98,29 @@ where
     S: hyper::rt::Read + hyper::rt::Write + Unpin + Send + 'static,
 {
     let transport = |error: hyper::Error| {
-        let why = if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() };
-        Failure::Transport(why)
+        let cause = if error.is_incomplete_message() { "EOF".to_owned() } else { error.to_string() };
+        Failure::Transport(cause)
     };
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(transport)?;
-    let driving = tokio::spawn(connection);
-    // The connection ends with this look, however it goes.
-    let _end = AbortOnDrop(driving.abort_handle());
+    let connection_task = tokio::spawn(connection);
+    // Close the connection when the probe ends, including on timeout.
+    let _end = AbortOnDrop(connection_task.abort_handle());
     let mut request = Request::get(get.target()).header("Accept", "*/*").header("Connection", "close");
-    let given = |name: &str| get.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
-    if !given("Host") {
+    let has_header = |name: &str| get.headers.iter().any(|(known, _)| known.eq_ignore_ascii_case(name));
+    if !has_header("Host") {
         request = request.header("Host", join(&get.host, get.port));
     }
-    if !given("User-Agent") {
+    if !has_header("User-Agent") {
         request = request.header("User-Agent", "kube-probe/1.36");
     }
     for (name, value) in &get.headers {
         request = request.header(name, value);
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| Failure::Transport(error.to_string()))?;
-    let answer = sender.send_request(request).await.map_err(transport)?;
-    let status = answer.status().as_u16();
-    let location = answer.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
-    let mut body = answer.into_body();
+    let response = sender.send_request(request).await.map_err(transport)?;
+    let status = response.status().as_u16();
+    let location = response.headers().get("Location").and_then(|value| value.to_str().ok()).map(str::to_owned);
+    let mut body = response.into_body();
     let mut read = 0;
     while let Some(Ok(frame)) = body.frame().await {
         read += frame.data_ref().map_or(0, Bytes::len);
@@ -139,23 +139,23 @@ impl Drop for AbortOnDrop {
     }
 }
 
-/// The path of a redirect that stays where it is; one to elsewhere counts as success, as Kubernetes has it.
+/// Returns the path of a same-host redirect. As upstream, other redirects are not followed and count as success.
 fn same_host(get: &Get, location: &str) -> Option<String> {
     let uri: Uri = location.parse().ok()?;
-    let stays = match uri.authority() {
+    let is_same_host = match uri.authority() {
         None => true,
         Some(authority) => authority.host() == get.host && authority.port_u16().is_none_or(|port| port == get.port),
     };
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
-    stays.then(|| path.to_owned())
+    is_same_host.then(|| path.to_owned())
 }
 
-/// `host:port`, with brackets where they belong.
+/// Formats `host:port`, with brackets around an IPv6 address.
 pub(super) fn join(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
-/// Why a connection failed, as Go says it.
+/// Formats a connection error like Go.
 pub(super) fn connect_error(error: &io::Error) -> String {
     match error.kind() {
         io::ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
@@ -176,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    async fn answer(text: &'static str) -> u16 {
+    async fn serve(text: &'static str) -> u16 {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a listener");
         let port = listener.local_addr().expect("an address").port();
         tokio::spawn(async move {
@@ -202,17 +202,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn answers_and_their_absence_read_as_people_know_them() {
-        let ok = answer("HTTP/1.1 204 No Content\r\n\r\n").await;
+    async fn http_probe_results_use_upstream_messages() {
+        let ok = serve("HTTP/1.1 204 No Content\r\n\r\n").await;
         assert_eq!(check(ok).await, Ok(()));
-        let broken = answer("HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n").await;
+        let broken = serve("HTTP/1.1 500 Oh\r\nContent-Length: 0\r\n\r\n").await;
         assert_eq!(check(broken).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
-        let elsewhere = answer("HTTP/1.1 302 Found\r\nLocation: http://other/x\r\nContent-Length: 0\r\n\r\n").await;
+        let elsewhere = serve("HTTP/1.1 302 Found\r\nLocation: http://other/x\r\nContent-Length: 0\r\n\r\n").await;
         assert_eq!(check(elsewhere).await, Ok(()));
-        let closed = { TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("it").port() };
+        let closed = { TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("exists").port() };
         let refused = "Get \"http://127.0.0.1:80/healthz\": dial tcp 127.0.0.1:80: connect: connection refused";
         assert_eq!(check(closed).await, Err(refused.to_owned()));
-        let silent = answer("").await;
+        let silent = serve("").await;
         let outcome = check(silent).await;
         assert!(outcome.is_err(), "{outcome:?}");
     }

@@ -1,4 +1,4 @@
-//! Probes: whether a container has started, is alive, and is ready.
+//! Startup, readiness and liveness probes.
 
 mod grpc;
 mod http;
@@ -11,21 +11,21 @@ use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 pub use prober::{Prober, Target};
-pub use worker::{Assignment, run};
+pub use worker::{ProbeConfig, run};
 
-/// The three probes of a container.
+/// The type of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum ProbeKind {
-    /// Whether it has started; the others wait for it.
+    /// Checks that the container has started. The other probes wait for it.
     Startup,
-    /// Whether requests may be sent to it.
+    /// Checks that the container can receive traffic.
     Readiness,
-    /// Whether it must be restarted.
+    /// Checks that the container does not need a restart.
     Liveness,
 }
 
 impl ProbeKind {
-    /// As events name it.
+    /// Returns the name used in events.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Startup => "Startup",
@@ -35,16 +35,16 @@ impl ProbeKind {
     }
 }
 
-/// What a probe says.
+/// A probe's result after its success or failure threshold was reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// Yes.
+    /// The probe is passing.
     Success,
-    /// No.
+    /// The probe is failing.
     Failure,
 }
 
-/// What the probes of one pod's containers said last.
+/// The latest probe results of one Pod's containers.
 #[derive(Debug, Clone, Default)]
 pub struct Results(Arc<Inner>);
 
@@ -55,7 +55,7 @@ struct Inner {
 }
 
 impl Results {
-    /// What the probe of a container said last.
+    /// Returns the latest result, or `None` if there is none yet.
     pub fn get(&self, container_id: &str, kind: ProbeKind) -> Option<Outcome> {
         let outcomes = self.0.outcomes.read();
         if outcomes.is_empty() {
@@ -64,7 +64,7 @@ impl Results {
         outcomes.get(&(container_id.to_owned(), kind)).copied()
     }
 
-    /// Notes what it says; true when that is new.
+    /// Stores a result. Returns whether it changed.
     pub fn set(&self, container_id: &str, kind: ProbeKind, outcome: Outcome) -> bool {
         let new = self.0.outcomes.write().insert((container_id.to_owned(), kind), outcome) != Some(outcome);
         if new {
@@ -73,17 +73,17 @@ impl Results {
         new
     }
 
-    /// Forgets a container.
+    /// Drops all results of a container.
     pub fn forget(&self, container_id: &str) {
         self.0.outcomes.write().retain(|(id, _), _| id != container_id);
     }
 
-    /// Returns once the probe of a container has said `outcome`.
+    /// Waits until a probe's result is `outcome`.
     pub async fn wait_for(&self, container_id: &str, kind: ProbeKind, outcome: Outcome) {
         loop {
             let changed = self.0.changed.notified();
             tokio::pin!(changed);
-            // Listening begins before looking, so that nothing is missed in between.
+            // Register for notification before checking, so that no change is missed.
             changed.as_mut().enable();
             if self.get(container_id, kind) == Some(outcome) {
                 return;

@@ -1,8 +1,8 @@
-//! One probe of one running container, again and again.
+//! Runs one probe of one container periodically.
 //!
-//! A container that has just started gets a second look soon: until the first success, and for no longer than one
-//! period, a readiness or startup probe that failed is repeated after 5 ms, 10 ms, 20 ms, … These looks count neither
-//! as failures nor as events. A pod is thereby ready when it is, not up to a period later.
+//! For the first period, and until its first success, a failed readiness or startup probe is retried after 5 ms, 10 ms,
+//! 20 ms and so on. These fast retries neither count as failures nor record events. A Pod thus becomes ready promptly
+//! instead of up to a period late.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,34 +18,34 @@ use crate::{
     pod::traits::PodExt,
 };
 
-const LOOK_AGAIN_FIRST: Duration = Duration::from_millis(5);
+const FAST_RETRY_INITIAL: Duration = Duration::from_millis(5);
 
-/// What a worker does.
-pub struct Assignment {
-    /// The pod as it was when the container started.
+/// The configuration of a probe worker.
+pub struct ProbeConfig {
+    /// The Pod as it was when the container started.
     pub pod: Arc<Pod>,
-    /// The container's name.
+    /// The container name.
     pub container: String,
-    /// The runtime's id of it.
+    /// The container ID.
     pub container_id: String,
-    /// Which probe.
+    /// The probe type.
     pub kind: ProbeKind,
-    /// Its specification.
+    /// The probe spec.
     pub probe: Probe,
-    /// Where it goes.
+    /// The default destination of network probes.
     pub target: Target,
     /// How long the container has been running.
     pub running_for: Duration,
-    /// It ran before this kubelet did, and nothing waits for the outcome: the first look is spread over a period, so that a
-    /// thousand adopted pods are not all asked at once.
-    pub can_wait: bool,
-    /// A number below one, for that.
-    pub spread: f64,
+    /// Whether the container was adopted and nothing waits for the first result. The first probe is then jittered over
+    /// one period, so that a kubelet restart does not probe all Pods at once.
+    pub jitter_start: bool,
+    /// The jitter as a fraction of the period, in `0.0..1.0`.
+    pub jitter: f64,
 }
 
-/// Probes until it is dropped, or until the container must be restarted. Calls `changed` when the outcome changes.
+/// Probes until the future is dropped or the result is final. Calls `changed` when the result changes.
 pub async fn run(
-    work: Assignment,
+    config: ProbeConfig,
     prober: Arc<Prober>,
     results: Results,
     recorder: Recorder,
@@ -54,75 +54,75 @@ pub async fn run(
     let seconds = |value: Option<i32>, default: u64| {
         Duration::from_secs(value.and_then(|value| u64::try_from(value).ok()).unwrap_or(default))
     };
-    let period = seconds(work.probe.period_seconds, 10).max(Duration::from_secs(1));
+    let period = seconds(config.probe.period_seconds, 10).max(Duration::from_secs(1));
     let threshold =
         |value: Option<i32>, default: u32| value.and_then(|value| u32::try_from(value).ok()).unwrap_or(default).max(1);
-    let (successes_wanted, failures_wanted) =
-        (threshold(work.probe.success_threshold, 1), threshold(work.probe.failure_threshold, 3));
-    let delay = seconds(work.probe.initial_delay_seconds, 0).saturating_sub(work.running_for);
-    sleep(if work.can_wait { delay + period.mul_f64(work.spread) } else { delay }).await;
-    if work.kind != ProbeKind::Startup {
-        wait_for_start(&work, &results).await;
+    let (success_threshold, failure_threshold) =
+        (threshold(config.probe.success_threshold, 1), threshold(config.probe.failure_threshold, 3));
+    let delay = seconds(config.probe.initial_delay_seconds, 0).saturating_sub(config.running_for);
+    sleep(if config.jitter_start { delay + period.mul_f64(config.jitter) } else { delay }).await;
+    if config.kind != ProbeKind::Startup {
+        wait_for_start(&config, &results).await;
     }
     let (mut successes, mut failures) = (0, 0);
-    let mut eager =
-        (!work.can_wait && work.kind != ProbeKind::Liveness).then(|| (Instant::now() + period, LOOK_AGAIN_FIRST));
+    let mut fast_retry = (!config.jitter_start && config.kind != ProbeKind::Liveness)
+        .then(|| (Instant::now() + period, FAST_RETRY_INITIAL));
     loop {
-        let begun = Instant::now();
-        let verdict = prober.probe(&work).await;
-        let outcome = match &verdict {
+        let start = Instant::now();
+        let result = prober.probe(&config).await;
+        let outcome = match &result {
             Ok(Ok(())) => Outcome::Success,
             Ok(Err(_)) | Err(_) => Outcome::Failure,
         };
         if outcome == Outcome::Failure
-            && let Some((until, pause)) = &mut eager
-            && Instant::now() + *pause < *until
+            && let Some((deadline, retry_delay)) = &mut fast_retry
+            && Instant::now() + *retry_delay < *deadline
         {
-            sleep(*pause).await;
-            *pause *= 2;
+            sleep(*retry_delay).await;
+            *retry_delay *= 2;
             continue;
         }
-        eager = None;
-        match verdict {
+        fast_retry = None;
+        match result {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => {
-                let message = format!("{} probe failed: {why}", work.kind.as_str());
-                recorder.container(&work.pod, &work.container, Severity::Warning, "Unhealthy", message);
+            Ok(Err(cause)) => {
+                let message = format!("{} probe failed: {cause}", config.kind.as_str());
+                recorder.container(&config.pod, &config.container, Severity::Warning, "Unhealthy", message);
             }
-            Err(why) => {
-                let message = format!("{} probe errored and resulted in unknown state: {why}", work.kind.as_str());
-                recorder.container(&work.pod, &work.container, Severity::Warning, "Unhealthy", message);
+            Err(cause) => {
+                let message = format!("{} probe errored and resulted in unknown state: {cause}", config.kind.as_str());
+                recorder.container(&config.pod, &config.container, Severity::Warning, "Unhealthy", message);
             }
         }
-        let settled = match outcome {
+        let threshold_reached = match outcome {
             Outcome::Success => {
                 (successes, failures) = (successes + 1, 0);
-                successes >= successes_wanted
+                successes >= success_threshold
             }
             Outcome::Failure => {
                 (successes, failures) = (0, failures + 1);
-                failures >= failures_wanted
+                failures >= failure_threshold
             }
         };
-        if settled {
-            if results.set(&work.container_id, work.kind, outcome) {
+        if threshold_reached {
+            if results.set(&config.container_id, config.kind, outcome) {
                 changed();
             }
-            match (work.kind, outcome) {
-                // It has started, and is not asked again; or it is about to be restarted.
+            match (config.kind, outcome) {
+                // The container has either finished starting or is about to be restarted.
                 (ProbeKind::Startup, _) | (ProbeKind::Liveness, Outcome::Failure) => return,
                 _ => {}
             }
         }
-        sleep(period.saturating_sub(begun.elapsed())).await;
+        sleep(period.saturating_sub(start.elapsed())).await;
     }
 }
 
-/// Until the startup probe has succeeded, if there is one.
-async fn wait_for_start(work: &Assignment, results: &Results) {
+/// Waits for the startup probe, if there is one, to succeed.
+async fn wait_for_start(config: &ProbeConfig, results: &Results) {
     let has_startup =
-        work.pod.find_container(&work.container).is_some_and(|(container, _)| container.startup_probe.is_some());
+        config.pod.find_container(&config.container).is_some_and(|(container, _)| container.startup_probe.is_some());
     if has_startup {
-        results.wait_for(&work.container_id, ProbeKind::Startup, Outcome::Success).await;
+        results.wait_for(&config.container_id, ProbeKind::Startup, Outcome::Success).await;
     }
 }

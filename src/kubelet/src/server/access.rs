@@ -1,6 +1,8 @@
-//! Who may ask what. Administrators and the API server show certificates. Of all others, as Prometheus with the token of its
-//! service account, the API server is asked who they are and what they may do: rights to `nodes/metrics`, `nodes/stats`,
-//! `nodes/pods` and `nodes/proxy`, as for Kubernetes' own kubelet.
+//! Authentication and authorization for the kubelet API.
+//!
+//! Administrators and the API server are trusted by their client certificates. Other callers, such as Prometheus with a
+//! service account token, are checked through TokenReview and SubjectAccessReview. As upstream, they need access to
+//! `nodes/metrics`, `nodes/stats`, `nodes/pods` or `nodes/proxy`.
 
 use std::sync::Arc;
 
@@ -19,7 +21,7 @@ use kube::{Api, Client, api::PostParams};
 
 use super::{handlers, tls::Caller};
 
-/// Lets a request pass, or says why not.
+/// Middleware that responds with 401 or 403 unless the caller is authorized.
 pub(super) async fn check(
     State(api): State<Arc<handlers::Api>>,
     Extension(caller): Extension<Caller>,
@@ -30,41 +32,42 @@ pub(super) async fn check(
         return next.run(request).await;
     }
     let config = &api.context.config;
-    let (verb, sides) = (verb(request.method()), sides(request.uri().path()));
+    let (verb, subresources) = (verb(request.method()), subresources(request.uri().path()));
     let token = bearer(request.headers()).map(str::to_owned);
-    let refusal = async {
-        let Some(user) = user(&config.client, caller, token).await? else {
+    let denial = async {
+        let Some(user) = authenticate(&config.client, caller, token).await? else {
             return Ok(Some((StatusCode::UNAUTHORIZED, "Unauthorized".to_owned())));
         };
-        for side in sides {
-            if may(&config.client, &user, verb, &config.node_name, side).await? {
+        for subresource in subresources {
+            if authorize(&config.client, &user, verb, &config.node_name, subresource).await? {
                 return Ok(None);
             }
         }
-        let (name, sides) = (user.username.unwrap_or_default(), sides.join(" "));
-        let why = format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{sides}])\n");
-        Ok::<_, kube::Error>(Some((StatusCode::FORBIDDEN, why)))
+        let (name, subresources) = (user.username.unwrap_or_default(), subresources.join(" "));
+        let message =
+            format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresources}])\n");
+        Ok::<_, kube::Error>(Some((StatusCode::FORBIDDEN, message)))
     };
-    match refusal.await {
+    match denial.await {
         Ok(None) => next.run(request).await,
-        Ok(Some(refusal)) => refusal.into_response(),
+        Ok(Some(denial)) => denial.into_response(),
         Err(error) => {
-            let why = format!("the API server does not say who may do this: {error}\n");
-            (StatusCode::INTERNAL_SERVER_ERROR, why).into_response()
+            let message = format!("failed to check authorization with the API server: {error}\n");
+            (StatusCode::INTERNAL_SERVER_ERROR, message).into_response()
         }
     }
 }
 
-/// Who asks, by certificate or token; nobody without either.
-async fn user(client: &Client, caller: Caller, token: Option<String>) -> kube::Result<Option<UserInfo>> {
+/// Authenticates the caller by client certificate or bearer token. Returns `None` if neither is valid.
+async fn authenticate(client: &Client, caller: Caller, token: Option<String>) -> kube::Result<Option<UserInfo>> {
     if !caller.name.is_empty() {
         return Ok(Some(UserInfo { username: Some(caller.name), groups: Some(caller.groups), ..UserInfo::default() }));
     }
     let Some(token) = token else { return Ok(None) };
     let spec = TokenReviewSpec { token, ..TokenReviewSpec::default() };
     let review = TokenReview { spec, ..TokenReview::default() };
-    let answer = Api::<TokenReview>::all(client.clone()).create(&PostParams::default(), &review).await?;
-    Ok(answer.status.filter(|status| status.authenticated == Some(true)).and_then(|status| status.user))
+    let response = Api::<TokenReview>::all(client.clone()).create(&PostParams::default(), &review).await?;
+    Ok(response.status.filter(|status| status.authenticated == Some(true)).and_then(|status| status.user))
 }
 
 fn bearer(headers: &HeaderMap) -> Option<&str> {
@@ -72,14 +75,14 @@ fn bearer(headers: &HeaderMap) -> Option<&str> {
     scheme.eq_ignore_ascii_case("bearer").then(|| token.trim())
 }
 
-/// Whether the cluster's roles let `user` do that with a side of the node.
-async fn may(client: &Client, user: &UserInfo, verb: &str, node: &str, side: &str) -> kube::Result<bool> {
+/// Returns whether a SubjectAccessReview allows `verb` on a subresource of the node.
+async fn authorize(client: &Client, user: &UserInfo, verb: &str, node: &str, subresource: &str) -> kube::Result<bool> {
     let text = |text: &str| Some(text.to_owned());
-    let asked = ResourceAttributes {
+    let attributes = ResourceAttributes {
         verb: text(verb),
         version: text("v1"),
         resource: text("nodes"),
-        subresource: text(side),
+        subresource: text(subresource),
         name: text(node),
         ..ResourceAttributes::default()
     };
@@ -89,12 +92,12 @@ async fn may(client: &Client, user: &UserInfo, verb: &str, node: &str, side: &st
         uid,
         groups,
         extra,
-        resource_attributes: Some(asked),
+        resource_attributes: Some(attributes),
         ..SubjectAccessReviewSpec::default()
     };
     let review = SubjectAccessReview { spec, ..SubjectAccessReview::default() };
-    let answer = Api::<SubjectAccessReview>::all(client.clone()).create(&PostParams::default(), &review).await?;
-    Ok(answer.status.is_some_and(|status| status.allowed))
+    let response = Api::<SubjectAccessReview>::all(client.clone()).create(&PostParams::default(), &review).await?;
+    Ok(response.status.is_some_and(|status| status.allowed))
 }
 
 fn verb(method: &Method) -> &'static str {
@@ -107,8 +110,8 @@ fn verb(method: &Method) -> &'static str {
     }
 }
 
-/// The subresources of the node of which any gives the right to a path.
-fn sides(path: &str) -> &'static [&'static str] {
+/// Returns the Node subresources for a path. Access to any one of them is sufficient.
+fn subresources(path: &str) -> &'static [&'static str] {
     match path.split('/').nth(1).unwrap_or_default() {
         "stats" => &["stats"],
         "metrics" => &["metrics"],
@@ -122,8 +125,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_a_side_of_the_node() {
-        for (path, wanted) in [
+    fn paths_map_to_node_subresources() {
+        for (path, expected) in [
             ("/metrics", "metrics"),
             ("/metrics/resource", "metrics"),
             ("/metricsx", "proxy"),
@@ -132,12 +135,12 @@ mod tests {
             ("/exec/n/p/c", "proxy"),
             ("/", "proxy"),
         ] {
-            assert_eq!(sides(path).join(" "), wanted, "{path}");
+            assert_eq!(subresources(path).join(" "), expected, "{path}");
         }
     }
 
     #[test]
-    fn a_token_is_taken_from_its_header() {
+    fn bearer_token_is_parsed_from_header() {
         let of = |value: &str| {
             let headers = HeaderMap::from_iter([(header::AUTHORIZATION, value.parse().expect("a header"))]);
             bearer(&headers).map(str::to_owned)

@@ -1,7 +1,7 @@
-//! Connections of other nodes' pods to this node's: HTTP's CONNECT, after whose answer the pod itself speaks.
+//! HTTP CONNECT tunnels from other nodes to this node's Pods.
 //!
-//! Pods have loopback addresses, which nobody else can dial. So whoever wants to speak to one asks its kubelet, and may do
-//! so thousands of times at once over one connection.
+//! Pod IPs are loopback addresses, which other hosts cannot dial. They tunnel through the Pod's kubelet instead, which
+//! multiplexes thousands of tunnels over one connection.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,26 +13,27 @@ use axum::{
 use hyper_util::rt::TokioIo;
 use tokio::io::copy_bidirectional;
 
-use super::{handlers::refuse, tls::Caller};
+use super::{handlers::deny, tls::Caller};
 use crate::config::DialPod;
 
-/// Names the pod that wants to speak.
-const CLIENT: &str = "x-forwarded-for";
+/// The header that carries the IP of the client Pod.
+const CLIENT_IP_HEADER: &str = "x-forwarded-for";
 
-/// Connects whoever asks with a pod.
+/// Opens a tunnel to a Pod for an authorized caller.
 pub(super) async fn connect<B: Send + 'static>(dial: &DialPod, caller: &Caller, request: Request<B>) -> Response {
-    let to = request.uri().authority().map(Authority::as_str).unwrap_or_default();
+    let target = request.uri().authority().map(Authority::as_str).unwrap_or_default();
     if !caller.is_node() && !caller.is_trusted() {
-        return refuse(caller, to);
+        return deny(caller, target);
     }
-    let Ok(pod) = to.parse::<SocketAddr>() else {
-        return (StatusCode::BAD_REQUEST, "only a pod's address and port can be connected to").into_response();
+    let Ok(pod) = target.parse::<SocketAddr>() else {
+        return (StatusCode::BAD_REQUEST, "the CONNECT target must be a pod IP and port").into_response();
     };
-    let client = request.headers().get(CLIENT).and_then(|client| client.to_str().ok()?.parse::<IpAddr>().ok());
+    let client =
+        request.headers().get(CLIENT_IP_HEADER).and_then(|client| client.to_str().ok()?.parse::<IpAddr>().ok());
     match dial(pod, client).await {
         Ok(mut pod) => {
             tokio::spawn(async move {
-                // Who asked may be gone by now, and however the two part, it is over.
+                // The client may have disconnected. An error on either side just ends the tunnel.
                 if let Ok(client) = hyper::upgrade::on(request).await {
                     let _ = copy_bidirectional(&mut TokioIo::new(client), &mut pod).await;
                 }
@@ -51,22 +52,22 @@ mod tests {
 
     use super::*;
 
-    async fn answer(name: &str, group: &str, to: &str) -> StatusCode {
+    async fn status_for(name: &str, group: &str, target: &str) -> StatusCode {
         let caller = Caller { name: name.to_owned(), groups: vec![group.to_owned()] };
-        let nobody: DialPod = Arc::new(|_, _| async { Err(io::ErrorKind::ConnectionRefused.into()) }.boxed());
-        connect(&nobody, &caller, Request::connect(to).body(()).expect("a request")).await.status()
+        let failing_dial: DialPod = Arc::new(|_, _| async { Err(io::ErrorKind::ConnectionRefused.into()) }.boxed());
+        connect(&failing_dial, &caller, Request::connect(target).body(()).expect("a request")).await.status()
     }
 
     #[tokio::test]
-    async fn nodes_and_the_api_server_may_connect_to_pods_and_nobody_else() {
+    async fn only_nodes_and_api_server_may_connect() {
         let pod = "127.64.0.5:80";
-        let asked = StatusCode::BAD_GATEWAY;
-        assert_eq!(answer("system:node:n2", "system:nodes", pod).await, asked);
-        assert_eq!(answer("kube-apiserver-kubelet-client", "", pod).await, asked);
+        let dialed = StatusCode::BAD_GATEWAY;
+        assert_eq!(status_for("system:node:n2", "system:nodes", pod).await, dialed);
+        assert_eq!(status_for("kube-apiserver-kubelet-client", "", pod).await, dialed);
         for (name, group) in [("system:node:n2", "people"), ("jane", "system:nodes")] {
-            assert_eq!(answer(name, group, pod).await, StatusCode::FORBIDDEN, "{name}");
+            assert_eq!(status_for(name, group, pod).await, StatusCode::FORBIDDEN, "{name}");
         }
-        assert_eq!(answer("", "", pod).await, StatusCode::UNAUTHORIZED);
-        assert_eq!(answer("system:node:n2", "system:nodes", "example.com:80").await, StatusCode::BAD_REQUEST);
+        assert_eq!(status_for("", "", pod).await, StatusCode::UNAUTHORIZED);
+        assert_eq!(status_for("system:node:n2", "system:nodes", "example.com:80").await, StatusCode::BAD_REQUEST);
     }
 }

@@ -1,4 +1,4 @@
-//! The paths of the kubelet's API.
+//! The routes of the kubelet API.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -24,26 +24,26 @@ use crate::{
     context::Context,
     fs_watch::FsWatch,
     logs::{self, Options},
-    pod::{observed::ObservedContainer, traits::PodExt, worker::Snapshot},
+    pod::{observed_pod::ObservedContainer, traits::PodExt, worker::Snapshot},
     pods::Pods,
     volumes::RemoveError,
 };
 
-/// What the API shows.
+/// The state shared by all handlers.
 pub struct Api {
-    /// What all parts share.
+    /// The kubelet's shared state.
     pub context: Arc<Context>,
-    /// All pods.
+    /// The Pod workers.
     pub pods: Pods,
-    /// Changes of log files.
+    /// File notifications, for following logs.
     pub files: FsWatch,
-    /// The process's metrics.
+    /// The process's metrics registry.
     pub metrics: Metrics,
-    /// What the node and its containers use.
+    /// CPU usage samples for the node and its containers.
     pub usage: stats::Usage,
 }
 
-type Shared = State<Arc<Api>>;
+type ApiState = State<Arc<Api>>;
 
 pub(super) fn router(api: Arc<Api>) -> Router {
     Router::new()
@@ -58,30 +58,30 @@ pub(super) fn router(api: Arc<Api>) -> Router {
         .route("/exec/{namespace}/{pod}/{container}", get(streams::exec).post(streams::exec))
         .route("/attach/{namespace}/{pod}/{container}", get(streams::attach).post(streams::attach))
         .route("/portForward/{namespace}/{pod}", get(streams::port_forward).post(streams::port_forward))
-        .route("/run/{*rest}", any(no_run))
+        .route("/run/{*rest}", any(run_not_implemented))
         .route(&format!("{}/{{name}}", local_volumes::PATH), delete(remove_volume))
         .layer(middleware::from_fn_with_state(api.clone(), access::check))
-        // Whether it is healthy may be asked by anybody.
+        // Health checks need no authentication, so they are added after the layer.
         .route("/healthz", get(async || "ok"))
         .route("/healthz/ping", get(async || "ok"))
         .with_state(api)
 }
 
-/// What somebody hears who may not have what is at `path`.
-pub(super) fn refuse(caller: &Caller, path: &str) -> Response {
+/// Returns 401 for an anonymous caller and 403 for any other.
+pub(super) fn deny(caller: &Caller, path: &str) -> Response {
     if caller.name.is_empty() {
         return (StatusCode::UNAUTHORIZED, "Unauthorized").into_response();
     }
     (StatusCode::FORBIDDEN, format!("Forbidden (user={}, path={path})", caller.name)).into_response()
 }
 
-async fn no_run() -> Response {
+async fn run_not_implemented() -> Response {
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure",
-        "message": "run is not supported by this node; exec is", "reason": "NotImplemented", "code": 501});
+        "message": "run is not supported by this node; use exec instead", "reason": "NotImplemented", "code": 501});
     (StatusCode::NOT_IMPLEMENTED, Json(status)).into_response()
 }
 
-async fn remove_volume(State(api): Shared, Path(name): Path<String>) -> Response {
+async fn remove_volume(State(api): ApiState, Path(name): Path<String>) -> Response {
     match api.context.local_volumes.remove(&name).await {
         Ok(()) => "".into_response(),
         Err(error @ RemoveError::Name(_)) => (StatusCode::BAD_REQUEST, error.to_string()).into_response(),
@@ -89,28 +89,28 @@ async fn remove_volume(State(api): Shared, Path(name): Path<String>) -> Response
     }
 }
 
-async fn all_pods(State(api): Shared) -> Response {
+async fn all_pods(State(api): ApiState) -> Response {
     let items: Vec<Pod> = api.pods.all().into_iter().map(|snapshot| (*snapshot.pod).clone()).collect();
     Json(json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})).into_response()
 }
 
-async fn metrics(State(api): Shared) -> Response {
+async fn metrics(State(api): ApiState) -> Response {
     let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     ([(header::CONTENT_TYPE, kind)], api.metrics.render()).into_response()
 }
 
-async fn stats_summary(State(api): Shared) -> Response {
+async fn stats_summary(State(api): ApiState) -> Response {
     match stats::summary(&api).await {
         Ok(summary) => Json(summary).into_response(),
         Err(status) => (StatusCode::INTERNAL_SERVER_ERROR, crate::rpc_error(&status)).into_response(),
     }
 }
 
-async fn metrics_resource(State(api): Shared) -> Response {
+async fn metrics_resource(State(api): ApiState) -> Response {
     usage(&api, resource_metrics::render).await
 }
 
-async fn metrics_cadvisor(State(api): Shared) -> Response {
+async fn metrics_cadvisor(State(api): ApiState) -> Response {
     let image = |namespace: &str, pod: &str, container: &str| {
         let snapshot = api.pods.find(namespace, pod).map(|snapshots| snapshots.borrow().clone());
         let image = snapshot.and_then(|snapshot| snapshot.pod.find_container(container)?.0.image.clone());
@@ -120,7 +120,7 @@ async fn metrics_cadvisor(State(api): Shared) -> Response {
     usage(&api, |summary, now| resource_metrics::cadvisor(summary, now, image) + &wasm_metrics).await
 }
 
-/// What is used, in Prometheus' text format.
+/// Renders the stats summary in the Prometheus text format.
 async fn usage(api: &Api, render: impl FnOnce(&serde_json::Value, Timestamp) -> String) -> Response {
     match stats::summary(api).await {
         Ok(summary) => {
@@ -132,7 +132,7 @@ async fn usage(api: &Api, render: impl FnOnce(&serde_json::Value, Timestamp) -> 
 }
 
 async fn container_logs(
-    State(api): Shared,
+    State(api): ApiState,
     Path((namespace, pod, container)): Path<(String, String, String)>,
     Query(query): Query<HashMap<String, String>>,
 ) -> Response {
@@ -144,20 +144,20 @@ async fn container_logs(
         return (StatusCode::NOT_FOUND, format!("pod \"{pod}\" not found\n")).into_response();
     };
     let snapshot = snapshots.borrow_and_update().clone();
-    let instance = match choose(&snapshot, &container, previous) {
+    let instance = match find_log_container(&snapshot, &container, previous) {
         Ok(instance) => instance,
-        Err(Refusal(code, message)) => return (code, message).into_response(),
+        Err(HttpError(code, message)) => return (code, message).into_response(),
     };
     let path = instance.log_path.clone();
     if !path.exists() {
-        let message = format!("the log of container \"{container}\" in pod \"{pod}\" is not there: {}", path.display());
+        let message = format!("log file of container \"{container}\" in pod \"{pod}\" not found: {}", path.display());
         return (StatusCode::NOT_FOUND, message).into_response();
     }
     let id = instance.id.clone();
     let ended = async move {
-        let is_over = |snapshot: &Snapshot| snapshot.observed.alive().all(|container| container.id != id);
-        // A worker that is gone has no containers left.
-        let _ = snapshots.wait_for(is_over).await;
+        let has_exited = |snapshot: &Snapshot| snapshot.observed.alive().all(|container| container.id != id);
+        // A closed channel means that the worker, and so the container, is gone.
+        let _ = snapshots.wait_for(has_exited).await;
     };
     let (sink, source) = mpsc::channel(16);
     tokio::spawn(logs::follow(path, options, api.files.clone(), ended, sink));
@@ -165,36 +165,36 @@ async fn container_logs(
     ([(header::CONTENT_TYPE, "text/plain")], body).into_response()
 }
 
-struct Refusal(StatusCode, String);
+struct HttpError(StatusCode, String);
 
-/// The instance of a container whose log is wanted.
-fn choose(snapshot: &Snapshot, container: &str, previous: bool) -> Result<ObservedContainer, Refusal> {
+/// Returns the container instance whose log is requested.
+fn find_log_container(snapshot: &Snapshot, container: &str, previous: bool) -> Result<ObservedContainer, HttpError> {
     let pod = &snapshot.pod;
     if pod.find_container(container).is_none() {
         let message = format!("container {container} is not valid for pod {}", pod.name());
-        return Err(Refusal(StatusCode::NOT_FOUND, message));
+        return Err(HttpError(StatusCode::NOT_FOUND, message));
     }
-    let refuse = |what: String| Refusal(StatusCode::BAD_REQUEST, what);
-    let id = instance(pod, container, previous).map_err(refuse)?;
+    let bad_request = |message: String| HttpError(StatusCode::BAD_REQUEST, message);
+    let id = instance(pod, container, previous).map_err(bad_request)?;
     let all = &snapshot.observed.containers;
-    // Ids in a status begin with the runtime's name.
+    // Container IDs in the status are prefixed with the runtime name.
     let found = all.iter().find(|known| id.ends_with(&known.id));
-    found.cloned().ok_or_else(|| refuse(format!("unable to retrieve container logs for {id}")))
+    found.cloned().ok_or_else(|| bad_request(format!("unable to retrieve container logs for {id}")))
 }
 
-/// Which one that is, by its pod's status: the present one, or the last while the next one waits to start.
+/// Picks the container ID from the Pod status: the current instance, or the last one while a restart is pending.
 fn instance(pod: &Pod, container: &str, previous: bool) -> Result<String, String> {
-    let place = format!("container \"{container}\" in pod \"{}\"", pod.name());
+    let subject = format!("container \"{container}\" in pod \"{}\"", pod.name());
     let lists = pod.status.iter().flat_map(|status| {
         [&status.container_statuses, &status.init_container_statuses, &status.ephemeral_container_statuses]
     });
     let status = lists.flatten().flatten().find(|status| status.name == container);
-    let status = status.ok_or_else(|| format!("{place} is not available"))?;
+    let status = status.ok_or_else(|| format!("{subject} is not available"))?;
     let state = status.state.clone().unwrap_or_default();
     let id = |end: ContainerStateTerminated| end.container_id.filter(|id| !id.is_empty());
     let last = status.last_state.clone().and_then(|last| last.terminated);
     if previous {
-        return last.and_then(id).ok_or_else(|| format!("previous terminated {place} not found"));
+        return last.and_then(id).ok_or_else(|| format!("previous terminated {subject} not found"));
     }
     let present = if state.running.is_some() { status.container_id.clone() } else { state.terminated.and_then(id) };
     if let Some(id) = present.or_else(|| last.and_then(id)) {
@@ -202,10 +202,10 @@ fn instance(pod: &Pod, container: &str, previous: bool) -> Result<String, String
     }
     let reason = state.waiting.and_then(|waiting| waiting.reason).unwrap_or_default();
     Err(match reason.as_str() {
-        "" => format!("{place} is waiting to start - no logs yet"),
-        "ErrImagePull" => format!("{place} is waiting to start: image can't be pulled"),
-        "ImagePullBackOff" => format!("{place} is waiting to start: trying and failing to pull image"),
-        reason => format!("{place} is waiting to start: {reason}"),
+        "" => format!("{subject} is waiting to start - no logs yet"),
+        "ErrImagePull" => format!("{subject} is waiting to start: image can't be pulled"),
+        "ImagePullBackOff" => format!("{subject} is waiting to start: trying and failing to pull image"),
+        reason => format!("{subject} is waiting to start: {reason}"),
     })
 }
 
@@ -252,26 +252,29 @@ mod tests {
     }
 
     #[test]
-    fn while_a_container_waits_after_a_crash_its_last_instance_is_the_present_and_the_previous_one() {
-        let told = |status: serde_json::Value, previous: bool| {
+    fn crash_looping_container_serves_last_instance_as_current_and_previous() {
+        let resolve = |status: serde_json::Value, previous: bool| {
             let status = json!({"containerStatuses": [status]});
             let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c"}]}, "status": status});
-            instance(&serde_json::from_value(pod).expect("a pod"), "c", previous).unwrap_or_else(|why| why)
+            instance(&serde_json::from_value(pod).expect("a pod"), "c", previous).unwrap_or_else(|cause| cause)
         };
         let last = json!({"terminated": {"exitCode": 1, "containerID": "x://1"}});
         let crashed = json!({"name": "c", "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": last});
-        assert_eq!([false, true].map(|previous| told(crashed.clone(), previous)), ["x://1", "x://1"]);
+        assert_eq!([false, true].map(|previous| resolve(crashed.clone(), previous)), ["x://1", "x://1"]);
         let runs = json!({"name": "c", "containerID": "x://2", "state": {"running": {}}, "lastState": last});
-        assert_eq!([false, true].map(|previous| told(runs.clone(), previous)), ["x://2", "x://1"]);
+        assert_eq!([false, true].map(|previous| resolve(runs.clone(), previous)), ["x://2", "x://1"]);
         let waits = |reason: &str| json!({"name": "c", "state": {"waiting": {"reason": reason}}});
-        let place = "container \"c\" in pod \"p\"";
-        assert_eq!(told(waits("ErrImagePull"), false), format!("{place} is waiting to start: image can't be pulled"));
-        assert_eq!(told(waits("PodInitializing"), false), format!("{place} is waiting to start: PodInitializing"));
-        assert_eq!(told(waits(""), true), format!("previous terminated {place} not found"));
+        let subject = "container \"c\" in pod \"p\"";
+        assert_eq!(
+            resolve(waits("ErrImagePull"), false),
+            format!("{subject} is waiting to start: image can't be pulled")
+        );
+        assert_eq!(resolve(waits("PodInitializing"), false), format!("{subject} is waiting to start: PodInitializing"));
+        assert_eq!(resolve(waits(""), true), format!("previous terminated {subject} not found"));
     }
 
     #[test]
-    fn log_options_are_read_and_nonsense_is_refused() {
+    fn log_options_are_parsed_and_validated() {
         let query = [("follow", "true"), ("tailLines", "5"), ("sinceSeconds", "60"), ("previous", "true")];
         let (options, previous) = parse(&query).expect("options");
         assert!(options.follow && previous);

@@ -1,7 +1,7 @@
-//! The kubelet's HTTPS API: what the API server asks for logs and streams, and operators for figures.
+//! The kubelet's HTTPS API: logs and streams for the API server, and stats and metrics for monitoring.
 //!
-//! Administrators and the API server's own client show certificates of the cluster's authority, and are let in; all others may
-//! what the cluster's roles say ([`access`]). Other nodes may [`connect`] to pods.
+//! Administrators and the API server are admitted by client certificates from the cluster CA. All other callers are
+//! subject to RBAC ([`access`]). Other nodes may [`connect`] to Pods.
 
 mod access;
 mod connect;
@@ -36,16 +36,16 @@ pub use tls::{ServingCertificate, TlsError, acceptor};
 
 use crate::config::DialPod;
 
-/// A handshake that takes longer is given up.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// How many pods another node may speak to at once over one connection, and how much each may hold that is not read yet:
-/// one that reads nothing must not keep the others waiting.
+/// The TLS handshake timeout.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum concurrent HTTP/2 streams per connection, and the flow-control window of each. The connection window is
+/// their product, so that a stalled stream cannot block the others.
 const STREAMS_MAX: u32 = 4096;
 const STREAM_BYTES: u32 = 256 << 10;
-/// A node that does not answer for so long is gone, and the connections to pods that it had end.
-const SILENCE_MAX: Duration = Duration::from_secs(10);
+/// The keep-alive timeout after which a peer's connection and its tunnels are closed.
+const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Serves for ever.
+/// Serves the API until the task is cancelled.
 pub async fn serve(listener: TcpListener, acceptor: TlsAcceptor, api: Arc<Api>) {
     let dial_pod = api.context.config.dial_pod.clone();
     let router = handlers::router(api);
@@ -53,7 +53,7 @@ pub async fn serve(listener: TcpListener, acceptor: TlsAcceptor, api: Arc<Api>) 
         let (acceptor, router, dial_pod) = (acceptor.clone(), router.clone(), dial_pod.clone());
         tokio::spawn(async move {
             if let Err(error) = connection(stream, acceptor, router, dial_pod).await {
-                tracing::debug!(%error, %peer, "a connection failed");
+                tracing::debug!(%error, %peer, "kubelet API connection failed");
             }
         });
     })
@@ -68,9 +68,9 @@ async fn connection(
     router: Router,
     dial_pod: DialPod,
 ) -> Result<(), BoxError> {
-    // A log line is worth sending at once.
+    // Send log lines without delay.
     stream.set_nodelay(true)?;
-    let stream = tokio::time::timeout(HANDSHAKE_MAX, acceptor.accept(stream)).await??;
+    let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let caller = tls::caller(&stream);
     let router = TowerToHyperService::new(router.layer(axum::Extension(caller.clone())));
     let service = service_fn(move |request: Request<Incoming>| {
@@ -87,7 +87,7 @@ async fn connection(
         .max_concurrent_streams(STREAMS_MAX)
         .initial_stream_window_size(STREAM_BYTES)
         .initial_connection_window_size(STREAMS_MAX * STREAM_BYTES)
-        .keep_alive_interval(SILENCE_MAX / 2)
-        .keep_alive_timeout(SILENCE_MAX / 2);
+        .keep_alive_interval(KEEP_ALIVE_TIMEOUT / 2)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT / 2);
     server.serve_connection_with_upgrades(TokioIo::new(stream), service).await
 }

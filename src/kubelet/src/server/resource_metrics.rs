@@ -1,34 +1,34 @@
-//! `/metrics/resource` and `/metrics/cadvisor`: what pods and the node use, for Prometheus and metrics-server, under the names
-//! that Kubernetes' kubelet gives it.
+//! `/metrics/resource` and `/metrics/cadvisor`: resource usage for Prometheus and metrics-server, under the upstream
+//! metric names.
 
 use std::fmt::Write;
 
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// How Kubernetes marks what will keep its name.
+/// The stability marker in upstream help texts.
 const STABLE: &str = "[STABLE]";
 
-/// What [`super::stats::summary`] says, in Prometheus' text format.
+/// Renders [`super::stats::summary`] as `/metrics/resource`.
 pub(super) fn render(summary: &Value, now: Timestamp) -> String {
-    let mut text = Text { out: String::new(), now_ms: now.as_millisecond() };
+    let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
     let (mut containers, mut pods) = (Vec::new(), Vec::new());
     for pod in list(&summary["pods"]) {
         let name = |field: &str| pod["podRef"][field].as_str().unwrap_or_default().to_owned();
         let labels = format!("namespace=\"{}\",pod=\"{}\"", name("namespace"), name("name"));
         for container in list(&pod["containers"]) {
-            // One that the kubelet does not know yet has no name.
+            // A container that the kubelet has not observed yet has no name.
             let Some(name) = container["name"].as_str() else { continue };
             containers.push((format!("{{container=\"{name}\",{labels}}}"), container));
         }
         pods.push((format!("{{{labels}}}"), pod));
     }
     let node = [(String::new(), &summary["node"])];
-    for (what, things) in [("container", &containers[..]), ("node", &node[..]), ("pod", &pods[..])] {
-        let help = format!("{STABLE} Cumulative cpu time consumed by the {what} in core-seconds");
-        text.family(&format!("{what}_cpu_usage_seconds_total"), "counter", &help, things, cpu_seconds);
-        let help = format!("{STABLE} Current working set of the {what} in bytes");
-        text.family(&format!("{what}_memory_working_set_bytes"), "gauge", &help, things, working_set_bytes);
+    for (scope, series) in [("container", &containers[..]), ("node", &node[..]), ("pod", &pods[..])] {
+        let help = format!("{STABLE} Cumulative cpu time consumed by the {scope} in core-seconds");
+        text.family(&format!("{scope}_cpu_usage_seconds_total"), "counter", &help, series, cpu_seconds);
+        let help = format!("{STABLE} Current working set of the {scope} in bytes");
+        text.family(&format!("{scope}_memory_working_set_bytes"), "gauge", &help, series, working_set_bytes);
     }
     let help = format!("{STABLE} Start time of the container since unix epoch in seconds");
     text.family("container_start_time_seconds", "gauge", &help, &containers, start_seconds);
@@ -37,27 +37,27 @@ pub(super) fn render(summary: &Value, now: Timestamp) -> String {
     text.out
 }
 
-/// What containers use, under the names of cAdvisor, by which dashboards know it; `image` tells the image of one by namespace, pod
-/// and name.
+/// Renders container usage under cAdvisor's metric names, which dashboards expect. `image` looks up an image by
+/// namespace, Pod and container name.
 pub(super) fn cadvisor(summary: &Value, now: Timestamp, image: impl Fn(&str, &str, &str) -> String) -> String {
-    let mut text = Text { out: String::new(), now_ms: now.as_millisecond() };
+    let mut text = Encoder { out: String::new(), now_ms: now.as_millisecond() };
     let (mut all, mut total) = (Vec::new(), Vec::new());
     for pod in list(&summary["pods"]) {
         let named = |field: &str| pod["podRef"][field].as_str().unwrap_or_default();
         let (namespace, name) = (named("namespace"), named("name"));
         for container in list(&pod["containers"]) {
-            let Some(own) = container["name"].as_str() else { continue };
-            let image = escaped(&image(namespace, name, own));
+            let Some(container_name) = container["name"].as_str() else { continue };
+            let image = escaped(&image(namespace, name, container_name));
             let rest = format!("image=\"{image}\",namespace=\"{namespace}\",pod=\"{name}\"");
-            all.push((format!("{{container=\"{own}\",{rest}}}"), container));
-            total.push((format!("{{container=\"{own}\",cpu=\"total\",{rest}}}"), container));
+            all.push((format!("{{container=\"{container_name}\",{rest}}}"), container));
+            total.push((format!("{{container=\"{container_name}\",cpu=\"total\",{rest}}}"), container));
         }
     }
     let help = "Cumulative cpu time consumed in seconds.";
     text.family("container_cpu_usage_seconds_total", "counter", help, &total, cpu_seconds);
-    text.family("container_memory_rss", "gauge", "Size of RSS in bytes.", &all, |it| memory(it, "rssBytes"));
+    text.family("container_memory_rss", "gauge", "Size of RSS in bytes.", &all, |stats| memory(stats, "rssBytes"));
     let help = "Current memory usage in bytes, including all memory regardless of when it was accessed";
-    text.family("container_memory_usage_bytes", "gauge", help, &all, |it| memory(it, "usageBytes"));
+    text.family("container_memory_usage_bytes", "gauge", help, &all, |stats| memory(stats, "usageBytes"));
     text.family(
         "container_memory_working_set_bytes",
         "gauge",
@@ -70,7 +70,7 @@ pub(super) fn cadvisor(summary: &Value, now: Timestamp, image: impl Fn(&str, &st
     text.out
 }
 
-/// A text as the value of a label.
+/// Escapes a label value.
 pub(super) fn escaped(text: &str) -> String {
     text.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n")
 }
@@ -79,42 +79,42 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().map_or(&[], Vec::as_slice)
 }
 
-struct Text {
+struct Encoder {
     out: String,
     now_ms: i64,
 }
 
-impl Text {
-    /// A metric, of all things that have it.
+impl Encoder {
+    /// Writes a metric family with one sample for each series that has a value.
     fn family(
         &mut self,
         name: &str,
         kind: &str,
         help: &str,
-        of: &[(String, &Value)],
+        series: &[(String, &Value)],
         value: fn(&Value) -> Option<String>,
     ) {
         // Writing into a String cannot fail.
         let _ = writeln!(self.out, "# HELP {name} {help}\n# TYPE {name} {kind}");
-        for (labels, thing) in of {
-            if let Some(value) = value(thing) {
+        for (labels, stats) in series {
+            if let Some(value) = value(stats) {
                 let _ = writeln!(self.out, "{name}{labels} {value} {}", self.now_ms);
             }
         }
     }
 }
 
-fn cpu_seconds(thing: &Value) -> Option<String> {
-    let nanoseconds = thing["cpu"]["usageCoreNanoSeconds"].as_u64()?;
+fn cpu_seconds(stats: &Value) -> Option<String> {
+    let nanoseconds = stats["cpu"]["usageCoreNanoSeconds"].as_u64()?;
     Some(format!("{}.{:09}", nanoseconds / 1_000_000_000, nanoseconds % 1_000_000_000))
 }
 
-fn working_set_bytes(thing: &Value) -> Option<String> {
-    memory(thing, "workingSetBytes")
+fn working_set_bytes(stats: &Value) -> Option<String> {
+    memory(stats, "workingSetBytes")
 }
 
-fn memory(thing: &Value, figure: &str) -> Option<String> {
-    thing["memory"][figure].as_u64().map(|bytes| bytes.to_string())
+fn memory(stats: &Value, field: &str) -> Option<String> {
+    stats["memory"][field].as_u64().map(|bytes| bytes.to_string())
 }
 
 fn start_seconds(container: &Value) -> Option<String> {
@@ -129,7 +129,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn figures_have_the_names_that_prometheus_knows() {
+    fn metrics_use_upstream_names() {
         let summary = json!({
             "node": {"cpu": {"usageCoreNanoSeconds": 5_000_000_001_u64}, "memory": {"workingSetBytes": 7}},
             "pods": [{
@@ -157,8 +157,8 @@ mod tests {
         );
         assert!(text.starts_with("# HELP container_cpu_usage_seconds_total [STABLE] Cumulative cpu time"), "{text}");
         let text = cadvisor(&summary, Timestamp::UNIX_EPOCH, |_, _, name| format!("\"{name}\\"));
-        let wanted =
+        let expected =
             r#"container_cpu_usage_seconds_total{container="c",cpu="total",image="\"c\\",namespace="n",pod="p"} 0.02"#;
-        assert!(text.contains(wanted), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
 }

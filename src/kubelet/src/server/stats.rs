@@ -1,4 +1,4 @@
-//! `/stats/summary`: what pods and the node use.
+//! `/stats/summary`: CPU and memory usage of the node and its Pods.
 
 use std::collections::HashMap;
 
@@ -11,20 +11,20 @@ use serde_json::{Value, json};
 use super::handlers::Api;
 use crate::{context::Context, node, pod::traits::PodExt, status::seconds};
 
-/// What processors have done, counted now and then.
+/// Periodic samples of cumulative CPU time, from which usage rates are derived.
 pub struct Usage {
     node: Mutex<Counts>,
-    /// For runtimes that do not say how fast containers use it, as containerd before 1.7; nothing until somebody asks.
+    /// Per-container samples, for runtimes that report no rate (containerd before 1.7). `None` until first needed.
     containers: Mutex<Option<HashMap<String, Counts>>>,
 }
 
 impl Usage {
-    /// Begins to count at `now`.
+    /// Takes the first node sample at `now`.
     pub fn new(now: Timestamp) -> Self {
         Self { node: Mutex::new(Counts::new(nanosecond(now), busy_ns())), containers: Mutex::default() }
     }
 
-    /// Counts for ever.
+    /// Samples periodically until the task is cancelled.
     pub async fn count(&self, context: &Context) {
         loop {
             tokio::time::sleep(COUNT_EVERY).await;
@@ -33,14 +33,14 @@ impl Usage {
                 continue;
             }
             match containers(context).await {
-                Ok(stats) => self.count_containers(&stats, nanosecond(context.config.clock.now())),
-                Err(status) => tracing::debug!(%status, "the runtime does not say what containers use"),
+                Ok(stats) => self.sample_containers(&stats, nanosecond(context.config.clock.now())),
+                Err(status) => tracing::debug!(%status, "failed to list container stats"),
             }
         }
     }
 
-    /// Those that are gone are forgotten.
-    fn count_containers(&self, stats: &[v1::ContainerStats], now: i64) {
+    /// Adds a sample for each container and drops containers that no longer exist.
+    fn sample_containers(&self, stats: &[v1::ContainerStats], now: i64) {
         let mut known = self.containers.lock();
         let mut before = known.take().unwrap_or_default();
         let counted = stats.iter().filter_map(|stats| {
@@ -52,8 +52,8 @@ impl Usage {
         *known = Some(counted.collect());
     }
 
-    /// Adds how fast a container uses processors where the runtime only says how much it has used.
-    fn complete(&self, stats: &mut v1::ContainerStats, now: i64) {
+    /// Fills in `usage_nano_cores` if the runtime reports only cumulative CPU time.
+    fn fill_cpu_rate(&self, stats: &mut v1::ContainerStats, now: i64) {
         let id = id(stats).to_owned();
         let Some(cpu) = stats.cpu.as_mut().filter(|cpu| cpu.usage_nano_cores.is_none()) else { return };
         let Some(used) = cpu.usage_core_nano_seconds else { return };
@@ -70,32 +70,32 @@ fn id(stats: &v1::ContainerStats) -> &str {
 async fn containers(context: &Context) -> Result<Vec<v1::ContainerStats>, tonic::Status> {
     let request = v1::ListContainerStatsRequest { filter: None };
     let mut stats = context.cri.runtime.clone().list_container_stats(request).await?.into_inner().stats;
-    // Of those that have ended containerd tells the name.
+    // containerd also lists exited containers, without usage.
     stats.retain(|stats| stats.cpu.is_some());
     Ok(stats)
 }
 
-fn nanosecond(moment: Timestamp) -> i64 {
-    i64::try_from(moment.as_nanosecond()).unwrap_or(i64::MAX)
+fn nanosecond(time: Timestamp) -> i64 {
+    i64::try_from(time.as_nanosecond()).unwrap_or(i64::MAX)
 }
 
-/// What pods and the node use, as a kubelet tells it.
+/// Builds the upstream Summary API response.
 pub(super) async fn summary(api: &Api) -> Result<Value, tonic::Status> {
     let context = &api.context;
-    let told = containers(context).await?;
+    let all_stats = containers(context).await?;
     let now = context.config.clock.now();
     let mut by_pod: HashMap<String, Vec<v1::ContainerStats>> = HashMap::new();
-    for mut stats in told {
-        api.usage.complete(&mut stats, nanosecond(now));
+    for mut stats in all_stats {
+        api.usage.fill_cpu_rate(&mut stats, nanosecond(now));
         let uid = stats.attributes.as_ref().and_then(|attributes| attributes.labels.get(labels::POD_UID)).cloned();
         by_pod.entry(uid.unwrap_or_default()).or_default().push(stats);
     }
-    let mut shown = Vec::new();
+    let mut rendered = Vec::new();
     for snapshot in api.pods.all() {
         let pod = &snapshot.pod;
         let containers = by_pod.remove(pod.uid()).unwrap_or_default();
         let start = pod.status.as_ref().and_then(|status| status.start_time.clone());
-        shown.push(json!({
+        rendered.push(json!({
             "podRef": {"name": pod.name(), "namespace": pod.namespace(), "uid": pod.uid()},
             "startTime": start,
             "cpu": sum(now, &containers, cpu),
@@ -105,24 +105,24 @@ pub(super) async fn summary(api: &Api) -> Result<Value, tonic::Status> {
                 json!({
                     "name": record.map(|record| record.name.clone()),
                     "startTime": record.and_then(|record| seconds(record.started_at)),
-                    "cpu": dated(now, cpu(stats)),
-                    "memory": dated(now, memory(stats)),
+                    "cpu": with_time(now, cpu(stats)),
+                    "memory": with_time(now, memory(stats)),
                 })
             }).collect::<Vec<_>>(),
         }));
     }
-    Ok(json!({"node": node(api, now), "pods": shown}))
+    Ok(json!({"node": node(api, now), "pods": rendered}))
 }
 
-type Figures = Vec<(&'static str, u64)>;
+type Fields = Vec<(&'static str, u64)>;
 
-fn cpu(stats: &v1::ContainerStats) -> Figures {
+fn cpu(stats: &v1::ContainerStats) -> Fields {
     let cpu = stats.cpu.unwrap_or_default();
-    let figures = [("usageNanoCores", cpu.usage_nano_cores), ("usageCoreNanoSeconds", cpu.usage_core_nano_seconds)];
-    present(figures)
+    let fields = [("usageNanoCores", cpu.usage_nano_cores), ("usageCoreNanoSeconds", cpu.usage_core_nano_seconds)];
+    present(fields)
 }
 
-fn memory(stats: &v1::ContainerStats) -> Figures {
+fn memory(stats: &v1::ContainerStats) -> Fields {
     let memory = stats.memory.unwrap_or_default();
     present([
         ("usageBytes", memory.usage_bytes),
@@ -131,27 +131,27 @@ fn memory(stats: &v1::ContainerStats) -> Figures {
     ])
 }
 
-fn present<const N: usize>(figures: [(&'static str, Option<v1::UInt64Value>); N]) -> Figures {
-    figures.into_iter().filter_map(|(name, value)| Some((name, value?.value))).collect()
+fn present<const N: usize>(fields: [(&'static str, Option<v1::UInt64Value>); N]) -> Fields {
+    fields.into_iter().filter_map(|(name, value)| Some((name, value?.value))).collect()
 }
 
-fn dated(now: Timestamp, figures: Figures) -> Value {
-    let mut shown = json!({"time": now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()});
-    for (name, value) in figures {
-        shown[name] = json!(value);
+fn with_time(now: Timestamp, fields: Fields) -> Value {
+    let mut rendered = json!({"time": now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()});
+    for (name, value) in fields {
+        rendered[name] = json!(value);
     }
-    shown
+    rendered
 }
 
-fn sum(now: Timestamp, containers: &[v1::ContainerStats], of: fn(&v1::ContainerStats) -> Figures) -> Value {
-    let mut total: Figures = Vec::new();
+fn sum(now: Timestamp, containers: &[v1::ContainerStats], of: fn(&v1::ContainerStats) -> Fields) -> Value {
+    let mut total: Fields = Vec::new();
     for (name, value) in containers.iter().flat_map(of) {
         match total.iter_mut().find(|(known, _)| *known == name) {
             Some((_, sum)) => *sum += value,
             None => total.push((name, value)),
         }
     }
-    dated(now, total)
+    with_time(now, total)
 }
 
 fn node(api: &Api, now: Timestamp) -> Value {
@@ -165,17 +165,17 @@ fn node(api: &Api, now: Timestamp) -> Value {
     let memory = vec![("availableBytes", available), ("usageBytes", used), ("workingSetBytes", used)];
     json!({
         "nodeName": api.context.config.node_name,
-        "cpu": dated(now, cpu),
-        "memory": dated(now, memory),
+        "cpu": with_time(now, cpu),
+        "memory": with_time(now, memory),
     })
 }
 
-/// For how long the node's processors have been busy since it was started, all together.
+/// Returns the total busy time of all CPUs since boot, in nanoseconds.
 fn busy_ns() -> u64 {
     let stat = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-    // Jiffies of 10 ms: user, nice, system, and so on; the fourth and fifth are idle, and the last two are in the first two.
+    // The fields are in 10 ms jiffies. Skip idle and iowait, and the guest times, which user and nice already include.
     let jiffies = stat.lines().next().unwrap_or_default().split_whitespace().skip(1).enumerate();
-    let busy = jiffies.filter(|(place, _)| ![3, 4, 8, 9].contains(place));
+    let busy = jiffies.filter(|(index, _)| ![3, 4, 8, 9].contains(index));
     busy.filter_map(|(_, text)| text.parse::<u64>().ok()).sum::<u64>().saturating_mul(10_000_000)
 }
 
@@ -193,20 +193,20 @@ mod tests {
     }
 
     #[test]
-    fn how_fast_a_container_uses_processors_is_found_out_where_the_runtime_only_counts() {
+    fn cpu_rate_is_derived_from_cumulative_usage() {
         const SECOND: i64 = 1_000_000_000;
         let usage = Usage::new(Timestamp::UNIX_EPOCH);
         let rate = |nanoseconds, at| {
             let mut stats = used("c", nanoseconds);
-            usage.complete(&mut stats, at);
+            usage.fill_cpu_rate(&mut stats, at);
             stats.cpu.and_then(|cpu| cpu.usage_nano_cores).map(|rate| rate.value)
         };
-        assert_eq!(rate(5, 0), None, "nobody has counted yet");
+        assert_eq!(rate(5, 0), None, "no earlier sample");
         assert_eq!(rate(25, 2 * SECOND), Some(10));
-        usage.count_containers(&[used("c", 105)], 10 * SECOND);
-        usage.count_containers(&[used("c", 105)], 20 * SECOND);
+        usage.sample_containers(&[used("c", 105)], 10 * SECOND);
+        usage.sample_containers(&[used("c", 105)], 20 * SECOND);
         assert_eq!(rate(115, 21 * SECOND), Some(0), "10 in 11 seconds");
-        usage.count_containers(&[], 30 * SECOND);
-        assert_eq!(rate(200, 31 * SECOND), None, "it is gone, and another");
+        usage.sample_containers(&[], 30 * SECOND);
+        assert_eq!(rate(200, 31 * SECOND), None, "the samples of a removed container are dropped");
     }
 }

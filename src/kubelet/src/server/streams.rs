@@ -1,4 +1,4 @@
-//! Streams: a client is connected with a command, a container or a port, by the runtime.
+//! Exec, attach and port-forward, proxied to the runtime's streaming server.
 
 use std::sync::Arc;
 
@@ -15,22 +15,22 @@ use cri::{
 
 use super::Api;
 use crate::{
-    pod::{observed::Phase, traits::PodExt},
+    pod::{observed_pod::Phase, traits::PodExt},
     rpc_error,
 };
 
 type Options = Query<Vec<(String, String)>>;
 
-/// Why there is no stream.
-struct Refusal(StatusCode, String);
+/// An error response to a streaming request.
+struct HttpError(StatusCode, String);
 
-impl IntoResponse for Refusal {
+impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         (self.0, self.1).into_response()
     }
 }
 
-impl From<tonic::Status> for Refusal {
+impl From<tonic::Status> for HttpError {
     fn from(status: tonic::Status) -> Self {
         let code = match status.code() {
             tonic::Code::NotFound => StatusCode::NOT_FOUND,
@@ -44,80 +44,86 @@ impl From<tonic::Status> for Refusal {
 /// Runs a command in a container.
 pub(super) async fn exec(
     State(api): State<Arc<Api>>,
-    Path(place): Path<(String, String, String)>,
+    Path(path): Path<(String, String, String)>,
     Query(options): Options,
     request: Request,
 ) -> Response {
-    let asked = async {
-        let wanted = wanted(&options)?;
-        let (container_id, _) = running(&api, &place)?;
-        let Wanted { stdin, stdout, stderr, tty } = wanted;
+    let prepare = async {
+        let streams = stream_options(&options)?;
+        let (container_id, _) = running_container(&api, &path)?;
+        let Wanted { stdin, stdout, stderr, tty } = streams;
         let cmd = all(&options, "command").map(str::to_owned).collect();
-        let asked = v1::ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
-        Ok::<_, Refusal>((api.context.cri.runtime.clone().exec(asked).await?.into_inner().url, wanted))
+        let cri_request = v1::ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
+        Ok::<_, HttpError>((api.context.cri.runtime.clone().exec(cri_request).await?.into_inner().url, streams))
     };
-    match asked.await {
-        Ok((url, wanted)) => pass_command(request, &url, wanted).await.map(Body::from),
-        Err(refusal) => refusal.into_response(),
+    match prepare.await {
+        Ok((url, streams)) => pass_command(request, &url, streams).await.map(Body::from),
+        Err(error) => error.into_response(),
     }
 }
 
-/// Speaks with a container's own program.
+/// Attaches to a container's main process.
 pub(super) async fn attach(
     State(api): State<Arc<Api>>,
-    Path(place): Path<(String, String, String)>,
+    Path(path): Path<(String, String, String)>,
     Query(options): Options,
     request: Request,
 ) -> Response {
-    let asked = async {
-        let wanted = wanted(&options)?;
-        // Whether there is a terminal was decided when the container was made.
-        let (container_id, tty) = running(&api, &place)?;
-        let wanted = Wanted { tty, stderr: wanted.stderr && !tty, ..wanted };
-        let Wanted { stdin, stdout, stderr, .. } = wanted;
-        let asked = v1::AttachRequest { container_id, stdin, tty, stdout, stderr };
-        Ok::<_, Refusal>((api.context.cri.runtime.clone().attach(asked).await?.into_inner().url, wanted))
+    let prepare = async {
+        let streams = stream_options(&options)?;
+        // The container spec, not the request, determines whether there is a TTY.
+        let (container_id, tty) = running_container(&api, &path)?;
+        let streams = Wanted { tty, stderr: streams.stderr && !tty, ..streams };
+        let Wanted { stdin, stdout, stderr, .. } = streams;
+        let cri_request = v1::AttachRequest { container_id, stdin, tty, stdout, stderr };
+        Ok::<_, HttpError>((api.context.cri.runtime.clone().attach(cri_request).await?.into_inner().url, streams))
     };
-    match asked.await {
-        Ok((url, wanted)) => pass_command(request, &url, wanted).await.map(Body::from),
-        Err(refusal) => refusal.into_response(),
+    match prepare.await {
+        Ok((url, streams)) => pass_command(request, &url, streams).await.map(Body::from),
+        Err(error) => error.into_response(),
     }
 }
 
-/// Connects to ports of a pod.
+/// Forwards connections to a Pod's ports.
 pub(super) async fn port_forward(
     State(api): State<Arc<Api>>,
     Path((namespace, pod)): Path<(String, String)>,
     Query(options): Options,
     request: Request,
 ) -> Response {
-    let asked = async {
+    let prepare = async {
         let port = all(&options, "port").map(port).collect::<Result<_, _>>()?;
-        let snapshot = api.pods.find(&namespace, &pod).ok_or_else(no_pod)?.borrow().clone();
+        let snapshot = api.pods.find(&namespace, &pod).ok_or_else(pod_not_found)?.borrow().clone();
         let sandbox = snapshot.observed.sandbox().filter(|sandbox| sandbox.ready).ok_or_else(|| {
-            Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to find sandbox for pod \"{pod}_{namespace}\""))
+            HttpError(
+                StatusCode::INTERNAL_SERVER_ERROR,
+                format!("failed to find sandbox for pod \"{pod}_{namespace}\""),
+            )
         })?;
-        let asked = v1::PortForwardRequest { pod_sandbox_id: sandbox.id.clone(), port };
-        Ok::<_, Refusal>(api.context.cri.runtime.clone().port_forward(asked).await?.into_inner().url)
+        let cri_request = v1::PortForwardRequest { pod_sandbox_id: sandbox.id.clone(), port };
+        Ok::<_, HttpError>(api.context.cri.runtime.clone().port_forward(cri_request).await?.into_inner().url)
     };
-    match asked.await {
+    match prepare.await {
         Ok(url) => pass_port_forward(request, &url).await.map(Body::from),
-        Err(refusal) => refusal.into_response(),
+        Err(error) => error.into_response(),
     }
 }
 
-fn no_pod() -> Refusal {
-    Refusal(StatusCode::NOT_FOUND, "pod does not exist".to_owned())
+fn pod_not_found() -> HttpError {
+    HttpError(StatusCode::NOT_FOUND, "pod does not exist".to_owned())
 }
 
-/// The container that runs, as the runtime calls it, and whether it has a terminal.
-fn running(api: &Api, (namespace, pod, container): &(String, String, String)) -> Result<(String, bool), Refusal> {
-    let snapshot = api.pods.find(namespace, pod).ok_or_else(no_pod)?.borrow().clone();
-    let specified = snapshot.pod.find_container(container);
-    let runs = snapshot.observed.current(container).filter(|container| container.phase == Phase::Running);
-    match (specified, runs) {
-        (Some((specified, _)), Some(runs)) => Ok((runs.id.clone(), specified.tty == Some(true))),
-        _ => Err(Refusal(StatusCode::INTERNAL_SERVER_ERROR, format!("container not found (\"{container}\")"))),
+/// Returns the ID of a running container and whether it has a TTY.
+fn running_container(
+    api: &Api,
+    (namespace, pod, container): &(String, String, String),
+) -> Result<(String, bool), HttpError> {
+    let snapshot = api.pods.find(namespace, pod).ok_or_else(pod_not_found)?.borrow().clone();
+    let spec = snapshot.pod.find_container(container);
+    let instance = snapshot.observed.current(container).filter(|container| container.phase == Phase::Running);
+    match (spec, instance) {
+        (Some((spec, _)), Some(instance)) => Ok((instance.id.clone(), spec.tty == Some(true))),
+        _ => Err(HttpError(StatusCode::INTERNAL_SERVER_ERROR, format!("container not found (\"{container}\")"))),
     }
 }
 
@@ -125,20 +131,20 @@ fn all<'o>(options: &'o [(String, String)], name: &'o str) -> impl Iterator<Item
     options.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
 }
 
-fn wanted(options: &[(String, String)]) -> Result<Wanted, Refusal> {
+fn stream_options(options: &[(String, String)]) -> Result<Wanted, HttpError> {
     let flag = |name| all(options, name).next() == Some("1");
     let tty = flag("tty");
-    // What a terminal shows has one source.
-    let wanted = Wanted { stdin: flag("input"), stdout: flag("output"), stderr: flag("error") && !tty, tty };
-    if wanted.stdin || wanted.stdout || wanted.stderr {
-        return Ok(wanted);
+    // A TTY merges stderr into stdout.
+    let streams = Wanted { stdin: flag("input"), stdout: flag("output"), stderr: flag("error") && !tty, tty };
+    if streams.stdin || streams.stdout || streams.stderr {
+        return Ok(streams);
     }
-    Err(Refusal(StatusCode::BAD_REQUEST, "you must specify at least 1 of stdin, stdout, stderr".to_owned()))
+    Err(HttpError(StatusCode::BAD_REQUEST, "you must specify at least 1 of stdin, stdout, stderr".to_owned()))
 }
 
-fn port(text: &str) -> Result<i32, Refusal> {
+fn port(text: &str) -> Result<i32, HttpError> {
     let number = text.parse::<u16>().ok().filter(|number| *number > 0);
-    number.map(i32::from).ok_or_else(|| Refusal(StatusCode::BAD_REQUEST, format!("port {text:?} must be 1 to 65535")))
+    number.map(i32::from).ok_or_else(|| HttpError(StatusCode::BAD_REQUEST, format!("port {text:?} must be 1 to 65535")))
 }
 
 #[cfg(test)]
@@ -146,14 +152,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_wants_at_least_one_stream_and_a_terminal_has_no_errors_of_its_own() {
-        let wanted = |names: &[&str]| {
+    fn at_least_one_stream_is_required_and_tty_disables_stderr() {
+        let streams = |names: &[&str]| {
             let options: Vec<_> = names.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect();
-            wanted(&options).map_err(|Refusal(code, _)| code)
+            stream_options(&options).map_err(|HttpError(code, _)| code)
         };
         let both = Wanted { stdin: true, stdout: true, stderr: false, tty: true };
-        assert_eq!(wanted(&["input", "output", "error", "tty"]), Ok(both));
-        assert_eq!(wanted(&["tty", "error"]), Err(StatusCode::BAD_REQUEST));
-        assert_eq!(wanted(&[]), Err(StatusCode::BAD_REQUEST));
+        assert_eq!(streams(&["input", "output", "error", "tty"]), Ok(both));
+        assert_eq!(streams(&["tty", "error"]), Err(StatusCode::BAD_REQUEST));
+        assert_eq!(streams(&[]), Err(StatusCode::BAD_REQUEST));
     }
 }

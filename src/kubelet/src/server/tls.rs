@@ -1,4 +1,4 @@
-//! Who may connect.
+//! TLS for the kubelet API, and client identification by certificate.
 
 use std::sync::Arc;
 
@@ -16,33 +16,33 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::config::TlsFiles;
 
-/// Why the server has no TLS.
+/// An invalid TLS configuration.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file is not PEM.
-    #[error("read {what} of the kubelet: {source}")]
+    /// A certificate or key is not valid PEM.
+    #[error("failed to parse the kubelet's {what}: {source}")]
     Pem {
-        /// Which file.
+        /// The item that failed to parse.
         what: &'static str,
-        /// What is wrong.
+        /// The parse error.
         source: std::io::Error,
     },
-    /// There is no key.
-    #[error("the kubelet's key file holds no key")]
+    /// The PEM data contains no private key.
+    #[error("the kubelet's key file contains no private key")]
     NoKey,
-    /// Certificates or keys do not fit.
-    #[error("the kubelet's certificates cannot be used: {0}")]
+    /// rustls rejected the certificate or key.
+    #[error("failed to load the kubelet's certificates: {0}")]
     Rustls(#[from] rustls::Error),
-    /// The authority cannot be used.
-    #[error("the kubelet's client authority cannot be used: {0}")]
-    Authority(#[from] VerifierBuilderError),
+    /// The client CA is unusable.
+    #[error("failed to load the kubelet's client CA: {0}")]
+    ClientCa(#[from] VerifierBuilderError),
 }
 
-/// Accepts connections whose client has a certificate of the cluster's authority; others may ask only whether the
-/// kubelet is healthy.
+/// Builds an acceptor that verifies client certificates against the cluster CA. Clients without one may connect, but
+/// need a bearer token for anything except health checks.
 pub fn acceptor(files: &TlsFiles) -> Result<TlsAcceptor, TlsError> {
     let mut roots = RootCertStore::empty();
-    for certificate in certificates("the client authority", &files.client_ca)? {
+    for certificate in certificates("client CA", &files.client_ca)? {
         roots.add(certificate)?;
     }
     let provider = Arc::new(ring::default_provider());
@@ -61,22 +61,21 @@ fn certificates(what: &'static str, bytes: &[u8]) -> Result<Vec<CertificateDer<'
     rustls_pemfile::certs(&mut &*bytes).collect::<Result<_, _>>().map_err(|source| TlsError::Pem { what, source })
 }
 
-/// What a kubelet serves with. Until there is something, connections are refused; a new one counts from the next
-/// connection on.
+/// The kubelet's serving certificate. Handshakes fail until one is set, and a new one applies to new connections.
 #[derive(Debug, Default)]
 pub struct ServingCertificate(ArcSwapOption<CertifiedKey>);
 
 impl ServingCertificate {
-    /// Serves with a certificate (and its chain) and its key from now on, both PEM.
+    /// Sets the certificate chain and private key, both in PEM.
     ///
     /// # Errors
-    /// When they cannot be used; what was there before stays.
+    /// Fails if they are invalid. The previous certificate then stays in use.
     pub fn set(&self, certificate: &[u8], key: &[u8]) -> Result<(), TlsError> {
-        let pem = |source| TlsError::Pem { what: "the key", source };
+        let pem = |source| TlsError::Pem { what: "private key", source };
         let key: PrivateKeyDer<'static> =
             rustls_pemfile::private_key(&mut &*key).map_err(pem)?.ok_or(TlsError::NoKey)?;
         let certified =
-            CertifiedKey::from_der(certificates("the certificate", certificate)?, key, &ring::default_provider())?;
+            CertifiedKey::from_der(certificates("serving certificate", certificate)?, key, &ring::default_provider())?;
         self.0.store(Some(Arc::new(certified)));
         Ok(())
     }
@@ -88,22 +87,22 @@ impl ResolvesServerCert for ServingCertificate {
     }
 }
 
-/// Who is at the other end.
+/// The identity in a client certificate.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Caller {
-    /// The user's name: the certificate's common name; empty without a certificate.
+    /// The user name, from the common name. Empty if there is no certificate.
     pub name: String,
-    /// The user's groups: the certificate's organisations.
+    /// The groups, from the organization attributes.
     pub groups: Vec<String>,
 }
 
 impl Caller {
-    /// Administrators and the API server's own client.
+    /// Returns whether the caller is an administrator or the API server.
     pub fn is_trusted(&self) -> bool {
         self.name == "kube-apiserver-kubelet-client" || self.is_in("system:masters")
     }
 
-    /// The kubelets, and with them the agents, of the cluster's nodes.
+    /// Returns whether the caller is the kubelet or agent of a cluster node.
     pub fn is_node(&self) -> bool {
         self.name.starts_with("system:node:") && self.is_in("system:nodes")
     }
@@ -113,13 +112,13 @@ impl Caller {
     }
 }
 
-/// Who is at the other end of a connection; its certificate was verified by the handshake.
+/// Returns the identity of a connection's client, whose certificate the handshake verified.
 pub(super) fn caller(stream: &TlsStream<TcpStream>) -> Caller {
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-    certificate.and_then(|certificate| named(certificate)).unwrap_or_default()
+    certificate.and_then(|certificate| parse_identity(certificate)).unwrap_or_default()
 }
 
-fn named(certificate: &CertificateDer<'_>) -> Option<Caller> {
+fn parse_identity(certificate: &CertificateDer<'_>) -> Option<Caller> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let subject = certificate.subject();
     let text = |attribute: &x509_parser::x509::AttributeTypeAndValue<'_>| attribute.as_str().ok().map(str::to_owned);

@@ -1,4 +1,4 @@
-//! A file that says what static pod shall run. Pure.
+//! Parses and validates static Pod manifests.
 
 use std::{fmt::Display, path::Path};
 
@@ -15,53 +15,55 @@ use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-/// What names a static pod's file and its content: it is another pod when either changes.
+/// The annotation with the hash of a manifest's path and content. The hash is also the Pod's UID.
 pub const CONFIG_HASH: &str = "kubernetes.io/config.hash";
 
-/// What a file says.
+/// A parsed manifest.
 #[derive(Debug)]
 pub struct Manifest {
-    /// The pod, as it shall run on this node.
+    /// The defaulted Pod, bound to this node.
     pub pod: Pod,
-    /// Fields that nobody knows, or that are there twice.
+    /// Warnings about unknown or duplicate fields.
     pub problems: Vec<String>,
 }
 
-/// Reads the text of `file` for the node called `node`.
+/// Parses the contents of `file` into a static Pod for `node`.
 ///
 /// # Errors
-/// With what is wrong with it, in a kubelet's words.
+/// Returns the upstream kubelet's message if the manifest is invalid.
 pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Manifest, String> {
-    let value: Value = serde_yaml_ng::from_slice(text).map_err(|error| unparsed(&error))?;
+    let value: Value = serde_yaml_ng::from_slice(text).map_err(|error| parse_error(&error))?;
     let (version, kind) = (value["apiVersion"].as_str(), value["kind"].as_str());
     if (version, kind) != (Some("v1"), Some("Pod")) {
         let (version, kind) = (version.unwrap_or_default(), kind.unwrap_or_default());
-        return Err(unparsed(&format!("it has apiVersion {version:?} and kind {kind:?}, not \"v1\" and \"Pod\"")));
+        return Err(parse_error(&format!(
+            "expected apiVersion \"v1\" and kind \"Pod\", found apiVersion {version:?} and kind {kind:?}"
+        )));
     }
     let schema = builtin::of("", "v1", "Pod").expect("pods are built in");
-    let Decoded { value: mut pod, problems } = decode(&schema, value.into()).map_err(|error| unparsed(&error))?;
+    let Decoded { value: mut pod, problems } = decode(&schema, value.into()).map_err(|error| parse_error(&error))?;
     let name = pod["metadata"]["name"].as_str().filter(|name| !name.is_empty());
     let name = name.ok_or("invalid pod: name is needed for the pod")?;
     let name = format!("{name}-{node}");
     apis::set_defaults("", "v1", "Pod", &mut pod);
     apis::prepare_for_create("", "Pod", &mut pod);
-    adapt(&mut pod, &name, file, node, now);
+    apply_static_defaults(&mut pod, &name, file, node, now);
     let errors = apis::validate_create("", "Pod", &pod);
     if !errors.is_empty() {
         return Err(format!("invalid pod: {errors}"));
     }
-    if let Some(what) = apis::object_reference(&pod) {
-        return Err(format!("static pods may not reference {what}"));
+    if let Some(reference) = apis::object_reference(&pod) {
+        return Err(format!("static pods may not reference {reference}"));
     }
-    let pod = serde_json::from_value(pod).map_err(|error| unparsed(&error))?;
+    let pod = serde_json::from_value(pod).map_err(|error| parse_error(&error))?;
     Ok(Manifest { pod, problems })
 }
 
-fn unparsed(why: &dyn Display) -> String {
-    format!("couldn't parse as pod({why}), please check config file")
+fn parse_error(cause: &dyn Display) -> String {
+    format!("couldn't parse as pod({cause}), please check config file")
 }
 
-fn adapt(pod: &mut Value, name: &str, file: &Path, node: &str, now: Timestamp) {
+fn apply_static_defaults(pod: &mut Value, name: &str, file: &Path, node: &str, now: Timestamp) {
     let mut hash = Sha256::new();
     hash.update(format!("host:{node}file:{}", file.display()));
     hash.update(pod.to_string());
@@ -78,12 +80,12 @@ fn adapt(pod: &mut Value, name: &str, file: &Path, node: &str, now: Timestamp) {
     metadata["annotations"][labels::CONFIG_SEEN] = now.to_string().into();
     let spec = &mut pod["spec"];
     spec["nodeName"] = node.into();
-    // No trouble of the node drives it away.
-    let stay = json!({"operator": "Exists", "effect": "NoExecute"});
+    // Tolerate all `NoExecute` taints, so that node problems do not evict the Pod.
+    let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
     match spec["tolerations"].as_array_mut() {
-        Some(tolerations) if tolerations.contains(&stay) => {}
-        Some(tolerations) => tolerations.push(stay),
-        None => spec["tolerations"] = json!([stay]),
+        Some(tolerations) if tolerations.contains(&toleration) => {}
+        Some(tolerations) => tolerations.push(toleration),
+        None => spec["tolerations"] = json!([toleration]),
     }
     pod["status"] = json!({"phase": "Pending"});
 }
@@ -93,7 +95,7 @@ mod tests {
     use super::*;
     use crate::pod::traits::PodExt;
 
-    fn told(text: &str) -> Result<Manifest, String> {
+    fn parse(text: &str) -> Result<Manifest, String> {
         read(text.as_bytes(), Path::new("/manifests/a.yaml"), "node-1", Timestamp::UNIX_EPOCH)
     }
 
@@ -101,31 +103,32 @@ mod tests {
         "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: c, image: app:1}]}}";
 
     #[test]
-    fn a_file_becomes_a_pod_of_this_node() {
-        let Manifest { pod, problems } = told(POD).expect("it is right");
+    fn manifest_becomes_pod_bound_to_node() {
+        let Manifest { pod, problems } = parse(POD).expect("a valid manifest");
         assert_eq!((pod.name(), pod.namespace(), problems.len()), ("web-node-1", "default", 0));
         assert!(pod.is_static() && pod.is_critical());
-        let spec = pod.spec.as_ref().expect("it has one");
+        let spec = pod.spec.as_ref().expect("is set");
         assert_eq!((spec.node_name.as_deref(), spec.restart_policy.as_deref()), (Some("node-1"), Some("Always")));
-        assert_eq!(spec.tolerations.as_ref().expect("it stays")[0].effect.as_deref(), Some("NoExecute"));
-        let annotations = pod.metadata.annotations.as_ref().expect("it has some");
+        assert_eq!(spec.tolerations.as_ref().expect("tolerations")[0].effect.as_deref(), Some("NoExecute"));
+        let annotations = pod.metadata.annotations.as_ref().expect("is set");
         assert_eq!(annotations[CONFIG_HASH], pod.uid());
-        let again = told(POD).expect("it is right").pod;
-        let other = told(&POD.replace("app:1", "app:2")).expect("it is right").pod;
-        assert!(again.uid() == pod.uid() && other.uid() != pod.uid(), "another content is another pod");
+        let again = parse(POD).expect("a valid manifest").pod;
+        let other = parse(&POD.replace("app:1", "app:2")).expect("a valid manifest").pod;
+        assert!(again.uid() == pod.uid() && other.uid() != pod.uid(), "the UID changes with the content");
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_said() {
-        let wrong = |text: &str| told(text).expect_err("it is wrong");
-        assert!(wrong("a: [").starts_with("couldn't parse as pod("));
-        assert!(wrong(&POD.replace("kind: Pod", "kind: Deployment")).contains("kind \"Deployment\""));
-        assert_eq!(wrong(&POD.replace("name: web", "labels: {}")), "invalid pod: name is needed for the pod");
-        let why = wrong(&POD.replace("name: c,", "name: C_,"));
-        assert!(why.starts_with("invalid pod: spec.containers[0].name: Invalid value"), "{why}");
-        let why = wrong(&POD.replace("spec: {", "spec: {volumes: [{name: v, secret: {secretName: s}}], "));
-        assert_eq!(why, "static pods may not reference secrets");
-        let problems = told(&POD.replace("spec: {", "spec: {contaners: [], ")).expect("it can be used").problems;
+    fn invalid_manifests_are_reported() {
+        let error_of = |text: &str| parse(text).expect_err("an invalid manifest");
+        assert!(error_of("a: [").starts_with("couldn't parse as pod("));
+        assert!(error_of(&POD.replace("kind: Pod", "kind: Deployment")).contains("kind \"Deployment\""));
+        assert_eq!(error_of(&POD.replace("name: web", "labels: {}")), "invalid pod: name is needed for the pod");
+        let cause = error_of(&POD.replace("name: c,", "name: C_,"));
+        assert!(cause.starts_with("invalid pod: spec.containers[0].name: Invalid value"), "{cause}");
+        let cause = error_of(&POD.replace("spec: {", "spec: {volumes: [{name: v, secret: {secretName: s}}], "));
+        assert_eq!(cause, "static pods may not reference secrets");
+        let problems =
+            parse(&POD.replace("spec: {", "spec: {contaners: [], ")).expect("unknown fields are not fatal").problems;
         assert_eq!(problems, ["unknown field \"spec.contaners\""]);
     }
 }

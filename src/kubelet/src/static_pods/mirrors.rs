@@ -1,7 +1,7 @@
-//! Mirror pods: what the API server shows of static pods.
+//! Mirror Pods, which represent static Pods in the API server.
 //!
-//! A mirror has its pod's name and specification, and says in an annotation which pod it stands for. It is made anew when
-//! somebody deletes it, and deleted when there is no such pod (any more). Nothing here keeps a static pod from running.
+//! A mirror Pod has its static Pod's name and spec, and the static Pod's UID in an annotation. It is re-created if it
+//! is deleted, and deleted if its static Pod no longer exists. Failures here never stop a static Pod from running.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -16,38 +16,38 @@ use kube::{
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::{context::Context, pod::traits::PodExt, watching::Patience};
+use crate::{context::Context, pod::traits::PodExt, retry::RetryBackoff};
 
-/// The pod for which a mirror stands, by its uid.
+/// The annotation that holds the UID of a mirror Pod's static Pod.
 pub const CONFIG_MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// The static pods of this node and their mirrors.
+/// Reconciles the mirror Pods of this node's static Pods.
 #[derive(Default)]
 pub struct Mirrors {
     state: Mutex<State>,
     changed: Notify,
 }
 
-/// By namespace and name.
-type Named = HashMap<(String, String), Arc<Pod>>;
+/// Pods by namespace and name.
+type PodsByName = HashMap<(String, String), Arc<Pod>>;
 
 #[derive(Default)]
 struct State {
-    wanted: Named,
-    seen: Named,
-    /// Both sides have said all that they have.
+    desired: PodsByName,
+    observed: PodsByName,
+    /// Reconciliation waits until both the manifests and the mirror Pods have been listed.
     are_files_read: bool,
     is_api_listed: bool,
 }
 
 #[derive(Debug, PartialEq)]
-enum Step {
+enum Action {
     Create(Arc<Pod>),
     Delete(Arc<Pod>),
 }
 
-/// The uid of the pod for which this one stands in the API, if it is a mirror.
-pub fn mirrored(pod: &Pod) -> Option<&str> {
+/// Returns the UID of the static Pod if `pod` is a mirror Pod.
+pub fn mirrored_uid(pod: &Pod) -> Option<&str> {
     pod.metadata.annotations.as_ref()?.get(CONFIG_MIRROR).map(String::as_str)
 }
 
@@ -56,98 +56,106 @@ fn key(pod: &Pod) -> (String, String) {
 }
 
 impl State {
-    /// What makes both sides agree.
-    fn plan(&self) -> Vec<Step> {
+    /// Returns the API calls that make the mirror Pods match the static Pods.
+    fn plan(&self) -> Vec<Action> {
         if !self.are_files_read || !self.is_api_listed {
             return Vec::new();
         }
-        let stands_for = |mirror: &Pod, pod: &Pod| mirrored(mirror) == Some(pod.uid()) && !mirror.is_deleted();
-        let wrong =
-            self.seen.iter().filter(|(key, mirror)| self.wanted.get(*key).is_none_or(|pod| !stands_for(mirror, pod)));
-        let missing = self.wanted.iter().filter(|(key, _)| !self.seen.contains_key(*key));
-        let delete = wrong.map(|(_, mirror)| Step::Delete(mirror.clone()));
-        delete.chain(missing.map(|(_, pod)| Step::Create(pod.clone()))).collect()
+        let is_mirror_of = |mirror: &Pod, pod: &Pod| mirrored_uid(mirror) == Some(pod.uid()) && !mirror.is_deleted();
+        let stale = self
+            .observed
+            .iter()
+            .filter(|(key, mirror)| self.desired.get(*key).is_none_or(|pod| !is_mirror_of(mirror, pod)));
+        let missing = self.desired.iter().filter(|(key, _)| !self.observed.contains_key(*key));
+        let delete = stale.map(|(_, mirror)| Action::Delete(mirror.clone()));
+        delete.chain(missing.map(|(_, pod)| Action::Create(pod.clone()))).collect()
     }
 }
 
 impl Mirrors {
-    /// These static pods shall run. Others keep their mirrors until they are [forgotten](Self::forget).
-    pub fn want(&self, pods: &[Arc<Pod>]) {
+    /// Adds or updates static Pods. Others keep their mirror Pods until [`Self::forget`] is called.
+    pub fn add_desired(&self, pods: &[Arc<Pod>]) {
         let mut state = self.state.lock();
         state.are_files_read = true;
-        state.wanted.extend(pods.iter().map(|pod| (key(pod), pod.clone())));
+        state.desired.extend(pods.iter().map(|pod| (key(pod), pod.clone())));
         self.changed.notify_one();
     }
 
-    /// Nothing is left of the static pod.
+    /// Drops a static Pod that has been fully cleaned up.
     pub fn forget(&self, uid: &str) {
-        self.state.lock().wanted.retain(|_, pod| pod.uid() != uid);
+        self.state.lock().desired.retain(|_, pod| pod.uid() != uid);
         self.changed.notify_one();
     }
 
-    /// The API server has these mirrors and no others.
-    pub fn all_seen(&self, mirrors: impl Iterator<Item = Arc<Pod>>) {
+    /// Replaces the observed mirror Pods with a full list.
+    pub fn replace_observed(&self, mirrors: impl Iterator<Item = Arc<Pod>>) {
         let mut state = self.state.lock();
-        state.seen = mirrors.map(|mirror| (key(&mirror), mirror)).collect();
+        state.observed = mirrors.map(|mirror| (key(&mirror), mirror)).collect();
         state.is_api_listed = true;
         self.changed.notify_one();
     }
 
-    /// The API server has this mirror.
-    pub fn see(&self, mirror: Arc<Pod>) {
-        self.state.lock().seen.insert(key(&mirror), mirror);
+    /// Records a mirror Pod from a watch event.
+    pub fn observe(&self, mirror: Arc<Pod>) {
+        self.state.lock().observed.insert(key(&mirror), mirror);
         self.changed.notify_one();
     }
 
-    /// The API server had this of a mirror when it answered. What it has told since counts more.
-    pub fn answered(&self, mirror: Pod) {
+    /// Records a mirror Pod from an API response, unless the watch has delivered a newer version.
+    pub fn update_from_response(&self, mirror: Pod) {
         let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
         let mut state = self.state.lock();
-        if let Some(seen) = state.seen.get_mut(&key(&mirror))
-            && seen.uid() == mirror.uid()
-            && version(seen) < version(&mirror)
+        if let Some(observed) = state.observed.get_mut(&key(&mirror))
+            && observed.uid() == mirror.uid()
+            && version(observed) < version(&mirror)
         {
-            *seen = Arc::new(mirror);
+            *observed = Arc::new(mirror);
         }
     }
 
-    /// The API server does not have this mirror any more.
-    pub fn unsee(&self, mirror: &Pod) {
+    /// Records the deletion of a mirror Pod.
+    pub fn remove_observed(&self, mirror: &Pod) {
         let mut state = self.state.lock();
-        if state.seen.get(&key(mirror)).is_some_and(|seen| seen.uid() == mirror.uid()) {
-            state.seen.remove(&key(mirror));
+        if state.observed.get(&key(mirror)).is_some_and(|observed| observed.uid() == mirror.uid()) {
+            state.observed.remove(&key(mirror));
         }
         self.changed.notify_one();
     }
 
-    /// The mirror of a static pod, if the API server has it.
+    /// Returns the live mirror Pod of a static Pod, if it exists.
     pub fn of(&self, pod: &Pod) -> Option<Arc<Pod>> {
         let state = self.state.lock();
-        state.seen.get(&key(pod)).filter(|mirror| mirrored(mirror) == Some(pod.uid()) && !mirror.is_deleted()).cloned()
+        state
+            .observed
+            .get(&key(pod))
+            .filter(|mirror| mirrored_uid(mirror) == Some(pod.uid()) && !mirror.is_deleted())
+            .cloned()
     }
 
-    /// Keeps mirrors and pods in agreement, for ever.
-    pub async fn keep(context: Arc<Context>) {
+    /// Reconciles mirror Pods until the task is cancelled.
+    pub async fn reconcile(context: Arc<Context>) {
         let (mirrors, client) = (&context.mirrors, &context.config.client);
-        let mut patience = Patience::default();
+        let mut backoff = RetryBackoff::default();
         loop {
-            let steps = mirrors.state.lock().plan();
-            let mut pause = None;
-            for step in steps {
-                let (pod, done) = match &step {
-                    // The watch tells of it, and of its end if that comes first.
-                    Step::Create(pod) => (pod, create(client, &context, pod).await),
-                    Step::Delete(mirror) => (mirror, delete(client, mirror).await.map(|()| mirrors.unsee(mirror))),
+            let actions = mirrors.state.lock().plan();
+            let mut delay = None;
+            for action in actions {
+                let (pod, result) = match &action {
+                    // Let the watch record the new Pod, so that a quick deletion is seen in order.
+                    Action::Create(pod) => (pod, create(client, &context, pod).await),
+                    Action::Delete(mirror) => {
+                        (mirror, delete(client, mirror).await.map(|()| mirrors.remove_observed(mirror)))
+                    }
                 };
-                if let Err(error) = done {
-                    tracing::warn!(%error, pod = pod.display(), "the API server cannot be shown a static pod as it is");
-                    pause = patience.next();
+                if let Err(error) = result {
+                    tracing::warn!(%error, pod = pod.display(), "failed to reconcile mirror pod");
+                    delay = backoff.next();
                 }
             }
-            match pause {
-                Some(pause) => tokio::time::sleep(pause.max(Duration::from_millis(100))).await,
+            match delay {
+                Some(delay) => tokio::time::sleep(delay.max(Duration::from_millis(100))).await,
                 None => {
-                    patience = Patience::default();
+                    backoff = RetryBackoff::default();
                     mirrors.changed.notified().await;
                 }
             }
@@ -181,20 +189,20 @@ async fn create(client: &Client, context: &Context, pod: &Pod) -> Result<(), kub
     let api: Api<Pod> = Api::namespaced(client.clone(), pod.namespace());
     match api.create(&PostParams::default(), &mirror).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
-            tracing::info!(pod = pod.display(), "the API server has a pod of a static pod's name already");
+            tracing::info!(pod = pod.display(), "a pod with the static pod's name already exists");
             Ok(())
         }
-        done => done.map(drop),
+        result => result.map(drop),
     }
 }
 
 async fn delete(client: &Client, mirror: &Pod) -> Result<(), kube::Error> {
     let api: Api<Pod> = Api::namespaced(client.clone(), mirror.namespace());
-    let exactly = Preconditions { uid: mirror.metadata.uid.clone(), ..Preconditions::default() };
-    match api.delete(mirror.name(), &DeleteParams::default().grace_period(0).preconditions(exactly)).await {
-        // Not there, or another has the name by now, of which the watch will tell.
+    let preconditions = Preconditions { uid: mirror.metadata.uid.clone(), ..Preconditions::default() };
+    match api.delete(mirror.name(), &DeleteParams::default().grace_period(0).preconditions(preconditions)).await {
+        // The Pod is already deleted, or another Pod has its name and the watch will report it.
         Err(kube::Error::Api(status)) if matches!(status.code, 404 | 409) => Ok(()),
-        done => done.map(drop),
+        result => result.map(drop),
     }
 }
 
@@ -211,20 +219,20 @@ mod tests {
     }
 
     #[test]
-    fn a_mirror_is_there_as_long_as_its_pod() {
+    fn mirror_pod_exists_as_long_as_static_pod() {
         let mirrors = Mirrors::default();
         let plan = || mirrors.state.lock().plan();
         let (web, old) = (pod("web", None), pod("m1", Some("before")));
-        mirrors.all_seen([old.clone()].into_iter());
-        assert_eq!(plan(), [], "nobody knows yet which pods there are");
-        mirrors.want(std::slice::from_ref(&web));
-        assert_eq!(plan(), [Step::Delete(old.clone())], "it stands for another");
-        mirrors.unsee(&old);
-        assert_eq!(plan(), [Step::Create(web.clone())]);
+        mirrors.replace_observed([old.clone()].into_iter());
+        assert_eq!(plan(), [], "the manifests have not been read yet");
+        mirrors.add_desired(std::slice::from_ref(&web));
+        assert_eq!(plan(), [Action::Delete(old.clone())], "it mirrors a different static Pod");
+        mirrors.remove_observed(&old);
+        assert_eq!(plan(), [Action::Create(web.clone())]);
         let mirror = pod("m2", Some("web"));
-        mirrors.see(mirror.clone());
+        mirrors.observe(mirror.clone());
         assert_eq!((plan(), mirrors.of(&web)), (Vec::new(), Some(mirror.clone())));
         mirrors.forget("web");
-        assert_eq!(plan(), [Step::Delete(mirror)]);
+        assert_eq!(plan(), [Action::Delete(mirror)]);
     }
 }

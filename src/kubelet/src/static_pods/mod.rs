@@ -1,4 +1,4 @@
-//! Static pods: what files of this node say runs, whether there is an API server or not.
+//! Static Pods, which are defined by manifests on the node and run with or without an API server.
 //!
 //! ```text
 //!   files ── inotify ──► manifest.rs ──► pods.rs ──► pod/worker ──► mirrors.rs ──► API server
@@ -17,106 +17,106 @@ use std::{
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
-pub use mirrors::{Mirrors, mirrored};
+pub use mirrors::{Mirrors, mirrored_uid};
 
 use self::manifest::Manifest;
 use crate::{
-    context::Context, events::Severity, fs_watch::FsWatch, pod::traits::PodExt, pods::Pods, watching::Patience,
+    context::Context, events::Severity, fs_watch::FsWatch, pod::traits::PodExt, pods::Pods, retry::RetryBackoff,
 };
 
-/// Nothing that large is a pod.
+/// Maximum size of a manifest.
 const BYTES_MAX: u64 = 10 << 20;
 
-/// What is said of files, by their paths.
-type Complaints = HashMap<PathBuf, String>;
+/// Error and warning messages by manifest path.
+type ManifestErrors = HashMap<PathBuf, String>;
 
-/// Has the pods run that the files of the folder `path` say, or the file of that name, for ever.
+/// Watches `path`, a directory of manifests or a single one, and runs its Pods until the task is cancelled.
 pub async fn follow(path: PathBuf, context: Arc<Context>, files: FsWatch, pods: Pods) {
-    let mut told = Complaints::new();
-    let mut patience = Patience::default();
-    // Kept until there is the next: what changes in between is not missed.
+    let mut reported = ManifestErrors::new();
+    let mut backoff = RetryBackoff::default();
+    // Keep the old watch until the new one exists, so that no change is missed in between.
     let mut watch;
     loop {
-        // The folder may not be there yet.
-        let folder = path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"));
-        watch = files.watch_entries(folder);
+        // The directory may not exist yet, so watch its nearest existing ancestor.
+        let dir = path.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
+        watch = files.watch_entries(dir);
         let (from, node, now) = (path.clone(), context.config.node_name.clone(), context.config.clock.now());
         let reading = tokio::task::spawn_blocking(move || read_all(&from, &node, now));
-        let Ok((found, complaints)) = reading.await else { return };
-        for (file, message) in complaints.iter().filter(|(file, message)| told.get(*file) != Some(*message)) {
+        let Ok((found, errors)) = reading.await else { return };
+        for (file, message) in errors.iter().filter(|(file, message)| reported.get(*file) != Some(*message)) {
             let file = file.display();
-            tracing::error!(%file, message, "a static pod's file is not right");
+            tracing::error!(%file, message, "invalid static pod manifest");
             let message = format!("Could not process manifest file {file}: {message}");
             context.recorder.node(None, Severity::Warning, "InvalidStaticPod", message);
         }
-        told = complaints;
+        reported = errors;
         let is_known = found.is_some();
         if let Some(found) = found {
-            pods.all_from_files(found);
+            pods.replace_static_pods(found);
         }
         match &watch {
             Ok(watch) if is_known => {
-                patience = Patience::default();
+                backoff = RetryBackoff::default();
                 watch.changed().await;
             }
-            Ok(_) => tokio::time::sleep(patience.next().unwrap_or_default()).await,
+            Ok(_) => tokio::time::sleep(backoff.next().unwrap_or_default()).await,
             Err(error) => {
-                tracing::error!(%error, folder = %folder.display(), "the folder of static pods cannot be watched");
-                tokio::time::sleep(patience.next().unwrap_or_default()).await;
+                tracing::error!(%error, dir = %dir.display(), "failed to watch static pod directory");
+                tokio::time::sleep(backoff.next().unwrap_or_default()).await;
             }
         }
     }
 }
 
-/// The pods of all files, and what is wrong with others. There is no telling where the folder is there and cannot be read: then
-/// what runs goes on.
-fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, Complaints) {
-    let mut complaints = Complaints::new();
-    let files = match files_of(path) {
+/// Returns the Pods of all valid manifests and the errors of the others. If the directory exists but cannot be read,
+/// returns `None` so that the current static Pods keep running.
+fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, ManifestErrors) {
+    let mut errors = ManifestErrors::new();
+    let files = match manifest_files(path) {
         Ok(files) => files,
         Err(error) => {
-            let is_gone = error.kind() == io::ErrorKind::NotFound;
-            let outcome = if is_gone { "no static pod runs" } else { "static pods go on as they are" };
-            complaints.insert(path.to_owned(), format!("{error}: {outcome}"));
-            return (is_gone.then(Vec::new), complaints);
+            let is_missing = error.kind() == io::ErrorKind::NotFound;
+            let outcome = if is_missing { "running no static pods" } else { "keeping the current static pods" };
+            errors.insert(path.to_owned(), format!("{error}: {outcome}"));
+            return (is_missing.then(Vec::new), errors);
         }
     };
     let mut pods: Vec<(Arc<Pod>, PathBuf)> = Vec::new();
     for file in files {
         let read = match read_file(&file) {
-            // Somebody is about to write it.
+            // An empty file is probably still being written.
             Ok(text) if text.is_empty() => continue,
             Ok(text) => manifest::read(&text, &file, node, now),
-            // It went while the folder was read.
+            // The file was removed after the directory was listed.
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => Err(error.to_string()),
         };
-        let taken = |pod: &Pod| {
+        let find_duplicate = |pod: &Pod| {
             let mut others = pods.iter();
             others.find(|(other, _)| (other.namespace(), other.name()) == (pod.namespace(), pod.name()))
         };
         match read {
             Ok(Manifest { pod, problems }) => {
-                if let Some((_, other)) = taken(&pod) {
-                    complaints.insert(file, format!("the pod {} is said by {} already", pod.name(), other.display()));
+                if let Some((_, other)) = find_duplicate(&pod) {
+                    errors.insert(file, format!("pod {} is already defined in {}", pod.name(), other.display()));
                     continue;
                 }
                 if !problems.is_empty() {
-                    complaints
-                        .insert(file.clone(), format!("it is used without what is not known: {}", problems.join(", ")));
+                    errors
+                        .insert(file.clone(), format!("ignoring unknown or duplicate fields: {}", problems.join(", ")));
                 }
                 pods.push((Arc::new(pod), file));
             }
             Err(message) => {
-                complaints.insert(file, message);
+                errors.insert(file, message);
             }
         }
     }
-    (Some(pods.into_iter().map(|(pod, _)| pod).collect()), complaints)
+    (Some(pods.into_iter().map(|(pod, _)| pod).collect()), errors)
 }
 
-/// The files of a folder in the order of their names, but for hidden ones; or the one file.
-fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
+/// Lists a directory's non-hidden files in name order, or returns `path` itself if it is a file.
+fn manifest_files(path: &Path) -> io::Result<Vec<PathBuf>> {
     if path.is_file() {
         return Ok(vec![path.to_owned()]);
     }
@@ -131,10 +131,10 @@ fn files_of(path: &Path) -> io::Result<Vec<PathBuf>> {
 fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     let metadata = std::fs::metadata(path)?;
     if !metadata.is_file() {
-        return Err(io::Error::other("it is not a regular file"));
+        return Err(io::Error::other("not a regular file"));
     }
     if metadata.len() > BYTES_MAX {
-        return Err(io::Error::other(format!("it has {} bytes, which is too much for a pod", metadata.len())));
+        return Err(io::Error::other(format!("manifest is too large ({} bytes)", metadata.len())));
     }
     std::fs::read(path)
 }
@@ -144,9 +144,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_wrong_file_is_nobody_elses_trouble() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let write = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).expect("it is written");
+    fn invalid_manifest_does_not_affect_others() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
         let pod = |name: &str| {
             format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{containers: [{{name: c, image: i}}]}}}}"
@@ -158,16 +158,16 @@ mod tests {
         write("d.yaml", "x");
         write("empty", "");
         write(".b.yaml.swp", "x");
-        let (pods, complaints) = read_all(folder.path(), "n", Timestamp::UNIX_EPOCH);
-        let pods = pods.expect("the folder is read");
+        let (pods, errors) = read_all(dir.path(), "n", Timestamp::UNIX_EPOCH);
+        let pods = pods.expect("a readable directory");
         assert_eq!(pods.iter().map(|pod| pod.name()).collect::<Vec<_>>(), ["db-n", "web-n"]);
-        let said = |name: &str| complaints.get(&folder.path().join(name)).map(String::as_str).unwrap_or_default();
-        assert!(said("c.yaml").starts_with("the pod web-n is said by"), "{complaints:?}");
-        assert!(said("d.yaml").starts_with("couldn't parse as pod") && complaints.len() == 2, "{complaints:?}");
-        let (pods, complaints) = read_all(&folder.path().join("none"), "n", Timestamp::UNIX_EPOCH);
-        assert_eq!((pods.map(|pods| pods.len()), complaints.len()), (Some(0), 1));
-        // What is in the way of its name is no folder.
-        let (pods, complaints) = read_all(&folder.path().join("a.json/none"), "n", Timestamp::UNIX_EPOCH);
-        assert!(pods.is_none() && complaints.len() == 1, "{complaints:?}");
+        let error_for = |name: &str| errors.get(&dir.path().join(name)).map(String::as_str).unwrap_or_default();
+        assert!(error_for("c.yaml").starts_with("pod web-n is already defined in"), "{errors:?}");
+        assert!(error_for("d.yaml").starts_with("couldn't parse as pod") && errors.len() == 2, "{errors:?}");
+        let (pods, errors) = read_all(&dir.path().join("none"), "n", Timestamp::UNIX_EPOCH);
+        assert_eq!((pods.map(|pods| pods.len()), errors.len()), (Some(0), 1));
+        // A path component is a file rather than a directory.
+        let (pods, errors) = read_all(&dir.path().join("a.json/none"), "n", Timestamp::UNIX_EPOCH);
+        assert!(pods.is_none() && errors.len() == 1, "{errors:?}");
     }
 }

@@ -1,33 +1,33 @@
-//! The conditions of a pod.
+//! Pod conditions.
 
 use k8s_openapi::{
     api::core::v1::{ContainerStatus, Pod, PodCondition},
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
-use super::{find, generate::Facts};
+use super::{find, generate::StatusInputs};
 use crate::pod::traits::{PodExt, is_sidecar};
 
-/// What the conditions are made from.
-pub(super) struct Parts<'a> {
+/// The inputs from which the conditions are computed.
+pub(super) struct ConditionInputs<'a> {
     pub pod: &'a Pod,
-    pub facts: &'a Facts<'a>,
+    pub status_inputs: &'a StatusInputs<'a>,
     pub phase: &'a str,
     pub init: &'a [ContainerStatus],
     pub main: &'a [ContainerStatus],
 }
 
-/// All conditions a kubelet keeps. A condition that did not change keeps the time of its last transition.
-pub(super) fn conditions(parts: &Parts<'_>) -> Vec<PodCondition> {
-    let containers_ready = containers_ready(parts);
-    let ready = ready(parts, &containers_ready);
-    let all = [network_ready(parts), initialized(parts), ready, containers_ready, condition("PodScheduled", true)];
-    let resizing = parts.facts.resizing.conditions();
-    let disruption = parts
-        .facts
+/// Returns all kubelet-owned conditions. An unchanged condition keeps its `lastTransitionTime`.
+pub(super) fn conditions(inputs: &ConditionInputs<'_>) -> Vec<PodCondition> {
+    let containers_ready = containers_ready(inputs);
+    let ready = ready(inputs, &containers_ready);
+    let all = [network_ready(inputs), initialized(inputs), ready, containers_ready, condition("PodScheduled", true)];
+    let resizing = inputs.status_inputs.resizing.conditions();
+    let disruption = inputs
+        .status_inputs
         .disruption
-        .map(|message| because(condition("DisruptionTarget", true), "TerminationByKubelet", message.to_owned()));
-    all.into_iter().chain(disruption).chain(resizing).map(|condition| dated(parts, condition)).collect()
+        .map(|message| with_reason(condition("DisruptionTarget", true), "TerminationByKubelet", message.to_owned()));
+    all.into_iter().chain(disruption).chain(resizing).map(|condition| with_transition_time(inputs, condition)).collect()
 }
 
 fn condition(name: &str, status: bool) -> PodCondition {
@@ -38,70 +38,70 @@ fn condition(name: &str, status: bool) -> PodCondition {
     }
 }
 
-fn dated(parts: &Parts<'_>, mut condition: PodCondition) -> PodCondition {
-    let old = parts.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
+fn with_transition_time(inputs: &ConditionInputs<'_>, mut condition: PodCondition) -> PodCondition {
+    let old = inputs.pod.status.as_ref().and_then(|status| status.conditions.as_ref());
     let old = old.and_then(|old| old.iter().find(|old| old.type_ == condition.type_));
     condition.last_transition_time = match old {
         Some(old) if old.status == condition.status => old.last_transition_time.clone(),
         _ => None,
     }
-    .or(Some(Time(parts.facts.now)));
-    condition.observed_generation = condition.observed_generation.or(parts.pod.metadata.generation);
+    .or(Some(Time(inputs.status_inputs.now)));
+    condition.observed_generation = condition.observed_generation.or(inputs.pod.metadata.generation);
     condition
 }
 
-fn network_ready(parts: &Parts<'_>) -> PodCondition {
-    let up = |sandbox: &crate::pod::observed::ObservedSandbox| {
-        sandbox.ready && (parts.pod.is_host_network() || !sandbox.ips.is_empty())
+fn network_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
+    let up = |sandbox: &crate::pod::observed_pod::ObservedSandbox| {
+        sandbox.ready && (inputs.pod.is_host_network() || !sandbox.ips.is_empty())
     };
-    condition("PodReadyToStartContainers", parts.facts.observed.sandbox().is_some_and(up))
+    condition("PodReadyToStartContainers", inputs.status_inputs.observed.sandbox().is_some_and(up))
 }
 
-fn initialized(parts: &Parts<'_>) -> PodCondition {
+fn initialized(inputs: &ConditionInputs<'_>) -> PodCondition {
     let mut unknown = Vec::new();
     let mut incomplete: Vec<&str> = Vec::new();
-    for container in parts.pod.init_containers() {
-        match parts.init.iter().find(|status| status.name == container.name) {
+    for container in inputs.pod.init_containers() {
+        match inputs.init.iter().find(|status| status.name == container.name) {
             None => unknown.push(container.name.as_str()),
             Some(status) if is_sidecar(container) && status.started != Some(true) => incomplete.push(&container.name),
             Some(status) if !is_sidecar(container) && !status.ready => incomplete.push(&container.name),
             Some(_) => {}
         }
     }
-    if parts.phase == "Succeeded" && unknown.is_empty() {
-        return because(condition("Initialized", true), "PodCompleted", String::new());
+    if inputs.phase == "Succeeded" && unknown.is_empty() {
+        return with_reason(condition("Initialized", true), "PodCompleted", String::new());
     }
-    let begun = |status: &ContainerStatus| {
+    let has_started = |status: &ContainerStatus| {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.clone().unwrap_or_default();
         state.running.is_some() || state.terminated.is_some() || last.terminated.is_some()
     };
-    if parts.main.iter().any(begun) || unknown.is_empty() && incomplete.is_empty() {
+    if inputs.main.iter().any(has_started) || unknown.is_empty() && incomplete.is_empty() {
         return condition("Initialized", true);
     }
     let message =
         lists(&[("containers with unknown status", &unknown), ("containers with incomplete status", &incomplete)]);
-    because(condition("Initialized", false), "ContainersNotInitialized", message)
+    with_reason(condition("Initialized", false), "ContainersNotInitialized", message)
 }
 
-fn containers_ready(parts: &Parts<'_>) -> PodCondition {
+fn containers_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
     let name = "ContainersReady";
-    match parts.phase {
-        "Succeeded" => return because(condition(name, false), "PodCompleted", String::new()),
-        "Failed" => return because(condition(name, false), "PodFailed", String::new()),
+    match inputs.phase {
+        "Succeeded" => return with_reason(condition(name, false), "PodCompleted", String::new()),
+        "Failed" => return with_reason(condition(name, false), "PodFailed", String::new()),
         _ => {}
     }
     let mut unknown = Vec::new();
     let mut unready = Vec::new();
-    for container in parts.pod.init_containers().iter().filter(|container| is_sidecar(container)) {
-        match parts.init.iter().find(|status| status.name == container.name) {
+    for container in inputs.pod.init_containers().iter().filter(|container| is_sidecar(container)) {
+        match inputs.init.iter().find(|status| status.name == container.name) {
             None => unknown.push(container.name.as_str()),
             Some(status) if !status.ready => unready.push(container.name.as_str()),
             Some(_) => {}
         }
     }
-    for container in parts.pod.containers() {
-        match parts.main.iter().find(|status| status.name == container.name) {
+    for container in inputs.pod.containers() {
+        match inputs.main.iter().find(|status| status.name == container.name) {
             None => unknown.push(container.name.as_str()),
             Some(status) if !status.ready => unready.push(container.name.as_str()),
             Some(_) => {}
@@ -111,16 +111,16 @@ fn containers_ready(parts: &Parts<'_>) -> PodCondition {
         return condition(name, true);
     }
     let message = lists(&[("containers with unknown status", &unknown), ("containers with unready status", &unready)]);
-    because(condition(name, false), "ContainersNotReady", message)
+    with_reason(condition(name, false), "ContainersNotReady", message)
 }
 
-fn ready(parts: &Parts<'_>, containers_ready: &PodCondition) -> PodCondition {
+fn ready(inputs: &ConditionInputs<'_>, containers_ready: &PodCondition) -> PodCondition {
     if containers_ready.status != "True" {
         return PodCondition { type_: "Ready".to_owned(), ..containers_ready.clone() };
     }
-    let present = parts.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    let present = inputs.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let mut messages = Vec::new();
-    for gate in parts.pod.pod_spec().and_then(|spec| spec.readiness_gates.as_ref()).into_iter().flatten() {
+    for gate in inputs.pod.pod_spec().and_then(|spec| spec.readiness_gates.as_ref()).into_iter().flatten() {
         match present.iter().find(|condition| condition.type_ == gate.condition_type) {
             None => messages.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
@@ -136,10 +136,10 @@ fn ready(parts: &Parts<'_>, containers_ready: &PodCondition) -> PodCondition {
     if messages.is_empty() {
         return condition("Ready", true);
     }
-    because(condition("Ready", false), "ReadinessGatesNotReady", messages.join(", "))
+    with_reason(condition("Ready", false), "ReadinessGatesNotReady", messages.join(", "))
 }
 
-fn because(condition: PodCondition, reason: &str, message: String) -> PodCondition {
+fn with_reason(condition: PodCondition, reason: &str, message: String) -> PodCondition {
     PodCondition {
         reason: Some(reason.to_owned()),
         message: Some(message).filter(|text| !text.is_empty()),
@@ -147,24 +147,24 @@ fn because(condition: PodCondition, reason: &str, message: String) -> PodConditi
     }
 }
 
-/// `what: [a b], what else: [c]`
+/// Formats labelled lists of names as `label: [a b], other label: [c]`.
 fn lists(lists: &[(&str, &[&str])]) -> String {
-    let parts: Vec<String> = lists
+    let inputs: Vec<String> = lists
         .iter()
         .filter(|(_, names)| !names.is_empty())
-        .map(|(what, names)| format!("{what}: [{}]", names.join(" ")))
+        .map(|(label, names)| format!("{label}: [{}]", names.join(" ")))
         .collect();
-    parts.join(", ")
+    inputs.join(", ")
 }
 
-/// Whether every init container has done its part, as the phase wants to know it.
+/// Returns whether initialization is complete, for computing the Pod phase.
 pub(super) fn has_initialized(pod: &Pod, init: &[ContainerStatus], main: &[ContainerStatus]) -> bool {
-    let begun = |status: &ContainerStatus| {
+    let has_started = |status: &ContainerStatus| {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.clone().unwrap_or_default();
         state.running.is_some() || state.terminated.is_some() || last.terminated.is_some()
     };
-    main.iter().any(begun)
+    main.iter().any(has_started)
         || init.iter().all(|status| {
             find(pod.init_containers(), &status.name).is_some_and(|container| {
                 if is_sidecar(container) { status.started == Some(true) } else { status.ready }

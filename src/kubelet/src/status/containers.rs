@@ -1,4 +1,4 @@
-//! The status of each container.
+//! Container statuses.
 
 use jiff::Timestamp;
 use k8s_openapi::{
@@ -9,24 +9,24 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
-use super::generate::Facts;
+use super::generate::StatusInputs;
 use crate::{
     pod::{
-        observed::{ObservedContainer, Phase},
+        observed_pod::{ObservedContainer, Phase},
         restart,
         traits::{PodExt, is_sidecar},
     },
     probes::{Outcome, ProbeKind},
-    volumes::is_read_only_below,
+    volumes::is_recursive_read_only,
 };
 
-/// A moment as Kubernetes writes it: whole seconds. `None` for 0, which is never.
+/// Truncates Unix nanoseconds to the whole seconds of an API time. Zero means unset and yields `None`.
 pub fn seconds(nanoseconds: i64) -> Option<Time> {
     let whole = nanoseconds.div_euclid(1_000_000_000);
     Timestamp::from_second(whole).ok().filter(|_| nanoseconds != 0).map(Time)
 }
 
-/// Which of a pod's lists a container is in.
+/// The list in the Pod spec that a container belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     /// `initContainers`.
@@ -37,14 +37,19 @@ pub(super) enum Kind {
     Ephemeral,
 }
 
-/// The statuses of `containers`, in their order.
-pub(super) fn statuses(pod: &Pod, containers: &[Container], facts: &Facts<'_>, kind: Kind) -> Vec<ContainerStatus> {
-    containers.iter().map(|container| status(pod, container, facts, kind)).collect()
+/// Returns the statuses of `containers` in the same order.
+pub(super) fn statuses(
+    pod: &Pod,
+    containers: &[Container],
+    inputs: &StatusInputs<'_>,
+    kind: Kind,
+) -> Vec<ContainerStatus> {
+    containers.iter().map(|container| status(pod, container, inputs, kind)).collect()
 }
 
-fn status(pod: &Pod, container: &Container, facts: &Facts<'_>, kind: Kind) -> ContainerStatus {
+fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kind) -> ContainerStatus {
     let old = old_status(pod, &container.name, kind);
-    let mut records = facts.observed.all(&container.name);
+    let mut instances = inputs.observed.all(&container.name);
     let waiting = |reason: &str, message: Option<&str>| ContainerState {
         waiting: Some(ContainerStateWaiting { reason: Some(reason.to_owned()), message: message.map(str::to_owned) }),
         ..Default::default()
@@ -57,27 +62,27 @@ fn status(pod: &Pod, container: &Container, facts: &Facts<'_>, kind: Kind) -> Co
         restart_count: old.map_or(0, |old| old.restart_count),
         last_state: Some(old.and_then(|old| old.last_state.clone()).unwrap_or_default()),
         started: Some(false),
-        volume_mounts: volume_mounts(container, facts.runtime_name),
+        volume_mounts: volume_mounts(container, inputs.runtime_name),
         ..Default::default()
     };
-    let reason = facts.waiting.get(&container.name);
-    if let Some(newest) = records.next() {
+    let reason = inputs.waiting.get(&container.name);
+    if let Some(newest) = instances.next() {
         status.image = newest.image.clone();
         status.image_id = newest.image_id.clone();
-        status.container_id = Some(format!("{}://{}", facts.runtime_name, newest.id));
+        status.container_id = Some(format!("{}://{}", inputs.runtime_name, newest.id));
         status.restart_count = i32::try_from(newest.restart_count).unwrap_or(i32::MAX);
-        let state = state(newest, facts);
-        let previous = records.next().map(|previous| self::state(previous, facts));
+        let state = state(newest, inputs);
+        let previous = instances.next().map(|previous| self::state(previous, inputs));
         status.last_state = Some(previous.or(status.last_state).unwrap_or_default());
-        // It ended and is about to start again: it waits, and what it was is its last state.
+        // A container that will restart is reported as waiting, with its exit in `lastState`.
         let restarts = newest.phase == Phase::Exited
-            && !facts.terminated
+            && !inputs.terminated
             && kind != Kind::Ephemeral
-            && (restart::should_start(pod, container, facts.observed)
-                || facts.restarting.contains(&container.name)
+            && (restart::should_start(pod, container, inputs.observed)
+                || inputs.restarting.contains(&container.name)
                 || is_sidecar(container) && !pod.is_deleted());
-        // Nobody may hear that it has ended: under some policies there is no way back from that.
-        let is_replaced = restarts && facts.restarting.contains(&container.name);
+        // Never report a forced restart as terminated. Under some restart policies that state is final.
+        let is_replaced = restarts && inputs.restarting.contains(&container.name);
         let reason = reason.map(|reason| waiting(&reason.reason, Some(&reason.message)));
         match reason.or_else(|| is_replaced.then(|| waiting("ContainerCreating", None))) {
             Some(reason) if restarts || newest.phase == Phase::Created => {
@@ -88,20 +93,21 @@ fn status(pod: &Pod, container: &Container, facts: &Facts<'_>, kind: Kind) -> Co
             }
             _ => status.state = Some(state),
         }
-        let promised = container.resources.clone().unwrap_or_default();
-        status.allocated_resources = promised.requests.clone();
-        status.resources = Some(promised);
+        let allocated = container.resources.clone().unwrap_or_default();
+        status.allocated_resources = allocated.requests.clone();
+        status.resources = Some(allocated);
         if newest.phase == Phase::Running {
-            let applied = facts.applied.get(&container.name).map(|applied| own(container, applied));
+            let applied =
+                inputs.applied.get(&container.name).map(|applied| without_inherited_limits(container, applied));
             status.resources = applied.or(status.resources);
-            status.started = Some(is_started(container, newest, facts));
-            status.ready = is_ready(container, newest, facts);
+            status.started = Some(is_started(container, newest, inputs));
+            status.ready = is_ready(container, newest, inputs);
         }
         if kind == Kind::Init && !is_sidecar(container) {
             status.ready = newest.phase == Phase::Exited && newest.exit_code == 0;
         }
-    } else if facts.terminated && facts.observed.sandboxes.is_empty() && old.is_some_and(was_final) {
-        // The record is gone, but it is known how it ended.
+    } else if inputs.terminated && inputs.observed.sandboxes.is_empty() && old.is_some_and(was_terminated) {
+        // The runtime no longer has the container, so keep its last reported terminated status.
         if let Some(old) = old {
             status = old.clone();
         }
@@ -111,8 +117,8 @@ fn status(pod: &Pod, container: &Container, facts: &Facts<'_>, kind: Kind) -> Co
     status
 }
 
-/// What a container was given, without limits that it has from its pod.
-fn own(container: &Container, applied: &ResourceRequirements) -> ResourceRequirements {
+/// Returns a container's applied resources without the limits that it inherits from the Pod.
+fn without_inherited_limits(container: &Container, applied: &ResourceRequirements) -> ResourceRequirements {
     let limits = container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
     let mut applied = applied.clone();
     applied.limits = applied.limits.and_then(|mut list| {
@@ -122,7 +128,7 @@ fn own(container: &Container, applied: &ResourceRequirements) -> ResourceRequire
     applied
 }
 
-fn was_final(old: &ContainerStatus) -> bool {
+fn was_terminated(old: &ContainerStatus) -> bool {
     old.state.as_ref().is_some_and(|state| state.terminated.is_some())
 }
 
@@ -136,7 +142,7 @@ fn old_status<'a>(pod: &'a Pod, name: &str, kind: Kind) -> Option<&'a ContainerS
     list.as_ref()?.iter().find(|status| status.name == name)
 }
 
-fn state(container: &ObservedContainer, facts: &Facts<'_>) -> ContainerState {
+fn state(container: &ObservedContainer, inputs: &StatusInputs<'_>) -> ContainerState {
     match container.phase {
         Phase::Running => ContainerState {
             running: Some(ContainerStateRunning { started_at: seconds(container.started_at) }),
@@ -153,7 +159,7 @@ fn state(container: &ObservedContainer, facts: &Facts<'_>) -> ContainerState {
                 message: Some(container.message.clone()).filter(|message| !message.is_empty()),
                 started_at: seconds(container.started_at),
                 finished_at: seconds(container.finished_at),
-                container_id: Some(format!("{}://{}", facts.runtime_name, container.id)),
+                container_id: Some(format!("{}://{}", inputs.runtime_name, container.id)),
                 signal: None,
             }),
             ..Default::default()
@@ -161,14 +167,14 @@ fn state(container: &ObservedContainer, facts: &Facts<'_>) -> ContainerState {
     }
 }
 
-fn is_started(container: &Container, running: &ObservedContainer, facts: &Facts<'_>) -> bool {
-    container.startup_probe.is_none() || (facts.probe)(&running.id, ProbeKind::Startup) == Some(Outcome::Success)
+fn is_started(container: &Container, running: &ObservedContainer, inputs: &StatusInputs<'_>) -> bool {
+    container.startup_probe.is_none() || (inputs.probe)(&running.id, ProbeKind::Startup) == Some(Outcome::Success)
 }
 
-fn is_ready(container: &Container, running: &ObservedContainer, facts: &Facts<'_>) -> bool {
-    is_started(container, running, facts)
+fn is_ready(container: &Container, running: &ObservedContainer, inputs: &StatusInputs<'_>) -> bool {
+    is_started(container, running, inputs)
         && (container.readiness_probe.is_none()
-            || (facts.probe)(&running.id, ProbeKind::Readiness) == Some(Outcome::Success))
+            || (inputs.probe)(&running.id, ProbeKind::Readiness) == Some(Outcome::Success))
 }
 
 fn volume_mounts(container: &Container, runtime_name: &str) -> Option<Vec<VolumeMountStatus>> {
@@ -177,7 +183,7 @@ fn volume_mounts(container: &Container, runtime_name: &str) -> Option<Vec<Volume
         mount_path: mount.mount_path.clone(),
         read_only: mount.read_only,
         recursive_read_only: mount.read_only.unwrap_or(false).then(|| {
-            let is_recursive = is_read_only_below(mount, runtime_name);
+            let is_recursive = is_recursive_read_only(mount, runtime_name);
             if is_recursive { "Enabled" } else { "Disabled" }.to_owned()
         }),
         ..Default::default()

@@ -1,4 +1,4 @@
-//! The whole status of a pod.
+//! Computes a Pod's complete status.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -8,94 +8,94 @@ use k8s_openapi::{
     apimachinery::pkg::{api::resource::Quantity, apis::meta::v1::Time},
 };
 
-use super::{conditions, containers, containers::Kind, phase, qos_class, resizing::Resizing};
+use super::{conditions, containers, containers::Kind, phase, qos_class, resize::ResizeStatus};
 use crate::{
     pod::{
-        observed::Observed,
+        observed_pod::ObservedPod,
         traits::{PodExt, as_container},
     },
     probes::{Outcome, ProbeKind},
 };
 
-/// Why a container is not running, in the words of its status.
+/// The reason and message of a container's waiting state.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Waiting {
+pub struct WaitingReason {
     /// `CrashLoopBackOff`, `ImagePullBackOff`, …
     pub reason: String,
-    /// What a person reads.
+    /// The human-readable explanation.
     pub message: String,
 }
 
-/// What a status is made from, besides the pod.
-pub struct Facts<'a> {
-    /// What the runtime has.
-    pub observed: &'a Observed,
-    /// What a probe of a container said last.
+/// The inputs to [`generate`] besides the Pod.
+pub struct StatusInputs<'a> {
+    /// The state in the runtime.
+    pub observed: &'a ObservedPod,
+    /// Returns the latest probe result for a container ID.
     pub probe: &'a dyn Fn(&str, ProbeKind) -> Option<Outcome>,
-    /// Why containers (by name) are not running.
-    pub waiting: &'a HashMap<String, Waiting>,
-    /// Containers (by name) that were stopped in order to be started again.
+    /// Waiting reasons by container name.
+    pub waiting: &'a HashMap<String, WaitingReason>,
+    /// Names of containers that were stopped for a restart.
     pub restarting: &'a HashSet<String>,
-    /// What the pod is promised.
-    pub promised: Option<&'a BTreeMap<String, Quantity>>,
-    /// What containers (by name) were given, where that is known.
+    /// The Pod's allocated requests.
+    pub allocated: Option<&'a BTreeMap<String, Quantity>>,
+    /// The applied resources by container name, where known.
     pub applied: &'a HashMap<String, ResourceRequirements>,
-    /// What all of them together were given.
-    pub whole: &'a ResourceRequirements,
-    /// How far a resize is.
-    pub resizing: &'a Resizing,
-    /// The pod's containers have ended and none starts again.
+    /// The resources applied to the Pod cgroup.
+    pub pod_resources: &'a ResourceRequirements,
+    /// The state of an in-place resize.
+    pub resizing: &'a ResizeStatus,
+    /// Whether all containers have stopped for good.
     pub terminated: bool,
-    /// The node did not take the pod: nothing of it was ever here.
+    /// Whether the Pod failed admission and so never had containers.
     pub rejected: bool,
-    /// Why the kubelet ended the pod by itself: a reason and a message.
+    /// The reason and message if the kubelet itself failed the Pod.
     pub failure: Option<(&'a str, &'a str)>,
-    /// What is said of the disruption, where the pod has to go for the node's sake.
+    /// The message of the `DisruptionTarget` condition, if the Pod is evicted or preempted.
     pub disruption: Option<&'a str>,
-    /// The runtime's name, which begins every container id.
+    /// The runtime name, which prefixes container IDs.
     pub runtime_name: &'a str,
-    /// The node's address.
+    /// The node IP.
     pub node_ip: &'a str,
-    /// When the kubelet first saw the pod.
-    pub seen: Timestamp,
-    /// The present moment.
+    /// When the kubelet first saw the Pod.
+    pub first_seen: Timestamp,
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// The status of `pod`.
-pub fn generate(pod: &Pod, facts: &Facts<'_>) -> PodStatus {
+/// Computes the status of `pod`. A pure function.
+pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
     let old = pod.status.clone().unwrap_or_default();
-    let never_here = pod.is_terminal() && old.container_statuses.is_none() && facts.observed.is_empty();
-    if facts.rejected || never_here {
-        return without_containers(pod, old, facts);
+    let never_admitted = pod.is_terminal() && old.container_statuses.is_none() && inputs.observed.is_empty();
+    if inputs.rejected || never_admitted {
+        return without_containers(pod, old, inputs);
     }
-    let init = containers::statuses(pod, pod.init_containers(), facts, Kind::Init);
-    let main = containers::statuses(pod, pod.containers(), facts, Kind::Main);
+    let init = containers::statuses(pod, pod.init_containers(), inputs, Kind::Init);
+    let main = containers::statuses(pod, pod.containers(), inputs, Kind::Main);
     let ephemeral: Vec<Container> = pod.ephemeral_containers().iter().map(as_container).collect();
-    let ephemeral = containers::statuses(pod, &ephemeral, facts, Kind::Ephemeral);
+    let ephemeral = containers::statuses(pod, &ephemeral, inputs, Kind::Ephemeral);
     let initialized = conditions::has_initialized(pod, &init, &main);
-    // Who hears that it has ended may put another in its place: nothing of it runs by then.
-    let may_run = !facts.terminated && facts.observed.alive().next().is_some();
-    let failure = facts.failure.filter(|_| !may_run);
+    // Report a terminal phase only after all containers have exited, because controllers then replace the Pod.
+    let may_run = !inputs.terminated && inputs.observed.alive().next().is_some();
+    let failure = inputs.failure.filter(|_| !may_run);
     let phase = match (failure, old.phase.as_deref()) {
-        // What is final stays.
+        // A terminal phase never changes.
         (_, Some(last @ ("Succeeded" | "Failed"))) => last,
         (Some(_), _) => "Failed",
-        // Whatever the policy says of containers that end, this one has not ended for good.
-        (None, Some("Running")) if !facts.restarting.is_empty() && !facts.terminated => "Running",
-        (None, last) => match phase::phase(pod, &init, &main, facts.terminated, initialized) {
+        // A container that was stopped for a restart does not end the Pod, whatever the restart policy.
+        (None, Some("Running")) if !inputs.restarting.is_empty() && !inputs.terminated => "Running",
+        (None, last) => match phase::phase(pod, &init, &main, inputs.terminated, initialized) {
             "Succeeded" | "Failed" if may_run => last.unwrap_or("Pending"),
             phase => phase,
         },
     };
-    let parts = conditions::Parts { pod, facts, phase, init: &init, main: &main };
+    let parts = conditions::ConditionInputs { pod, status_inputs: inputs, phase, init: &init, main: &main };
     let conditions = conditions::conditions(&parts);
-    let ips: Vec<String> = match facts.observed.sandbox() {
-        _ if pod.is_host_network() => vec![facts.node_ip.to_owned()],
-        Some(sandbox) if sandbox.ready || facts.terminated => sandbox.ips.clone(),
+    let ips: Vec<String> = match inputs.observed.sandbox() {
+        _ if pod.is_host_network() => vec![inputs.node_ip.to_owned()],
+        Some(sandbox) if sandbox.ready || inputs.terminated => sandbox.ips.clone(),
         _ => Vec::new(),
     };
-    let old_ips = || old.pod_ips.clone().filter(|_| facts.terminated || pod.is_terminal());
+    let old_ips = || old.pod_ips.clone().filter(|_| inputs.terminated || pod.is_terminal());
     let pod_ips = Some(ips.into_iter().map(|ip| PodIP { ip }).collect::<Vec<_>>()).filter(|ips| !ips.is_empty());
     let pod_ips = pod_ips.or_else(old_ips);
     PodStatus {
@@ -103,29 +103,30 @@ pub fn generate(pod: &Pod, facts: &Facts<'_>) -> PodStatus {
         reason: failure.map(|(reason, _)| reason.to_owned()).or(old.reason),
         message: failure.map(|(_, message)| message.to_owned()).or(old.message),
         conditions: Some(conditions),
-        host_ip: Some(facts.node_ip.to_owned()),
-        host_ips: Some(vec![HostIP { ip: facts.node_ip.to_owned() }]),
+        host_ip: Some(inputs.node_ip.to_owned()),
+        host_ips: Some(vec![HostIP { ip: inputs.node_ip.to_owned() }]),
         pod_ip: pod_ips.as_ref().and_then(|ips| ips.first()).map(|ip| ip.ip.clone()),
         pod_ips,
-        start_time: old.start_time.or(Some(Time(facts.seen))),
+        start_time: old.start_time.or(Some(Time(inputs.first_seen))),
         init_container_statuses: Some(init).filter(|list| !list.is_empty()),
         container_statuses: Some(main),
         ephemeral_container_statuses: Some(ephemeral).filter(|list| !list.is_empty()),
         qos_class: old.qos_class.or_else(|| Some(qos_class(pod).to_owned())),
         observed_generation: pod.metadata.generation,
-        allocated_resources: facts.promised.cloned(),
-        resources: Some(facts.whole.clone()).filter(|whole| *whole != ResourceRequirements::default()),
+        allocated_resources: inputs.allocated.cloned(),
+        resources: Some(inputs.pod_resources.clone())
+            .filter(|pod_resources| *pod_resources != ResourceRequirements::default()),
         ..Default::default()
     }
 }
 
-/// Of a pod that the node did not take: where there are containers people are told of these, and not why it failed.
-fn without_containers(pod: &Pod, old: PodStatus, facts: &Facts<'_>) -> PodStatus {
+/// Returns the status of a rejected Pod. It omits container statuses, which kubectl would show instead of the reason.
+fn without_containers(pod: &Pod, old: PodStatus, inputs: &StatusInputs<'_>) -> PodStatus {
     PodStatus {
         phase: old.phase.filter(|_| pod.is_terminal()).or_else(|| Some("Failed".to_owned())),
-        reason: facts.failure.map(|(reason, _)| reason.to_owned()).or(old.reason),
-        message: facts.failure.map(|(_, message)| message.to_owned()).or(old.message),
-        start_time: old.start_time.or(Some(Time(facts.seen))),
+        reason: inputs.failure.map(|(reason, _)| reason.to_owned()).or(old.reason),
+        message: inputs.failure.map(|(_, message)| message.to_owned()).or(old.message),
+        start_time: old.start_time.or(Some(Time(inputs.first_seen))),
         qos_class: old.qos_class.or_else(|| Some(qos_class(pod).to_owned())),
         observed_generation: pod.metadata.generation,
         ..Default::default()

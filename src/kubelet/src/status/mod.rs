@@ -1,7 +1,7 @@
-//! A pod's status, from what is wanted and what was seen. Pure.
+//! Pure functions that compute a Pod's status from its spec and observed state.
 //!
 //! ```text
-//!   Pod + Observed + probe results + waiting reasons ── generate ──► PodStatus ── patch ──► API server
+//!   Pod + ObservedPod + probe results + waiting reasons ── generate ──► PodStatus ── patch ──► API server
 //! ```
 
 mod conditions;
@@ -9,26 +9,26 @@ mod containers;
 mod generate;
 mod patch;
 mod phase;
-mod resizing;
-mod stall;
+mod resize;
+mod write_backoff;
 
 pub use containers::seconds;
-pub use generate::{Facts, Waiting, generate};
+pub use generate::{StatusInputs, WaitingReason, generate};
 pub use patch::status_patch;
-pub use resizing::{Resizing, Step};
-pub use stall::Stall;
+pub use resize::{ResizeCondition, ResizeStatus};
+pub use write_backoff::WriteBackoff;
 
 use apimachinery::pod_resources::quality;
 use k8s_openapi::api::core::v1::{Container, Pod};
 use serde_json::json;
 
-/// `Guaranteed`, `Burstable` or `BestEffort`: how much of what it may use a pod was promised.
+/// Returns the QoS class from the status, or computes it: `Guaranteed`, `Burstable` or `BestEffort`.
 pub fn qos_class(pod: &Pod) -> &str {
-    let told = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
-    told.unwrap_or_else(|| quality(&json!(pod.spec)))
+    let reported = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
+    reported.unwrap_or_else(|| quality(&json!(pod.spec)))
 }
 
-/// Containers by their names.
+/// Finds a container by name.
 fn find<'a>(containers: &'a [Container], name: &str) -> Option<&'a Container> {
     containers.iter().find(|container| container.name == name)
 }

@@ -1,21 +1,21 @@
-//! A status as the patch that brings it about.
+//! Builds Pod status patches.
 
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use serde_json::{Map, Value, json};
 
-use super::resizing;
+use super::resize;
 
-/// The strategic merge patch that turns the status of `pod` into `wanted`; `None` when nothing differs.
+/// Returns the strategic merge patch from the status of `pod` to `desired`, or `None` if they do not differ.
 ///
-/// Conditions merge by their type, so that those of others (readiness gates) stay. The uid makes the API server refuse
-/// the patch when a new pod has taken the name.
-pub fn status_patch(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
+/// Conditions merge by type, which preserves those owned by others, such as readiness gates. The UID makes the API
+/// server reject the patch if a new Pod has taken the name.
+pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
     let encode = |status: &PodStatus| match serde_json::to_value(status) {
         Ok(Value::Object(fields)) => fields,
         _ => Map::new(),
     };
     let old = encode(&pod.status.clone().unwrap_or_default());
-    let new = encode(wanted);
+    let new = encode(desired);
     let mut fields = Map::new();
     for (name, value) in &new {
         if old.get(name) == Some(value) {
@@ -24,11 +24,14 @@ pub fn status_patch(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
         if name == "conditions" {
             let before = old.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
             let items = value.as_array().into_iter().flatten();
-            let mut changed: Vec<Value> =
-                items.clone().filter(|item| !before.contains(item)).map(|item| replacing(item, &before)).collect();
-            for kind in resizing::TYPES {
-                let is_it = |condition: &&Value| condition["type"] == kind;
-                if before.iter().any(|old| is_it(&old)) && !items.clone().any(|new| is_it(&new)) {
+            let mut changed: Vec<Value> = items
+                .clone()
+                .filter(|item| !before.contains(item))
+                .map(|item| with_removed_fields(item, &before))
+                .collect();
+            for kind in resize::TYPES {
+                let has_type = |condition: &&Value| condition["type"] == kind;
+                if before.iter().any(|old| has_type(&old)) && !items.clone().any(|new| has_type(&new)) {
                     changed.push(json!({"type": kind, "$patch": "delete"}));
                 }
             }
@@ -45,7 +48,7 @@ pub fn status_patch(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
             fields.insert(name.to_owned(), Value::Null);
         }
     }
-    // A list that merges by a key is replaced when it shrinks to other members.
+    // `podIPs` merges by key, so replace it explicitly to drop old entries.
     if let Some(Value::Array(ips)) = fields.get_mut("podIPs")
         && old.contains_key("podIPs")
     {
@@ -57,16 +60,16 @@ pub fn status_patch(pod: &Pod, wanted: &PodStatus) -> Option<Value> {
     Some(json!({"metadata": {"uid": pod.metadata.uid}, "status": fields}))
 }
 
-/// A condition as what it is merged into has to be told: a reason or message that is no more is taken away by name.
-fn replacing(condition: &Value, before: &[Value]) -> Value {
-    let mut told = condition.clone();
+/// Returns `condition` with an explicit null for each field that it no longer has, so that the merge removes them.
+fn with_removed_fields(condition: &Value, before: &[Value]) -> Value {
+    let mut merged = condition.clone();
     let old = before.iter().find(|old| old["type"] == condition["type"]).and_then(Value::as_object);
-    if let Some(told) = told.as_object_mut() {
+    if let Some(merged) = merged.as_object_mut() {
         for field in old.into_iter().flatten().map(|(field, _)| field) {
-            told.entry(field.clone()).or_insert(Value::Null);
+            merged.entry(field.clone()).or_insert(Value::Null);
         }
     }
-    told
+    merged
 }
 
 #[cfg(test)]
@@ -74,28 +77,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_loses_the_message_that_is_no_more_true() {
+    fn stale_condition_fields_are_nulled() {
         let pod: Pod = serde_json::from_value(json!({"metadata": {"uid": "u"}, "status": {"conditions": [
             {"type": "Ready", "status": "False", "reason": "ContainersNotReady", "message": "unready"}]}}))
         .expect("a pod");
-        let wanted = serde_json::from_value(json!({"conditions": [{"type": "Ready", "status": "True"}]}));
-        let patch = status_patch(&pod, &wanted.expect("a status")).expect("a difference");
-        let told = json!([{"type": "Ready", "status": "True", "reason": null, "message": null}]);
-        assert_eq!(patch["status"]["conditions"], told, "a merge keeps what is not named");
+        let desired = serde_json::from_value(json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+        let patch = status_patch(&pod, &desired.expect("a status")).expect("a difference");
+        let merged = json!([{"type": "Ready", "status": "True", "reason": null, "message": null}]);
+        assert_eq!(patch["status"]["conditions"], merged, "a merge would keep omitted fields");
     }
 
     #[test]
-    fn a_resize_that_is_over_leaves_no_condition() {
+    fn finished_resize_deletes_its_condition() {
         let pod: Pod = serde_json::from_value(json!({"metadata": {"uid": "u"}, "status": {"conditions": [
             {"type": "PodResizeInProgress", "status": "True"}, {"type": "Ready", "status": "True"}]}}))
         .expect("a pod");
-        let wanted = serde_json::from_value(json!({"conditions": [{"type": "Ready", "status": "True"}]}));
-        let patch = status_patch(&pod, &wanted.expect("a status")).expect("a difference");
+        let desired = serde_json::from_value(json!({"conditions": [{"type": "Ready", "status": "True"}]}));
+        let patch = status_patch(&pod, &desired.expect("a status")).expect("a difference");
         assert_eq!(patch["status"]["conditions"], json!([{"type": "PodResizeInProgress", "$patch": "delete"}]));
     }
 
     #[test]
-    fn only_what_changed_is_sent() {
+    fn patch_contains_only_changed_fields() {
         let pod: Pod = serde_json::from_value(json!({
             "metadata": {"uid": "u"},
             "status": {"phase": "Pending", "hostIP": "1.1.1.1", "podIP": "2.2.2.2", "conditions": [
@@ -103,17 +106,17 @@ mod tests {
                 {"type": "example.com/gate", "status": "True"}]}
         }))
         .expect("a pod");
-        let wanted: PodStatus = serde_json::from_value(json!({
+        let desired: PodStatus = serde_json::from_value(json!({
             "phase": "Running", "hostIP": "1.1.1.1", "conditions": [
                 {"type": "Ready", "status": "True"}, {"type": "Initialized", "status": "True"}]
         }))
         .expect("a status");
         assert_eq!(
-            status_patch(&pod, &wanted),
+            status_patch(&pod, &desired),
             Some(json!({"metadata": {"uid": "u"}, "status": {"phase": "Running", "podIP": null,
                 "conditions": [{"type": "Ready", "status": "True"}]}}))
         );
-        let same = pod.status.clone().expect("it has one");
+        let same = pod.status.clone().expect("is set");
         assert_eq!(status_patch(&pod, &same), None);
     }
 }

@@ -1,4 +1,4 @@
-//! The phase of a pod, from its containers' statuses.
+//! Computes the Pod phase from container statuses.
 
 use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
 
@@ -7,10 +7,10 @@ use crate::pod::{
     traits::{PodExt, is_sidecar},
 };
 
-/// How many containers are how far.
+/// The number of containers in each state.
 #[derive(Default)]
-struct Count {
-    /// Init containers that have not done their part.
+struct StateCounts {
+    /// Init containers that have not completed.
     initializing: usize,
     /// Sidecars that have not started.
     starting: usize,
@@ -19,12 +19,12 @@ struct Count {
     waiting: usize,
     stopped: usize,
     succeeded: usize,
-    /// They have stopped and do not start again.
+    /// Stopped containers that will not restart.
     done: usize,
 }
 
-/// `Pending`, `Running`, `Succeeded` or `Failed`. A pod that is `terminated` starts nothing again, whatever its containers'
-/// policies say; one that was `initialized` once stays so.
+/// Returns `Pending`, `Running`, `Succeeded` or `Failed`. A `terminated` Pod restarts nothing regardless of restart
+/// policies, and an `initialized` Pod stays initialized.
 pub(super) fn phase(
     pod: &Pod,
     init: &[ContainerStatus],
@@ -32,22 +32,22 @@ pub(super) fn phase(
     terminated: bool,
     initialized: bool,
 ) -> &'static str {
-    let mut count = Count::default();
+    let mut count = StateCounts::default();
     for container in pod.init_containers() {
         let status = find(init, container);
         if is_sidecar(container) {
             count.sidecar(status);
-        } else if status.is_some_and(|status| failed_for_good(pod, container, status)) {
+        } else if status.is_some_and(|status| failed_permanently(pod, container, status)) {
             return "Failed";
         } else {
-            let is_over = status.is_some_and(|status| exit_code(status).is_some());
-            count.initializing += usize::from(!is_over && !initialized);
+            let has_exited = status.is_some_and(|status| exit_code(status).is_some());
+            count.initializing += usize::from(!has_exited && !initialized);
         }
     }
     for container in pod.containers() {
         count.container(pod, container, find(main, container));
     }
-    let Count { initializing, starting, unknown, running, waiting, stopped, succeeded, done } = count;
+    let StateCounts { initializing, starting, unknown, running, waiting, stopped, succeeded, done } = count;
     let is_pending = initializing > 0 || starting > 0 && !initialized || waiting > 0 || unknown > 0;
     match (is_pending, terminated) {
         (true, true) if running == 0 => "Failed",
@@ -69,7 +69,7 @@ fn find<'s>(statuses: &'s [ContainerStatus], container: &Container) -> Option<&'
     statuses.iter().find(|status| status.name == container.name)
 }
 
-/// What a container ended with that does not run: also while it waits to start again.
+/// Returns the exit code of a container that is terminated or waiting to restart.
 fn exit_code(status: &ContainerStatus) -> Option<i32> {
     let state = status.state.as_ref()?;
     let last = || status.last_state.as_ref()?.terminated.as_ref();
@@ -77,11 +77,11 @@ fn exit_code(status: &ContainerStatus) -> Option<i32> {
     Some(end.exit_code)
 }
 
-fn failed_for_good(pod: &Pod, container: &Container, status: &ContainerStatus) -> bool {
+fn failed_permanently(pod: &Pod, container: &Container, status: &ContainerStatus) -> bool {
     exit_code(status).is_some_and(|code| code != 0 && !restarts_after(pod, container, code))
 }
 
-impl Count {
+impl StateCounts {
     fn sidecar(&mut self, status: Option<&ContainerStatus>) {
         let state = status.and_then(|status| status.state.as_ref());
         match (status, state) {
@@ -89,7 +89,7 @@ impl Count {
                 self.running += 1;
                 self.starting += usize::from(status.started != Some(true));
             }
-            // One that has ended says nothing of its pod.
+            // An exited sidecar does not affect the phase.
             (Some(status), _) if exit_code(status).is_some() => {}
             (Some(_), Some(state)) if state.waiting.is_some() => {
                 self.waiting += 1;
@@ -123,7 +123,7 @@ mod tests {
 
     use super::*;
 
-    fn told(spec: Value, init: Value, main: Value) -> &'static str {
+    fn phase_of(spec: Value, init: Value, main: Value) -> &'static str {
         let pod: Pod = serde_json::from_value(json!({"spec": spec})).expect("a pod");
         let statuses = |list: Value| -> Vec<ContainerStatus> { serde_json::from_value(list).expect("statuses") };
         phase(&pod, &statuses(init), &statuses(main), false, false)
@@ -134,26 +134,26 @@ mod tests {
     }
 
     #[test]
-    fn a_containers_own_rules_decide_whether_its_pod_has_failed() {
+    fn container_restart_rules_determine_pod_failure() {
         let rules = json!([{"action": "Restart", "exitCodes": {"operator": "In", "values": [42]}}]);
         let container = json!({"name": "c", "restartPolicy": "Never", "restartPolicyRules": rules});
         let spec = json!({"restartPolicy": "Never", "containers": [container]});
-        assert_eq!(told(spec.clone(), json!([]), json!([ended("c", 42)])), "Running");
-        assert_eq!(told(spec.clone(), json!([]), json!([ended("c", 1)])), "Failed");
-        assert_eq!(told(spec, json!([]), json!([ended("c", 0)])), "Succeeded");
+        assert_eq!(phase_of(spec.clone(), json!([]), json!([ended("c", 42)])), "Running");
+        assert_eq!(phase_of(spec.clone(), json!([]), json!([ended("c", 1)])), "Failed");
+        assert_eq!(phase_of(spec, json!([]), json!([ended("c", 0)])), "Succeeded");
         let spec = json!({"restartPolicy": "Always", "containers": [{"name": "c", "restartPolicy": "Never"}]});
-        assert_eq!(told(spec, json!([]), json!([ended("c", 1)])), "Failed");
+        assert_eq!(phase_of(spec, json!([]), json!([ended("c", 1)])), "Failed");
     }
 
     #[test]
-    fn a_pod_waits_for_its_init_containers_unless_one_has_failed_for_good() {
+    fn pod_is_pending_until_init_container_fails_permanently() {
         let waiting = json!([{"name": "c", "state": {"waiting": {}}}]);
         for (policy, code, phase) in
             [("Always", 1, "Pending"), ("OnFailure", 1, "Pending"), ("Never", 1, "Failed"), ("Never", 0, "Pending")]
         {
             let spec =
                 json!({"restartPolicy": policy, "containers": [{"name": "c"}], "initContainers": [{"name": "i"}]});
-            assert_eq!(told(spec, json!([ended("i", code)]), waiting.clone()), phase, "{policy} {code}");
+            assert_eq!(phase_of(spec, json!([ended("i", code)]), waiting.clone()), phase, "{policy} {code}");
         }
     }
 }

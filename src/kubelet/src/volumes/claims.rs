@@ -1,5 +1,4 @@
-//! Volumes that a pod has by a claim. What it is bound to is a folder of this node: a `hostPath` or `local` volume, or one that
-//! the node makes by itself.
+//! Resolves PVC-backed volumes to host directories: `hostPath` PVs, `local` PVs and provisioned local volumes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,13 +8,13 @@ use k8s_openapi::api::core::v1::{
 };
 use kube::{Api, Client};
 
-use super::{LocalVolumes, VolumeError, owned::Owners};
+use super::{LocalVolumes, VolumeError, ownership::Owners};
 use crate::pod::traits::PodExt;
 
-/// `pod` with the folders of this node in the place of claims, and the volumes that nobody may write to.
+/// Returns `pod` with its PVC volumes replaced by `hostPath` volumes, and the names of those that are read-only.
 ///
 /// # Errors
-/// The first claim that is bound to nothing this node has.
+/// Fails on the first PVC that is not bound to a volume that this node can mount.
 pub async fn with_claims(
     client: &Client,
     local: &LocalVolumes,
@@ -29,23 +28,23 @@ pub async fn with_claims(
     let mut resolved = (**pod).clone();
     for volume in resolved.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten()) {
         let Some(name) = claim(pod, volume) else { continue };
-        let folder = folder(client, local, pod, volume, &name).await;
-        let folder = folder.map_err(|why| VolumeError { volume: volume.name.clone(), why })?;
+        let dir = resolve_claim(client, local, pod, volume, &name).await;
+        let dir = dir.map_err(|cause| VolumeError { volume: volume.name.clone(), cause })?;
         if volume.persistent_volume_claim.as_ref().is_some_and(|claim| claim.read_only == Some(true)) {
             read_only.insert(volume.name.clone());
         }
-        *volume = Volume { name: volume.name.clone(), host_path: Some(folder), ..Default::default() };
+        *volume = Volume { name: volume.name.clone(), host_path: Some(dir), ..Default::default() };
     }
     Ok((Arc::new(resolved), read_only))
 }
 
-/// The name of the claim by which the pod has the volume.
+/// Returns the name of the PVC behind a volume, if there is one.
 pub fn claim(pod: &Pod, volume: &Volume) -> Option<String> {
     let own = volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.name(), volume.name));
     volume.persistent_volume_claim.as_ref().map(|claim| claim.claim_name.clone()).or(own)
 }
 
-async fn folder(
+async fn resolve_claim(
     client: &Client,
     local: &LocalVolumes,
     pod: &Pod,
@@ -65,16 +64,14 @@ async fn folder(
     let volumes: Api<PersistentVolume> = Api::all(client.clone());
     let volume = volumes.get(&name).await;
     let volume = volume.map_err(|error| format!("failed to fetch PV {name} from API server: {error}"))?;
-    let made_by = volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PROVISIONED_BY));
-    let is_own = made_by.is_some_and(|name| name == PROVISIONER);
+    let provisioner = volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PROVISIONED_BY));
+    let is_local_provisioner = provisioner.is_some_and(|name| name == PROVISIONER);
     let mut source = source(&volume.spec.unwrap_or_default()).ok_or_else(|| {
-        format!(
-            "persistent volume {name} is not mounted by this node: only file systems that are hostPath or local are"
-        )
+        format!("failed to mount persistent volume {name}: only hostPath and local filesystem volumes are supported")
     })?;
-    if is_own {
-        let folder = local.folder(&source.path, Owners::possible(pod).group).await?;
-        source.path = folder.to_string_lossy().into_owned();
+    if is_local_provisioner {
+        let dir = local.ensure_dir(&source.path, Owners::applicable(pod).group).await?;
+        source.path = dir.to_string_lossy().into_owned();
     }
     Ok(source)
 }
@@ -83,7 +80,7 @@ fn source(volume: &PersistentVolumeSpec) -> Option<HostPathVolumeSource> {
     if volume.volume_mode.as_deref() == Some("Block") {
         return None;
     }
-    // One that is local has to be there already.
+    // The directory of a `local` PV must already exist.
     let local = volume.local.as_ref();
     let local =
         local.map(|local| HostPathVolumeSource { path: local.path.clone(), type_: Some("Directory".to_owned()) });
@@ -97,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_folders_of_the_node_are_mounted() {
+    fn only_host_path_and_local_filesystems_are_supported() {
         let found = |spec: Value| source(&serde_json::from_value(spec).expect("a volume")).map(|source| source.path);
         assert_eq!(found(json!({"hostPath": {"path": "/a"}})).as_deref(), Some("/a"));
         assert_eq!(found(json!({"local": {"path": "/b"}})).as_deref(), Some("/b"));
@@ -106,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ephemeral_volumes_claim_is_called_by_the_pod() {
+    fn ephemeral_volume_claim_is_named_after_pod() {
         let pod: Pod = serde_json::from_value(json!({"metadata": {"name": "p"}})).expect("a pod");
         let named = |volume: Value| claim(&pod, &serde_json::from_value(volume).expect("a volume"));
         assert_eq!(named(json!({"name": "v", "ephemeral": {}})).as_deref(), Some("p-v"));

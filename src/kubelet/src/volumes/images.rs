@@ -1,25 +1,25 @@
-//! Volumes that are images. The runtime mounts them: it is only told which, and where.
+//! Image volumes. The kubelet only specifies them, and the runtime mounts them.
 
 use cri::{labels, v1};
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 
 use super::{
     PodVolumes,
-    mounts::{place, sub_path},
+    mounts::{container_path, sub_path},
 };
 use crate::{images::Images, pod::traits::PodExt};
 
-/// The images that `container` has as volumes.
+/// Returns the image volumes that `container` mounts.
 pub fn image_volumes<'a>(pod: &'a Pod, container: &'a Container) -> impl Iterator<Item = &'a ImageVolumeSource> {
     let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
     let is_mounted = |name: &str| container.volume_mounts.iter().flatten().any(|mount| mount.name == name);
     volumes.iter().filter(move |volume| is_mounted(&volume.name)).filter_map(|volume| volume.image.as_ref())
 }
 
-/// Their mounts. The images are there: the container's own was waited for together with them.
+/// Builds the CRI mounts for image volumes, whose images were pulled together with the container's.
 ///
 /// # Errors
-/// When one is gone again.
+/// Fails if an image has been removed since, or if a `subPathExpr` cannot be expanded.
 pub async fn image_mounts(
     images: &Images,
     container: &Container,
@@ -38,7 +38,7 @@ pub async fn image_mounts(
             ..Default::default()
         };
         mounts.push(v1::Mount {
-            container_path: place(mount),
+            container_path: container_path(mount),
             readonly: true,
             image: Some(image),
             ..Default::default()

@@ -1,12 +1,13 @@
-//! Volumes that the node makes by itself: a folder for each claim, which outlives the pods that have it.
+//! Provisioned local volumes: one directory per PVC, which outlives the Pods that use it.
 //!
 //! ```text
-//!   <data-dir>/volumes/<id>/pvc-<uid of the claim>/
+//!   <data-dir>/volumes/<id>/pvc-<PVC UID>/
 //! ```
 //!
-//! The first pod that has a volume finds an empty folder, made as it needs it. A database that comes back must never find
-//! one because its node lost the disk: so the id is drawn anew where there are no volumes at all, and a volume belongs to
-//! the id under which it was promised. The folders above do not matter, and the data directory may be moved.
+//! A volume's directory is created empty when its first Pod starts. A restarting database must never get an empty
+//! directory because the node lost its disk. A new random ID is therefore generated whenever no ID directory exists,
+//! and each volume belongs to the ID under which it was provisioned. Parent directories are ignored, so the data
+//! directory can be moved.
 
 use std::{
     fs, io,
@@ -16,113 +17,113 @@ use std::{
 
 use component_base::{Entropy, files, mounts};
 
-use super::owned;
+use super::ownership;
 
 const ID_LENGTH: usize = 8;
 
-/// The volumes of this node.
+/// The provisioned local volumes of this node.
 #[derive(Debug, Clone)]
 pub struct LocalVolumes {
-    /// Where they are, with the id. A node that never made any has none, and one whose backup was put back late has several.
-    folders: Arc<[PathBuf]>,
-    /// Whether there may be more.
-    makes_more: bool,
+    /// The ID directories. There are none if provisioning was never enabled, and several after a late restore of a
+    /// backup.
+    id_dirs: Arc<[PathBuf]>,
+    /// Whether new volumes may be provisioned.
+    provisioning: bool,
 }
 
-/// Why a volume is not removed.
+/// An error removing a local volume.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoveError {
-    /// It cannot be one of ours.
-    #[error("{0:?} is no name of a volume")]
+    /// The name is not a valid volume name.
+    #[error("invalid volume name {0:?}")]
     Name(String),
-    /// The disk refuses.
-    #[error("remove the folder of volume {0}: {1}")]
+    /// The directory could not be removed.
+    #[error("failed to remove the directory of volume {0}: {1}")]
     Disk(String, io::Error),
 }
 
 impl LocalVolumes {
-    /// Those in `root`; where there are none and `makes_more` holds, there will be.
+    /// Finds the ID directories in `root`, and creates one if there is none and `provisioning` is enabled.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn open(root: &Path, makes_more: bool, entropy: &dyn Entropy) -> io::Result<Self> {
+    /// Fails on an I/O error.
+    pub fn open(root: &Path, provisioning: bool, entropy: &dyn Entropy) -> io::Result<Self> {
         let mut found: Vec<PathBuf> = match fs::read_dir(root) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
-        // A disk of its own has a `lost+found`, and people keep their things there.
+        // Ignore other entries, such as `lost+found` on a dedicated disk or an operator's own files.
         found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_id) && path.is_dir());
         found.sort();
-        if found.is_empty() && makes_more {
+        if found.is_empty() && provisioning {
             found.push(root.join(entropy.suffix(ID_LENGTH)));
             files::make_private_folder(&found[0])?;
         }
-        Ok(Self { folders: found.iter().map(fs::canonicalize).collect::<io::Result<_>>()?, makes_more })
+        Ok(Self { id_dirs: found.iter().map(fs::canonicalize).collect::<io::Result<_>>()?, provisioning })
     }
 
-    /// Where new ones would be, if there may be any.
-    pub fn offered(&self) -> Option<&str> {
-        self.folders.first().filter(|_| self.makes_more)?.to_str()
+    /// Returns the parent directory for new volumes, or `None` if provisioning is disabled.
+    pub fn provisioning_dir(&self) -> Option<&str> {
+        self.id_dirs.first().filter(|_| self.provisioning)?.to_str()
     }
 
-    /// The folder of the volume that was promised at `path`; made, if nobody had it yet, for a pod whose files are that group's.
-    pub(super) async fn folder(&self, path: &str, group: Option<u32>) -> Result<PathBuf, String> {
-        let folder = self.find(Path::new(path)).ok_or_else(|| {
-            format!(
-                "{path} is not on this node any more: the disk or the data directory that it was on has been replaced"
-            )
+    /// Returns the directory of the volume provisioned at `path`, creating it for the fsGroup `group` on first use.
+    pub(super) async fn ensure_dir(&self, path: &str, group: Option<u32>) -> Result<PathBuf, String> {
+        let dir = self.find(Path::new(path)).ok_or_else(|| {
+            format!("{path} no longer exists on this node: its disk or data directory has been replaced")
         })?;
-        let made = folder.clone();
-        let making = tokio::task::spawn_blocking(move || {
-            owned::make(&made, group)?;
-            // A database makes its files durable, but not the name of the folder that they are in.
-            made.parent().map_or(Ok(()), |all| fs::File::open(all)?.sync_all())
+        let path_to_create = dir.clone();
+        let creating = tokio::task::spawn_blocking(move || {
+            ownership::create_dir_atomically(&path_to_create, group)?;
+            // Sync the parent. A database fsyncs its own files, but not the entry of the volume directory.
+            path_to_create.parent().map_or(Ok(()), |id_dir| fs::File::open(id_dir)?.sync_all())
         });
-        match making.await {
-            Ok(Ok(())) => Ok(folder),
-            Ok(Err(error)) => Err(format!("{}: {error}", folder.display())),
+        match creating.await {
+            Ok(Ok(())) => Ok(dir),
+            Ok(Err(error)) => Err(format!("{}: {error}", dir.display())),
             Err(error) => Err(error.to_string()),
         }
     }
 
-    /// Removes a volume with all that is in it; one that is not there is removed.
+    /// Removes a volume and its contents. Succeeds if the volume does not exist.
     ///
     /// # Errors
-    /// When the name is no plain one, or the disk refuses.
+    /// Fails if the name is invalid, or on an I/O error.
     pub async fn remove(&self, name: &str) -> Result<(), RemoveError> {
         if !is_plain(name) {
             return Err(RemoveError::Name(name.to_owned()));
         }
-        let folders: Vec<PathBuf> = self.folders.iter().map(|all| all.join(name)).collect();
-        let removing = tokio::task::spawn_blocking(move || folders.into_iter().try_for_each(remove_folder));
+        let dirs: Vec<PathBuf> = self.id_dirs.iter().map(|id_dir| id_dir.join(name)).collect();
+        let removing = tokio::task::spawn_blocking(move || dirs.into_iter().try_for_each(remove_volume_dir));
         let removed = removing.await.unwrap_or_else(|error| Err(io::Error::other(error)));
         removed.map_err(|error| RemoveError::Disk(name.to_owned(), error))
     }
 
-    fn find(&self, promised: &Path) -> Option<PathBuf> {
-        let id = promised.parent()?.file_name()?;
-        let all = self.folders.iter().find(|all| all.ends_with(id))?;
-        let name = promised.file_name()?.to_str().filter(|name| is_plain(name))?;
-        // The disk may have gone since the start.
-        all.is_dir().then(|| all.join(name))
+    fn find(&self, provisioned: &Path) -> Option<PathBuf> {
+        let id = provisioned.parent()?.file_name()?;
+        let id_dir = self.id_dirs.iter().find(|id_dir| id_dir.ends_with(id))?;
+        let name = provisioned.file_name()?.to_str().filter(|name| is_plain(name))?;
+        // The disk may have been removed since startup.
+        id_dir.is_dir().then(|| id_dir.join(name))
     }
 }
 
-fn remove_folder(folder: PathBuf) -> io::Result<()> {
-    // What a container mounted in it is not in it.
-    mounts::detach_below(&folder)?;
-    [folder.with_extension(owned::FRESH), folder].iter().try_for_each(|folder| match fs::remove_dir_all(folder) {
+fn remove_volume_dir(dir: PathBuf) -> io::Result<()> {
+    // Detach mounts first, so that their contents are not deleted.
+    mounts::detach_below(&dir)?;
+    [dir.with_extension(ownership::STAGING_EXTENSION), dir].iter().try_for_each(|dir| match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     })
 }
 
-/// Whether a name may have been drawn: generated names have no vowels, nor digits that look like some, so no word or date is one.
+/// Returns whether `name` could be a generated ID. IDs contain no vowels or vowel-like digits, which rules out words
+/// and dates.
 fn is_id(name: &str) -> bool {
     name.len() == ID_LENGTH && is_plain(name) && !name.contains(|letter: char| "aeiou013-".contains(letter))
 }
 
-/// Whether a name is of one folder, and cannot lead anywhere else.
+/// Returns whether `name` is a single path component that cannot escape its parent.
 fn is_plain(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
 }
@@ -135,76 +136,76 @@ mod tests {
 
     use super::*;
 
-    fn open(root: &Path, makes_more: bool) -> LocalVolumes {
-        LocalVolumes::open(root, makes_more, &OsEntropy).expect("volumes")
+    fn open(root: &Path, provisioning: bool) -> LocalVolumes {
+        LocalVolumes::open(root, provisioning, &OsEntropy).expect("volumes")
     }
 
-    fn promised(volumes: &LocalVolumes) -> String {
-        format!("{}/pvc-1", volumes.offered().expect("it makes some"))
+    fn provisioned(volumes: &LocalVolumes) -> String {
+        format!("{}/pvc-1", volumes.provisioning_dir().expect("provisioning is enabled"))
     }
 
     #[tokio::test]
-    async fn a_volume_is_kept_until_it_is_removed_and_its_data_directory_may_move() {
-        let data = tempfile::tempdir().expect("a temporary folder");
+    async fn volume_persists_across_data_directory_move_until_removed() {
+        let data = tempfile::tempdir().expect("a temporary directory");
         let [before, after] = ["before", "after"].map(|name| data.path().join(name));
         let volumes = open(&before, true);
-        let promised = promised(&volumes);
-        let folder = volumes.folder(&promised, None).await.expect("made");
-        assert_eq!((folder.to_str(), fs::metadata(&folder).expect("it").mode() & 0o7777), (Some(&*promised), 0o777));
-        fs::write(folder.join("file"), "kept").expect("written");
+        let provisioned = provisioned(&volumes);
+        let dir = volumes.ensure_dir(&provisioned, None).await.expect("created");
+        assert_eq!((dir.to_str(), fs::metadata(&dir).expect("exists").mode() & 0o7777), (Some(&*provisioned), 0o777));
+        fs::write(dir.join("file"), "kept").expect("written");
         fs::rename(&before, &after).expect("moved");
-        // It makes no more, but keeps what is there.
+        // With provisioning disabled, existing volumes remain usable.
         let volumes = open(&after, false);
-        assert_eq!(volumes.offered(), None);
-        let folder = volumes.folder(&promised, None).await.expect("found");
-        assert_eq!(fs::read_to_string(folder.join("file")).expect("the file"), "kept");
+        assert_eq!(volumes.provisioning_dir(), None);
+        let dir = volumes.ensure_dir(&provisioned, None).await.expect("found");
+        assert_eq!(fs::read_to_string(dir.join("file")).expect("the file"), "kept");
         for _ in 0..2 {
             volumes.remove("pvc-1").await.expect("removed");
-            assert!(!folder.exists());
+            assert!(!dir.exists());
         }
     }
 
     #[tokio::test]
-    async fn a_volume_whose_disk_was_replaced_is_not_an_empty_one() {
-        let data = tempfile::tempdir().expect("a temporary folder");
+    async fn replaced_disk_does_not_yield_empty_volume() {
+        let data = tempfile::tempdir().expect("a temporary directory");
         let root = data.path().join("volumes");
         let running = open(&root, true);
-        let promised = promised(&running);
+        let provisioned = provisioned(&running);
         fs::remove_dir_all(&root).expect("lost");
-        assert!(running.folder(&promised, None).await.is_err());
+        assert!(running.ensure_dir(&provisioned, None).await.is_err());
         fs::create_dir_all(root.join("lost+found")).expect("another disk");
         let volumes = open(&root, true);
-        let why = volumes.folder(&promised, None).await.expect_err("it is lost");
-        assert!(why.contains("not on this node any more"), "{why}");
-        assert!(open(&data.path().join("none"), false).folder(&promised, None).await.is_err());
+        let cause = volumes.ensure_dir(&provisioned, None).await.expect_err("the volume is lost");
+        assert!(cause.contains("no longer exists on this node"), "{cause}");
+        assert!(open(&data.path().join("none"), false).ensure_dir(&provisioned, None).await.is_err());
     }
 
     #[tokio::test]
-    async fn volumes_are_found_beside_those_of_a_backup_and_what_people_keep_there_is_let_be() {
-        let data = tempfile::tempdir().expect("a temporary folder");
-        let [kept, first, second] =
+    async fn restored_id_directories_are_used_and_foreign_ones_ignored() {
+        let data = tempfile::tempdir().expect("a temporary directory");
+        let [foreign, first, second] =
             ["20261225", "bbbbbbbb", "cccccccc"].map(|name| data.path().join(name).join("pvc-1"));
-        [&kept, &first, &second].iter().for_each(|folder| fs::create_dir_all(folder).expect("made"));
+        [&foreign, &first, &second].iter().for_each(|dir| fs::create_dir_all(dir).expect("created"));
         let volumes = open(data.path(), true);
-        for folder in [&first, &second] {
-            assert_eq!(volumes.folder(&folder.to_string_lossy(), None).await.as_ref(), Ok(folder));
+        for dir in [&first, &second] {
+            assert_eq!(volumes.ensure_dir(&dir.to_string_lossy(), None).await.as_ref(), Ok(dir));
         }
         volumes.remove("pvc-1").await.expect("removed");
-        assert!(kept.exists() && !second.exists());
+        assert!(foreign.exists() && !second.exists());
     }
 
     #[tokio::test]
-    async fn nothing_but_a_volume_is_found_or_removed() {
-        let data = tempfile::tempdir().expect("a temporary folder");
+    async fn invalid_names_and_symlinks_cannot_escape_volume_root() {
+        let data = tempfile::tempdir().expect("a temporary directory");
         let volumes = open(&data.path().join("volumes"), true);
-        let all = volumes.offered().expect("it makes some").to_owned();
+        let id_dir = volumes.provisioning_dir().expect("provisioning is enabled").to_owned();
         for name in ["", ".", "..", "a/b", "../x", "a.new", "A"] {
             assert!(matches!(volumes.remove(name).await, Err(RemoveError::Name(_))), "{name:?}");
-            assert!(volumes.folder(&format!("{all}/{name}"), None).await.is_err(), "{name:?}");
+            assert!(volumes.ensure_dir(&format!("{id_dir}/{name}"), None).await.is_err(), "{name:?}");
         }
         let canary = data.path().join("canary");
         fs::write(&canary, "sings").expect("written");
-        symlink(data.path(), volumes.folder(&promised(&volumes), None).await.expect("made").join("link"))
+        symlink(data.path(), volumes.ensure_dir(&provisioned(&volumes), None).await.expect("created").join("link"))
             .expect("a link");
         volumes.remove("pvc-1").await.expect("removed");
         assert!(canary.exists());

@@ -1,4 +1,4 @@
-//! A container's mounts, from its pod's volumes.
+//! Builds a container's CRI mounts from its Pod's volumes.
 
 use std::{
     cell::RefCell,
@@ -18,34 +18,34 @@ use rustix::{fs::OFlags, io::Errno};
 use super::PodVolumes;
 use crate::expansion::expand;
 
-/// Why a mount cannot be made.
+/// An invalid or unusable volume mount.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MountError {
-    /// No volume has that name.
+    /// The Pod has no volume with this name.
     #[error("cannot find volume \"{0}\" to mount into container \"{1}\"")]
     NoVolume(String, String),
-    /// The subPath leaves the volume.
+    /// The subPath escapes the volume.
     #[error("subPath \"{0}\" must not be absolute or contain \"..\"")]
     InvalidSubPath(String),
-    /// `subPathExpr` names variables that the container has not.
+    /// `subPathExpr` references variables that are unset or empty.
     #[error("missing value for {0}")]
     NoValue(String),
-    /// Only Coracle's runtime is known to do that.
+    /// Recursive read-only mounts are supported only with Coracle's runtime.
     #[error("volume \"{0}\" requested recursive read-only mode, but it is not supported by the runtime")]
     NotRecursive(String),
-    /// The subPath cannot be used.
-    #[error("failed to prepare subPath for volumeMount \"{mount}\" of container \"{container}\": {why}")]
+    /// The subPath could not be resolved or created.
+    #[error("failed to prepare subPath for volumeMount \"{mount}\" of container \"{container}\": {cause}")]
     SubPath {
-        /// The mount's volume.
+        /// The volume name.
         mount: String,
-        /// The container.
+        /// The container name.
         container: String,
-        /// What is wrong.
-        why: String,
+        /// The underlying error.
+        cause: String,
     },
 }
 
-/// The mounts of `container` in the runtime of that name, with `$(NAME)` in `subPathExpr` from its environment.
+/// Builds the mounts of `container` for the named runtime, expanding `subPathExpr` from `environment`.
 pub fn mounts(
     container: &Container,
     volumes: &PodVolumes,
@@ -60,21 +60,21 @@ pub fn mounts(
             .get(&mount.name)
             .ok_or_else(|| MountError::NoVolume(mount.name.clone(), container.name.clone()))?;
         let sub_path = sub_path(mount, environment)?;
-        let recursive_read_only = is_read_only_below(mount, runtime_name);
+        let recursive_read_only = is_recursive_read_only(mount, runtime_name);
         if mount.recursive_read_only.as_deref() == Some("Enabled") && !recursive_read_only {
             return Err(MountError::NotRecursive(mount.name.clone()));
         }
         let host_path = if sub_path.is_empty() {
             name_of_volume(&volume.path)
         } else {
-            inside(&volume.path, &sub_path)?.map_err(|error| MountError::SubPath {
+            resolve_sub_path(&volume.path, &sub_path)?.map_err(|error| MountError::SubPath {
                 mount: mount.name.clone(),
                 container: container.name.clone(),
-                why: error.to_string(),
+                cause: error.to_string(),
             })?
         };
         result.push(v1::Mount {
-            container_path: place(mount),
+            container_path: container_path(mount),
             host_path: host_path.to_string_lossy().into_owned(),
             readonly: volume.read_only || mount.read_only.unwrap_or(false),
             propagation: match mount.mount_propagation.as_deref() {
@@ -89,12 +89,12 @@ pub fn mounts(
     Ok(result)
 }
 
-/// Whether what is mounted in the volume is as read only as the volume itself (`recursiveReadOnly`).
-pub fn is_read_only_below(mount: &VolumeMount, runtime_name: &str) -> bool {
+/// Returns whether the mount's submounts are read-only too (`recursiveReadOnly`).
+pub fn is_recursive_read_only(mount: &VolumeMount, runtime_name: &str) -> bool {
     matches!(mount.recursive_read_only.as_deref(), Some("Enabled" | "IfPossible")) && runtime_name == cri::RUNTIME_NAME
 }
 
-/// Which part of its volume is mounted; empty for all.
+/// Returns the mount's expanded subPath, or an empty string for the whole volume.
 pub(super) fn sub_path(mount: &VolumeMount, environment: &[(String, String)]) -> Result<String, MountError> {
     let missing = RefCell::new(BTreeSet::new());
     let lookup = |name: &str| {
@@ -113,13 +113,13 @@ pub(super) fn sub_path(mount: &VolumeMount, environment: &[(String, String)]) ->
     if missing.is_empty() { Ok(path) } else { Err(MountError::NoValue(missing.join(", "))) }
 }
 
-/// Where in the container.
-pub(super) fn place(mount: &VolumeMount) -> String {
+/// Returns the absolute mount path in the container.
+pub(super) fn container_path(mount: &VolumeMount) -> String {
     if mount.mount_path.starts_with('/') { mount.mount_path.clone() } else { format!("/{}", mount.mount_path) }
 }
 
-/// The name of `sub_path` in `volume`, made when it is not there. Links may not lead out of the volume.
-fn inside(volume: &Path, sub_path: &str) -> Result<std::io::Result<PathBuf>, MountError> {
+/// Resolves `sub_path` in `volume`, creating it if it is missing. Symlinks must not escape the volume.
+fn resolve_sub_path(volume: &Path, sub_path: &str) -> Result<std::io::Result<PathBuf>, MountError> {
     let plain = |part: Component<'_>| matches!(part, Component::Normal(_) | Component::CurDir);
     if !Path::new(sub_path).components().all(plain) {
         return Err(MountError::InvalidSubPath(sub_path.to_owned()));
@@ -127,17 +127,17 @@ fn inside(volume: &Path, sub_path: &str) -> Result<std::io::Result<PathBuf>, Mou
     let find = || {
         let volume = volume.canonicalize()?;
         let part = match volume.join(sub_path).canonicalize() {
-            // Links that name the node's folders may lead back into the volume.
+            // An absolute symlink is allowed if it resolves to a path inside the volume.
             Ok(found) => found.strip_prefix(&volume).map_err(|_| leads_out())?.to_owned(),
-            Err(_not_there) => PathBuf::from(sub_path),
+            Err(_missing) => PathBuf::from(sub_path),
         };
-        let folder = Folder::open(&volume, Links::Beneath)?;
-        match folder.find(&part, OFlags::PATH) {
-            Ok(_there) => {}
+        let dir = Folder::open(&volume, Links::Beneath)?;
+        match dir.find(&part, OFlags::PATH) {
+            Ok(_exists) => {}
             Err(Errno::NOENT) => {
-                // As open to others as the volume.
+                // Use the same permissions as the volume.
                 let mode = volume.metadata()?.permissions().mode() & 0o7777;
-                folder.make_folder(&part, mode)?;
+                dir.make_folder(&part, mode)?;
             }
             Err(Errno::XDEV) => return Err(leads_out()),
             Err(errno) => return Err(errno.into()),
@@ -154,10 +154,10 @@ mod tests {
     use super::{super::HostVolume, *};
 
     #[test]
-    fn a_sub_path_stays_in_its_volume() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let root = folder.path().join("volume");
-        std::fs::create_dir_all(&root).expect("a folder");
+    fn sub_path_cannot_escape_volume() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let root = dir.path().join("volume");
+        std::fs::create_dir_all(&root).expect("a directory");
         std::os::unix::fs::symlink("/etc", root.join("out")).expect("a link");
         let mut volumes = PodVolumes::default();
         volumes.volumes.insert("data".to_owned(), HostVolume { path: root.clone(), read_only: false });
@@ -167,9 +167,9 @@ mod tests {
             .expect("a container");
             mounts(&container, &volumes, &[("POD".to_owned(), "p-1".to_owned())], cri::RUNTIME_NAME)
         };
-        let made = mount("logs/$(POD)").expect("a mount");
+        let built = mount("logs/$(POD)").expect("a mount");
         assert!(root.join("logs/p-1").is_dir());
-        assert_eq!((made[0].container_path.as_str(), made[0].readonly), ("/data", true));
+        assert_eq!((built[0].container_path.as_str(), built[0].readonly), ("/data", true));
         assert_eq!(mount("$(POD)/$(B)$(A)"), Err(MountError::NoValue("A, B".to_owned())));
         assert!(matches!(mount("../x"), Err(MountError::InvalidSubPath(_))));
         assert!(matches!(mount("out/passwd"), Err(MountError::SubPath { .. })));
@@ -177,14 +177,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_mounted_in_a_volume_is_read_only_where_the_runtime_can() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    fn recursive_read_only_depends_on_runtime_support() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let mut volumes = PodVolumes::default();
-        volumes.volumes.insert("v".to_owned(), HostVolume { path: folder.path().to_owned(), read_only: false });
+        volumes.volumes.insert("v".to_owned(), HostVolume { path: dir.path().to_owned(), read_only: false });
         let mount = |mode: Option<&str>, runtime: &str| {
             let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": mode});
             let container = serde_json::from_value(json!({"name": "c", "volumeMounts": [mount]}));
-            mounts(&container.expect("a container"), &volumes, &[], runtime).map(|made| made[0].recursive_read_only)
+            mounts(&container.expect("a container"), &volumes, &[], runtime).map(|built| built[0].recursive_read_only)
         };
         for (mode, ours, others) in [
             (None, Ok(false), Ok(false)),

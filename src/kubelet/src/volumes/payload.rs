@@ -1,27 +1,27 @@
-//! The files of a volume. Pure.
+//! Computes the file contents of ConfigMap, Secret and downward API volumes.
 
 use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::{DownwardAPIVolumeFile, KeyToPath, Pod};
 
 use crate::pod::{
-    fields::{self, FieldError, NodeFacts},
+    fields::{self, FieldError, NodeInfo},
     objects::{ObjectError, PodObjects},
 };
 
-/// The files of a volume by their path in it.
+/// The files of a volume, by relative path.
 pub(super) type Payload = BTreeMap<String, File>;
 
-/// One file.
+/// The data and metadata of one file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct File {
     pub data: Vec<u8>,
     pub mode: u32,
-    /// Its user, if not who writes it.
+    /// The owner's UID, or `None` to keep the kubelet's.
     pub owner: Option<u32>,
 }
 
-/// Why a volume has no files.
+/// An error computing a volume's files.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PayloadError {
     #[error(transparent)]
@@ -38,9 +38,9 @@ pub(super) enum PayloadError {
     Unsupported(&'static str),
 }
 
-/// The permissions of files that name none themselves.
-pub(super) fn mode(given: Option<i32>) -> u32 {
-    given.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0o644)
+/// Returns the volume's `defaultMode`, or 0644.
+pub(super) fn mode(default_mode: Option<i32>) -> u32 {
+    default_mode.and_then(|mode| u32::try_from(mode).ok()).unwrap_or(0o644)
 }
 
 pub(super) fn config_map(
@@ -53,7 +53,7 @@ pub(super) fn config_map(
     let Some(map) = objects.config_map(name, optional)? else { return Ok(Payload::new()) };
     let text = map.data.iter().flatten().map(|(key, value)| (key.as_str(), value.as_bytes()));
     let binary = map.binary_data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
-    pick(text.chain(binary).collect(), items, optional, mode, PayloadError::NoConfigKey)
+    select_items(text.chain(binary).collect(), items, optional, mode, PayloadError::NoConfigKey)
 }
 
 pub(super) fn secret(
@@ -65,10 +65,10 @@ pub(super) fn secret(
 ) -> Result<Payload, PayloadError> {
     let Some(secret) = objects.secret(name, optional)? else { return Ok(Payload::new()) };
     let data = secret.data.iter().flatten().map(|(key, value)| (key.as_str(), value.0.as_slice()));
-    pick(data.collect(), items, optional, mode, PayloadError::NoSecretKey)
+    select_items(data.collect(), items, optional, mode, PayloadError::NoSecretKey)
 }
 
-fn pick(
+fn select_items(
     data: BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     optional: bool,
@@ -96,7 +96,7 @@ fn pick(
 pub(super) fn downward(
     pod: &Pod,
     items: &[DownwardAPIVolumeFile],
-    node: &NodeFacts,
+    node: &NodeInfo,
     mode: u32,
 ) -> Result<Payload, PayloadError> {
     let mut files = Payload::new();

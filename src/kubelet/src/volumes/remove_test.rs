@@ -1,4 +1,4 @@
-//! Nothing but a pod's own files goes with it, whatever its containers do meanwhile.
+//! Removing a Pod directory must not delete host files, even if a container races with it.
 
 use std::{
     fs,
@@ -10,57 +10,57 @@ use rustix::fs::{CWD, RenameFlags, renameat_with};
 
 use super::*;
 
-/// Removes a folder as one does who does not think of others: what was a folder is taken for one.
-fn careless(folder: &Path) {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+/// A naive recursive removal that is vulnerable to a directory being swapped for a symlink.
+fn remove_naively(dir: &Path) {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if fs::symlink_metadata(&path).is_ok_and(|data| data.is_dir()) {
-            careless(&path);
+            remove_naively(&path);
         } else {
             let _ = fs::remove_file(&path);
         }
     }
-    let _ = fs::remove_dir(folder);
+    let _ = fs::remove_dir(dir);
 }
 
-/// CVE-2017-1002102: a container puts a link to the node's files where a folder of its volume is being removed.
+/// CVE-2017-1002102: a container swaps a directory for a symlink to host files while the volume is being removed.
 #[test]
-fn a_link_that_is_put_in_the_way_of_a_removal_saves_the_nodes_files() {
-    let root = tempfile::tempdir().expect("a temporary folder");
+fn symlink_race_during_removal_does_not_delete_host_files() {
+    let root = tempfile::tempdir().expect("a temporary directory");
     let (pod, outside) = (pod_directory(root.path(), "uid"), root.path().join("outside"));
     let volume = pod.join("volumes/kubernetes.io~empty-dir/data");
-    let [folder, link] = ["folder", "link"].map(|name| volume.join(name));
+    let [dir, link] = ["dir", "link"].map(|name| volume.join(name));
     let canary = outside.join("canary");
-    // Whether the canary lives through some removals.
-    let lives = |remove: &dyn Fn(), times: usize| {
+    // Returns whether the canary survives repeated removals.
+    let canary_survives = |remove: &dyn Fn(), times: usize| {
         (0..times).all(|_| {
-            fs::create_dir_all(&outside).expect("a folder");
+            fs::create_dir_all(&outside).expect("a directory");
             fs::write(&canary, "sings").expect("written");
             while pod.exists() {
-                // What is exchanged just now may be missed.
+                // An entry that is being swapped can be missed, so repeat.
                 let _ = fs::remove_dir_all(&pod);
             }
-            fs::create_dir_all(&volume).expect("a folder");
+            fs::create_dir_all(&volume).expect("a directory");
             std::os::unix::fs::symlink(&outside, &link).expect("a link");
-            fs::create_dir(&folder).expect("a folder");
-            (0..20).for_each(|number| fs::write(folder.join(number.to_string()), "").expect("written"));
+            fs::create_dir(&dir).expect("a directory");
+            (0..20).for_each(|number| fs::write(dir.join(number.to_string()), "").expect("written"));
             remove();
             canary.exists()
         })
     };
-    let over = AtomicBool::new(false);
+    let stop = AtomicBool::new(false);
     let runtime = tokio::runtime::Runtime::new().expect("threads");
     let outcome = std::thread::scope(|threads| {
         threads.spawn(|| {
-            while !over.load(Ordering::Relaxed) {
-                // They may be gone.
-                let _ = renameat_with(CWD, &folder, CWD, &link, RenameFlags::EXCHANGE);
+            while !stop.load(Ordering::Relaxed) {
+                // The paths may not exist at this moment.
+                let _ = renameat_with(CWD, &dir, CWD, &link, RenameFlags::EXCHANGE);
             }
         });
         let ours = || runtime.block_on(remove(root.path(), "uid"));
-        let outcome = [lives(&ours, 300), lives(&|| careless(&pod), 100_000)];
-        over.store(true, Ordering::Relaxed);
+        let outcome = [canary_survives(&ours, 300), canary_survives(&|| remove_naively(&pod), 100_000)];
+        stop.store(true, Ordering::Relaxed);
         outcome
     });
-    assert_eq!(outcome, [true, false], "the attack works, and not here");
+    assert_eq!(outcome, [true, false], "the race must defeat only the naive removal");
 }

@@ -1,4 +1,4 @@
-//! Service-account tokens for projected volumes, renewed before they expire.
+//! Service account tokens for projected volumes, refreshed before they expire.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -13,41 +13,41 @@ use parking_lot::Mutex;
 
 use crate::pod::traits::PodExt;
 
-/// What a kubelet asks for when the volume does not say.
+/// The token lifetime to request if the volume specifies none.
 const SECONDS_DEFAULT: i64 = 3_600;
-/// However long it lives, a token is renewed after a day.
+/// A token is refreshed after a day at the latest, whatever its lifetime.
 const AGE_MAX: SignedDuration = SignedDuration::from_hours(24);
 
-/// A token and when to ask for the next.
+/// A cached token.
 #[derive(Debug, Clone)]
 pub struct Token {
-    /// The token.
+    /// The JWT.
     pub token: String,
-    /// When to ask for the next.
+    /// When to request a new token.
     pub renew_at: Timestamp,
 }
 
 type Key = (String, Option<String>, Option<i64>);
 
-/// The tokens of this node's pods.
+/// A token cache, keyed by Pod UID, audience and lifetime.
 #[derive(Clone)]
 pub struct Tokens {
     client: Client,
     clock: SharedClock,
-    known: Arc<Mutex<HashMap<Key, Token>>>,
+    cache: Arc<Mutex<HashMap<Key, Token>>>,
 }
 
 impl Tokens {
-    /// No token is known yet.
+    /// Creates an empty cache.
     pub fn new(client: Client, clock: SharedClock) -> Self {
-        Self { client, clock, known: Arc::default() }
+        Self { client, clock, cache: Arc::default() }
     }
 
-    /// A token of the pod's service account, bound to the pod.
+    /// Returns a token for the Pod's service account, bound to the Pod. Requests a new one if needed.
     pub async fn get(&self, pod: &Pod, audience: Option<&str>, seconds: Option<i64>) -> Result<Token, kube::Error> {
         let key = (pod.uid().to_owned(), audience.map(str::to_owned), seconds);
         let now = self.clock.now();
-        if let Some(token) = self.known.lock().get(&key).filter(|token| now < token.renew_at) {
+        if let Some(token) = self.cache.lock().get(&key).filter(|token| now < token.renew_at) {
             return Ok(token.clone());
         }
         let account = pod.pod_spec().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
@@ -65,20 +65,20 @@ impl Tokens {
             ..Default::default()
         };
         let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), pod.namespace());
-        let answer: TokenRequest = api.create_subresource("token", account, &PostParams::default(), &request).await?;
-        let status = answer.status.unwrap_or_default();
+        let response: TokenRequest = api.create_subresource("token", account, &PostParams::default(), &request).await?;
+        let status = response.status.unwrap_or_default();
         let expires =
             status.expiration_timestamp.map_or(now + SignedDuration::from_secs(SECONDS_DEFAULT), |time| time.0);
-        // At four fifths of its life.
-        let life = expires.duration_since(now);
-        let renew_at = now + (life * 4 / 5).min(AGE_MAX);
+        // Refresh at 80 % of the lifetime.
+        let lifetime = expires.duration_since(now);
+        let renew_at = now + (lifetime * 4 / 5).min(AGE_MAX);
         let token = Token { token: status.token.unwrap_or_default(), renew_at };
-        self.known.lock().insert(key, token.clone());
+        self.cache.lock().insert(key, token.clone());
         Ok(token)
     }
 
-    /// Forgets the tokens of a pod that is gone.
+    /// Drops the tokens of a deleted Pod.
     pub fn forget(&self, uid: &str) {
-        self.known.lock().retain(|(of, _, _), _| of != uid);
+        self.cache.lock().retain(|(pod_uid, _, _), _| pod_uid != uid);
     }
 }

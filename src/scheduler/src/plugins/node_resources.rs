@@ -47,7 +47,7 @@ pub fn least_allocated(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
 /// Scores nodes by how close their CPU and memory utilization would be to each other.
 pub fn balanced_allocation(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     let requests = &cycle.pod.requests.real;
-    if SCORED.iter().allocatable(|name| requests.get(name) == 0) {
+    if SCORED.iter().all(|name| requests.get(name) == 0) {
         return vec![0; nodes.len()];
     }
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores are approximate")]

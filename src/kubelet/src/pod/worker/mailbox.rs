@@ -1,4 +1,4 @@
-//! What a worker has not seen yet. Posting never waits, and what is newer replaces what is older.
+//! A worker's pending input. Sending never blocks, and newer state replaces older state.
 
 use std::sync::Arc;
 
@@ -7,96 +7,96 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::pod::observed::Observed;
+use crate::pod::observed_pod::ObservedPod;
 
-/// What the runtime says.
-pub enum News {
-    /// Something happened to a container.
+/// An update from the container runtime.
+pub enum RuntimeUpdate {
+    /// A container or sandbox event.
     Event(Box<ContainerEventResponse>),
-    /// All that there is of the pod; the runtime was (re)connected.
-    Listed(Box<Observed>),
+    /// The Pod's full state, listed after the runtime connected or reconnected.
+    Listed(Box<ObservedPod>),
 }
 
-/// A pod has to go for the node's sake.
+/// A request to evict or preempt a Pod.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Eviction {
-    /// The reason of its failure.
+    /// The Pod's `status.reason`.
     pub reason: &'static str,
-    /// What is said to that.
+    /// The Pod's `status.message`.
     pub message: String,
-    /// What its condition says of the disruption.
+    /// The message of the `DisruptionTarget` condition.
     pub disruption: String,
 }
 
 #[derive(Default)]
 pub(super) struct Mail {
     pub pod: Option<Arc<Pod>>,
-    pub gone: bool,
-    pub is_unsaid: bool,
+    pub deleted: bool,
+    pub manifest_removed: bool,
     pub eviction: Option<Eviction>,
-    pub clear: bool,
-    pub news: Vec<News>,
+    pub reclaim_disk: bool,
+    pub runtime_updates: Vec<RuntimeUpdate>,
     pub objects_changed: bool,
 }
 
-/// A worker's mailbox.
+/// Collects input for a worker and wakes it.
 #[derive(Default)]
 pub struct Mailbox {
     mail: Mutex<Mail>,
-    arrival: Notify,
+    notify: Notify,
 }
 
 impl Mailbox {
-    /// The API server has this of the pod.
+    /// Delivers the latest version of the Pod.
     pub fn pod(&self, pod: Arc<Pod>) {
         self.mail.lock().pod = Some(pod);
-        self.arrival.notify_one();
+        self.notify.notify_one();
     }
 
-    /// The API server does not have the pod any more.
-    pub fn gone(&self) {
-        self.mail.lock().gone = true;
-        self.arrival.notify_one();
+    /// Signals that the Pod object was deleted from the API server.
+    pub fn deleted(&self) {
+        self.mail.lock().deleted = true;
+        self.notify.notify_one();
     }
 
-    /// No file says any more that the static pod runs.
-    pub fn unsay(&self) {
-        self.mail.lock().is_unsaid = true;
-        self.arrival.notify_one();
+    /// Signals that the static Pod's manifest was removed or changed.
+    pub fn manifest_removed(&self) {
+        self.mail.lock().manifest_removed = true;
+        self.notify.notify_one();
     }
 
-    /// The pod has to go.
+    /// Requests the Pod's eviction.
     pub fn evict(&self, eviction: Eviction) {
         self.mail.lock().eviction = Some(eviction);
-        self.arrival.notify_one();
+        self.notify.notify_one();
     }
 
-    /// The node needs the room that an ended pod takes.
-    pub fn clear(&self) {
-        self.mail.lock().clear = true;
-        self.arrival.notify_one();
+    /// Requests removal of a terminated Pod's local data, to relieve disk pressure.
+    pub fn reclaim_disk(&self) {
+        self.mail.lock().reclaim_disk = true;
+        self.notify.notify_one();
     }
 
-    /// The runtime says something.
-    pub fn news(&self, news: News) {
+    /// Delivers a runtime update. A relist supersedes earlier updates.
+    pub fn runtime_update(&self, update: RuntimeUpdate) {
         let mut mail = self.mail.lock();
-        if matches!(news, News::Listed(_)) {
-            mail.news.clear();
+        if matches!(update, RuntimeUpdate::Listed(_)) {
+            mail.runtime_updates.clear();
         }
-        mail.news.push(news);
+        mail.runtime_updates.push(update);
         drop(mail);
-        self.arrival.notify_one();
+        self.notify.notify_one();
     }
 
-    /// A ConfigMap or Secret of the pod changed.
+    /// Signals that a referenced ConfigMap or Secret changed.
     pub fn objects_changed(&self) {
         self.mail.lock().objects_changed = true;
-        self.arrival.notify_one();
+        self.notify.notify_one();
     }
 
-    /// A probe says something else.
+    /// Triggers a sync without new input, for example after a probe result changed.
     pub fn wake(&self) {
-        self.arrival.notify_one();
+        self.notify.notify_one();
     }
 
     pub(super) fn take(&self) -> Mail {
@@ -104,6 +104,6 @@ impl Mailbox {
     }
 
     pub(super) async fn arrived(&self) {
-        self.arrival.notified().await;
+        self.notify.notified().await;
     }
 }

@@ -1,25 +1,25 @@
-//! The worker of one pod.
+//! The per-Pod worker.
 //!
 //! ```text
 //!   API server ─┐                    ┌─ operations: sandbox, volumes, images, start, stop, status
-//!   runtime  ───┼─► mailbox ─► step ─┤
-//!   probes   ───┘       ▲            └─ the next moment to look again
-//!                       └── what came out of operations
+//!   runtime  ───┼─► mailbox ─► sync ─┤
+//!   probes   ───┘       ▲            └─ the time of the next sync
+//!                       └── operation results
 //! ```
 //!
-//! A step looks at everything that is known, decides with [`compute_pod_actions`](super::actions), and begins what is
-//! to be done; it never waits. Operations run beside it, each at most once at a time for one thing, and their outcome
-//! leads to the next step. News that comes while they run is seen at once: a deletion ends them.
+//! A sync examines the current state, decides with [`compute_pod_actions`](super::actions), and spawns the necessary
+//! operations without waiting for them. At most one operation of a kind runs per target, and each result triggers
+//! another sync. Input is handled while operations run, so a deletion aborts them immediately.
 
-mod arriving;
+mod admission;
 mod disk;
-mod ending;
 mod hooks;
 mod mailbox;
-mod probing;
-mod reporting;
-mod resizing;
-mod running;
+mod probes;
+mod resize;
+mod status;
+mod sync;
+mod termination;
 
 use std::{
     borrow::Cow,
@@ -34,49 +34,50 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tracing::{Instrument, Span};
 
-pub use arriving::Arrival;
-pub use mailbox::{Eviction, Mailbox, News};
+pub use admission::AdmissionResult;
+pub use mailbox::{Eviction, Mailbox, RuntimeUpdate};
 
-use self::{disk::Disk, ending::Stage, probing::ProbeTask, resizing::Resize};
+use self::{disk::Disk, probes::ProbeTask, resize::Resize, termination::Stage};
 use super::{
     objects::{PodObjects, References},
-    observed::{Observed, Phase},
-    operations::{self, Done, Watched},
+    observed_pod::{ObservedPod, Phase},
+    operations::{self, ObjectWatches, OperationResult},
     traits::PodExt,
 };
 use crate::{
     context::Context,
     probes::Results,
-    status::{Stall, Waiting},
+    status::{WaitingReason, WriteBackoff},
     volumes::PodVolumes,
 };
 
-/// What others may see of a pod.
+/// The state of a Pod as published to the rest of the kubelet.
 #[derive(Debug, Clone)]
 pub struct Snapshot {
-    /// The pod as the API server has it, with the status that this kubelet has for it.
+    /// The API object with the kubelet's latest computed status.
     pub pod: Arc<Pod>,
-    /// What the runtime has.
-    pub observed: Arc<Observed>,
+    /// The state in the runtime.
+    pub observed: Arc<ObservedPod>,
 }
 
-/// The worker of one pod.
+/// Drives one Pod from admission to cleanup.
 pub struct Worker {
     context: Arc<Context>,
     mailbox: Arc<Mailbox>,
     snapshot: watch::Sender<Snapshot>,
     pod: Arc<Pod>,
-    observed: Observed,
-    /// Containers that ran before this kubelet did.
+    observed: ObservedPod,
+    /// IDs of containers that were running before this kubelet started.
     adopted: HashSet<String>,
-    /// Containers that were given up before they ran. That their removal ends them is no end of the pod's containers.
-    given_up: HashSet<String>,
+    /// IDs of containers abandoned before they ran. The exit events caused by removing them are ignored.
+    abandoned: HashSet<String>,
     results: Results,
     probes: HashMap<String, Vec<ProbeTask>>,
     references: References,
-    watched: Arc<Watched>,
-    operations: JoinSet<Done>,
+    watched: Arc<ObjectWatches>,
+    operations: JoinSet<OperationResult>,
     stage: Stage,
     sandbox: Sandbox,
     volumes: Volumes,
@@ -84,28 +85,28 @@ pub struct Worker {
     objects: Arc<PodObjects>,
     images: HashMap<String, Image>,
     starting: HashSet<String>,
-    /// Containers (by name) during whose start the runtime went, until they run.
-    broken_off: HashSet<String>,
+    /// Names of containers whose last start was interrupted by a runtime crash.
+    interrupted: HashSet<String>,
     killing: HashSet<String>,
-    /// Containers (by name) that were stopped in order to be started again, until they are.
+    /// Names of containers that were stopped for a restart and have not started again yet.
     restarting: HashSet<String>,
-    /// Containers that are not tried again before that moment, and how often they failed.
+    /// The earliest retry and the failure count, by container name.
     retries: HashMap<String, (Instant, u32)>,
-    waiting: HashMap<String, Waiting>,
+    waiting: HashMap<String, WaitingReason>,
     resize: Resize,
-    /// Others have to end before anything of the pod starts.
-    awaits_room: bool,
-    /// Why the pod ends by the kubelet's will: a reason, and what is said to that.
+    /// Whether other Pods must terminate before this one starts.
+    awaits_predecessors: bool,
+    /// The reason and message if the kubelet itself fails the Pod.
     failure: Option<(Cow<'static, str>, String)>,
-    /// The node did not take the pod.
+    /// Whether the Pod failed admission.
     rejected: bool,
-    /// What is said of the disruption, where the pod has to go for the node's sake.
+    /// The message of the `DisruptionTarget` condition, if the Pod is evicted or preempted.
     disruption: Option<String>,
-    /// The node needs the room that the pod takes when it has ended.
-    clears: bool,
+    /// Whether to remove the Pod's local data once it has terminated, to relieve disk pressure.
+    reclaim_requested: bool,
     status: Status,
-    seen: Timestamp,
-    gone: bool,
+    first_seen: Timestamp,
+    deleted: bool,
 }
 
 #[derive(Default)]
@@ -134,43 +135,43 @@ struct Status {
     busy: bool,
     not_before: Option<Instant>,
     failures: u32,
-    /// What is being written, and to which status.
+    /// The patch in flight and the status that it applies to.
     sent: Option<(serde_json::Value, Option<PodStatus>)>,
-    stall: Stall,
+    write_backoff: WriteBackoff,
     last: Option<PodStatus>,
 }
 
-/// The earliest of several moments.
+/// The time of the next sync: the earliest of all requested deadlines.
 #[derive(Default)]
-struct Alarm(Option<Instant>);
+struct NextSync(Option<Instant>);
 
-impl Alarm {
-    fn at(&mut self, moment: Instant) {
-        self.0 = Some(self.0.map_or(moment, |known| known.min(moment)));
+impl NextSync {
+    fn at(&mut self, deadline: Instant) {
+        self.0 = Some(self.0.map_or(deadline, |earliest| earliest.min(deadline)));
     }
 
-    fn after(&mut self, pause: Duration) {
-        self.at(Instant::now() + pause);
+    fn after(&mut self, delay: Duration) {
+        self.at(Instant::now() + delay);
     }
 }
 
 impl Worker {
-    /// The worker of `pod`, of which the runtime has `observed` already.
+    /// Creates the worker for `pod`, adopting the containers in `observed`.
     pub fn new(
         context: Arc<Context>,
         pod: Arc<Pod>,
-        mut observed: Observed,
+        mut observed: ObservedPod,
         mailbox: Arc<Mailbox>,
-        arrival: Arrival,
+        admission: AdmissionResult,
     ) -> Self {
         observed.containers.iter_mut().for_each(|container| container.message_read = container.phase != Phase::Exited);
         let adopted = observed.alive().map(|container| container.id.clone()).collect();
-        let (resize, pod) = Resize::found(&pod);
+        let (resize, pod) = Resize::restore(&pod);
         if !observed.is_empty() && !pod.is_terminal() {
-            context.allocations.hold(&pod);
+            context.allocations.allocate(&pod);
         }
         let snapshot = Snapshot { pod: pod.clone(), observed: Arc::new(observed.clone()) };
-        let seen = context.config.clock.now();
+        let first_seen = context.config.clock.now();
         let mut worker = Self {
             context,
             mailbox,
@@ -178,7 +179,7 @@ impl Worker {
             pod,
             observed,
             adopted,
-            given_up: HashSet::new(),
+            abandoned: HashSet::new(),
             results: Results::default(),
             probes: HashMap::new(),
             references: References::default(),
@@ -191,55 +192,53 @@ impl Worker {
             objects: Arc::default(),
             images: HashMap::new(),
             starting: HashSet::new(),
-            broken_off: HashSet::new(),
+            interrupted: HashSet::new(),
             killing: HashSet::new(),
             restarting: HashSet::new(),
             retries: HashMap::new(),
             waiting: HashMap::new(),
             resize,
-            awaits_room: false,
+            awaits_predecessors: false,
             failure: None,
             rejected: false,
             disruption: None,
-            clears: false,
+            reclaim_requested: false,
             status: Status::default(),
-            seen,
-            gone: false,
+            first_seen,
+            deleted: false,
         };
-        worker.arrive(arrival);
+        worker.apply_admission(admission);
         worker.watch_references();
-        worker.keep_old_results();
+        worker.restore_probe_results();
         for container in worker.observed.alive() {
             worker.context.rotation.watch(&container.id, &container.log_path);
         }
         worker
     }
 
-    /// What others may see.
+    /// Subscribes to the Pod's published state.
     pub fn snapshot(&self) -> watch::Receiver<Snapshot> {
         self.snapshot.subscribe()
     }
 
-    /// Works until nothing is left of the pod on this node.
+    /// Syncs the Pod until it has been removed from the node.
     pub async fn run(mut self) {
         loop {
-            self.take_mail();
-            let alarm = self.step();
-            self.publish();
+            let next_sync = self.sync_span().in_scope(|| self.sync());
             if matches!(self.stage, Stage::Removed) {
                 return;
             }
             let sleeping = async {
-                match alarm.0 {
-                    Some(moment) => tokio::time::sleep_until(moment).await,
+                match next_sync.0 {
+                    Some(deadline) => tokio::time::sleep_until(deadline).await,
                     None => std::future::pending().await,
                 }
             };
             tokio::select! {
                 () = self.mailbox.arrived() => {}
-                Some(done) = self.operations.join_next() => match done {
-                    Ok(done) => self.absorb(done),
-                    Err(error) if error.is_panic() => tracing::error!(%error, pod = self.pod.display(), "an operation panicked"),
+                Some(result) = self.operations.join_next() => match result {
+                    Ok(result) => self.sync_span().in_scope(|| self.handle_result(result)),
+                    Err(error) if error.is_panic() => tracing::error!(%error, pod = self.pod.display(), "pod operation panicked"),
                     Err(_aborted) => {}
                 },
                 () = sleeping => {}
@@ -247,68 +246,81 @@ impl Worker {
         }
     }
 
-    fn step(&mut self) -> Alarm {
-        let mut alarm = Alarm::default();
+    /// Creates the tracing span that identifies the Pod during one sync.
+    fn sync_span(&self) -> Span {
+        tracing::info_span!("sync_pod", namespace = self.pod.namespace(), name = self.pod.name(), uid = self.pod.uid())
+    }
+
+    /// Spawns an operation in the span of the current sync, so that its logs identify the Pod.
+    fn spawn(&mut self, operation: impl Future<Output = OperationResult> + Send + 'static) {
+        self.operations.spawn(operation.in_current_span());
+    }
+
+    /// Applies pending input, starts the operations that are due, and publishes the resulting state.
+    fn sync(&mut self) -> NextSync {
+        let mut next_sync = NextSync::default();
+        self.take_mail();
         self.read_termination_messages();
         match self.stage {
-            Stage::Running => self.step_running(&mut alarm),
-            _ => self.step_ending(&mut alarm),
+            Stage::Running => self.sync_running(&mut next_sync),
+            _ => self.sync_terminating(&mut next_sync),
         }
         self.manage_probes();
-        self.report(&mut alarm);
-        alarm
+        self.report(&mut next_sync);
+        self.publish();
+        next_sync
     }
 
     fn take_mail(&mut self) {
         let mail = self.mailbox.take();
         if let Some(pod) = mail.pod {
-            self.adopt_pod(pod);
+            self.update_pod(pod);
         }
-        self.gone |= mail.gone;
-        if mail.is_unsaid {
+        self.deleted |= mail.deleted;
+        if mail.manifest_removed {
             let now = self.context.config.clock.now();
             Arc::make_mut(&mut self.pod).metadata.deletion_timestamp.get_or_insert(Time(now));
         }
-        self.clears |= mail.clear;
+        self.reclaim_requested |= mail.reclaim_disk;
         if let Some(eviction) = mail.eviction {
             self.evict(eviction);
         }
-        for news in mail.news {
-            match news {
-                News::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
-                News::Listed(observed) => {
+        for update in mail.runtime_updates {
+            match update {
+                RuntimeUpdate::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
+                RuntimeUpdate::Listed(observed) => {
                     self.observed.replace(*observed);
-                    // The runtime is back: what it refused when it was away is tried at once.
+                    // The runtime has reconnected. Immediately retry whatever failed while it was down.
                     self.sandbox.not_before = None;
                     self.retries.retain(|_, (_, failures)| *failures > 0);
                 }
             }
         }
-        self.given_up.iter().for_each(|id| self.observed.forget_container(id));
+        self.abandoned.iter().for_each(|id| self.observed.forget_container(id));
         if mail.objects_changed {
             self.volumes.stale = true;
             self.volumes.not_before = None;
         }
     }
 
-    /// Takes over what the API server has, unless it is older than what is known.
-    fn adopt_pod(&mut self, pod: Arc<Pod>) {
+    /// Stores a version of the Pod from the API server, unless it is older than the current one.
+    fn update_pod(&mut self, pod: Arc<Pod>) {
         let version = |pod: &Pod| pod.metadata.resource_version.as_deref().and_then(|text| text.parse::<u64>().ok());
         if let (Some(old), Some(new)) = (version(&self.pod), version(&pod))
             && new < old
         {
             return;
         }
-        let pod = self.promised(pod);
+        let pod = self.with_allocated_resources(pod);
         let metadata_changed = pod.metadata.labels != self.pod.metadata.labels
             || pod.metadata.annotations != self.pod.metadata.annotations;
         let spec_changed = pod.spec != self.pod.spec;
         self.pod = pod;
         if spec_changed {
             self.watch_references();
-            self.resize.promise(&self.pod);
+            self.resize.record_allocation(&self.pod);
         }
-        let shows_metadata = |pod: &Pod| {
+        let uses_downward_api = |pod: &Pod| {
             let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             volumes.iter().any(|volume| {
                 volume.downward_api.is_some()
@@ -319,7 +331,7 @@ impl Worker {
                         .any(|s| s.downward_api.is_some())
             })
         };
-        if metadata_changed && shows_metadata(&self.pod) {
+        if metadata_changed && uses_downward_api(&self.pod) {
             self.volumes.stale = true;
         }
     }
@@ -332,31 +344,31 @@ impl Worker {
         let namespace = self.pod.namespace();
         let wake = || {
             let mailbox = self.mailbox.clone();
-            let wake: crate::sources::Wake = Arc::new(move || mailbox.objects_changed());
+            let wake: crate::object_cache::Wake = Arc::new(move || mailbox.objects_changed());
             wake
         };
         let (maps, secrets) = (&self.context.config_maps, &self.context.secrets);
-        self.watched = Arc::new(Watched {
+        self.watched = Arc::new(ObjectWatches {
             config_maps: references
                 .config_maps
                 .iter()
-                .map(|name| (name.clone(), maps.refer(namespace, name, wake())))
+                .map(|name| (name.clone(), maps.subscribe(namespace, name, wake())))
                 .collect(),
             secrets: references
                 .secrets
                 .iter()
-                .map(|name| (name.clone(), secrets.refer(namespace, name, wake())))
+                .map(|name| (name.clone(), secrets.subscribe(namespace, name, wake())))
                 .collect(),
         });
         self.references = references;
         self.volumes.stale = self.volumes.busy;
-        // Whoever starts next may need what is new.
+        // The next container to start may need the new objects.
         self.volumes.ready = None;
     }
 
-    fn absorb(&mut self, done: Done) {
-        match done {
-            Done::Sandbox(outcome) => {
+    fn handle_result(&mut self, result: OperationResult) {
+        match result {
+            OperationResult::Sandbox(outcome) => {
                 self.sandbox.busy = false;
                 match outcome {
                     Ok(sandbox) => {
@@ -364,17 +376,17 @@ impl Worker {
                         self.observed.merge_sandbox(sandbox);
                     }
                     Err(status) => {
-                        let pause =
+                        let delay =
                             operations::sandbox_failed(&self.context, &self.pod, &status, self.sandbox.failures);
                         self.sandbox.failures += 1;
-                        self.sandbox.not_before = Some(Instant::now() + pause);
+                        self.sandbox.not_before = Some(Instant::now() + delay);
                     }
                 }
             }
-            Done::Volumes(objects, outcome) => self.absorb_volumes(objects, outcome),
-            Done::Image(name, outcome) => self.absorb_image(name, outcome),
-            Done::Started(name, outcome) => self.absorb_start(name, outcome),
-            Done::Stopped(id, outcome) => {
+            OperationResult::Volumes(objects, outcome) => self.on_volumes_prepared(objects, outcome),
+            OperationResult::Image(name, outcome) => self.on_image_pulled(name, outcome),
+            OperationResult::Started(name, outcome) => self.on_container_started(name, outcome),
+            OperationResult::Stopped(id, outcome) => {
                 self.killing.remove(&id);
                 match outcome {
                     Ok(Some(container)) => {
@@ -382,20 +394,20 @@ impl Worker {
                     }
                     Ok(None) => self.observed.forget_container(&id),
                     Err(status) => {
-                        tracing::warn!(%status, pod = self.pod.display(), "a container cannot be stopped");
+                        tracing::warn!(%status, pod = self.pod.display(), "failed to stop container");
                     }
                 }
             }
-            Done::Measured(outgrown, took) => self.absorb_measured(outgrown, took),
-            Done::Resized(resized) => self.absorb_resized(resized),
-            Done::Killed(outcome) => self.absorb_killed(outcome),
-            Done::WayCleared(name) => _ = self.starting.remove(&name),
-            Done::Tidied => {}
-            Done::RoomMade => self.awaits_room = false,
-            Done::Cleared(outcome) => self.absorb_cleared(outcome),
-            Done::Status(outcome) => self.absorb_status(outcome),
-            Done::Deleted(outcome) => self.absorb_deleted(outcome),
-            Done::Removed(outcome) => self.absorb_removed(outcome),
+            OperationResult::DiskMeasured(exceeded, elapsed) => self.on_disk_measured(exceeded, elapsed),
+            OperationResult::Resized(resized) => self.on_resized(resized),
+            OperationResult::Killed(outcome) => self.on_pod_killed(outcome),
+            OperationResult::StaleContainerRemoved(name) => _ = self.starting.remove(&name),
+            OperationResult::GarbageCollected => {}
+            OperationResult::PredecessorsTerminated => self.awaits_predecessors = false,
+            OperationResult::DiskReclaimed(outcome) => self.on_disk_reclaimed(outcome),
+            OperationResult::Status(outcome) => self.on_status_patched(outcome),
+            OperationResult::Deleted(outcome) => self.on_pod_deleted(outcome),
+            OperationResult::Removed(outcome) => self.on_pod_removed(outcome),
         }
     }
 
@@ -421,7 +433,7 @@ impl Worker {
         });
     }
 
-    /// Reads what ended containers left to say.
+    /// Reads the termination messages of newly exited containers.
     fn read_termination_messages(&mut self) {
         for container in &mut self.observed.containers {
             if container.phase == Phase::Exited && !container.message_read {

@@ -1,93 +1,93 @@
-//! What the runtime has of one pod, as last seen.
+//! The last observed runtime state of a Pod.
 //!
-//! News comes from several sides at once: container events, answers to own calls, a full list after the runtime
-//! restarted. They may overtake each other, so news is merged by progress: a container only goes forward from created
-//! to running to exited, a sandbox only from ready to not ready, and stale news changes nothing.
+//! Updates come from container events, CRI responses and full relists, and can arrive out of order. They are therefore
+//! merged monotonically: a container only moves from created to running to exited, a sandbox only from ready to not
+//! ready, and a stale update changes nothing.
 
 use std::path::PathBuf;
 
 use cri::{labels, v1};
 
-/// How far a container has come.
+/// The CRI state of a container, in lifecycle order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
-    /// The runtime does not know.
+    /// The runtime cannot determine the state.
     Unknown,
-    /// Made, not started.
+    /// Created but not started.
     Created,
-    /// Started.
+    /// Started and not yet exited.
     Running,
-    /// Ended.
+    /// Terminated.
     Exited,
 }
 
-/// One container that the runtime has.
+/// A container instance in the runtime.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ObservedContainer {
-    /// The runtime's id.
+    /// The container ID.
     pub id: String,
-    /// The sandbox it is in.
+    /// The ID of its sandbox.
     pub sandbox_id: String,
-    /// Its name in the pod.
+    /// The container name in the Pod spec.
     pub name: String,
-    /// How often the pod's container of that name was started before.
+    /// The number of earlier instances with this name.
     pub restart_count: u32,
-    /// The hash of the specification it was made from.
+    /// The hash of the spec that it was created from.
     pub hash: String,
-    /// How far it has come.
+    /// The CRI state.
     pub phase: Phase,
-    /// Nanoseconds since 1970.
+    /// Unix time in nanoseconds.
     pub created_at: i64,
-    /// Nanoseconds since 1970; 0 when it was not started.
+    /// Unix time in nanoseconds, or 0 if not started.
     pub started_at: i64,
-    /// Nanoseconds since 1970; 0 when it has not ended.
+    /// Unix time in nanoseconds, or 0 if not exited.
     pub finished_at: i64,
-    /// What it ended with.
+    /// The exit code, valid once exited.
     pub exit_code: i32,
-    /// Why it ended, in a word: `Completed`, `Error`, `OOMKilled`.
+    /// The exit reason, such as `Completed`, `Error` or `OOMKilled`.
     pub reason: String,
-    /// What it or the runtime says to that.
+    /// The termination message, or the runtime's message.
     pub message: String,
-    /// The image as the pod names it.
+    /// The image as specified in the Pod.
     pub image: String,
-    /// The image as the runtime names it.
+    /// The image reference that the runtime resolved.
     pub image_id: String,
-    /// Where its log is, absolute.
+    /// The absolute path of the log file.
     pub log_path: PathBuf,
-    /// The file of its termination message on this host.
+    /// The host path of the termination message file.
     pub termination_file: Option<PathBuf>,
-    /// A missing termination message is taken from the log.
+    /// Whether the policy is `FallbackToLogsOnError`.
     pub message_from_log: bool,
-    /// The termination message was read into `message`.
+    /// Whether the termination message has been read into `message`.
     pub message_read: bool,
 }
 
-/// One sandbox that the runtime has.
+/// A Pod sandbox in the runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedSandbox {
-    /// The runtime's id.
+    /// The sandbox ID.
     pub id: String,
-    /// The how-manieth sandbox of its pod it is.
+    /// The number of earlier sandboxes of the Pod.
     pub attempt: u32,
-    /// Its address is up.
+    /// Whether the sandbox is ready.
     pub ready: bool,
-    /// Nanoseconds since 1970.
+    /// Unix time in nanoseconds.
     pub created_at: i64,
-    /// Its addresses; none for a pod that shares the node's.
+    /// The Pod IPs. Empty for a host-network Pod.
     pub ips: Vec<String>,
 }
 
-/// All that the runtime has of one pod. Newest first.
+/// The sandboxes and containers of one Pod, each sorted newest first.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Observed {
-    /// Its sandboxes.
+pub struct ObservedPod {
+    /// The current and earlier sandboxes.
     pub sandboxes: Vec<ObservedSandbox>,
-    /// Its containers, of all its sandboxes.
+    /// The containers of all sandboxes.
     pub containers: Vec<ObservedContainer>,
 }
 
 impl ObservedContainer {
-    /// What CRI tells of a container. `None` when it is not a pod's.
+    /// Converts a CRI status. Returns `None` if the container has no name.
     pub fn from_cri(sandbox_id: &str, status: &v1::ContainerStatus) -> Option<Self> {
         let annotation = |key: &str| status.annotations.get(key).map(String::as_str).unwrap_or_default();
         let name = status
@@ -96,8 +96,8 @@ impl ObservedContainer {
             .cloned()
             .or_else(|| status.metadata.as_ref().map(|metadata| metadata.name.clone()))?;
         let message_path = annotation(labels::CONTAINER_TERMINATION_MESSAGE_PATH);
-        // The last one is the kubelet's own. A volume at the same place is the pod's, which could put a link to the node's
-        // files there.
+        // The last matching mount is the kubelet's. An earlier one is a Pod volume, in which the Pod could plant a
+        // symlink to host files.
         let termination_file = status
             .mounts
             .iter()
@@ -142,7 +142,7 @@ impl ObservedContainer {
 }
 
 impl ObservedSandbox {
-    /// What CRI tells of a sandbox.
+    /// Converts a CRI status.
     pub fn from_cri(status: &v1::PodSandboxStatus) -> Self {
         let network = status.network.clone().unwrap_or_default();
         let ips = std::iter::once(network.ip)
@@ -159,81 +159,82 @@ impl ObservedSandbox {
     }
 }
 
-impl Observed {
-    /// Nothing is there.
+impl ObservedPod {
+    /// Returns whether the runtime has no sandbox or container of the Pod.
     pub fn is_empty(&self) -> bool {
         self.sandboxes.is_empty() && self.containers.is_empty()
     }
 
-    /// The newest sandbox.
+    /// Returns the newest sandbox.
     pub fn sandbox(&self) -> Option<&ObservedSandbox> {
         self.sandboxes.first()
     }
 
-    /// The newest container of that name in the newest sandbox.
+    /// Returns the newest instance of a container in the newest sandbox.
     pub fn current(&self, name: &str) -> Option<&ObservedContainer> {
         let sandbox = self.sandbox()?;
         self.containers.iter().find(|container| container.name == name && container.sandbox_id == sandbox.id)
     }
 
-    /// All containers of that name, newest first.
+    /// Returns all instances of a container, newest first.
     pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a ObservedContainer> {
         self.containers.iter().filter(move |container| container.name == name)
     }
 
-    /// The newest container of that name, in whichever sandbox.
+    /// Returns the newest instance of a container in any sandbox.
     pub fn latest<'a>(&'a self, name: &'a str) -> Option<&'a ObservedContainer> {
         self.all(name).next()
     }
 
-    /// Those that may still do something.
+    /// Returns the containers that have not exited.
     pub fn alive(&self) -> impl Iterator<Item = &ObservedContainer> {
         self.containers.iter().filter(|container| container.phase != Phase::Exited)
     }
 
-    /// Merges what is told of one container. True when that was news.
-    pub fn merge_container(&mut self, news: ObservedContainer) -> bool {
-        match self.containers.iter_mut().find(|known| known.id == news.id) {
-            Some(known) if known.phase >= news.phase => false,
+    /// Merges a container update. Returns whether it changed anything.
+    pub fn merge_container(&mut self, update: ObservedContainer) -> bool {
+        match self.containers.iter_mut().find(|known| known.id == update.id) {
+            Some(known) if known.phase >= update.phase => false,
             Some(known) => {
                 let sandbox_id = std::mem::take(&mut known.sandbox_id);
-                *known = news;
+                *known = update;
                 if known.sandbox_id.is_empty() {
                     known.sandbox_id = sandbox_id;
                 }
                 true
             }
             None => {
-                self.containers.push(news);
+                self.containers.push(update);
                 newest_first(&mut self.containers);
                 true
             }
         }
     }
 
-    /// Merges what is told of one sandbox. True when that was news.
-    pub fn merge_sandbox(&mut self, news: ObservedSandbox) -> bool {
-        match self.sandboxes.iter_mut().find(|known| known.id == news.id) {
+    /// Merges a sandbox update. Returns whether it changed anything.
+    pub fn merge_sandbox(&mut self, update: ObservedSandbox) -> bool {
+        match self.sandboxes.iter_mut().find(|known| known.id == update.id) {
             Some(known) => {
-                let changed = (known.ready && !news.ready) || (known.ips.is_empty() && !news.ips.is_empty());
+                let changed = (known.ready && !update.ready) || (known.ips.is_empty() && !update.ips.is_empty());
                 if changed {
-                    *known = ObservedSandbox { ready: known.ready && news.ready, ..news };
+                    *known = ObservedSandbox { ready: known.ready && update.ready, ..update };
                 }
                 changed
             }
             None => {
-                self.sandboxes.push(news);
+                self.sandboxes.push(update);
                 self.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
                 true
             }
         }
     }
 
-    /// Merges what an event tells. Only where the pod `is_to_run` can it tell of a new sandbox: else of one that is being removed.
-    pub fn merge_event(&mut self, event: &v1::ContainerEventResponse, is_to_run: bool) {
+    /// Merges a container event. An unknown sandbox is added only if the Pod `should_run`; otherwise the event is about
+    /// a sandbox that is being removed.
+    pub fn merge_event(&mut self, event: &v1::ContainerEventResponse, should_run: bool) {
         let sandbox_id = event.pod_sandbox_status.as_ref().map_or("", |sandbox| sandbox.id.as_str());
         if let Some(sandbox) = &event.pod_sandbox_status
-            && (is_to_run || self.sandboxes.iter().any(|known| known.id == sandbox.id))
+            && (should_run || self.sandboxes.iter().any(|known| known.id == sandbox.id))
         {
             self.merge_sandbox(ObservedSandbox::from_cri(sandbox));
         }
@@ -247,9 +248,9 @@ impl Observed {
         }
     }
 
-    /// Replaces everything by a full list, keeping what was read from disk, and what was started while the list was made.
-    pub fn replace(&mut self, mut news: Observed) {
-        for container in &mut news.containers {
+    /// Replaces the state with a relist, keeping termination messages already read and starts that raced with the list.
+    pub fn replace(&mut self, mut update: ObservedPod) {
+        for container in &mut update.containers {
             let Some(known) = self.containers.iter().find(|known| known.id == container.id) else { continue };
             if container.phase == Phase::Created && known.phase > Phase::Created {
                 *container = known.clone();
@@ -258,23 +259,23 @@ impl Observed {
                 container.message_read = true;
             }
         }
-        newest_first(&mut news.containers);
-        news.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
-        *self = news;
+        newest_first(&mut update.containers);
+        update.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
+        *self = update;
     }
 
-    /// Forgets a removed container.
+    /// Drops a removed container.
     pub fn forget_container(&mut self, id: &str) {
         self.containers.retain(|container| container.id != id);
     }
 
-    /// Forgets a removed sandbox and what was in it.
+    /// Drops a removed sandbox and its containers.
     pub fn forget_sandbox(&mut self, id: &str) {
         self.sandboxes.retain(|sandbox| sandbox.id != id);
         self.containers.retain(|container| container.sandbox_id != id);
     }
 
-    /// Notes that a sandbox was stopped.
+    /// Marks a stopped sandbox as not ready.
     pub fn mark_stopped(&mut self, id: &str) {
         if let Some(sandbox) = self.sandboxes.iter_mut().find(|sandbox| sandbox.id == id) {
             sandbox.ready = false;
@@ -282,7 +283,7 @@ impl Observed {
     }
 }
 
-/// By how often each was started before: a machine without a clock of its own begins at 1970 again after every loss of power.
+/// Sorts by restart count first, because a host without an RTC resets its clock to 1970 after a power loss.
 fn newest_first(containers: &mut [ObservedContainer]) {
     containers.sort_by_key(|container| std::cmp::Reverse((container.restart_count, container.created_at)));
 }
@@ -319,8 +320,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn stale_news_changes_nothing() {
-        let mut observed = Observed::default();
+    fn stale_updates_are_ignored() {
+        let mut observed = ObservedPod::default();
         assert!(observed.merge_container(container("a", "s", 0, Phase::Running)));
         assert!(!observed.merge_container(container("a", "s", 0, Phase::Created)));
         assert!(observed.merge_container(container("a", "s", 0, Phase::Exited)));
@@ -332,18 +333,18 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_list_that_a_start_has_overtaken_does_not_undo_it() {
-        let with = |phase| Observed { sandboxes: Vec::new(), containers: vec![container("a", "s", 0, phase)] };
+    fn stale_relist_does_not_undo_container_start() {
+        let with = |phase| ObservedPod { sandboxes: Vec::new(), containers: vec![container("a", "s", 0, phase)] };
         let mut observed = with(Phase::Running);
         observed.replace(with(Phase::Created));
         assert_eq!(observed, with(Phase::Running));
         observed.replace(with(Phase::Unknown));
-        assert_eq!(observed, with(Phase::Unknown), "what a runtime has lost track of is started anew");
+        assert_eq!(observed, with(Phase::Unknown), "an unknown state is accepted, so the container restarts");
     }
 
     #[test]
-    fn the_newest_container_comes_first() {
-        let mut observed = Observed::default();
+    fn newest_container_sorts_first() {
+        let mut observed = ObservedPod::default();
         observed.merge_sandbox(sandbox("s", 0, true));
         for restart in [1, 0, 2] {
             observed.merge_container(container("a", "s", restart, Phase::Exited));
@@ -355,8 +356,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_restarted_container_is_the_newest_also_where_the_clock_lost_the_time_meanwhile() {
-        let mut observed = Observed::default();
+    fn restarted_container_is_newest_after_clock_reset() {
+        let mut observed = ObservedPod::default();
         observed.merge_sandbox(sandbox("s", 0, true));
         let restarted = ObservedContainer { created_at: 1, ..container("a", "s", 1, Phase::Running) };
         observed.merge_container(container("a", "s", 0, Phase::Exited));

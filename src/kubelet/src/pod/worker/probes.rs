@@ -1,17 +1,17 @@
-//! Which probes of a pod's containers are at work.
+//! Starts and stops the probe tasks of a Pod's containers.
 
 use std::{sync::Arc, time::Duration};
 
-use super::{Worker, ending::Stage};
+use super::{Worker, termination::Stage};
 use crate::{
     pod::{
-        observed::Phase,
+        observed_pod::Phase,
         traits::{PodExt, is_sidecar},
     },
-    probes::{Assignment, Outcome, ProbeKind, Target, run},
+    probes::{Outcome, ProbeConfig, ProbeKind, Target, run},
 };
 
-/// Ends the probe when it is dropped.
+/// A running probe, aborted on drop.
 pub(super) struct ProbeTask {
     kind: ProbeKind,
     task: tokio::task::AbortHandle,
@@ -24,8 +24,8 @@ impl Drop for ProbeTask {
 }
 
 impl Worker {
-    /// A container that this kubelet's predecessor found ready is ready until a probe says otherwise.
-    pub(super) fn keep_old_results(&self) {
+    /// Seeds probe results from the Pod's status, so that containers stay ready across a kubelet restart.
+    pub(super) fn restore_probe_results(&self) {
         let statuses = self.pod.status.iter().flat_map(|status| {
             status.container_statuses.iter().flatten().chain(status.init_container_statuses.iter().flatten())
         });
@@ -42,12 +42,12 @@ impl Worker {
         }
     }
 
-    /// Of a pod that ends it is still asked whether it is ready: it may finish what it does for as long as it is.
-    pub(super) fn end_probes_but_readiness(&mut self) {
+    /// Stops all but the readiness probes. A terminating Pod may keep serving for as long as it is ready.
+    pub(super) fn stop_non_readiness_probes(&mut self) {
         self.probes.values_mut().for_each(|probes| probes.retain(|probe| probe.kind == ProbeKind::Readiness));
     }
 
-    /// Begins the probes of containers that run, and ends those of containers that do not.
+    /// Starts probes for running containers and stops those of containers that are no longer running.
     pub(super) fn manage_probes(&mut self) {
         let running = |id: &str| {
             self.observed.containers.iter().any(|container| container.id == id && container.phase == Phase::Running)
@@ -87,11 +87,12 @@ impl Worker {
                 let started = kind == ProbeKind::Startup
                     && self.results.get(&current.id, ProbeKind::Startup) == Some(Outcome::Success);
                 let probe = probe.clone().filter(|_| !started)?;
-                // Without a server nobody says how it was found before, and until that is known no Service leads there.
+                // Without an API server there may be no previous result. The Pod gets no Service traffic until there is
+                // one, so the first probe must not be delayed.
                 let is_known = kind == ProbeKind::Liveness || self.results.get(&current.id, kind).is_some();
                 let mut random = [0];
                 self.context.config.entropy.fill(&mut random);
-                let work = Assignment {
+                let config = ProbeConfig {
                     pod: self.pod.clone(),
                     container: container.name.clone(),
                     container_id: current.id.clone(),
@@ -99,14 +100,14 @@ impl Worker {
                     probe,
                     target: Target { ip: ip.clone() },
                     running_for,
-                    can_wait: is_known && self.adopted.contains(&current.id),
-                    spread: f64::from(random[0]) / 256.0,
+                    jitter_start: is_known && self.adopted.contains(&current.id),
+                    jitter: f64::from(random[0]) / 256.0,
                 };
                 let mailbox = self.mailbox.clone();
                 let changed: Arc<dyn Fn() + Send + Sync> = Arc::new(move || mailbox.wake());
                 let context = &self.context;
                 let task = tokio::spawn(run(
-                    work,
+                    config,
                     context.prober.clone(),
                     self.results.clone(),
                     context.recorder.clone(),

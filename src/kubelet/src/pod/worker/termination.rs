@@ -1,67 +1,67 @@
-//! The worker of a pod that ends: stop, report, delete, remove.
+//! Pod termination: stop the containers, report the final status, delete the Pod object and clean up.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Alarm, Worker};
+use super::{NextSync, Worker};
 use crate::{
     events::Severity,
     eviction::EVICTED,
     pod::{
         config::log_directory,
-        observed::Observed,
-        operations::{self, Done},
+        observed_pod::ObservedPod,
+        operations::{self, OperationResult},
         stop,
         traits::PodExt,
     },
-    status::Resizing,
+    status::ResizeStatus,
 };
 
-/// How far the pod is.
+/// The lifecycle stage of a Pod worker.
 pub(super) enum Stage {
-    /// It shall run.
+    /// The Pod should be running.
     Running,
     /// Its containers are being stopped.
     Stopping {
-        /// How long they have.
+        /// The grace period in seconds.
         grace: i64,
-        /// How many calls to stop are under way.
+        /// The number of stop operations in flight.
         calls: u32,
-        /// A call failed, and is made again then.
+        /// The earliest retry after a failed stop.
         not_before: Option<Instant>,
     },
-    /// Nothing of it runs any more.
+    /// All containers have stopped.
     Stopped {
-        /// The API server is being told to delete it.
+        /// Whether a delete request is in flight.
         deleting: bool,
-        /// A deletion failed, and is tried again then.
+        /// The earliest retry after a failed delete.
         not_before: Option<Instant>,
     },
-    /// What is left on the node is being removed.
+    /// The Pod's local state is being removed.
     Removing {
-        /// The removal is under way.
+        /// Whether the removal is in flight.
         busy: bool,
-        /// It failed, and is tried again then.
+        /// The earliest retry after a failed removal.
         not_before: Option<Instant>,
     },
-    /// Nothing is left.
+    /// Cleanup is complete and the worker exits.
     Removed,
 }
 
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Worker {
-    /// Stops everything. What was being prepared is given up.
-    pub(super) fn begin_ending(&mut self) {
+    /// Aborts all pending operations and starts stopping the Pod.
+    pub(super) fn begin_termination(&mut self) {
         self.operations.abort_all();
         self.sandbox.busy = false;
         self.volumes.busy = false;
         self.status.busy = false;
         self.images.clear();
         self.starting.clear();
-        self.end_probes_but_readiness();
-        self.resize.state = Resizing::default();
+        self.stop_non_readiness_probes();
+        self.resize.state = ResizeStatus::default();
         let grace = self.grace();
         self.stage = Stage::Stopping { grace, calls: 0, not_before: None };
         self.stop_all(grace);
@@ -69,7 +69,7 @@ impl Worker {
 
     fn grace(&self) -> i64 {
         let grace = self.pod.termination_grace_seconds().max(if self.pod.is_deleted() { 0 } else { 1 });
-        // Who takes too much is not asked for long.
+        // An evicted Pod gets at most one second.
         let is_evicted = self.failure.as_ref().is_some_and(|(reason, _)| *reason == EVICTED);
         if is_evicted { grace.min(1) } else { grace }
     }
@@ -79,13 +79,14 @@ impl Worker {
             *calls += 1;
         }
         let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
-        let told = self.killing.clone();
+        let already_stopping = self.killing.clone();
         self.killing.extend(observed.alive().map(|container| container.id.clone()));
-        self.operations
-            .spawn(async move { Done::Killed(stop::kill_pod(&context, &pod, &observed, grace, &told).await) });
+        self.spawn(async move {
+            OperationResult::Killed(stop::kill_pod(&context, &pod, &observed, grace, &already_stopping).await)
+        });
     }
 
-    pub(super) fn absorb_killed(&mut self, outcome: Result<Observed, tonic::Status>) {
+    pub(super) fn on_pod_killed(&mut self, outcome: Result<ObservedPod, tonic::Status>) {
         let Stage::Stopping { calls, not_before, .. } = &mut self.stage else { return };
         *calls = calls.saturating_sub(1);
         match outcome {
@@ -97,45 +98,45 @@ impl Worker {
                 self.stage = Stage::Stopped { deleting: false, not_before: None };
             }
             Err(status) => {
-                *not_before = Some(Instant::now() + AGAIN_AFTER);
+                *not_before = Some(Instant::now() + RETRY_DELAY);
                 let message = format!("error killing pod: {}", crate::rpc_error(&status));
                 self.context.recorder.pod(&self.pod, Severity::Warning, "FailedKillPod", message);
             }
         }
     }
 
-    pub(super) fn step_ending(&mut self, alarm: &mut Alarm) {
-        let due = |moment: Option<Instant>| moment.is_none_or(|moment| moment <= Instant::now());
-        let wanted = self.grace();
+    pub(super) fn sync_terminating(&mut self, next_sync: &mut NextSync) {
+        let due = |deadline: Option<Instant>| deadline.is_none_or(|deadline| deadline <= Instant::now());
+        let current_grace = self.grace();
         match &mut self.stage {
             Stage::Running | Stage::Removed => {}
             Stage::Stopping { grace, calls, not_before } => {
-                // Somebody has lost patience, or the last call failed.
-                if wanted < *grace {
-                    *grace = wanted;
-                    self.stop_all(wanted);
+                // Stop again if the grace period was shortened or the last attempt failed.
+                if current_grace < *grace {
+                    *grace = current_grace;
+                    self.stop_all(current_grace);
                 } else if *calls == 0 && due(*not_before) {
-                    self.stop_all(wanted);
-                } else if let Some(moment) = *not_before {
-                    alarm.at(moment);
+                    self.stop_all(current_grace);
+                } else if let Some(deadline) = *not_before {
+                    next_sync.at(deadline);
                 }
             }
             Stage::Stopped { deleting, not_before } => {
-                // Nobody needs to be told of the end of a static pod.
-                if self.gone || self.pod.is_static() && self.pod.is_deleted() {
+                // A static Pod has no API object to delete.
+                if self.deleted || self.pod.is_static() && self.pod.is_deleted() {
                     self.stage = Stage::Removing { busy: false, not_before: None };
-                    return self.step_ending(alarm);
+                    return self.sync_terminating(next_sync);
                 }
                 if *deleting {
                     return;
                 }
                 if !self.pod.is_deleted() {
-                    return self.clear();
+                    return self.reclaim_disk();
                 }
                 if !due(*not_before) {
-                    return alarm.at(not_before.unwrap_or_else(Instant::now));
+                    return next_sync.at(not_before.unwrap_or_else(Instant::now));
                 }
-                // First the last word of its status, then the end.
+                // Report the final status before deleting the Pod.
                 if self.status.busy || self.has_unreported() {
                     return;
                 }
@@ -143,58 +144,60 @@ impl Worker {
                     *deleting = true;
                 }
                 let (context, pod) = (self.context.clone(), self.pod.clone());
-                self.operations.spawn(async move { Done::Deleted(operations::delete(&context, &pod).await) });
+                self.spawn(async move { OperationResult::Deleted(operations::delete(&context, &pod).await) });
             }
             Stage::Removing { busy, not_before } => {
                 if *busy {
                     return;
                 }
                 if !due(*not_before) {
-                    return alarm.at(not_before.unwrap_or_else(Instant::now));
+                    return next_sync.at(not_before.unwrap_or_else(Instant::now));
                 }
                 *busy = true;
                 let (context, pod) = (self.context.clone(), self.pod.clone());
                 let logs = log_directory(&self.context.config.root_dir, &self.pod);
-                self.operations
-                    .spawn(async move { Done::Removed(operations::remove_pod(&context, pod.uid(), Some(logs)).await) });
+                self.spawn(async move {
+                    OperationResult::Removed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)
+                });
             }
         }
     }
 
-    /// Removes what a pod has left that has ended, where the node needs the room. The API server has its status by then.
-    fn clear(&mut self) {
-        if !self.clears || self.observed.is_empty() || self.status.busy || self.has_unreported() {
+    /// Removes a terminated Pod's local data under disk pressure, once its final status has been reported.
+    fn reclaim_disk(&mut self) {
+        if !self.reclaim_requested || self.observed.is_empty() || self.status.busy || self.has_unreported() {
             return;
         }
-        self.clears = false;
+        self.reclaim_requested = false;
         let (context, pod) = (self.context.clone(), self.pod.clone());
         let logs = log_directory(&self.context.config.root_dir, &self.pod);
-        self.operations
-            .spawn(async move { Done::Cleared(operations::remove_pod(&context, pod.uid(), Some(logs)).await) });
+        self.spawn(async move {
+            OperationResult::DiskReclaimed(operations::remove_pod(&context, pod.uid(), Some(logs)).await)
+        });
     }
 
-    pub(super) fn absorb_cleared(&mut self, outcome: Result<(), tonic::Status>) {
+    pub(super) fn on_disk_reclaimed(&mut self, outcome: Result<(), tonic::Status>) {
         match outcome {
-            Ok(()) => self.observed = Observed::default(),
-            Err(status) => tracing::warn!(%status, pod = self.pod.display(), "what a pod left cannot be removed"),
+            Ok(()) => self.observed = ObservedPod::default(),
+            Err(status) => tracing::warn!(%status, pod = self.pod.display(), "failed to clean up terminated pod"),
         }
     }
 
-    pub(super) fn absorb_deleted(&mut self, outcome: Result<(), kube::Error>) {
+    pub(super) fn on_pod_deleted(&mut self, outcome: Result<(), kube::Error>) {
         let Stage::Stopped { deleting, not_before } = &mut self.stage else { return };
         *deleting = false;
         match outcome {
-            Ok(()) => self.gone = true,
-            // Not there, or another pod has the name by now.
-            Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => self.gone = true,
+            Ok(()) => self.deleted = true,
+            // The Pod is already deleted, or a new Pod has taken its name.
+            Err(kube::Error::Api(status)) if status.code == 404 || status.code == 409 => self.deleted = true,
             Err(error) => {
-                tracing::warn!(%error, pod = self.pod.display(), "the end of a pod cannot be told");
-                *not_before = Some(Instant::now() + AGAIN_AFTER);
+                tracing::warn!(%error, pod = self.pod.display(), "failed to delete pod");
+                *not_before = Some(Instant::now() + RETRY_DELAY);
             }
         }
     }
 
-    pub(super) fn absorb_removed(&mut self, outcome: Result<(), tonic::Status>) {
+    pub(super) fn on_pod_removed(&mut self, outcome: Result<(), tonic::Status>) {
         match outcome {
             Ok(()) => {
                 self.context.tokens.forget(self.pod.uid());
@@ -202,13 +205,13 @@ impl Worker {
                 self.stage = Stage::Removed;
             }
             Err(status) => {
-                tracing::debug!(%status, pod = self.pod.display(), "a pod cannot be removed");
-                self.stage = Stage::Removing { busy: false, not_before: Some(Instant::now() + AGAIN_AFTER) };
+                tracing::debug!(%status, pod = self.pod.display(), "failed to remove pod from the node");
+                self.stage = Stage::Removing { busy: false, not_before: Some(Instant::now() + RETRY_DELAY) };
             }
         }
     }
 
-    /// All containers have ended, and none starts again.
+    /// Returns whether all containers have stopped for good.
     pub(super) fn has_stopped(&self) -> bool {
         matches!(self.stage, Stage::Stopped { .. } | Stage::Removing { .. } | Stage::Removed)
     }

@@ -1,7 +1,7 @@
-//! ConfigMaps and Secrets, each watched by its name as long as a pod of this node refers to it.
+//! A watch-based cache of the ConfigMaps and Secrets that this node's Pods reference.
 //!
-//! A kubelet may read only what its pods refer to, so there is no informer of all: each object has a watch of its own,
-//! shared by the pods that name it, and ended with the last of them. Pods are woken when an object changes.
+//! A kubelet may read only objects that its Pods reference, so it cannot use one informer for all of them. Each object
+//! has its own watch, which its Pods share and which ends with the last of them. A change wakes those Pods.
 
 use std::{
     collections::HashMap,
@@ -19,13 +19,13 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 
-use crate::{pod::objects::Lookup, watching::Patience};
+use crate::{pod::objects::Lookup, retry::RetryBackoff};
 
-/// What is called when an object changed.
+/// A callback that is invoked when an object changes.
 pub type Wake = Arc<dyn Fn() + Send + Sync>;
 
 /// The watched objects of one kind.
-pub struct Sources<K> {
+pub struct ObjectCache<K> {
     client: Client,
     entries: Arc<Mutex<HashMap<Key, Weak<Entry<K>>>>>,
 }
@@ -34,50 +34,50 @@ type Key = (String, String);
 
 struct Entry<K> {
     state: watch::Sender<Option<Lookup<K>>>,
-    wakes: Mutex<HashMap<usize, Wake>>,
-    /// Ends with the entry.
-    watching: Mutex<Option<tokio::task::AbortHandle>>,
+    subscribers: Mutex<HashMap<usize, Wake>>,
+    /// The watch task, aborted when the entry is dropped.
+    watch_task: Mutex<Option<tokio::task::AbortHandle>>,
 }
 
 impl<K> Drop for Entry<K> {
     fn drop(&mut self) {
-        if let Some(watching) = self.watching.get_mut().take() {
-            watching.abort();
+        if let Some(watch_task) = self.watch_task.get_mut().take() {
+            watch_task.abort();
         }
     }
 }
 
-/// A pod's interest in one object. Dropping it ends the interest.
-pub struct Reference<K> {
+/// A Pod's subscription to one object, cancelled on drop.
+pub struct Subscription<K> {
     entry: Arc<Entry<K>>,
     id: usize,
 }
 
-impl<K> Drop for Reference<K> {
+impl<K> Drop for Subscription<K> {
     fn drop(&mut self) {
-        self.entry.wakes.lock().remove(&self.id);
+        self.entry.subscribers.lock().remove(&self.id);
     }
 }
 
-impl<K> Reference<K> {
-    /// The object, once the API server has said whether there is one.
+impl<K> Subscription<K> {
+    /// Returns the object's state, waiting for the first result of the watch.
     pub async fn get(&self) -> Lookup<K> {
         let mut state = self.entry.state.subscribe();
         match state.wait_for(Option::is_some).await {
             Ok(known) => known.clone().unwrap_or(Lookup::Absent),
-            // The sender is in the entry, which `self` holds.
+            // Unreachable: `self` holds the entry, which owns the sender.
             Err(_closed) => Lookup::Failed("the watch ended".to_owned()),
         }
     }
 }
 
-impl<K> Clone for Sources<K> {
+impl<K> Clone for ObjectCache<K> {
     fn clone(&self) -> Self {
         Self { client: self.client.clone(), entries: self.entries.clone() }
     }
 }
 
-impl<K> Sources<K>
+impl<K> ObjectCache<K>
 where
     K: Resource<DynamicType = (), Scope = NamespaceResourceScope>
         + Clone
@@ -87,13 +87,13 @@ where
         + Sync
         + 'static,
 {
-    /// No object is watched yet.
+    /// Creates an empty cache.
     pub fn new(client: Client) -> Self {
         Self { client, entries: Arc::default() }
     }
 
-    /// Watches an object from now on, and calls `wake` whenever it changes.
-    pub fn refer(&self, namespace: &str, name: &str, wake: Wake) -> Reference<K> {
+    /// Subscribes to an object, starting a watch if needed. `wake` is called whenever the object changes.
+    pub fn subscribe(&self, namespace: &str, name: &str, wake: Wake) -> Subscription<K> {
         let key = (namespace.to_owned(), name.to_owned());
         let mut entries = self.entries.lock();
         let entry = match entries.get(&key).and_then(Weak::upgrade) {
@@ -104,21 +104,21 @@ where
                 }
                 let entry = Arc::new(Entry {
                     state: watch::Sender::new(None),
-                    wakes: Mutex::default(),
-                    watching: Mutex::default(),
+                    subscribers: Mutex::default(),
+                    watch_task: Mutex::default(),
                 });
                 let api = Api::namespaced(self.client.clone(), namespace);
                 let task = tokio::spawn(follow(api, name.to_owned(), Arc::downgrade(&entry)));
-                *entry.watching.lock() = Some(task.abort_handle());
+                *entry.watch_task.lock() = Some(task.abort_handle());
                 entries.insert(key, Arc::downgrade(&entry));
                 entry
             }
         };
         drop(entries);
-        // The address of its own allocation tells a wake from the others.
+        // The callback's address identifies the subscription.
         let id = Arc::as_ptr(&wake).cast::<()>() as usize;
-        entry.wakes.lock().insert(id, wake);
-        Reference { entry, id }
+        entry.subscribers.lock().insert(id, wake);
+        Subscription { entry, id }
     }
 }
 
@@ -127,7 +127,7 @@ where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
     let config = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = api_client::watcher(api, config).backoff(Patience::default()).boxed();
+    let mut events = api_client::watcher(api, config).backoff(RetryBackoff::default()).boxed();
     let mut seen = false;
     while let Some(event) = events.next().await {
         let state = match event {
@@ -143,8 +143,8 @@ where
             Ok(watcher::Event::InitDone | watcher::Event::Delete(_)) => Lookup::Absent,
             Err(error) => {
                 let Some(entry) = entry.upgrade() else { return };
-                tracing::debug!(%error, name, "an object cannot be watched");
-                // What was seen once stays good; what was never seen is told as it is.
+                tracing::debug!(%error, name, "failed to watch object");
+                // Keep serving the last known state. Report the error only if there is none.
                 if matches!(*entry.state.borrow(), Some(Lookup::Found(_) | Lookup::Absent)) {
                     continue;
                 }
@@ -165,8 +165,8 @@ where
             !same
         });
         if changed {
-            let wakes: Vec<Wake> = entry.wakes.lock().values().cloned().collect();
-            for wake in wakes {
+            let subscribers: Vec<Wake> = entry.subscribers.lock().values().cloned().collect();
+            for wake in subscribers {
                 wake();
             }
         }

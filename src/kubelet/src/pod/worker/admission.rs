@@ -1,0 +1,48 @@
+//! Applies admission results and evictions to a worker.
+
+use tokio::sync::watch;
+
+use super::{Eviction, Snapshot, Worker};
+use crate::{
+    events::Severity,
+    pod::{admission::AdmissionRejection, operations::OperationResult, traits::PodExt},
+};
+
+/// The result of admitting a Pod. The default means admitted, now or before a kubelet restart.
+#[derive(Default)]
+pub struct AdmissionResult {
+    /// The rejection, if the Pod was not admitted.
+    pub rejected: Option<AdmissionRejection>,
+    /// Pods that must terminate before this one starts.
+    pub predecessors: Vec<watch::Receiver<Snapshot>>,
+}
+
+impl Worker {
+    pub(super) fn apply_admission(&mut self, AdmissionResult { rejected, predecessors }: AdmissionResult) {
+        if let Some(AdmissionRejection { reason, message }) = rejected {
+            self.context.recorder.pod(&self.pod, Severity::Warning, reason.clone(), &*message);
+            self.rejected = true;
+            self.failure = Some((reason, format!("Pod was rejected: {message}")));
+        }
+        if predecessors.is_empty() {
+            return;
+        }
+        self.awaits_predecessors = true;
+        self.spawn(async move {
+            for mut other in predecessors {
+                // A closed channel means that the worker has finished, so its Pod has terminated too.
+                let _ = other.wait_for(|snapshot| snapshot.pod.is_terminal()).await;
+            }
+            OperationResult::PredecessorsTerminated
+        });
+    }
+
+    pub(super) fn evict(&mut self, Eviction { reason, message, disruption }: Eviction) {
+        // A Pod that is already terminating keeps its original reason.
+        if self.stage_is_running() && self.failure.is_none() {
+            self.context.recorder.pod(&self.pod, Severity::Warning, reason, &*message);
+            self.failure = Some((reason.into(), message));
+            self.disruption = Some(disruption);
+        }
+    }
+}
