@@ -1,4 +1,4 @@
-//! Admission, as endpoints use it: one request's facts, asked before and after its object is prepared.
+//! Runs the admission chain for a request: built-in plugins, then admission policies, then webhooks.
 
 use admission::Operation;
 use apimachinery::{
@@ -17,7 +17,7 @@ use crate::{
     webhooks,
 };
 
-/// The facts about one request.
+/// Admission for one request: mutating before the object is prepared for storage, validating afterwards.
 #[derive(Debug)]
 pub struct Admission<'a> {
     core: &'a Core,
@@ -29,60 +29,60 @@ pub struct Admission<'a> {
 }
 
 impl<'a> Admission<'a> {
-    /// For a request about the object that its path names.
+    /// Creates admission for the object named in the request path.
     pub fn new(
         core: &'a Core,
         context: &'a Context,
         resource: &'a Resource,
-        side: Option<&'a str>,
+        subresource: Option<&'a str>,
         dry_run: bool,
     ) -> Self {
-        Self { core, context, resource, subresource: side.unwrap_or_default(), name: None, dry_run }
+        Self { core, context, resource, subresource: subresource.unwrap_or_default(), name: None, dry_run }
     }
 
-    /// For one object of several that a request is about.
+    /// Creates admission for the object `name`, which may be one of several that the request affects.
     pub fn named(core: &'a Core, context: &'a Context, resource: &'a Resource, name: &'a str, dry_run: bool) -> Self {
         Self { core, context, resource, subresource: "", name: Some(name), dry_run }
     }
 
-    /// Lets admission change the object.
+    /// Runs mutating admission on the object.
     ///
     /// # Errors
-    /// As admission refuses.
+    /// Returns the rejection of a plugin, policy or webhook.
     pub async fn mutate(&self, operation: Operation, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
-        let name = self.name_of(Some(object));
+        let name = self.object_name(Some(object));
         let options = json!({});
         let mut request = self.request(operation, &name, Some(object), old, &options);
         for warning in self.core.admission.admit(&mut request)? {
             self.context.warnings.add(warning);
         }
-        policies::mutate(&self.asked(operation, &name), object, old)?;
-        webhooks::mutate(&self.asked(operation, &name), object, old).await
+        policies::mutate(&self.attributes(operation, &name), object, old)?;
+        webhooks::mutate(&self.attributes(operation, &name), object, old).await
     }
 
-    /// Lets admission judge the object as it would be stored.
+    /// Runs validating admission on the object as it would be stored.
     ///
     /// # Errors
-    /// As admission refuses.
+    /// Returns the rejection of a plugin, policy or webhook.
     pub async fn validate(
         &self,
         operation: Operation,
         object: Option<&Value>,
         old: Option<&Value>,
     ) -> Result<(), Failure> {
-        let name = self.name_of(object);
+        let name = self.object_name(object);
         let options = json!({});
         let mut copy = object.cloned();
         let request = self.request(operation, &name, copy.as_mut(), old, &options);
         for warning in self.core.admission.validate(&request)? {
             self.context.warnings.add(warning);
         }
-        policies::validate(&self.asked(operation, &name), object, old)?;
-        webhooks::validate(&self.asked(operation, &name), object, old).await
+        policies::validate(&self.attributes(operation, &name), object, old)?;
+        webhooks::validate(&self.attributes(operation, &name), object, old).await
     }
 
-    fn asked<'r>(&'r self, operation: Operation, name: &'r str) -> webhooks::Asked<'r> {
-        webhooks::Asked {
+    fn attributes<'r>(&'r self, operation: Operation, name: &'r str) -> webhooks::AdmissionAttributes<'r> {
+        webhooks::AdmissionAttributes {
             core: self.core,
             context: self.context,
             resource: self.resource,
@@ -94,12 +94,12 @@ impl<'a> Admission<'a> {
         }
     }
 
-    /// What quotas are charged for the object as it would be stored, to be written with it.
+    /// Returns the ResourceQuota usage updates to commit in the same transaction as the object.
     ///
     /// # Errors
-    /// When a quota has not enough left.
+    /// Fails if the object would exceed a quota.
     pub fn charges(&self, operation: Operation, object: &mut Value, old: Option<&Value>) -> Result<Mutation, Failure> {
-        let name = self.name_of(Some(object));
+        let name = self.object_name(Some(object));
         let options = json!({});
         let request = self.request(operation, &name, Some(object), old, &options);
         let mut mutation = Mutation::default();
@@ -112,25 +112,25 @@ impl<'a> Admission<'a> {
         Ok(mutation)
     }
 
-    /// That the namespace still takes the new object called `name`, to be required by its write: what came later than the
-    /// namespace was emptied would outlive it.
+    /// Returns a precondition for creating the object `name`: its namespace must not be terminating. Without it, an
+    /// object committed after the namespace controller has emptied the namespace would outlive the namespace.
     ///
     /// # Errors
-    /// When it does not.
-    pub fn namespace_is_open(&self, name: &str) -> Result<Mutation, Failure> {
+    /// Fails if the namespace does not accept new objects.
+    pub fn namespace_precondition(&self, name: &str) -> Result<Mutation, Failure> {
         let mut mutation = Mutation::default();
         if self.resource.namespaced {
             let namespace = &self.context.info.namespace;
-            // Read first: what is judged below is this, or newer.
-            let seen =
-                self.core.cacher.resource("", "namespaces").and_then(|all| all.get(&keys::object("", namespace)));
+            // Read the revision first, so that the check below sees this revision or a newer one.
+            let cached =
+                self.core.cacher.resource("", "namespaces").and_then(|cache| cache.get(&keys::object("", namespace)));
             self.core.admission.check_namespace(&self.request(Operation::Create, name, None, None, &json!({})))?;
-            mutation.unchanged(keys::full("", "namespaces", "", namespace), seen.map_or(0, |seen| seen.revision));
+            mutation.unchanged(keys::full("", "namespaces", "", namespace), cached.map_or(0, |cached| cached.revision));
         }
         Ok(mutation)
     }
 
-    fn name_of(&self, object: Option<&Value>) -> String {
+    fn object_name(&self, object: Option<&Value>) -> String {
         let path = &self.context.info.name;
         match (self.name, object) {
             (Some(name), _) => name.to_owned(),
@@ -166,15 +166,15 @@ impl<'a> Admission<'a> {
     }
 }
 
-/// Refuses an object with errors.
+/// Converts validation errors to an `Invalid` status.
 ///
 /// # Errors
-/// 422 when there is one.
-pub fn refuse_invalid(resource: &Resource, name: &str, errors: &ErrorList) -> Result<(), Failure> {
+/// Returns 422 if `errors` is not empty.
+pub fn reject_invalid(resource: &Resource, name: &str, errors: &ErrorList) -> Result<(), Failure> {
     if errors.is_empty() {
         return Ok(());
     }
-    // An event is a core event in whichever group it is written.
+    // Events are reported in the core group, whichever group they were written through.
     let group = if resource.group == "events.k8s.io" { "" } else { &resource.group };
     let kind = GroupKind::new(group, resource.kind.clone());
     Err(Box::new(Status::invalid(&kind, name, errors)))

@@ -1,4 +1,5 @@
-//! What exists in a cluster before anyone adds to it: namespaces, roles, priorities, and the Service `kubernetes`.
+//! Creates the objects that every cluster starts with: system namespaces, RBAC roles, priority classes and the
+//! `kubernetes` Service.
 
 use std::{
     collections::BTreeMap,
@@ -23,50 +24,50 @@ use crate::{
     },
 };
 
-/// How the endpoint slices of the Service `kubernetes` begin that are for servers on a less common port.
-const OTHER_PORTS: &str = "kubernetes-";
-/// Objects written in one transaction.
-const BATCH: usize = 64;
-/// When what an alarm kept from being written is tried again.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Name prefix of the extra `kubernetes` EndpointSlices, for servers that do not listen on the most common port.
+const EXTRA_SLICE_PREFIX: &str = "kubernetes-";
+/// Maximum objects per transaction.
+const BATCH_SIZE: usize = 64;
+/// Retry interval while a store alarm blocks writes.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Creates what is not there. While an alarm is raised that forbids it, the server serves without: it is needed to make room,
-/// and to take the alarm back.
+/// Creates the missing bootstrap objects. If a store alarm blocks writes, retries in the background and lets the server
+/// start anyway, because the API is needed to free space and disarm the alarm.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails on any other store error.
 pub async fn bootstrap(core: &Arc<Core>) -> Result<(), StoreError> {
     match create(core).await {
         Err(error @ (StoreError::NoSpace | StoreError::Disputed)) => {
-            tracing::error!(%error, "what every cluster has is not all there, and cannot be written yet");
-            let later = core.clone();
+            tracing::error!(%error, "failed to create bootstrap objects; retrying until the store alarm is disarmed");
+            let task_core = core.clone();
             core.tasks.spawn("bootstrap", async move {
-                while create(&later).await.is_err() {
-                    sleep(AGAIN).await;
+                while create(&task_core).await.is_err() {
+                    sleep(RETRY_INTERVAL).await;
                 }
             });
         }
         created => created?,
     }
-    core.cacher.fresh().await.map_err(|reason| StoreError::Unavailable(reason.to_string()))?;
+    core.cacher.sync().await.map_err(|reason| StoreError::Unavailable(reason.to_string()))?;
     core.bootstrapped.store(true, Ordering::Release);
     Ok(())
 }
 
 async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
-    let mut wanted: Vec<Value> = namespaces();
-    wanted.extend(auth::bootstrap::objects());
-    wanted.extend(own(core));
-    wanted.extend(api_services(core));
-    for batch in wanted.chunks(BATCH) {
+    let mut desired: Vec<Value> = namespaces();
+    desired.extend(auth::bootstrap::objects());
+    desired.extend(apiserver_objects(core));
+    desired.extend(api_services(core));
+    for batch in desired.chunks(BATCH_SIZE) {
         create_missing(core, batch).await?;
     }
     for object in auth::bootstrap::objects() {
         reconcile(core, &object).await?;
     }
-    // An older version said less there.
-    for object in own(core).into_iter().filter(|object| object["kind"] == "ConfigMap") {
-        bring_up_to_date(core, object).await?;
+    // A ConfigMap written by an older release may lack keys.
+    for object in apiserver_objects(core).into_iter().filter(|object| object["kind"] == "ConfigMap") {
+        create_or_update(core, object).await?;
     }
     for repair in services::repairs(core) {
         repair.commit(&core.store).await?;
@@ -74,26 +75,27 @@ async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Returns when the Service `kubernetes` or its endpoints are not there, as after `kubectl delete services --all`.
-pub async fn forgotten(core: &Core) {
+/// Returns once the `kubernetes` Service, Endpoints or EndpointSlice is missing, as after `kubectl delete services
+/// --all`.
+pub async fn wait_for_service_deletion(core: &Core) {
     let parts = [("", "services"), ("", "endpoints"), ("discovery.k8s.io", "endpointslices")];
-    let followed = parts.into_iter().filter_map(|(group, resource)| core.cacher.resource(group, resource));
-    let followed = followed.map(|cache| async move {
+    let watches = parts.into_iter().filter_map(|(group, resource)| core.cacher.resource(group, resource));
+    let watches = watches.map(|cache| async move {
         let mut changes = cache.snapshot(&Scope::All).1;
         while cache.get(&keys::object("default", "kubernetes")).is_some() {
-            changes.woken().await;
+            changes.changed().await;
         }
     });
-    select_all(followed.map(Box::pin)).await;
+    select_all(watches.map(Box::pin)).await;
 }
 
-/// Points the Service `kubernetes` at these servers, and at no others.
+/// Sets the endpoints of the `kubernetes` Service to exactly `servers`.
 ///
 /// # Errors
-/// When the store fails.
+/// Fails on a store error.
 pub async fn advertise(core: &Core, servers: &[SocketAddr]) -> Result<(), StoreError> {
-    create_missing(core, &own(core)).await?;
-    let wanted = endpoints(servers);
+    create_missing(core, &apiserver_objects(core)).await?;
+    let desired = endpoints(servers);
     let stale: Vec<String> = core
         .cacher
         .resource("discovery.k8s.io", "endpointslices")
@@ -102,11 +104,11 @@ pub async fn advertise(core: &Core, servers: &[SocketAddr]) -> Result<(), StoreE
         .iter()
         .map(|slice| slice.name().to_owned())
         .filter(|name| {
-            name.starts_with(OTHER_PORTS) && wanted.iter().all(|object| object["metadata"]["name"] != **name)
+            name.starts_with(EXTRA_SLICE_PREFIX) && desired.iter().all(|object| object["metadata"]["name"] != **name)
         })
         .collect();
-    for object in wanted {
-        bring_up_to_date(core, object).await?;
+    for object in desired {
+        create_or_update(core, object).await?;
     }
     let mut mutation = Mutation::default();
     for name in &stale {
@@ -115,7 +117,7 @@ pub async fn advertise(core: &Core, servers: &[SocketAddr]) -> Result<(), StoreE
     if !stale.is_empty() {
         mutation.commit(&core.store).await?;
     }
-    core.cacher.fresh().await.map_err(|reason| StoreError::Unavailable(reason.to_string()))?;
+    core.cacher.sync().await.map_err(|reason| StoreError::Unavailable(reason.to_string()))?;
     Ok(())
 }
 
@@ -131,7 +133,7 @@ fn namespaces() -> Vec<Value> {
         .to_vec()
 }
 
-fn own(core: &Core) -> Vec<Value> {
+fn apiserver_objects(core: &Core) -> Vec<Value> {
     let address = core.config.service_range.at(1).to_string();
     vec![
         json!({
@@ -170,7 +172,7 @@ fn own(core: &Core) -> Vec<Value> {
     ]
 }
 
-/// Where groups stand in discovery: the higher the earlier.
+/// `groupPriorityMinimum` of each built-in group; higher values come first in discovery.
 const GROUP_PRIORITIES: &[(&str, i64)] = &[
     ("", 18000),
     ("apps", 17800),
@@ -194,7 +196,7 @@ const GROUP_PRIORITIES: &[(&str, i64)] = &[
     ("resource.k8s.io", 15200),
 ];
 
-/// The versions that this server serves itself, as objects.
+/// Returns the local APIService objects for the built-in group versions.
 fn api_services(core: &Core) -> Vec<Value> {
     let table = core.table();
     let now = meta::time(core.clock.now());
@@ -228,8 +230,8 @@ fn api_services(core: &Core) -> Vec<Value> {
     services
 }
 
-/// The endpoints of the Service `kubernetes`. A slice has one port for all its addresses, so servers that listen on different
-/// ones stand in different slices: those of the port that most have in `kubernetes`, others in `kubernetes-PORT`.
+/// Returns the Endpoints and EndpointSlices of the `kubernetes` Service. All addresses in a slice share its ports, so
+/// servers are grouped by port: the most common port goes in `kubernetes`, each other one in `kubernetes-PORT`.
 fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
     let mut by_port: BTreeMap<u16, Vec<String>> = BTreeMap::new();
     for server in servers {
@@ -247,9 +249,13 @@ fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
         }},
         "subsets": by_port.iter().map(subset).collect::<Vec<Value>>(),
     })];
-    let most = by_port.iter().max_by_key(|(_, hosts)| hosts.len()).map(|(number, _)| *number);
+    let most_common = by_port.iter().max_by_key(|(_, hosts)| hosts.len()).map(|(number, _)| *number);
     for (number, hosts) in &by_port {
-        let name = if Some(*number) == most { "kubernetes".to_owned() } else { format!("{OTHER_PORTS}{number}") };
+        let name = if Some(*number) == most_common {
+            "kubernetes".to_owned()
+        } else {
+            format!("{EXTRA_SLICE_PREFIX}{number}")
+        };
         let endpoints: Vec<Value> =
             hosts.iter().map(|host| json!({"addresses": [host], "conditions": {"ready": true}})).collect();
         objects.push(json!({
@@ -261,20 +267,20 @@ fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
     objects
 }
 
-/// Where an object belongs; `None` for a kind that is not served.
-fn place(core: &Core, object: &Value) -> Option<(String, String, String)> {
+/// Returns the object's storage group, resource and cache key, or `None` if its kind is not served.
+fn storage_location(core: &Core, object: &Value) -> Option<(String, String, String)> {
     let api_version = object.get("apiVersion").and_then(Value::as_str)?;
     let (group, version) = api_version.rsplit_once('/').unwrap_or(("", api_version));
     let kind = object.get("kind").and_then(Value::as_str)?;
     let table = core.table();
     let resource =
         table.resources(group, version).iter().find(|resource| resource.kind == kind && resource.is_stored())?;
-    let (group, name) = strategy::storage_of(&resource.group, &resource.name);
+    let (group, name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::object(meta::text(object, "namespace"), meta::text(object, "name"));
     Some((group.to_owned(), name.to_owned(), key))
 }
 
-fn prepared(core: &Core, object: &Value) -> Value {
+fn with_system_metadata(core: &Core, object: &Value) -> Value {
     let mut object = object.clone();
     meta::remove(&mut object, "resourceVersion");
     meta::set(&mut object, "uid", core.entropy.uuid());
@@ -286,35 +292,39 @@ async fn create_missing(core: &Core, objects: &[Value]) -> Result<(), StoreError
     let mut mutation = Mutation::default();
     let mut any = false;
     for object in objects {
-        let Some((group, resource, key)) = place(core, object) else {
-            tracing::warn!(kind = %object["kind"], "an object of the bootstrap data is of a kind that is not served");
+        let Some((group, resource, key)) = storage_location(core, object) else {
+            tracing::warn!(kind = %object["kind"], "skipping bootstrap object of an unserved kind");
             continue;
         };
         if core.cacher.resource(&group, &resource).is_some_and(|cache| cache.get(&key).is_some()) {
             continue;
         }
         any = true;
-        let full = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
-        mutation.absent(full.clone()).put(full, encoding::encode(&prepared(core, object)).stored().clone());
+        let store_key = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
+        mutation
+            .absent(store_key.clone())
+            .put(store_key, encoding::encode(&with_system_metadata(core, object)).stored().clone());
     }
-    if any && mutation.commit(&core.store).await? == Outcome::Refused {
-        // Another server is doing the same; what is missing still is created one by one.
-        core.cacher.fresh().await.ok();
+    if any && mutation.commit(&core.store).await? == Outcome::Conflict {
+        // Another server is bootstrapping concurrently, so create the remaining objects one by one.
+        core.cacher.sync().await.ok();
         for object in objects {
-            let Some((group, resource, key)) = place(core, object) else { continue };
-            let full = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
-            let mut one = Mutation::default();
-            one.absent(full.clone()).put(full, encoding::encode(&prepared(core, object)).stored().clone());
-            one.commit(&core.store).await?;
+            let Some((group, resource, key)) = storage_location(core, object) else { continue };
+            let store_key = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
+            let mut single = Mutation::default();
+            single
+                .absent(store_key.clone())
+                .put(store_key, encoding::encode(&with_system_metadata(core, object)).stored().clone());
+            single.commit(&core.store).await?;
         }
     }
     Ok(())
 }
 
-/// Gives back to an object what this version says it has and somebody, or an older version, took away; what was added stays.
-/// An object whose annotation says so is left alone.
-async fn reconcile(core: &Core, wanted: &Value) -> Result<(), StoreError> {
-    let Some((group, resource, key)) = place(core, wanted) else { return Ok(()) };
+/// Restores the default RBAC rules, subjects and labels, or the flow control spec, that a user removed or an older
+/// release did not have. RBAC additions are preserved. Objects without the auto-update annotation are skipped.
+async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
+    let Some((group, resource, key)) = storage_location(core, desired) else { return Ok(()) };
     let Some(entry) = core.cacher.resource(&group, &resource).and_then(|cache| cache.get(&key)) else { return Ok(()) };
     let mut object = entry.decode();
     let annotation = |name: &str| object.pointer("/metadata/annotations").and_then(|all| all.get(name)).cloned();
@@ -323,16 +333,16 @@ async fn reconcile(core: &Core, wanted: &Value) -> Result<(), StoreError> {
             if annotation("rbac.authorization.kubernetes.io/autoupdate").is_none_or(|value| value != "true") {
                 return Ok(());
             }
-            add_missing(&mut object["metadata"]["labels"], &wanted["metadata"]["labels"]);
+            add_missing(&mut object["metadata"]["labels"], &desired["metadata"]["labels"]);
             let lists = ["rules", "subjects"].into_iter().filter(|list| {
-                // The rules of an aggregating role are gathered from others.
-                *list != "rules" || !wanted["aggregationRule"].is_object()
+                // The rules of an aggregated ClusterRole are collected from other roles.
+                *list != "rules" || !desired["aggregationRule"].is_object()
             });
             for list in lists {
-                let missing: Vec<Value> = items(wanted, list)
+                let missing: Vec<Value> = items(desired, list)
                     .filter(|item| {
                         let covered = list == "rules" && auth::rbac::covers_all(items(&object, list), item);
-                        !covered && !items(&object, list).any(|present| present == *item)
+                        !covered && !items(&object, list).any(|existing| existing == *item)
                     })
                     .cloned()
                     .collect();
@@ -347,7 +357,7 @@ async fn reconcile(core: &Core, wanted: &Value) -> Result<(), StoreError> {
             if annotation("apf.kubernetes.io/autoupdate-spec").is_none_or(|value| value != "true") {
                 return Ok(());
             }
-            object["spec"] = wanted["spec"].clone();
+            object["spec"] = desired["spec"].clone();
         }
         _ => return Ok(()),
     }
@@ -355,9 +365,9 @@ async fn reconcile(core: &Core, wanted: &Value) -> Result<(), StoreError> {
     if encoded.stored() == entry.encoded.stored() {
         return Ok(());
     }
-    let full = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
+    let store_key = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
     let mut mutation = Mutation::default();
-    mutation.unchanged(full.clone(), entry.revision).put(full, encoded.stored().clone());
+    mutation.unchanged(store_key.clone(), entry.revision).put(store_key, encoded.stored().clone());
     mutation.commit(&core.store).await?;
     Ok(())
 }
@@ -366,22 +376,24 @@ fn items<'v>(object: &'v Value, list: &str) -> impl Iterator<Item = &'v Value> {
     object.get(list).and_then(Value::as_array).into_iter().flatten()
 }
 
-fn add_missing(present: &mut Value, wanted: &Value) {
-    for (key, value) in wanted.as_object().into_iter().flatten() {
-        if present.get(key).is_none() {
-            present[key.as_str()] = value.clone();
+fn add_missing(existing: &mut Value, desired: &Value) {
+    for (key, value) in desired.as_object().into_iter().flatten() {
+        if existing.get(key).is_none() {
+            existing[key.as_str()] = value.clone();
         }
     }
 }
 
-async fn bring_up_to_date(core: &Core, object: Value) -> Result<(), StoreError> {
-    let Some((group, resource, key)) = place(core, &object) else { return Ok(()) };
-    let full = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
-    let present = core.cacher.resource(&group, &resource).and_then(|cache| cache.get(&key));
+async fn create_or_update(core: &Core, object: Value) -> Result<(), StoreError> {
+    let Some((group, resource, key)) = storage_location(core, &object) else { return Ok(()) };
+    let store_key = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
+    let existing = core.cacher.resource(&group, &resource).and_then(|cache| cache.get(&key));
     let mut mutation = Mutation::default();
-    match present {
+    match existing {
         None => {
-            mutation.absent(full.clone()).put(full, encoding::encode(&prepared(core, &object)).stored().clone());
+            mutation
+                .absent(store_key.clone())
+                .put(store_key, encoding::encode(&with_system_metadata(core, &object)).stored().clone());
         }
         Some(entry) => {
             let mut changed = entry.decode();
@@ -392,7 +404,7 @@ async fn bring_up_to_date(core: &Core, object: Value) -> Result<(), StoreError> 
             if encoded.stored() == entry.encoded.stored() {
                 return Ok(());
             }
-            mutation.unchanged(full.clone(), entry.revision).put(full, encoded.stored().clone());
+            mutation.unchanged(store_key.clone(), entry.revision).put(store_key, encoded.stored().clone());
         }
     }
     mutation.commit(&core.store).await?;

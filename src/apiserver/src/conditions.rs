@@ -1,4 +1,4 @@
-//! What this server itself says about objects, as conditions in their status.
+//! Writes the status conditions that the API server itself maintains.
 
 use serde_json::json;
 
@@ -10,8 +10,8 @@ use crate::{
     registry::{commit::Mutation, meta},
 };
 
-/// Writes a condition (its status, reason and message) into the status of a cluster-wide object, if it is news.
-pub async fn tell(
+/// Sets a condition (status, reason, message) on a cluster-scoped object, unless its status and reason are unchanged.
+pub async fn update_condition(
     core: &Core,
     (group, resource): (&str, &str),
     entry: &Entry,
@@ -23,17 +23,17 @@ pub async fn tell(
         object["status"] = json!({});
     }
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
-    let known = conditions.find(|known| known["type"] == kind);
-    // What is said about it may differ from time to time, and every write is heard by whoever says it.
-    if known.is_some_and(|known| known["status"] == condition.0 && known["reason"] == condition.1) {
+    let existing = conditions.find(|existing| existing["type"] == kind);
+    // Ignore message-only changes: messages can vary between checks, and every write triggers the next check.
+    if existing.is_some_and(|existing| existing["status"] == condition.0 && existing["reason"] == condition.1) {
         return;
     }
     set_condition(&mut object["status"], kind, condition, &meta::time(core.clock.now()));
     let key = keys::full(group, resource, "", entry.name());
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision).put(key, encoding::encode(&object).stored().clone());
-    // Somebody else's change brings the object back, so a refusal needs nothing.
+    // A conflict needs no retry, since the conflicting write triggers another reconcile.
     if let Err(error) = mutation.commit(&core.store).await {
-        tracing::warn!(%error, resource, name = entry.name(), condition = kind, "a condition could not be written");
+        tracing::warn!(%error, resource, name = entry.name(), condition = kind, "failed to update condition");
     }
 }

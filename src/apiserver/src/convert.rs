@@ -1,7 +1,7 @@
-//! The versions of a kind that has more than one, to and from the one in which it is stored.
+//! Conversion between the served versions of a kind and its storage version.
 //!
-//! `events.k8s.io` and core events are one store under two names for most fields; `autoscaling/v1` hides in annotations what it
-//! has no fields for. Custom resources have a webhook, or schemas alone.
+//! `events.k8s.io` and core Events share storage and differ in field names. `autoscaling/v1` round-trips the fields
+//! that it lacks through annotations. Custom resources are converted by a webhook, or only pruned to the target schema.
 
 mod autoscaler;
 
@@ -18,7 +18,7 @@ use crate::{
     schemas,
 };
 
-/// Fields of core events and their names in `events.k8s.io`.
+/// Core Event fields and their names in `events.k8s.io`.
 const EVENT_FIELDS: &[(&str, &str)] = &[
     ("involvedObject", "regarding"),
     ("message", "note"),
@@ -29,24 +29,24 @@ const EVENT_FIELDS: &[(&str, &str)] = &[
     ("reportingComponent", "reportingController"),
 ];
 
-/// What was stored, as `resource` serves it.
+/// Converts a stored object to the version of `resource`.
 ///
 /// # Errors
-/// When a webhook has to make it, and fails.
-pub async fn served(core: &Core, resource: &Resource, object: Value) -> Result<Value, Failure> {
+/// Fails if the conversion webhook fails.
+pub async fn to_served_version(core: &Core, resource: &Resource, object: Value) -> Result<Value, Failure> {
     match &resource.custom {
         Some(custom) if custom.needs_webhook(&object, &resource.api_version()) => {
-            custom.convert(core, custom.completed(object), &resource.api_version()).await
+            custom.convert(core, custom.prune_and_default(object), &resource.api_version()).await
         }
         _ => Ok(from_storage(resource, object)),
     }
 }
 
-/// An object of `resource` as it is to be stored.
+/// Converts an object of `resource` to its storage version.
 ///
 /// # Errors
-/// When a webhook has to make it, and fails.
-pub async fn stored(core: &Core, resource: &Resource, mut object: Value) -> Result<Value, Failure> {
+/// Fails if the conversion webhook fails.
+pub async fn to_storage_version(core: &Core, resource: &Resource, mut object: Value) -> Result<Value, Failure> {
     if let Some(custom) = &resource.custom {
         let api_version = format!("{}/{}", resource.group, custom.storage_version);
         if custom.needs_webhook(&object, &api_version) {
@@ -56,10 +56,10 @@ pub async fn stored(core: &Core, resource: &Resource, mut object: Value) -> Resu
     Ok(to_storage(resource, object))
 }
 
-/// An object of one resource in the version of another one that has the same objects.
+/// Converts an object between two equivalent resources, which share the same storage.
 ///
 /// # Errors
-/// When a webhook has to make it, and fails.
+/// Fails if the conversion webhook fails.
 pub async fn between(core: &Core, from: &Resource, to: &Resource, mut object: Value) -> Result<Value, Failure> {
     let api_version = to.api_version();
     object = match &from.custom {
@@ -70,50 +70,51 @@ pub async fn between(core: &Core, from: &Resource, to: &Resource, mut object: Va
     Ok(object)
 }
 
-/// An object in the form in which it is checked, as who asked for `resource` knows it.
-pub fn as_requested<'v>(resource: &Resource, checked: &'v Value) -> Cow<'v, Value> {
-    if is_older_autoscaler(resource) {
-        Cow::Owned(from_storage(resource, checked.clone()))
+/// Converts the output of [`to_internal`] back to the version of the request.
+pub fn from_internal<'v>(resource: &Resource, internal: &'v Value) -> Cow<'v, Value> {
+    if is_v1_autoscaler(resource) {
+        Cow::Owned(from_storage(resource, internal.clone()))
     } else {
-        Cow::Borrowed(checked)
+        Cow::Borrowed(internal)
     }
 }
 
-/// The object of an entry of the watch cache, as `resource` serves it.
+/// Decodes a watch cache entry in the version of `resource`.
 ///
 /// # Errors
-/// When a webhook has to make it, and fails.
+/// Fails if the conversion webhook fails.
 pub async fn read(core: &Core, resource: &Resource, entry: &Arc<Entry>) -> Result<Value, Failure> {
     let entries = custom::convert_entries(core, resource, vec![entry.clone()]).await?;
-    Ok(shown(resource, entries.first().unwrap_or(entry)))
+    Ok(decode_converted(resource, entries.first().unwrap_or(entry)))
 }
 
-/// The object of an entry that [`custom::convert_entries`] gave back.
-pub fn shown(resource: &Resource, entry: &Entry) -> Value {
+/// Decodes an entry returned by [`custom::convert_entries`] in the version of `resource`.
+pub fn decode_converted(resource: &Resource, entry: &Entry) -> Value {
     let object = entry.decode();
     if entry.is_converted { object } else { from_storage(resource, object) }
 }
 
-/// Whether the bytes of such an entry are what `resource` serves.
-pub fn is_shown_as_stored(resource: &Resource, entry: &Entry) -> bool {
+/// Returns whether the bytes of an entry returned by [`custom::convert_entries`] can be served without decoding.
+pub fn is_served_as_stored(resource: &Resource, entry: &Entry) -> bool {
     entry.is_converted
-        || !is_needed(resource) && resource.custom.as_ref().is_none_or(|custom| custom.is_current(entry.revision))
+        || !needs_conversion(resource)
+            && resource.custom.as_ref().is_none_or(|custom| custom.is_current(entry.revision))
 }
 
-/// Whether what is stored differs from what the resource serves.
-fn is_needed(resource: &Resource) -> bool {
+/// Returns whether a built-in resource is stored in a different version.
+fn needs_conversion(resource: &Resource) -> bool {
     matches!((resource.group.as_str(), resource.version.as_str()), ("events.k8s.io", _) | ("autoscaling", "v1"))
         && matches!(resource.name.as_str(), "events" | "horizontalpodautoscalers")
 }
 
-/// What is stored, in the version that `resource` serves.
+/// Converts from the storage version without calling a webhook.
 fn from_storage(resource: &Resource, mut object: Value) -> Value {
     if let Some(custom) = &resource.custom {
         object = custom.from_storage(object);
         object["apiVersion"] = resource.api_version().into();
         return object;
     }
-    if !is_needed(resource) {
+    if !needs_conversion(resource) {
         return object;
     }
     match resource.name.as_str() {
@@ -121,30 +122,32 @@ fn from_storage(resource: &Resource, mut object: Value) -> Value {
         _ => autoscaler::to_v1(&mut object),
     }
     object["apiVersion"] = resource.api_version().into();
-    canonical(&Target::of(resource), object)
+    canonical(&Target::for_resource(resource), object)
 }
 
-/// The form in which fields are prepared and checked: that of the store where a kind has versions.
-pub fn to_checked(resource: &Resource, mut object: Value) -> Value {
-    if is_older_autoscaler(resource) && object["apiVersion"] != "autoscaling/v2" {
+/// Converts to the version that strategies and validation operate on. Only `autoscaling/v1` changes, to
+/// `autoscaling/v2`.
+pub fn to_internal(resource: &Resource, mut object: Value) -> Value {
+    if is_v1_autoscaler(resource) && object["apiVersion"] != "autoscaling/v2" {
         autoscaler::from_v1(&mut object);
         object["apiVersion"] = "autoscaling/v2".into();
-        // Without any metric it is processors that count.
+        // Without metrics, defaulting adds a CPU utilization target.
         apis::set_defaults("autoscaling", "v2", &resource.kind, &mut object);
     }
     object
 }
 
-/// The object that a change is checked against, in the same form: what is stored is not known from what is `served`.
-pub fn checked_old(resource: &Resource, entry: &Entry, served: &Value) -> Value {
-    if is_older_autoscaler(resource) { entry.decode() } else { served.clone() }
+/// Returns the old object for update validation, in the same version as [`to_internal`]. An HPA is decoded from storage,
+/// because converting `served` back would not reproduce it exactly.
+pub fn internal_old(resource: &Resource, entry: &Entry, served: &Value) -> Value {
+    if is_v1_autoscaler(resource) { entry.decode() } else { served.clone() }
 }
 
-fn is_older_autoscaler(resource: &Resource) -> bool {
-    is_needed(resource) && resource.group == "autoscaling"
+fn is_v1_autoscaler(resource: &Resource) -> bool {
+    needs_conversion(resource) && resource.group == "autoscaling"
 }
 
-/// What is to be stored: the stored version, in canonical form whatever was put into the object on its way.
+/// Converts to the storage version without calling a webhook, and canonicalizes whatever was set since decoding.
 fn to_storage(resource: &Resource, object: Value) -> Value {
     let mut object = object;
     if let Some(custom) = &resource.custom {
@@ -152,11 +155,11 @@ fn to_storage(resource: &Resource, object: Value) -> Value {
         object["apiVersion"] = format!("{}/{}", resource.group, custom.storage_version).into();
         return object;
     }
-    let mut target = Target::of(resource);
-    if is_older_autoscaler(resource) {
-        object = to_checked(resource, object);
+    let mut target = Target::for_resource(resource);
+    if is_v1_autoscaler(resource) {
+        object = to_internal(resource, object);
         target.version = "v2".into();
-    } else if is_needed(resource) {
+    } else if needs_conversion(resource) {
         rename(&mut object, |(core, new)| (new, core));
         object["apiVersion"] = "v1".into();
         target = Target { group: String::new(), version: "v1".into(), kind: "Event".into(), custom: None };
@@ -164,10 +167,10 @@ fn to_storage(resource: &Resource, object: Value) -> Value {
     canonical(&target, object)
 }
 
-/// The canonical form of an object that was decoded before, and in which whatever was set since has the right type.
+/// Canonicalizes an object that already passed decoding. A type error here is a bug in the code that modified it since.
 fn canonical(target: &Target, object: Value) -> Value {
-    schemas::stored(target, object.clone()).unwrap_or_else(|why| {
-        tracing::error!(kind = target.kind, why, "an object was changed into one that its schema does not allow");
+    schemas::stored(target, object.clone()).unwrap_or_else(|msg| {
+        tracing::error!(kind = target.kind, error = msg, "failed to canonicalize object for storage");
         object
     })
 }
@@ -190,15 +193,18 @@ mod tests {
     use crate::resources::Table;
 
     #[test]
-    fn an_event_is_the_same_through_both_groups() {
+    fn event_round_trips_between_groups() {
         let table = Table::builtin();
         let events = table.find("events.k8s.io", "v1", "events").unwrap();
         let event = json!({"apiVersion": "events.k8s.io/v1", "kind": "Event", "note": "n", "regarding": {"name": "p"}, "metadata": {"name": "e"}});
         let stored = to_storage(events, event.clone());
         assert_eq!(stored["message"], "n");
         assert_eq!(stored["apiVersion"], "v1");
-        let again = from_storage(events, stored);
-        assert_eq!((&again["note"], &again["regarding"]["name"]), (&event["note"], &event["regarding"]["name"]));
-        assert!(again.get("message").is_none());
+        let round_tripped = from_storage(events, stored);
+        assert_eq!(
+            (&round_tripped["note"], &round_tripped["regarding"]["name"]),
+            (&event["note"], &event["regarding"]["name"])
+        );
+        assert!(round_tripped.get("message").is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! What every endpoint stands on: the parts of one API server, put together once.
+//! Configuration and shared state of an API server.
 
 use std::{
     fmt,
@@ -24,22 +24,22 @@ use crate::{
     subresources::KubeletClient,
 };
 
-/// What the operator decides.
+/// API server configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// Where clients reach the server; also the endpoint of the Service `kubernetes`.
+    /// The address that clients connect to; also the endpoint of the `kubernetes` Service.
     pub advertised: SocketAddr,
-    /// The addresses that Services get.
+    /// CIDR from which Service cluster IPs are allocated.
     pub service_range: ServiceRange,
-    /// The first and last node port.
+    /// Inclusive NodePort range.
     pub node_ports: (u16, u16),
-    /// Who issues service-account tokens.
+    /// Issuer (`iss`) of ServiceAccount tokens.
     pub issuer: String,
-    /// How the server identifies itself to kubelets; without it logs and streams are unavailable.
+    /// TLS client configuration for kubelet connections. Without it, logs and streams are unavailable.
     pub kubelet_tls: Option<Arc<rustls::ClientConfig>>,
-    /// How the server identifies itself to others that serve parts of the API, as `front-proxy-client`.
+    /// The `front-proxy-client` certificate, presented to extension API servers.
     pub front_proxy: Option<Arc<dyn ResolvesClientCert>>,
-    /// The cluster's authority in PEM, for clients inside the cluster.
+    /// The cluster CA certificate in PEM, published to in-cluster clients.
     pub cluster_ca: String,
 }
 
@@ -55,53 +55,54 @@ impl fmt::Debug for Config {
     }
 }
 
-/// The parts of one API server; clones share all of them.
+/// State shared by all handlers. Clones refer to the same components.
 #[derive(Clone)]
 pub struct Core {
-    /// What the operator decided.
+    /// Static configuration.
     pub config: Config,
-    /// The time of day.
+    /// Wall clock.
     pub clock: SharedClock,
-    /// Randomness.
+    /// Source of UIDs, name suffixes and other random values.
     pub entropy: SharedEntropy,
-    /// The server's tasks.
+    /// Background tasks and the shutdown signal.
     pub tasks: Tasks,
-    /// Its metrics.
+    /// Request and storage metrics.
     pub metrics: ServerMetrics,
-    /// Where writes go: the store, or for a controller the store for as long as this server leads.
+    /// Target of writes. For controllers, this is a fenced view that accepts writes only while this server is the
+    /// leader.
     pub store: SharedStore,
-    /// The resources that are served now.
+    /// The served resources, swapped when CRDs or APIServices change.
     pub tables: Arc<ArcSwap<Table>>,
     /// The watch cache.
     pub cacher: Arc<Cacher>,
-    /// Who a client is.
+    /// Verifies client certificates and bearer tokens.
     pub authenticator: Arc<auth::Authenticator>,
-    /// What clients may do.
+    /// Node and RBAC authorizers.
     pub authorizers: Arc<Authorizers>,
-    /// What is let in, and how it is changed.
+    /// Built-in admission plugins.
     pub admission: Arc<admission::Chain>,
-    /// Policies and conditions of admission, compiled.
-    pub policies: Arc<crate::policies::Cache>,
-    /// Signs service-account tokens.
+    /// Compiled CEL expressions of admission policies and webhook match conditions.
+    pub policies: Arc<crate::policies::ExpressionCache>,
+    /// Signs ServiceAccount tokens.
     pub tokens: Arc<auth::TokenSigner>,
-    /// Limits.
+    /// Max-in-flight limiter.
     pub inflight: InFlight,
-    /// The way to kubelets.
+    /// Client for the kubelet API.
     pub kubelets: KubeletClient,
-    /// What answers below `/coracle/`.
-    pub own_paths: Router,
-    /// Of which definitions the table is.
-    pub(crate) defined: Arc<tokio::sync::Mutex<crate::custom::Defined>>,
+    /// Handles the paths under `/coracle/`.
+    pub extra_routes: Router,
+    /// Identifies the set of CRDs that the resource table was built from.
+    pub(crate) crd_fingerprint: Arc<tokio::sync::Mutex<crate::custom::CrdFingerprint>>,
     pub(crate) bootstrapped: Arc<AtomicBool>,
 }
 
 impl Core {
-    /// The resources that are served now.
+    /// Returns a snapshot of the served resources.
     pub fn table(&self) -> Arc<Table> {
         self.tables.load_full()
     }
 
-    /// Whether the objects that every cluster has are there.
+    /// Returns whether the bootstrap step of start-up has finished.
     pub fn is_bootstrapped(&self) -> bool {
         self.bootstrapped.load(Ordering::Acquire)
     }

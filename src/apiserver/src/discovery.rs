@@ -1,4 +1,4 @@
-//! Discovery: what there is, in the legacy form (a request a group version) and the aggregated one (one for all).
+//! API discovery, in the legacy form (one request per group version) and the aggregated form (one request for all).
 
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -8,7 +8,7 @@ use crate::{
     resources::{Resource, Subresource, Table},
 };
 
-/// `/api`, legacy.
+/// Returns the legacy `APIVersions` for `/api`.
 pub fn versions(server_address: &str) -> Value {
     json!({
         "kind": "APIVersions",
@@ -17,14 +17,14 @@ pub fn versions(server_address: &str) -> Value {
     })
 }
 
-/// `/apis`, legacy.
+/// Returns the legacy `APIGroupList` for `/apis`.
 pub fn groups(table: &Table) -> Value {
     let groups: Vec<Value> =
         table.groups().filter(|group| !group.is_empty()).filter_map(|group| group_body(table, group)).collect();
     json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
 }
 
-/// `/apis/{group}`.
+/// Returns the `APIGroup` for `/apis/{group}`, or `None` if it is not served.
 pub fn group(table: &Table, name: &str) -> Option<Value> {
     let mut body = group_body(table, name)?;
     body["kind"] = "APIGroup".into();
@@ -42,7 +42,7 @@ fn group_body(table: &Table, name: &str) -> Option<Value> {
     Some(json!({"name": name, "versions": versions, "preferredVersion": preferred}))
 }
 
-/// `/api/v1` and `/apis/{group}/{version}`.
+/// Returns the `APIResourceList` for `/api/v1` or `/apis/{group}/{version}`, or `None` if it is not served.
 pub fn resources(table: &Table, group: &str, version: &str) -> Option<Value> {
     let served = table.resources(group, version);
     if served.is_empty() {
@@ -53,7 +53,7 @@ pub fn resources(table: &Table, group: &str, version: &str) -> Option<Value> {
         list.push(entry(resource));
         list.extend(resource.subresources.iter().map(|sub| subentry(resource, sub)));
     }
-    list.sort_by(|one, other| one["name"].as_str().cmp(&other["name"].as_str()));
+    list.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
     let mut body = json!({"kind": "APIResourceList", "groupVersion": api_version(group, version), "resources": list});
     if !group.is_empty() {
         body["apiVersion"] = "v1".into();
@@ -100,15 +100,15 @@ fn subentry(resource: &Resource, sub: &Subresource) -> Value {
     body
 }
 
-/// Tells clients when the stored form of a resource changes.
+/// Computes `storageVersionHash`, by which clients detect a change of the storage version.
 fn storage_version_hash(resource: &Resource) -> String {
-    let (group, name) = strategy::storage_of(&resource.group, &resource.name);
+    let (group, name) = strategy::storage_resource(&resource.group, &resource.name);
     let version = strategy::storage_version(group, name, &resource.version);
     let digest = Sha256::digest(format!("{group}/{version}/{}", resource.kind));
     base64::Engine::encode(&base64::engine::general_purpose::STANDARD, &digest[..8])
 }
 
-/// `/api` or `/apis`, aggregated.
+/// Returns the aggregated discovery document for `/api` (if `core`) or `/apis`.
 pub fn aggregated(table: &Table, core: bool) -> Value {
     let items: Vec<Value> = table
         .groups()
@@ -149,9 +149,9 @@ fn aggregated_entry(resource: &Resource) -> Value {
             .subresources
             .iter()
             .map(|sub| {
-                // A kind of the resource's own version is named without it.
-                let own = (sub.group.as_str(), sub.version.as_str()) == (&resource.group, &resource.version);
-                let (group, version) = if own { ("", "") } else { (sub.group.as_str(), sub.version.as_str()) };
+                // Group and version are omitted if they equal the parent resource's.
+                let same_version = (sub.group.as_str(), sub.version.as_str()) == (&resource.group, &resource.version);
+                let (group, version) = if same_version { ("", "") } else { (sub.group.as_str(), sub.version.as_str()) };
                 json!({
                     "subresource": sub.name,
                     "responseKind": {"group": group, "version": version, "kind": sub.kind},
@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_hash_of_the_stored_form_is_that_of_kubernetes() {
+    fn storage_version_hash_matches_upstream() {
         let table = Table::builtin();
         let hash = |group, version, name| storage_version_hash(table.find(group, version, name).unwrap());
         assert_eq!(hash("", "v1", "configmaps"), "qFsyl6wFWjQ=");
@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn both_forms_name_every_resource() {
+    fn legacy_and_aggregated_discovery_are_complete() {
         let table = Table::builtin();
         let legacy = resources(&table, "apps", "v1").unwrap();
         let names: Vec<&str> =

@@ -1,56 +1,56 @@
-//! How an object is laid out in bytes, in the store and on the wire.
+//! The byte layout of objects in the store and on the wire.
 //!
-//! A stored value is `{"apiVersion":A,"kind":K,"metadata":{…},…}` in exactly this order and without a `resourceVersion`,
-//! because that is the revision of the write itself. So what is served is the stored bytes from `"metadata":{` on (the
-//! *tail*), behind a short head that names the kind and the revision; an item of a list and an event of a watch are the same
-//! tail behind another head. Nothing is decoded to be read.
+//! A stored value is `{"apiVersion":A,"kind":K,"metadata":{…},…}`, in exactly this order. It has no `resourceVersion`,
+//! which is the revision of the write itself. The bytes after `"metadata":{` are the *tail*. An object, a list item and
+//! a watch event are each served as a short head with the kind and revision, followed by the tail, so reads never
+//! decode JSON.
 
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
 const METADATA: &[u8] = b"\"metadata\":{";
 
-/// An object's stored bytes, split where the head ends.
+/// An object's stored bytes and the offset of their tail.
 #[derive(Debug, Clone)]
 pub struct Encoded {
-    /// All of the stored value.
+    /// The complete stored value.
     value: Bytes,
-    /// Where the first field of `metadata` begins.
+    /// Offset of the first field of `metadata`.
     tail: usize,
 }
 
 impl Encoded {
-    /// Takes a stored value apart; a value that was not laid out by [`encode`] is laid out anew.
+    /// Wraps a stored value, re-encoding it if it does not have the layout of [`encode`].
     ///
     /// # Errors
-    /// When the value is no JSON object with metadata.
+    /// Fails if re-encoding is needed and the value is not valid JSON.
     pub fn from_stored(value: Bytes) -> Result<Self, serde_json::Error> {
-        match tail_of(&value) {
+        match tail_offset(&value) {
             Some(tail) => Ok(Self { value, tail }),
             None => Ok(encode(&serde_json::from_slice(&value)?)),
         }
     }
 
-    /// The bytes to store.
+    /// Returns the bytes to store.
     pub fn stored(&self) -> &Bytes {
         &self.value
     }
 
-    /// The version in which it is.
+    /// Returns the stored `apiVersion`.
     pub fn api_version(&self) -> &str {
         let rest = self.value.strip_prefix(b"{\"apiVersion\":\"").unwrap_or_default();
         let end = rest.iter().position(|byte| *byte == b'"').unwrap_or_default();
         std::str::from_utf8(&rest[..end]).unwrap_or_default()
     }
 
-    /// The object as it is served alone, at `revision`.
+    /// Returns the standalone JSON of the object, with `revision` as its `resourceVersion`.
     pub fn object(&self, api_version: &str, kind: &str, revision: u64) -> Vec<u8> {
         let mut out = Vec::with_capacity(self.value.len() + 64);
         self.write_object(&mut out, api_version, kind, revision);
         out
     }
 
-    /// Writes the object as it is served alone, at `revision`.
+    /// Like [`Self::object`], but appends to `out`.
     pub fn write_object(&self, out: &mut Vec<u8>, api_version: &str, kind: &str, revision: u64) {
         out.extend_from_slice(b"{\"kind\":\"");
         out.extend_from_slice(kind.as_bytes());
@@ -60,7 +60,7 @@ impl Encoded {
         self.write_tail(out, revision);
     }
 
-    /// Writes the object as an item of a typed list, which does not repeat its kind.
+    /// Appends the object as an item of a typed list, without `kind` and `apiVersion`.
     pub fn write_item(&self, out: &mut Vec<u8>, revision: u64) {
         out.push(b'{');
         self.write_tail(out, revision);
@@ -77,10 +77,10 @@ impl Encoded {
         out.extend_from_slice(&self.value[self.tail..]);
     }
 
-    /// The object decoded, with its revision.
+    /// Decodes the object and sets its `resourceVersion` to `revision`.
     ///
     /// # Errors
-    /// When the stored value is no JSON.
+    /// Fails if the stored value is not valid JSON.
     pub fn decode(&self, revision: u64) -> Result<Value, serde_json::Error> {
         let mut value: Value = serde_json::from_slice(&self.value)?;
         set_resource_version(&mut value, revision);
@@ -88,7 +88,7 @@ impl Encoded {
     }
 }
 
-/// Lays out an object for the store; its `resourceVersion` is left out.
+/// Encodes an object for the store, omitting `resourceVersion`.
 pub fn encode(object: &Value) -> Encoded {
     let empty = Map::new();
     let fields = object.as_object().unwrap_or(&empty);
@@ -133,11 +133,11 @@ fn write_field(out: &mut Vec<u8>, name: &str, value: &Value, first: &mut bool) {
 }
 
 fn write(out: &mut Vec<u8>, value: &Value) {
-    serde_json::to_writer(out, value).expect("a JSON value is written to memory without an error");
+    serde_json::to_writer(out, value).expect("writing JSON to a Vec cannot fail");
 }
 
-/// Finds the tail of a value that [`encode`] laid out: the head holds two plain strings and nothing else.
-fn tail_of(value: &[u8]) -> Option<usize> {
+/// Finds the tail offset, if the value has the layout of [`encode`]: a head of exactly two plain strings.
+fn tail_offset(value: &[u8]) -> Option<usize> {
     let rest = value.strip_prefix(b"{\"apiVersion\":\"")?;
     let end = rest.iter().position(|byte| *byte == b'"')?;
     let rest = rest[end..].strip_prefix(b"\",\"kind\":\"")?;
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_served_is_what_was_stored_with_its_revision() {
+    fn served_bytes_equal_stored_object_plus_revision() {
         let encoded = encode(&pod());
         let mut want = pod();
         set_resource_version(&mut want, 9);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_bytes_are_split_again_without_being_decoded() {
+    fn stored_bytes_are_split_without_decoding() {
         let encoded = encode(&pod());
         let again = Encoded::from_stored(encoded.stored().clone()).unwrap();
         assert_eq!(again.tail, encoded.tail);
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_layouts_are_laid_out_anew() {
+    fn other_layouts_are_reencoded() {
         let foreign = Bytes::from_static(br#"{"metadata":{"name":"x"},"kind":"Pod","apiVersion":"v1"}"#);
         let encoded = Encoded::from_stored(foreign).unwrap();
         assert_eq!(encoded.decode(2).unwrap()["metadata"]["resourceVersion"], "2");
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_metadata_is_still_an_object() {
+    fn empty_metadata_yields_valid_json() {
         let encoded = encode(&json!({"apiVersion":"v1","kind":"Pod","metadata":{}}));
         assert_eq!(
             serde_json::from_slice::<Value>(&encoded.object("v1", "Pod", 4)).unwrap()["metadata"]["resourceVersion"],

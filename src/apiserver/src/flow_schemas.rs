@@ -1,41 +1,41 @@
-//! Says of every FlowSchema whether the priority level that it names is there (`kubectl get flowschemas`, `MISSINGPL`).
+//! Maintains the `Dangling` condition of FlowSchemas (`MISSINGPL` in `kubectl get flowschemas`).
 
 use std::sync::Arc;
 
 use futures::future::join_all;
 
-use crate::{cacher::Scope, conditions::tell, core::Core, keys};
+use crate::{cacher::Scope, conditions::update_condition, core::Core, keys};
 
 const GROUP: &str = "flowcontrol.apiserver.k8s.io";
 const SCHEMAS: &str = "flowschemas";
 
-/// Keeps the conditions true for as long as the server runs.
+/// Reconciles the condition whenever a FlowSchema or PriorityLevelConfiguration changes.
 pub async fn run(core: Arc<Core>) {
     let cache = |resource: &str| core.cacher.resource(GROUP, resource);
     let (Some(schemas), Some(levels)) = (cache(SCHEMAS), cache("prioritylevelconfigurations")) else { return };
-    let (mut of_schemas, mut of_levels) = (schemas.snapshot(&Scope::All).1, levels.snapshot(&Scope::All).1);
+    let (mut schema_changes, mut level_changes) = (schemas.snapshot(&Scope::All).1, levels.snapshot(&Scope::All).1);
     loop {
         let entries = schemas.list(&Scope::All, None, |_| true).0;
         join_all(entries.iter().map(|entry| {
             let object = entry.object();
             let level = object["spec"]["priorityLevelConfiguration"]["name"].as_str().unwrap_or_default();
-            let is_there = levels.get(&keys::object("", level)).is_some();
-            tell(&core, (GROUP, SCHEMAS), entry, "Dangling", dangling(level, is_there))
+            let exists = levels.get(&keys::object("", level)).is_some();
+            update_condition(&core, (GROUP, SCHEMAS), entry, "Dangling", dangling(level, exists))
         }))
         .await;
         tokio::select! {
-            () = of_schemas.woken() => {}
-            () = of_levels.woken() => {}
+            () = schema_changes.changed() => {}
+            () = level_changes.changed() => {}
         }
     }
 }
 
-/// The condition's status, reason and message, in kube-apiserver's words.
-fn dangling(level: &str, is_there: bool) -> (&'static str, &'static str, String) {
-    let says = format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
-    if is_there {
-        ("False", "Found", format!("{says} and it exists"))
+/// Returns the condition's status, reason and message, as kube-apiserver sets them.
+fn dangling(level: &str, exists: bool) -> (&'static str, &'static str, String) {
+    let prefix = format!("This FlowSchema references the PriorityLevelConfiguration object named {level:?}");
+    if exists {
+        ("False", "Found", format!("{prefix} and it exists"))
     } else {
-        ("True", "NotFound", format!("{says} but there is no such object"))
+        ("True", "NotFound", format!("{prefix} but there is no such object"))
     }
 }

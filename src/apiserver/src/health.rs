@@ -1,20 +1,20 @@
-//! `/livez`, `/readyz` and `/healthz`, each as a whole and check by check.
+//! `/livez`, `/readyz` and `/healthz`, and their individual checks.
 
 use axum::body::Body;
 use http::{Response, StatusCode};
 
 use crate::{core::Core, endpoints::Context, query::Query, respond};
 
-/// Whether one check passes; the error is its reason.
+/// A named health check, which returns the reason on failure.
 type Check = (&'static str, fn(&Core) -> Result<(), &'static str>);
 
-const ALWAYS: fn(&Core) -> Result<(), &'static str> = |_| Ok(());
+const ALWAYS_OK: fn(&Core) -> Result<(), &'static str> = |_| Ok(());
 
-const LIVE: &[Check] = &[("ping", ALWAYS), ("log", ALWAYS), ("etcd", store)];
+const LIVE: &[Check] = &[("ping", ALWAYS_OK), ("log", ALWAYS_OK), ("etcd", store)];
 const READY: &[Check] = &[
-    ("ping", ALWAYS),
-    ("log", ALWAYS),
-    ("etcd", serves),
+    ("ping", ALWAYS_OK),
+    ("log", ALWAYS_OK),
+    ("etcd", store_serving),
     ("informer-sync", cache),
     ("poststarthook/rbac/bootstrap-roles", bootstrapped),
     ("shutdown", running),
@@ -24,9 +24,9 @@ fn store(core: &Core) -> Result<(), &'static str> {
     if core.store.revision() > 0 { Ok(()) } else { Err("the store has no revision yet") }
 }
 
-fn serves(core: &Core) -> Result<(), &'static str> {
+fn store_serving(core: &Core) -> Result<(), &'static str> {
     store(core)?;
-    core.store.serves().map_err(|_| "this server has lost its quorum, or its copy of the store is being replaced")
+    core.store.serves().map_err(|_| "this server has lost quorum or its store replica is being replaced")
 }
 
 fn cache(core: &Core) -> Result<(), &'static str> {
@@ -41,17 +41,17 @@ fn running(core: &Core) -> Result<(), &'static str> {
     if core.tasks.stopping().is_cancelled() { Err("process is shutting down") } else { Ok(()) }
 }
 
-/// Answers for `kind` (`livez`, `readyz` or `healthz`), or for one of its checks.
-pub fn answer(core: &Core, context: &Context, kind: &str, check: Option<&str>) -> Response<Body> {
+/// Runs all checks of `kind` (`livez`, `readyz` or `healthz`), or only `check`.
+pub fn handle(core: &Core, context: &Context, kind: &str, check: Option<&str>) -> Response<Body> {
     let checks = if kind == "readyz" { READY } else { LIVE };
-    let query = Query::of(&context.uri);
+    let query = Query::from_uri(&context.uri);
     if let Some(check) = check {
         let Some((_, probe)) = checks.iter().find(|(name, _)| *name == check) else {
             return respond::text(StatusCode::NOT_FOUND, "404 page not found\n");
         };
         return match probe(core) {
             Ok(()) => respond::text(StatusCode::OK, "ok"),
-            Err(why) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {why}\n")),
+            Err(msg) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {msg}\n")),
         };
     }
     let excluded = query.all("exclude");

@@ -1,4 +1,4 @@
-//! The way in for components of the same process: a tower service that carries an identity, without socket or TLS.
+//! In-process API client: a tower service that carries an identity and bypasses sockets and TLS.
 
 use std::{
     convert::Infallible,
@@ -16,7 +16,7 @@ use tower::{BoxError, Service};
 
 use crate::{chain, core::Core};
 
-/// Enters the API server under one identity. `kube::Client::new(service, "default")` takes it.
+/// Sends requests to the API server as a fixed user. Pass it to `kube::Client::new(service, "default")`.
 #[derive(Clone, Debug)]
 pub struct InProcess {
     core: Arc<Core>,
@@ -31,7 +31,8 @@ impl InProcess {
     }
 }
 
-/// What owns the fields that an identity writes: all controllers are one program to whoever looks at an object.
+/// Returns the user agent, and so the default field manager, of an identity. All controllers share one name, as
+/// upstream.
 fn agent(user: &str) -> &str {
     if user.starts_with("system:serviceaccount:kube-system:") {
         return "kube-controller-manager";
@@ -66,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn writers_are_named_by_the_program_they_are() {
+    fn user_agent_matches_upstream_component() {
         assert_eq!(agent("system:kube-scheduler"), "kube-scheduler");
         assert_eq!(agent("system:serviceaccount:kube-system:job-controller"), "kube-controller-manager");
         assert_eq!(agent("system:node:a"), "kubelet");

@@ -1,14 +1,14 @@
-//! The API server: one door to all state.
+//! The Kubernetes API server, through which all cluster state is read and written.
 //!
 //! ```text
 //! serve (TLS) ─┐                ┌─ paths: discovery, OpenAPI, health, version, metrics
 //!              ├─► chain ─► endpoints ─► registry ─► store (one transaction)
 //! inprocess ───┘        │       └─ cacher (lists, gets, watches: bytes)  ◄── one watch of the store
-//!                       └─ who, how many, may they
+//!                       └─ authentication, in-flight limits, authorization
 //! ```
 //!
-//! One table ([`resources::Table`]) drives everything: a resource that is in it is stored, listed, watched and discovered. What
-//! differs between kinds lives in crate `apis` (fields), [`registry::strategy`] (behaviour) and `subresources`.
+//! One table ([`resources::Table`]) drives storage, list, watch and discovery for every resource. Kind-specific logic
+//! lives in the `apis` crate (defaulting and validation), [`registry::strategy`] (REST behaviour) and [`subresources`].
 
 pub mod admit;
 pub mod aggregator;
@@ -22,10 +22,10 @@ pub mod custom;
 pub mod discovery;
 pub mod encoding;
 pub mod endpoints;
+mod event_ttl;
 pub mod fail;
 mod flow_schemas;
 mod health;
-mod housekeeping;
 pub mod inprocess;
 pub mod keys;
 pub mod managed_fields;

@@ -1,4 +1,4 @@
-//! Who owns which fields of a resource's objects: `apimachinery`'s rules with the resource's schema.
+//! Field ownership tracking (`managedFields`): runs `apimachinery`'s field manager with the resource's schema.
 
 use apimachinery::{
     schema::Schema,
@@ -17,30 +17,30 @@ use crate::{
     schemas,
 };
 
-fn schema_of(resource: &Resource) -> Option<Schema> {
-    schemas::of(&Target::of(resource))
+fn resource_schema(resource: &Resource) -> Option<Schema> {
+    schemas::lookup(&Target::for_resource(resource))
 }
 
-/// Says of a new object that `manager` owns what it set.
+/// Records `manager` as the owner of the fields set in a new object.
 pub fn on_create(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) {
-    let Some(schema) = schema_of(resource) else { return };
+    let Some(schema) = resource_schema(resource) else { return };
     let api_version = resource.api_version();
     let request = Request { schema: &schema, api_version: &api_version, side: None, manager, now };
     structured::create(&request, object);
 }
 
-/// Says of a changed object that `manager` owns what it changed.
+/// Records `manager` as the owner of the fields changed by an update.
 pub fn on_update(
     resource: &Resource,
-    side: Option<&str>,
+    subresource: Option<&str>,
     object: &mut Value,
     old: &Value,
     manager: &str,
     now: Timestamp,
 ) {
-    let Some(schema) = schema_of(resource) else { return };
-    if side == Some("binding") {
-        // Who binds a pod writes no fields of it; the server does.
+    let Some(schema) = resource_schema(resource) else { return };
+    if subresource == Some("binding") {
+        // The server sets the fields of a binding, so the caller does not become their owner.
         match old.pointer("/metadata/managedFields") {
             Some(owners) => meta::set(object, "managedFields", owners.clone()),
             None => meta::remove(object, "managedFields"),
@@ -48,26 +48,26 @@ pub fn on_update(
         return;
     }
     let api_version = resource.api_version();
-    let request = Request { schema: &schema, api_version: &api_version, side, manager, now };
+    let request = Request { schema: &schema, api_version: &api_version, side: subresource, manager, now };
     structured::update(&request, object, old);
 }
 
-/// What applying `config` makes of `live`, with its owners.
+/// Merges `config` into `live` and returns the result with updated `managedFields`.
 ///
 /// # Errors
-/// 409 when it changes what others own, and 400 or 500 when it does not fit the schema.
+/// Returns 409 for an ownership conflict, 400 if `config` sets `managedFields`, and 500 if it violates the schema.
 pub fn apply(
     resource: &Resource,
-    side: Option<&str>,
+    subresource: Option<&str>,
     live: Option<&Value>,
     config: &Value,
     manager: &str,
     force: bool,
     now: Timestamp,
 ) -> Result<Value, Failure> {
-    let Some(schema) = schema_of(resource) else { return Err(fail::unknown_patch().into()) };
+    let Some(schema) = resource_schema(resource) else { return Err(fail::unknown_patch().into()) };
     let api_version = resource.api_version();
-    let request = Request { schema: &schema, api_version: &api_version, side, manager, now };
+    let request = Request { schema: &schema, api_version: &api_version, side: subresource, manager, now };
     let applied = structured::apply(&request, live, config, force).map_err(|error| match error {
         ApplyError::Conflicts(ref conflicts) => {
             let causes: Vec<Value> = conflicts
@@ -80,10 +80,10 @@ pub fn apply(
             fail::status(409, "Conflict", error.to_string(), Some(json!({"causes": causes})))
         }
         ApplyError::NamesOwners => fail::bad_request(error.to_string()),
-        ApplyError::Unfit(why) => {
+        ApplyError::Unfit(msg) => {
             let (namespace, name) = (meta::text(config, "namespace"), meta::text(config, "name"));
             let kind = format!("{}/{}, Kind={}", resource.group, resource.version, resource.kind);
-            fail::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {why}"))
+            fail::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {msg}"))
         }
     })?;
     Ok(applied.object)
@@ -95,7 +95,7 @@ mod tests {
     use crate::resources::Table;
 
     #[test]
-    fn conflicts_are_causes_and_what_does_not_fit_is_named() {
+    fn apply_reports_conflicts_and_schema_errors() {
         let table = Table::builtin();
         let resource = table.find("", "v1", "configmaps").unwrap();
         let now = "2026-01-01T00:00:00Z".parse().unwrap();
@@ -104,8 +104,8 @@ mod tests {
         let failure = apply(resource, None, Some(&live), &config("2"), "two", false, now).unwrap_err();
         assert_eq!(fail::code_of(&failure), 409);
         assert_eq!(failure.message, "Apply failed with 1 conflict: conflict with \"one\": .data.a");
-        let unfit = json!({"metadata": {"name": "c"}, "nope": 1});
-        let failure = apply(resource, None, None, &unfit, "one", false, now).unwrap_err();
+        let invalid = json!({"metadata": {"name": "c"}, "nope": 1});
+        let failure = apply(resource, None, None, &invalid, "one", false, now).unwrap_err();
         assert_eq!(
             failure.message,
             "failed to create typed patch object (/c; /v1, Kind=ConfigMap): .nope: field not declared in schema"

@@ -1,4 +1,4 @@
-//! What `/metrics` tells of the API server, under the names by which dashboards know it.
+//! The API server's Prometheus metrics, under the upstream names that dashboards expect.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -51,16 +51,16 @@ pub struct ServerMetrics {
     revision: Gauge<f64, AtomicU64>,
 }
 
-/// A request that is being measured.
+/// The labels of a request in progress.
 #[derive(Debug)]
-pub struct Observed(RequestLabels);
+pub struct Observation(RequestLabels);
 
 fn buckets() -> Histogram {
     Histogram::new([0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0])
 }
 
 impl ServerMetrics {
-    /// Registers them with the process's metrics.
+    /// Creates the metrics and registers them in the process-wide registry.
     pub fn new(all: Metrics) -> Self {
         let metrics = Self {
             all: all.clone(),
@@ -70,22 +70,26 @@ impl ServerMetrics {
             objects: Family::default(),
             revision: Gauge::default(),
         };
-        let own = metrics.clone();
+        let registered = metrics.clone();
         all.register("apiserver", |registry| {
-            registry.register("request", "Requests answered", own.requests);
-            registry.register("request_duration_seconds", "Time from a request to its answer's head", own.durations);
-            registry.register("current_inflight_requests", "Requests being worked on", own.in_flight);
-            registry.register("storage_objects", "Objects stored", own.objects);
-            registry.register("watch_cache_revision", "How far the watch cache is", own.revision);
+            registry.register("request", "API requests handled", registered.requests);
+            registry.register(
+                "request_duration_seconds",
+                "Time from receiving a request to sending its response headers",
+                registered.durations,
+            );
+            registry.register("current_inflight_requests", "Requests currently in flight", registered.in_flight);
+            registry.register("storage_objects", "Stored objects per resource", registered.objects);
+            registry.register("watch_cache_revision", "Current revision of the watch cache", registered.revision);
         });
         metrics
     }
 
-    /// A request has come in.
-    pub fn begin(&self, info: &RequestInfo) -> Observed {
-        // Only paths of resources become labels: others are made up by whoever asks.
+    /// Captures the labels of a request, to be passed to [`Self::end`].
+    pub fn begin(&self, info: &RequestInfo) -> Observation {
+        // Non-resource paths are client-controlled, so they do not become label values.
         let text = |text: &str| if info.is_resource { text.to_owned() } else { String::new() };
-        Observed(RequestLabels {
+        Observation(RequestLabels {
             verb: info.verb.to_ascii_uppercase(),
             group: text(&info.group),
             version: text(&info.version),
@@ -95,12 +99,12 @@ impl ServerMetrics {
         })
     }
 
-    /// It is answered.
-    pub fn end(&self, observed: Observed, code: StatusCode, took: SignedDuration) {
-        let mut labels = observed.0;
+    /// Records a completed request.
+    pub fn end(&self, observation: Observation, code: StatusCode, elapsed: SignedDuration) {
+        let mut labels = observation.0;
         labels.code = code.as_u16();
         if code == StatusCode::NOT_FOUND || code == StatusCode::FORBIDDEN {
-            // What does not exist must not grow the number of series.
+            // Requests for nonexistent resources must not increase label cardinality.
             labels.resource.clear();
             labels.group.clear();
             labels.version.clear();
@@ -108,12 +112,12 @@ impl ServerMetrics {
         }
         if labels.verb != "WATCH" {
             let verb = VerbLabels { verb: labels.verb.clone(), resource: labels.resource.clone() };
-            self.durations.get_or_create(&verb).observe(took.as_secs_f64());
+            self.durations.get_or_create(&verb).observe(elapsed.as_secs_f64());
         }
         self.requests.get_or_create(&labels).inc();
     }
 
-    /// All metrics of the process as text.
+    /// Refreshes the gauges and renders all metrics of the process in OpenMetrics text format.
     pub fn render(&self, core: &Arc<Core>) -> String {
         let (reads, writes) = core.inflight.current();
         let gauge = |kind| self.in_flight.get_or_create(&KindLabels { request_kind: kind }).clone();

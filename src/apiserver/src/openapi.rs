@@ -1,8 +1,8 @@
-//! `/openapi/v2` and `/openapi/v3`: documents are made when they are asked for; their names change when they do.
+//! `/openapi/v2` and `/openapi/v3`. Documents are generated on demand, and v3 URLs contain a content hash.
 
 use apimachinery::{
     VERSION, kinds,
-    openapi::{Described, Form, document as make, to_protobuf},
+    openapi::{Described, Form, document as build_document, to_protobuf},
 };
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -18,17 +18,17 @@ use crate::{
 };
 
 const PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
-/// Under which clients ask for it, by the kind of server that they knew first.
-const PROTOBUF_ASKED: [&str; 3] = [
+/// Current and legacy media types under which clients request the protobuf encoding.
+const PROTOBUF_MEDIA_TYPES: [&str; 3] = [
     PROTOBUF,
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.googleapis.gnostic.OpenAPIv2",
 ];
 
-/// All groups in one document of the older form.
+/// Serves the OpenAPI v2 document, which covers all groups.
 pub fn v2(core: &Core, context: &Context) -> Response<Body> {
     let accepted = context.headers.get(header::ACCEPT).and_then(|accept| accept.to_str().ok()).unwrap_or("*/*");
-    let protobuf = PROTOBUF_ASKED.iter().any(|media| accepted.contains(media));
+    let protobuf = PROTOBUF_MEDIA_TYPES.iter().any(|media| accepted.contains(media));
     if !protobuf && !["*/*", "application/*", "application/json"].iter().any(|media| accepted.contains(media)) {
         return respond::status(&fail::not_acceptable());
     }
@@ -38,7 +38,7 @@ pub fn v2(core: &Core, context: &Context) -> Response<Body> {
         .flat_map(|(group, version)| table.resources(group, version))
         .map(|resource| describe(resource))
         .collect();
-    let document = make(Form::V2, &all);
+    let document = build_document(Form::V2, &all);
     if !protobuf {
         return respond::json(StatusCode::OK, &document);
     }
@@ -47,7 +47,7 @@ pub fn v2(core: &Core, context: &Context) -> Response<Body> {
     response
 }
 
-/// Which documents there are; those of other servers they serve themselves.
+/// Serves the index of OpenAPI v3 documents. Aggregated APIs are listed with the URL of their own server's document.
 pub fn index(core: &Core) -> Response<Body> {
     let table = core.table();
     let paths: Map<String, Value> = versions(&table)
@@ -55,8 +55,8 @@ pub fn index(core: &Core) -> Response<Body> {
         .filter_map(|(group, version)| {
             let path = kinds::base_path(&group, &version);
             let url = match table.api_service(&group, &version) {
-                // One that describes nothing is not listed: clients then ask for the older form.
-                Some(service) => service.described_at.clone()?,
+                // Omit a server without an OpenAPI v3 document; clients then fall back to v2.
+                Some(service) => service.openapi_url.clone()?,
                 None => format!("/openapi/v3{path}?hash={}", hash(&table, &group, &version)),
             };
             Some((path.trim_start_matches('/').to_owned(), json!({"serverRelativeURL": url})))
@@ -65,7 +65,7 @@ pub fn index(core: &Core) -> Response<Body> {
     respond::json(StatusCode::OK, &json!({"paths": paths}))
 }
 
-/// The document of one version of a group, by its path below `/openapi/v3`.
+/// Serves the OpenAPI v3 document of one group version; `path` is relative to `/openapi/v3`.
 pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<Body>> {
     let (group, version) = match path.split('/').collect::<Vec<_>>()[..] {
         ["api", version] => ("", version),
@@ -77,18 +77,18 @@ pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<B
     if resources.is_empty() {
         return None;
     }
-    let tag = format!("\"{}\"", hash(&table, group, version));
-    let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|given| given.as_bytes() == tag.as_bytes());
+    let etag = format!("\"{}\"", hash(&table, group, version));
+    let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|value| value.as_bytes() == etag.as_bytes());
     let mut response = if matches {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else {
         let described: Vec<Described> = resources.iter().map(|resource| describe(resource)).collect();
-        respond::json(StatusCode::OK, &make(Form::V3, &described))
+        respond::json(StatusCode::OK, &build_document(Form::V3, &described))
     };
-    if let Ok(tag) = HeaderValue::from_str(&tag) {
-        response.headers_mut().insert(header::ETAG, tag);
+    if let Ok(etag) = HeaderValue::from_str(&etag) {
+        response.headers_mut().insert(header::ETAG, etag);
     }
     Some(response)
 }
@@ -101,7 +101,7 @@ fn versions(table: &Table) -> Vec<(String, String)> {
         .collect()
 }
 
-/// What a document is made of, in short.
+/// Hashes the inputs of a document, so that it need not be generated to compute its ETag.
 fn hash(table: &Table, group: &str, version: &str) -> String {
     let mut digest = Sha512::new();
     digest.update(VERSION);
@@ -139,7 +139,9 @@ fn describe(resource: &Resource) -> Described {
         list_kind: resource.list_kind(),
         custom: match &resource.custom {
             Some(custom) => Some(custom.schema.clone().unwrap_or_else(|| json!({"type": "object"}).into())),
-            None => resource_metrics::is(resource).then(|| resource_metrics::schema(&resource.kind).into()),
+            None => {
+                resource_metrics::is_metrics_resource(resource).then(|| resource_metrics::schema(&resource.kind).into())
+            }
         },
     }
 }

@@ -1,18 +1,18 @@
-//! Query strings as Kubernetes reads them.
+//! Query string parsing with Kubernetes semantics.
 
 use http::Uri;
 
-/// The parameters of a request, in order.
+/// Decoded query parameters, in request order.
 #[derive(Debug, Clone, Default)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// The query of `uri`.
-    pub fn of(uri: &Uri) -> Self {
+    /// Parses the query of `uri`.
+    pub fn from_uri(uri: &Uri) -> Self {
         Self::parse(uri.query().unwrap_or_default())
     }
 
-    /// Reads a query string.
+    /// Parses a query string. Invalid percent escapes are preserved.
     pub fn parse(query: &str) -> Self {
         let pairs = query.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
@@ -21,30 +21,30 @@ impl Query {
         Self(pairs.collect())
     }
 
-    /// The first value of `name`.
+    /// Returns the first value of `name`.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
-    /// The first value of `name` that is not empty.
+    /// Returns the first value of `name`, unless it is empty.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.get(name).filter(|value| !value.is_empty())
     }
 
-    /// All values of `name`.
+    /// Returns all values of `name`.
     pub fn all(&self, name: &str) -> Vec<&str> {
         self.0.iter().filter(|(key, _)| key == name).map(|(_, value)| value.as_str()).collect()
     }
 
-    /// A boolean: present and neither `false` nor `0`.
+    /// Returns true if `name` is present and neither `false` nor `0`.
     pub fn flag(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| !matches!(value.to_ascii_lowercase().as_str(), "false" | "0"))
     }
 
-    /// An integer.
+    /// Parses `name` as an integer; `None` if it is absent or empty.
     ///
     /// # Errors
-    /// The words with which Go's `strconv` refuses it.
+    /// Returns the message of Go's `strconv.ParseInt`.
     pub fn integer(&self, name: &str) -> Result<Option<i64>, String> {
         let Some(value) = self.text(name) else { return Ok(None) };
         match value.parse::<i64>() {
@@ -62,7 +62,7 @@ impl Query {
     }
 }
 
-/// Decodes a segment of a path.
+/// Percent-decodes a path segment, in which `+` is literal.
 pub fn decode_path(text: &str) -> String {
     decode(text, false)
 }
@@ -70,15 +70,15 @@ pub fn decode_path(text: &str) -> String {
 fn decode(text: &str, plus_is_space: bool) -> String {
     let bytes = text.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        match bytes[at] {
+    let mut offset = 0;
+    while offset < bytes.len() {
+        match bytes[offset] {
             b'%' => {
-                let hex = bytes.get(at + 1..at + 3).and_then(|pair| std::str::from_utf8(pair).ok());
+                let hex = bytes.get(offset + 1..offset + 3).and_then(|pair| std::str::from_utf8(pair).ok());
                 match hex.and_then(|pair| u8::from_str_radix(pair, 16).ok()) {
                     Some(byte) => {
                         out.push(byte);
-                        at += 2;
+                        offset += 2;
                     }
                     None => out.push(b'%'),
                 }
@@ -86,12 +86,12 @@ fn decode(text: &str, plus_is_space: bool) -> String {
             b'+' if plus_is_space => out.push(b' '),
             byte => out.push(byte),
         }
-        at += 1;
+        offset += 1;
     }
     String::from_utf8_lossy(&out).into_owned()
 }
 
-/// Encodes a value for a query string.
+/// Percent-encodes a query value.
 pub fn encode(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_decoded_and_found_by_name() {
+    fn decodes_and_looks_up_values() {
         let query = Query::parse("labelSelector=a%3Db,c+in+(d)&limit=5&watch&x=1&x=2&bad=%zz");
         assert_eq!(query.get("labelSelector"), Some("a=b,c in (d)"));
         assert_eq!(query.integer("limit"), Ok(Some(5)));
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_that_is_none_is_refused_in_gos_words() {
+    fn invalid_integer_gets_go_error_message() {
         let query = Query::parse("limit=abc");
         assert_eq!(query.integer("limit"), Err("strconv.ParseInt: parsing \"abc\": invalid syntax".into()));
     }

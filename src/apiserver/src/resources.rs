@@ -1,4 +1,4 @@
-//! The resources that are served, found by their path.
+//! The table of served resources, indexed by group, version and plural name.
 
 use std::{
     collections::HashMap,
@@ -12,63 +12,63 @@ use crate::{
     aggregator::ApiService,
     cacher::{Cacher, ResourceCache, Scope},
     chain::RequestInfo,
-    custom::Custom,
+    custom::CrdVersion,
     discovery,
     registry::strategy,
     resource_metrics,
 };
 
-/// What lies below a resource's objects.
+/// A subresource such as `status` or `scale`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subresource {
-    /// Its name.
+    /// Path segment after the object name.
     pub name: String,
-    /// The group of its kind.
+    /// Group of the kind that it exchanges.
     pub group: String,
-    /// The version of its kind.
+    /// Version of the kind that it exchanges.
     pub version: String,
-    /// Its kind.
+    /// The kind that it exchanges, such as `Scale`.
     pub kind: String,
-    /// What can be done with it.
+    /// Supported API verbs.
     pub verbs: Vec<String>,
 }
 
-/// One resource of one version of one group.
+/// A resource in one group version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Resource {
     /// API group; empty for the core group.
     pub group: String,
     /// API version.
     pub version: String,
-    /// Plural name.
+    /// Plural name, as used in URLs.
     pub name: String,
-    /// Singular name.
+    /// Singular name, as reported in discovery.
     pub singular: String,
-    /// Kind.
+    /// Kind of its objects.
     pub kind: String,
-    /// Whether its objects lie in namespaces.
+    /// False for a cluster-scoped resource.
     pub namespaced: bool,
-    /// What can be done with it.
+    /// Supported API verbs.
     pub verbs: Vec<String>,
-    /// Short names.
+    /// Abbreviations for kubectl, such as `po`.
     pub short_names: Vec<String>,
-    /// Categories.
+    /// Groupings for kubectl, such as `all`.
     pub categories: Vec<String>,
-    /// What lies below its objects.
+    /// Subresources of its objects.
     pub subresources: Vec<Subresource>,
-    /// What its definition says, of a resource that is not built in.
-    pub custom: Option<Arc<Custom>>,
-    /// Whether another server serves it.
-    pub is_elsewhere: bool,
+    /// The CRD version, if this is a custom resource.
+    pub custom: Option<Arc<CrdVersion>>,
+    /// Whether an extension API server serves it.
+    pub is_aggregated: bool,
 }
 
 impl Resource {
-    /// `group/version` as objects write it.
+    /// Returns the `apiVersion` string.
     pub fn api_version(&self) -> String {
         if self.group.is_empty() { self.version.clone() } else { format!("{}/{}", self.group, self.version) }
     }
 
-    /// The kind of its lists.
+    /// Returns the kind of its lists, such as `PodList`.
     pub fn list_kind(&self) -> String {
         match &self.custom {
             Some(custom) => custom.list_kind.clone(),
@@ -76,22 +76,23 @@ impl Resource {
         }
     }
 
-    /// Whether `verb` can be done with it.
+    /// Returns whether the resource supports `verb`.
     pub fn has_verb(&self, verb: &str) -> bool {
         self.verbs.iter().any(|has| has == verb)
     }
 
-    /// Whether its objects are stored here, as opposed to answered and forgotten: then they can be watched.
+    /// Returns whether this server persists its objects. Exactly those resources support `watch`; reviews and metrics
+    /// do not.
     pub fn is_stored(&self) -> bool {
-        self.has_verb("watch") && !self.is_elsewhere
+        self.has_verb("watch") && !self.is_aggregated
     }
 
-    /// The namespace that a request for it means; empty for a cluster-scoped one.
+    /// Returns the request's namespace, or an empty string if the resource is cluster-scoped.
     pub fn namespace_of<'a>(&self, info: &'a RequestInfo) -> &'a str {
         if self.namespaced { &info.namespace } else { "" }
     }
 
-    /// Which of its objects a list or a watch means.
+    /// Returns the scope of a list or watch request.
     pub fn scope_of(&self, info: &RequestInfo) -> Scope {
         match self.namespace_of(info) {
             "" => Scope::All,
@@ -99,34 +100,32 @@ impl Resource {
         }
     }
 
-    /// Its part of the watch cache.
+    /// Returns the resource's watch cache.
     ///
     /// # Panics
-    /// When the resource is not stored, which whoever calls this knows.
+    /// Panics if the resource is not stored (see [`Self::is_stored`]).
     pub fn cache(&self, cacher: &Cacher) -> Arc<ResourceCache> {
-        let (group, name) = strategy::storage_of(&self.group, &self.name);
+        let (group, name) = strategy::storage_resource(&self.group, &self.name);
         let cache = cacher.resource(group, name);
-        cache.expect(
-            "the cache has every built-in resource from its start, and a custom one before it is served, for good",
-        )
+        cache.expect("a stored resource's cache is created before it is served and never removed")
     }
 }
 
-/// All resources that are served.
+/// An immutable snapshot of all served resources.
 #[derive(Debug, Clone, Default)]
 pub struct Table {
     groups: Vec<(String, Vec<String>)>,
     resources: HashMap<(String, String), Vec<Arc<Resource>>>,
-    /// Versions of groups that other servers serve.
+    /// Group versions served by extension API servers.
     api_services: Vec<Arc<ApiService>>,
-    /// Whether there are resource metrics.
-    measures: bool,
-    /// Aggregated discovery of the core group and of all others, with their tags: made once, asked for often.
+    /// Whether `metrics.k8s.io` is served.
+    serves_metrics: bool,
+    /// Lazily encoded aggregated discovery documents and ETags, for `/apis` and `/api`.
     aggregated: [OnceLock<(Bytes, String)>; 2],
 }
 
 impl Table {
-    /// The resources that are built in.
+    /// Creates a table of the built-in resources.
     pub fn builtin() -> Self {
         let mut table = Self::default();
         for info in kinds::Registry::builtin().resources() {
@@ -155,26 +154,25 @@ impl Table {
                     })
                     .collect(),
                 custom: None,
-                is_elsewhere: false,
+                is_aggregated: false,
             });
         }
         table
     }
 
-    /// The same with `custom` resources after the built-in ones, groups and versions in the order in which they come; then
-    /// resource metrics, if this server `measures`, and what other servers serve, in place of what is served here of the same
-    /// version.
-    pub fn with(custom: Vec<Resource>, api_services: Vec<Arc<ApiService>>, measures: bool) -> Self {
+    /// Creates a table of the built-in resources, then `custom` in the given order, then resource metrics if
+    /// `serves_metrics`. An APIService that has been discovered replaces any local group version of the same name.
+    pub fn with(custom: Vec<Resource>, api_services: Vec<Arc<ApiService>>, serves_metrics: bool) -> Self {
         let mut table = Self::builtin();
         custom.into_iter().for_each(|resource| table.add(resource));
-        resource_metrics::resources().into_iter().filter(|_| measures).for_each(|resource| table.add(resource));
+        resource_metrics::resources().into_iter().filter(|_| serves_metrics).for_each(|resource| table.add(resource));
         for service in &api_services {
             let Some(resources) = &service.resources else { continue };
             table.resources.remove(&(service.group.clone(), service.version.clone()));
             table.add_version(&service.group, &service.version);
             resources.iter().for_each(|resource| table.add(resource.clone()));
         }
-        Self { api_services, measures, ..table }
+        Self { api_services, serves_metrics, ..table }
     }
 
     fn add(&mut self, resource: Resource) {
@@ -184,38 +182,38 @@ impl Table {
     }
 
     fn add_version(&mut self, group: &str, version: &str) {
-        match self.groups.iter_mut().find(|(known, _)| known == group) {
-            Some((_, versions)) if versions.iter().any(|known| known == version) => {}
+        match self.groups.iter_mut().find(|(existing, _)| existing == group) {
+            Some((_, versions)) if versions.iter().any(|existing| existing == version) => {}
             Some((_, versions)) => versions.push(version.to_owned()),
             None => self.groups.push((group.to_owned(), vec![version.to_owned()])),
         }
     }
 
-    /// Whether resource metrics are served.
-    pub fn measures(&self) -> bool {
-        self.measures
+    /// Returns whether `metrics.k8s.io` is served.
+    pub fn serves_metrics(&self) -> bool {
+        self.serves_metrics
     }
 
-    /// The versions of groups that other servers serve.
+    /// Iterates over the group versions served by extension API servers.
     pub fn api_services(&self) -> impl Iterator<Item = &Arc<ApiService>> {
         self.api_services.iter()
     }
 
-    /// Who serves a version of a group, if another server does.
+    /// Returns the APIService of a group version, if an extension API server serves it.
     pub fn api_service(&self, group: &str, version: &str) -> Option<&Arc<ApiService>> {
         self.api_services.iter().find(|service| service.group == group && service.version == version)
     }
 
-    /// Aggregated discovery of the core group, or of all others, encoded, and its tag.
+    /// Returns the encoded aggregated discovery document and its ETag, for the core group or for all others.
     pub fn aggregated(&self, core: bool) -> &(Bytes, String) {
         self.aggregated[usize::from(core)].get_or_init(|| {
             let body = discovery::aggregated(self, core).to_string();
-            let tag = format!("\"{}\"", hex::encode_upper(<sha2::Sha512 as sha2::Digest>::digest(&body)));
-            (Bytes::from(body), tag)
+            let etag = format!("\"{}\"", hex::encode_upper(<sha2::Sha512 as sha2::Digest>::digest(&body)));
+            (Bytes::from(body), etag)
         })
     }
 
-    /// The resources that are not built in.
+    /// Iterates over the custom resources in discovery order.
     pub fn custom(&self) -> impl Iterator<Item = &Arc<Resource>> {
         let versions =
             self.groups.iter().flat_map(|(group, versions)| versions.iter().map(move |version| (group, version)));
@@ -224,32 +222,32 @@ impl Table {
             .filter(|resource| resource.custom.is_some())
     }
 
-    /// Copies of them, for the next table.
-    pub fn copied_custom(&self) -> Vec<Resource> {
+    /// Clones the custom resources, for building the next table.
+    pub fn cloned_custom(&self) -> Vec<Resource> {
         self.custom().map(|resource| (**resource).clone()).collect()
     }
 
-    /// The groups, in the order of discovery; the core group is the empty name.
+    /// Iterates over the groups in discovery order. The core group is the empty string.
     pub fn groups(&self) -> impl Iterator<Item = &str> {
         self.groups.iter().map(|(group, _)| group.as_str())
     }
 
-    /// The versions of a group, the preferred one first; none for a group that is not served.
+    /// Returns the versions of a group, preferred version first; empty if the group is not served.
     pub fn versions(&self, group: &str) -> &[String] {
         self.groups.iter().find(|(name, _)| name == group).map_or(&[], |(_, versions)| versions)
     }
 
-    /// The resources of a version of a group.
+    /// Returns the resources of a group version; empty if it is not served.
     pub fn resources(&self, group: &str, version: &str) -> &[Arc<Resource>] {
         self.resources.get(&(group.to_owned(), version.to_owned())).map_or(&[], Vec::as_slice)
     }
 
-    /// A resource.
+    /// Looks up a resource by its plural name.
     pub fn find(&self, group: &str, version: &str, name: &str) -> Option<&Arc<Resource>> {
         self.resources(group, version).iter().find(|resource| resource.name == name)
     }
 
-    /// Whether any version of a group, of a kind, is served; for messages about kinds that are not.
+    /// Returns whether a group version serves `kind` as an object, list or subresource. Used to choose error messages.
     pub fn has_kind(&self, group: &str, version: &str, kind: &str) -> bool {
         self.resources(group, version).iter().any(|resource| {
             resource.kind == kind
@@ -261,7 +259,7 @@ impl Table {
         })
     }
 
-    /// Group and plural name under which the objects of each stored resource lie.
+    /// Returns the distinct storage group and plural name of all stored resources.
     pub fn stored(&self) -> Vec<(String, String)> {
         let mut stored: Vec<(String, String)> = self
             .resources
@@ -269,7 +267,7 @@ impl Table {
             .flatten()
             .filter(|resource| resource.is_stored())
             .map(|resource| {
-                let (group, name) = strategy::storage_of(&resource.group, &resource.name);
+                let (group, name) = strategy::storage_resource(&resource.group, &resource.name);
                 (group.to_owned(), name.to_owned())
             })
             .collect();
@@ -284,7 +282,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_resource_is_found_and_stored_once() {
+    fn builtin_table_has_unique_storage_locations() {
         let table = Table::builtin();
         assert_eq!(table.find("apps", "v1", "deployments").unwrap().kind, "Deployment");
         assert_eq!(table.versions("autoscaling"), ["v2", "v1"]);
@@ -295,8 +293,9 @@ mod tests {
         assert!(
             !stored.iter().any(|(_, name)| name == "tokenreviews" || name == "bindings" || name == "componentstatuses")
         );
-        let measured = |table: &Table| table.find("metrics.k8s.io", "v1beta1", "pods").map(|pods| pods.is_stored());
-        assert_eq!(measured(&table), None);
-        assert_eq!(measured(&Table::with(Vec::new(), Vec::new(), true)), Some(false));
+        let metrics_stored =
+            |table: &Table| table.find("metrics.k8s.io", "v1beta1", "pods").map(|pods| pods.is_stored());
+        assert_eq!(metrics_stored(&table), None);
+        assert_eq!(metrics_stored(&Table::with(Vec::new(), Vec::new(), true)), Some(false));
     }
 }

@@ -1,4 +1,4 @@
-//! Answers in their plainest forms.
+//! Constructors for HTTP responses.
 
 use apimachinery::status::Status;
 use axum::body::Body;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use crate::pretty;
 
-/// A text.
+/// Builds a `text/plain` response.
 pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
     let mut response = Response::new(Body::from(text.into()));
     *response.status_mut() = code;
@@ -17,7 +17,7 @@ pub fn text(code: StatusCode, text: impl Into<String>) -> Response<Body> {
     response
 }
 
-/// JSON that is encoded already.
+/// Builds a response from already encoded JSON.
 pub fn json_bytes(code: StatusCode, bytes: impl Into<Body>) -> Response<Body> {
     let mut response = Response::new(bytes.into());
     *response.status_mut() = code;
@@ -26,12 +26,12 @@ pub fn json_bytes(code: StatusCode, bytes: impl Into<Body>) -> Response<Body> {
     response
 }
 
-/// A JSON value, as a line.
+/// Builds a JSON response with a trailing newline.
 pub fn json(code: StatusCode, value: &Value) -> Response<Body> {
     json_bytes(code, format!("{value}\n"))
 }
 
-/// A failure.
+/// Builds an error response from a `Status`, with `Retry-After` if it has `retryAfterSeconds`.
 pub fn status(status: &Status) -> Response<Body> {
     let value = serde_json::to_value(status).unwrap_or_default();
     let code = value.get("code").and_then(Value::as_u64).and_then(|code| u16::try_from(code).ok());

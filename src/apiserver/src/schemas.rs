@@ -1,12 +1,12 @@
-//! Objects and the schemas of their kinds.
+//! Schema lookup and schema-driven decoding for built-in and custom kinds.
 
 use apimachinery::schema::{Schema, Tree, builtin, custom, decode};
 use serde_json::Value;
 
 use crate::endpoints::body::Target;
 
-/// The schema of a kind, built in or custom.
-pub fn of(target: &Target) -> Option<Schema> {
+/// Returns the schema of a built-in or custom kind.
+pub fn lookup(target: &Target) -> Option<Schema> {
     if let Some(custom) = &target.custom {
         return Some(custom.compiled.schema().clone());
     }
@@ -16,36 +16,36 @@ pub fn of(target: &Target) -> Option<Schema> {
     builtin::of(&target.group, &target.version, &target.kind)
 }
 
-/// Decodes `json` into `object`, which is what was parsed of it before and whose kind is known: what has the wrong type is refused, and the
-/// fields that the schema does not know, or that are there twice, are named in the answer. What is no built-in kind stays as it is.
+/// Decodes `json` against the target's schema into `object`, preserving the `apiVersion` and `kind` already in
+/// `object`. Returns a message for each unknown or duplicate field. Does nothing if the kind has no schema.
 ///
 /// # Errors
-/// In the words of Go's decoder.
+/// Returns the message of Go's decoder if a field has the wrong type.
 pub fn check(target: &Target, json: &[u8], object: &mut Value) -> Result<Vec<String>, String> {
-    let Some(schema) = of(target) else { return Ok(Vec::new()) };
+    let Some(schema) = lookup(target) else { return Ok(Vec::new()) };
     let tree: Tree = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    fill(&schema, target.custom.is_some(), tree, object)
+    decode_into(&schema, target.custom.is_some(), tree, object)
 }
 
-/// Brings an object that was put together here into canonical form; otherwise as [`check`].
+/// Like [`check`], but for an object that the server built or modified.
 ///
 /// # Errors
-/// As [`check`].
+/// See [`check`].
 pub fn canonicalize(target: &Target, object: &mut Value) -> Result<Vec<String>, String> {
-    let Some(schema) = of(target) else { return Ok(Vec::new()) };
+    let Some(schema) = lookup(target) else { return Ok(Vec::new()) };
     let tree = Tree::from(object.clone());
-    fill(&schema, target.custom.is_some(), tree, object)
+    decode_into(&schema, target.custom.is_some(), tree, object)
 }
 
-/// The form in which an object of a built-in kind is kept.
+/// Returns the canonical storage form of a built-in object.
 ///
 /// # Errors
-/// As [`check`].
+/// See [`check`].
 pub fn stored(target: &Target, object: Value) -> Result<Value, String> {
     let Some(schema) = builtin::of(&target.group, &target.version, &target.kind) else { return Ok(object) };
-    let identity = ["apiVersion", "kind"].map(|field| (field, object.get(field).cloned()));
+    let type_meta = ["apiVersion", "kind"].map(|field| (field, object.get(field).cloned()));
     let mut stored = decode::stored(&schema, Tree::from(object))?;
-    for (field, value) in identity {
+    for (field, value) in type_meta {
         if let Some(value) = value {
             stored[field] = value;
         }
@@ -53,7 +53,7 @@ pub fn stored(target: &Target, object: Value) -> Result<Value, String> {
     Ok(stored)
 }
 
-fn fill(schema: &Schema, is_custom: bool, tree: Tree, object: &mut Value) -> Result<Vec<String>, String> {
+fn decode_into(schema: &Schema, is_custom: bool, tree: Tree, object: &mut Value) -> Result<Vec<String>, String> {
     let mut decoded = if is_custom { custom::decode(schema, tree)? } else { decode::decode(schema, tree)? };
     if is_custom {
         custom::fill_defaults(schema, &mut decoded.value);

@@ -1,4 +1,4 @@
-//! Serving over TLS: HTTP/1.1 and HTTP/2, a client certificate where the client has one.
+//! HTTPS serving: HTTP/1.1 and HTTP/2, with optional client certificates.
 
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
@@ -21,30 +21,34 @@ use crate::{
     core::Core,
 };
 
-/// How long requests that run may go on when the server stops.
-const DRAIN: Duration = Duration::from_secs(5);
-/// Requests and watches of one HTTP/2 connection at once.
+/// Time that in-flight requests get to finish on shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum concurrent streams per HTTP/2 connection.
 const STREAMS_MAX: u32 = 1000;
-/// What it speaks, the better first.
+/// ALPN protocols, in order of preference.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
-/// How the server identifies itself, and whose client certificates it believes; who shows none may have a token. All PEM.
+/// Builds a TLS configuration from a PEM certificate chain, key and client CA. Client certificates are optional, since
+/// clients may use a token.
 ///
 /// # Errors
-/// When one of the three cannot be used.
-pub fn server_config(certificates: &str, key: &str, client_authority: &str) -> Result<Arc<ServerConfig>, ServingError> {
-    tls::server_config(certificates, key, client_authority, Strangers::Enter, &PROTOCOLS)
+/// Fails if any of the three is invalid.
+pub fn server_config(certificates: &str, key: &str, client_ca: &str) -> Result<Arc<ServerConfig>, ServingError> {
+    tls::server_config(certificates, key, client_ca, Strangers::Enter, &PROTOCOLS)
 }
 
-/// The same for a server whose certificate changes while it runs.
+/// Like [`server_config`], for a serving certificate that is rotated at runtime.
 ///
 /// # Errors
-/// When the authority cannot be used.
-pub fn serving(shown: Arc<dyn ResolvesServerCert>, client_authority: &str) -> Result<ServerConfig, ServingError> {
-    tls::serving(shown, client_authority, Strangers::Enter, &PROTOCOLS)
+/// Fails if the client CA is invalid.
+pub fn rotating_server_config(
+    resolver: Arc<dyn ResolvesServerCert>,
+    client_ca: &str,
+) -> Result<ServerConfig, ServingError> {
+    tls::serving(resolver, client_ca, Strangers::Enter, &PROTOCOLS)
 }
 
-/// Serves one connection until it or the server ends.
+/// Serves one connection until it closes or the server shuts down.
 pub(crate) async fn connection(core: Arc<Core>, stream: TlsStream<TcpStream>) -> io::Result<()> {
     let stopping = core.tasks.stopping();
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
@@ -59,33 +63,34 @@ pub(crate) async fn connection(core: Arc<Core>, stream: TlsStream<TcpStream>) ->
     });
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(PROTOCOLS[0]);
     let stream = TokioIo::new(stream);
-    // Not by what the client says first: who has only just connected when the server ends is told good-bye as well.
+    // Choose by ALPN rather than by sniffing the preface, so that a client that has sent nothing yet also gets a
+    // graceful shutdown.
     if is_http2 {
         let mut builder = http2::Builder::new(TokioExecutor::new());
         builder.max_concurrent_streams(STREAMS_MAX);
         serve(builder.serve_connection(stream, service), http2::Connection::graceful_shutdown, stopping).await
     } else {
         let mut builder = http1::Builder::new();
-        // As Go writes them: some clients look for headers by their exact letters.
+        // Match Go's capitalization, since some clients compare header names case-sensitively.
         builder.title_case_headers(true);
         let connection = builder.serve_connection(stream, service).with_upgrades();
         serve(connection, http1::UpgradeableConnection::graceful_shutdown, stopping).await
     }
 }
 
-/// Serves a connection until it ends; from when the server ends only what is under way, and that for a bounded time.
+/// Drives a connection to completion. On shutdown, drains it for at most `DRAIN_TIMEOUT`.
 async fn serve<C: Future<Output = hyper::Result<()>>>(
     connection: C,
-    say_goodbye: impl Fn(Pin<&mut C>),
+    graceful_shutdown: impl Fn(Pin<&mut C>),
     stopping: CancellationToken,
 ) -> io::Result<()> {
     tokio::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
         () = stopping.cancelled() => {
-            say_goodbye(connection.as_mut());
-            tokio::time::timeout(DRAIN, connection).await.unwrap_or(Ok(()))
+            graceful_shutdown(connection.as_mut());
+            tokio::time::timeout(DRAIN_TIMEOUT, connection).await.unwrap_or(Ok(()))
         }
     };
-    ended.map_err(io::Error::other)
+    result.map_err(io::Error::other)
 }

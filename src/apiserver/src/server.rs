@@ -1,4 +1,4 @@
-//! An API server, put together from its parts and started.
+//! Construction and start-up of the API server.
 
 use std::{
     io,
@@ -22,7 +22,7 @@ use crate::{
     cacher::{CacheReader, Cacher},
     chain::{self, authorize::Authorizers, inflight::InFlight},
     core::{Config, Core},
-    custom, flow_schemas, housekeeping,
+    custom, event_ttl, flow_schemas,
     inprocess::InProcess,
     metrics::ServerMetrics,
     resource_metrics,
@@ -31,38 +31,38 @@ use crate::{
     subresources::KubeletClient,
 };
 
-/// How long it is between two attempts to reach the store at the start.
-const AGAIN: Duration = Duration::from_millis(200);
+/// Delay between attempts to reach the store at start-up.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Why an API server does not start.
+/// Error from [`ApiServer::start`].
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The store cannot be read or written.
-    #[error("the store cannot be used")]
+    #[error("failed to access the store")]
     Store(#[from] StoreError),
 }
 
-/// What an API server is built from.
+/// The dependencies of an API server.
 pub struct Parts {
-    /// What the operator decides.
+    /// Static configuration.
     pub config: Config,
-    /// Where objects are kept.
+    /// Backing store for all objects.
     pub store: SharedStore,
-    /// The time of day.
+    /// Wall clock.
     pub clock: SharedClock,
-    /// Randomness.
+    /// Source of UIDs, name suffixes and other random values.
     pub entropy: SharedEntropy,
-    /// The tasks that the server's own are added to.
+    /// Task set on which the server spawns its background work.
     pub tasks: Tasks,
-    /// The process's metrics.
+    /// The process-wide metrics registry.
     pub metrics: Metrics,
-    /// Signs service-account tokens.
+    /// Signs ServiceAccount tokens.
     pub tokens: Arc<auth::TokenSigner>,
-    /// The cluster's authority in DER: client certificates of other authorities prove nothing.
-    pub client_authority: Vec<u8>,
-    /// What answers below `/coracle/`, which Kubernetes has not: it finds who asks as an [`auth::UserInfo`] in the request's
-    /// extensions, authorized for the path as a non-resource URL.
-    pub own_paths: Router,
+    /// The cluster CA certificate in DER. Client certificates from other CAs do not authenticate.
+    pub client_ca: Vec<u8>,
+    /// Handles the Coracle-specific paths under `/coracle/`. Requests are already authorized as non-resource URLs, and
+    /// carry the user as an [`auth::UserInfo`] extension.
+    pub extra_routes: Router,
 }
 
 /// A running API server.
@@ -72,41 +72,36 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Loads the watch cache, creates what every cluster has, and is ready for requests. While the store's servers have no
-    /// quorum it waits: whoever starts many machines after a power cut starts them in any order.
+    /// Loads the watch cache, creates the bootstrap objects and returns a server that is ready for requests. Waits
+    /// while the store has no quorum, since servers may start in any order after a power failure.
     ///
     /// # Errors
-    /// When the store fails.
-    // Boxed, as what follows: an `async fn` is compiled anew in every crate that awaits it.
+    /// Fails on a non-transient store error.
+    // Boxed, like `serve_connection`, because an `async fn` is compiled again in every crate that awaits it.
     pub fn start(parts: Parts) -> BoxFuture<'static, Result<Self, StartError>> {
-        Self::begin(parts).boxed()
+        Self::init(parts).boxed()
     }
 
-    async fn begin(parts: Parts) -> Result<Self, StartError> {
-        let Parts { config, store, clock, entropy, tasks, metrics, tokens, client_authority, own_paths } = parts;
+    async fn init(parts: Parts) -> Result<Self, StartError> {
+        let Parts { config, store, clock, entropy, tasks, metrics, tokens, client_ca, extra_routes } = parts;
         let table = Table::builtin();
         let load = || Cacher::start(store.clone(), clock.clone(), &tasks, table.stored());
-        let cacher = once_reached(load).await?;
+        let cacher = retry_while_unavailable(load).await?;
         let reader: Arc<dyn auth::ObjectReader> = Arc::new(CacheReader::new(cacher.clone()));
         let authorizers = Arc::new(Authorizers {
             node: auth::NodeAuthorizer::new(reader.clone()),
             rbac: auth::RbacAuthorizer::new(reader.clone()),
         });
         let core = Arc::new(Core {
-            authenticator: Arc::new(auth::Authenticator::new(
-                tokens.clone(),
-                reader.clone(),
-                clock.clone(),
-                client_authority,
-            )),
+            authenticator: Arc::new(auth::Authenticator::new(tokens.clone(), reader.clone(), clock.clone(), client_ca)),
             admission: Arc::new(admission::Chain::new(reader, entropy.clone(), authorizers.clone())),
             authorizers,
             kubelets: KubeletClient::new(config.kubelet_tls.clone()),
             inflight: InFlight::default(),
             metrics: ServerMetrics::new(metrics),
-            own_paths,
+            extra_routes,
             policies: Arc::default(),
-            defined: Arc::default(),
+            crd_fingerprint: Arc::default(),
             bootstrapped: Arc::new(AtomicBool::new(false)),
             config,
             clock,
@@ -117,22 +112,22 @@ impl ApiServer {
             cacher,
             tokens,
         });
-        custom::serve(&core).await;
-        let definitions = core.clone();
-        core.tasks.spawn("custom resources", async move { custom::run(definitions).await });
+        custom::sync_table(&core).await;
+        let crds = core.clone();
+        core.tasks.spawn("custom resources", async move { custom::run(crds).await });
         let nodes = core.clone();
-        core.tasks.spawn("resource metrics", async move { resource_metrics::begin(nodes).await });
+        core.tasks.spawn("resource metrics", async move { resource_metrics::enable_when_ready(nodes).await });
         let schemas = core.clone();
         core.tasks.spawn("flow schemas", async move { flow_schemas::run(schemas).await });
         let services = core.clone();
         core.tasks.spawn("aggregator", async move { aggregator::run(services).await });
-        // It creates only what is not there: whatever became of an earlier try, it can be made again.
-        once_reached(|| bootstrap::bootstrap(&core)).await?;
+        // Bootstrap is idempotent, so it is safe to retry whatever the outcome of an earlier attempt.
+        retry_while_unavailable(|| bootstrap::bootstrap(&core)).await?;
         Ok(Self { core })
     }
 
-    /// Everything it answers, as a router; who asks is an [`auth::UserInfo`] in the request's extensions, else what the
-    /// request's certificate or token proves.
+    /// Returns the whole API as a router. An [`auth::UserInfo`] request extension sets the user; without one, the
+    /// request is authenticated by certificate or token.
     pub fn router(&self) -> Router {
         let core = self.core.clone();
         Router::new().fallback(move |request: Request<Body>| {
@@ -141,63 +136,64 @@ impl ApiServer {
         })
     }
 
-    /// The same server, whose writes go to `store`: a view of the same store that may refuse them.
+    /// Returns a handle to this server that writes through `store`, a view of the same store that may reject writes.
     #[must_use]
-    pub fn writing_to(&self, store: SharedStore) -> Self {
+    pub fn with_store(&self, store: SharedStore) -> Self {
         Self { core: Arc::new(Core { store, ..(*self.core).clone() }) }
     }
 
-    /// What one server of the cluster does for all, for as long as `tasks` run: deletes events when their time is over.
-    pub fn keep_house(&self, tasks: &Tasks) {
+    /// Spawns the deletion of expired Events on `tasks`. Only one server in the cluster needs to run it.
+    pub fn spawn_event_expiry(&self, tasks: &Tasks) {
         let core = self.core.clone();
-        tasks.spawn("event expiry", async move { housekeeping::expire_events(core).await });
+        tasks.spawn("event expiry", async move { event_ttl::expire_events(core).await });
     }
 
-    /// Points the Service `kubernetes` at these servers.
+    /// Sets the endpoints of the `kubernetes` Service to `servers`.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails on a store error.
     pub async fn advertise(&self, servers: &[SocketAddr]) -> Result<(), StoreError> {
         bootstrap::advertise(&self.core, servers).await
     }
 
-    /// Returns when somebody has deleted what [`Self::advertise`] makes.
-    pub async fn forgotten(&self) {
-        bootstrap::forgotten(&self.core).await;
+    /// Returns once an object created by [`Self::advertise`] has been deleted.
+    pub async fn wait_for_service_deletion(&self) {
+        bootstrap::wait_for_service_deletion(&self.core).await;
     }
 
-    /// A way in for a component of this process under `identity`, which `kube::Client::new(_, "default")` takes.
+    /// Returns an in-process client that acts as `identity`, for use with `kube::Client::new(_, "default")`.
     pub fn client_for(&self, identity: UserInfo) -> InProcess {
         InProcess::new(self.core.clone(), identity)
     }
 
-    /// Serves one connection of a client, accepted with [`serve::server_config`], until it or the server ends.
+    /// Serves a connection accepted with [`serve::server_config`], until it closes or the server shuts down.
     ///
     /// # Errors
-    /// When it broke off.
+    /// Fails on a connection or HTTP protocol error.
     pub fn serve_connection(&self, stream: TlsStream<TcpStream>) -> BoxFuture<'static, io::Result<()>> {
         serve::connection(self.core.clone(), stream).boxed()
     }
 
-    /// The watch cache, for readers of the same process.
+    /// Returns the watch cache, for in-process readers.
     pub fn cacher(&self) -> &Arc<Cacher> {
         &self.core.cacher
     }
 }
 
-/// What `attempt` comes to once the store can be reached.
-async fn once_reached<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, StoreError>
+/// Retries `attempt` while it fails because the store is unavailable.
+async fn retry_while_unavailable<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, StoreError>
 where
     F: Future<Output = Result<T, StoreError>>,
 {
     loop {
         match attempt().await {
             Err(error @ (StoreError::Unavailable(_) | StoreError::UnknownOutcome(_))) => {
-                tracing::warn!(%error, "the API server waits for the store");
-                // Each attempt has waited for a leader itself; this keeps one that is refused at once from spinning.
-                sleep(AGAIN).await;
+                tracing::warn!(%error, "waiting for the store to become available");
+                // An attempt normally waits for a leader itself. The delay prevents a busy loop if it fails
+                // immediately.
+                sleep(RETRY_DELAY).await;
             }
-            done => return done,
+            result => return result,
         }
     }
 }
@@ -209,17 +205,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_server_waits_for_a_quorum_and_for_nothing_else() {
-        let says = |why: &str| why.to_owned();
-        let mut answers = VecDeque::from([
-            Err(StoreError::Unavailable(says("nobody leads"))),
-            Err(StoreError::UnknownOutcome(says("the leader went"))),
+    async fn startup_retries_only_transient_store_errors() {
+        let mut results = VecDeque::from([
+            Err(StoreError::Unavailable("no leader".to_owned())),
+            Err(StoreError::UnknownOutcome("leader changed".to_owned())),
             Ok(7),
-            Err(StoreError::Io(says("the disk is gone"))),
+            Err(StoreError::Io("disk failure".to_owned())),
             Ok(8),
         ]);
-        let mut attempt = || std::future::ready(answers.pop_front().unwrap());
-        assert_eq!(once_reached(&mut attempt).await.unwrap(), 7);
-        assert!(matches!(once_reached(&mut attempt).await, Err(StoreError::Io(_))));
+        let mut attempt = || std::future::ready(results.pop_front().unwrap());
+        assert_eq!(retry_while_unavailable(&mut attempt).await.unwrap(), 7);
+        assert!(matches!(retry_while_unavailable(&mut attempt).await, Err(StoreError::Io(_))));
     }
 }

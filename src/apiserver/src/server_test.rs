@@ -1,12 +1,13 @@
-//! The whole API server over a real store, entered in process.
+//! Tests of the complete API server on a real store, through the in-process client.
 
-mod aggregated;
+mod aggregation;
 mod claims;
 mod conversion;
-mod definitions;
+mod crds;
 mod flow_schemas;
-mod lost_answers;
+mod request_span;
 mod subresources;
+mod unknown_outcome;
 mod webhooks;
 
 use std::{sync::Arc, time::Duration};
@@ -27,21 +28,21 @@ struct Cluster {
     server: ApiServer,
     store: raft::RaftStore,
     tasks: Tasks,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 impl Cluster {
     async fn start() -> Self {
-        Self::start_alarmed(&[]).await
+        Self::start_with_alarms(&[]).await
     }
 
-    /// A server whose store has raised alarms before there was anything in it.
-    async fn start_alarmed(alarms: &[Alarm]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+    /// Starts a server on an empty store with `alarms` already raised.
+    async fn start_with_alarms(alarms: &[Alarm]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
         let entropy: SharedEntropy = Arc::new(OsEntropy);
         let issuer = "https://kubernetes.default.svc.cluster.local";
-        let tokens = auth::TokenSigner::open_or_create(&folder.path().join("sa.key"), issuer, entropy.clone()).unwrap();
+        let tokens = auth::TokenSigner::open_or_create(&dir.path().join("sa.key"), issuer, entropy.clone()).unwrap();
         let options = raft::Options {
             id: 1,
             cluster: "test".into(),
@@ -50,7 +51,7 @@ impl Cluster {
             begin: true,
             guard: raft::Guard::default(),
         };
-        let store = raft::RaftStore::open(&folder.path().join("db"), options).await.unwrap();
+        let store = raft::RaftStore::open(&dir.path().join("db"), options).await.unwrap();
         for alarm in alarms {
             store.set_alarm(*alarm, true).await.unwrap();
         }
@@ -72,12 +73,12 @@ impl Cluster {
             tasks: tasks.clone(),
             metrics: Metrics::new(),
             tokens: Arc::new(tokens),
-            client_authority: Vec::new(),
-            own_paths: axum::Router::new(),
+            client_ca: Vec::new(),
+            extra_routes: axum::Router::new(),
         })
         .await
         .unwrap();
-        Self { server, store, tasks, _folder: folder }
+        Self { server, store, tasks, _dir: dir }
     }
 
     async fn send(&self, user: &UserInfo, request: Request<Body>) -> http::Response<Body> {
@@ -124,7 +125,7 @@ fn config_map(name: &str) -> Value {
 const CONFIG_MAPS: &str = "/api/v1/namespaces/default/configmaps";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_object_lives_from_its_creation_to_its_deletion() {
+async fn create_get_list_patch_delete() {
     let cluster = Cluster::start().await;
     let (status, created) = cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
@@ -138,42 +139,44 @@ async fn an_object_lives_from_its_creation_to_its_deletion() {
     assert_eq!(patched["data"]["k"], "w");
     let (status, stale) = cluster.call("PUT", &format!("{CONFIG_MAPS}/a"), Some(created)).await;
     assert_eq!((status, stale["reason"].as_str()), (StatusCode::CONFLICT, Some("Conflict")), "{stale}");
-    let (_, gone) = cluster.call("DELETE", &format!("{CONFIG_MAPS}/a"), None).await;
-    assert_eq!(gone["status"], "Success");
+    let (_, deleted) = cluster.call("DELETE", &format!("{CONFIG_MAPS}/a"), None).await;
+    assert_eq!(deleted["status"], "Success");
     assert_eq!(cluster.call("GET", &format!("{CONFIG_MAPS}/a"), None).await.0, StatusCode::NOT_FOUND);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_starts_while_nothing_may_be_written_and_makes_up_for_it_when_the_alarm_is_taken_back() {
-    let cluster = Cluster::start_alarmed(&[Alarm::DISPUTED]).await;
+async fn bootstrap_completes_after_alarm_is_disarmed() {
+    let cluster = Cluster::start_with_alarms(&[Alarm::DISPUTED]).await;
     let namespace = "/api/v1/namespaces/kube-system";
     assert_eq!(cluster.call("GET", namespace, None).await.0, StatusCode::NOT_FOUND);
     cluster.store.set_alarm(Alarm::DISPUTED, false).await.unwrap();
-    let there = async {
+    let bootstrapped = async {
         while cluster.call("GET", namespace, None).await.0 != StatusCode::OK {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(30), there).await.expect("what every cluster has");
+    tokio::time::timeout(std::time::Duration::from_secs(30), bootstrapped)
+        .await
+        .expect("bootstrap objects are created");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_answer_names_the_request_that_it_belongs_to() {
+async fn response_carries_audit_id() {
     let cluster = Cluster::start().await;
-    let ask = async |id: &str| {
+    let audit_id = async |id: &str| {
         let request = Request::get("/version").header("Audit-ID", id).body(Body::empty()).unwrap();
         cluster.send(&admin(), request).await.headers()["audit-id"].to_str().unwrap().to_owned()
     };
-    assert_eq!(ask("mine").await, "mine");
-    let [one, other] = [ask("").await, ask("").await];
+    assert_eq!(audit_id("mine").await, "mine");
+    let [one, other] = [audit_id("").await, audit_id("").await];
     assert!(one.len() == 36 && one != other, "{one} {other}");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_stores_nothing() {
+async fn dry_run_stores_nothing() {
     let cluster = Cluster::start().await;
     let (status, _) = cluster.call("POST", &format!("{CONFIG_MAPS}?dryRun=All"), Some(config_map("a"))).await;
     assert_eq!(status, StatusCode::CREATED);
@@ -182,7 +185,7 @@ async fn a_dry_run_stores_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bad_bodies_are_refused_and_leave_nothing_behind() {
+async fn invalid_bodies_are_rejected_without_side_effects() {
     let cluster = Cluster::start().await;
     let deep = format!("{{\"data\":{}1{}}}", "[".repeat(5000), "]".repeat(5000)).into_bytes();
     let cases: [(&str, Vec<u8>, u16); 9] = [
@@ -197,10 +200,10 @@ async fn bad_bodies_are_refused_and_leave_nothing_behind() {
         ("application/json", b"{\"kind\":\"Wrong\",\"apiVersion\":\"v1\"}".to_vec(), 400),
     ];
     for (media, body, want) in cases {
-        let shown = String::from_utf8_lossy(&body[..body.len().min(40)]).into_owned();
-        let (status, answer) = cluster.call_as(&admin(), "POST", CONFIG_MAPS, media, Some(body)).await;
-        assert_eq!(status.as_u16(), want, "{media} {shown}: {answer}");
-        assert_eq!(answer["kind"], "Status");
+        let preview = String::from_utf8_lossy(&body[..body.len().min(40)]).into_owned();
+        let (status, reply) = cluster.call_as(&admin(), "POST", CONFIG_MAPS, media, Some(body)).await;
+        assert_eq!(status.as_u16(), want, "{media} {preview}: {reply}");
+        assert_eq!(reply["kind"], "Status");
     }
     let patch = format!("{CONFIG_MAPS}/a");
     cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
@@ -211,8 +214,8 @@ async fn bad_bodies_are_refused_and_leave_nothing_behind() {
         ("application/json-patch+json", "[{\"op\":\"remove\",\"path\":\"/nope\"}]", 422),
         ("application/merge-patch+json", "{\"a", 400),
     ] {
-        let (status, answer) = cluster.call_as(&admin(), "PATCH", &patch, media, Some(body.into())).await;
-        assert_eq!(status.as_u16(), want, "{media} {body}: {answer}");
+        let (status, reply) = cluster.call_as(&admin(), "PATCH", &patch, media, Some(body.into())).await;
+        assert_eq!(status.as_u16(), want, "{media} {body}: {reply}");
     }
     let (_, list) = cluster.call("GET", CONFIG_MAPS, None).await;
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
@@ -220,7 +223,7 @@ async fn bad_bodies_are_refused_and_leave_nothing_behind() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pages_of_a_list_are_of_one_revision() {
+async fn list_pages_share_one_revision() {
     let cluster = Cluster::start().await;
     for name in ["a", "b", "c", "d"] {
         cluster.call("POST", CONFIG_MAPS, Some(config_map(name))).await;
@@ -233,13 +236,13 @@ async fn pages_of_a_list_are_of_one_revision() {
     let (_, second) = cluster.call("GET", &format!("{CONFIG_MAPS}?limit=2&continue={token}"), None).await;
     let names: Vec<&str> =
         second["items"].as_array().unwrap().iter().filter_map(|item| item["metadata"]["name"].as_str()).collect();
-    assert_eq!(names, ["c", "d"], "as it was when the first page was read");
+    assert_eq!(names, ["c", "d"], "the second page is from the first page's revision");
     assert_eq!(second["metadata"]["resourceVersion"], first["metadata"]["resourceVersion"]);
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_goes_on_from_a_revision() {
+async fn watch_resumes_from_resource_version() {
     let cluster = Cluster::start().await;
     let (_, created) = cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
     let revision = created["metadata"]["resourceVersion"].as_str().unwrap();
@@ -252,17 +255,20 @@ async fn a_watch_goes_on_from_a_revision() {
     while text.iter().filter(|byte| **byte == b'\n').count() < 2 {
         text.extend_from_slice(&events.next().await.unwrap().unwrap());
     }
-    let seen: Vec<Value> = text
+    let received: Vec<Value> = text
         .split(|byte| *byte == b'\n')
         .filter(|line| !line.is_empty())
         .map(|line| serde_json::from_slice(line).unwrap())
         .collect();
-    assert_eq!(seen.iter().map(|event| event["type"].as_str().unwrap()).collect::<Vec<_>>(), ["MODIFIED", "DELETED"]);
+    assert_eq!(
+        received.iter().map(|event| event["type"].as_str().unwrap()).collect::<Vec<_>>(),
+        ["MODIFIED", "DELETED"]
+    );
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_bookmark_names_a_revision_before_an_event_that_was_told() {
+async fn bookmark_is_not_older_than_sent_events() {
     let cluster = Cluster::start().await;
     cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
     let cacher = cluster.server.cacher().clone();
@@ -271,9 +277,10 @@ async fn no_bookmark_names_a_revision_before_an_event_that_was_told() {
         format!("{CONFIG_MAPS}?watch=true&resourceVersion={}&allowWatchBookmarks=true&timeoutSeconds=1", next - 1);
     let response = cluster.send(&admin(), Request::get(&path).body(Body::empty()).unwrap()).await;
     let mut events = response.into_body().into_data_stream();
-    // As in the middle of a write that changes several resources: the cache has this part, and is not there yet.
+    // Simulate a multi-resource write in progress: this resource has its event, but the cache revision has not
+    // advanced.
     let cache = cacher.resource("", "configmaps").unwrap();
-    cache.apply(vec![Event::Put(cache.get("default/a").unwrap().gone(next))], SystemClock.now());
+    cache.apply(vec![Event::Put(cache.get("default/a").unwrap().with_revision(next))], SystemClock.now());
     let mut text = Vec::new();
     while let Some(chunk) = events.next().await {
         text.extend_from_slice(&chunk.unwrap());
@@ -300,13 +307,13 @@ async fn initial_events_end_with_a_bookmark() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_finalizer_holds_an_object_until_it_is_taken_away() {
+async fn finalizer_blocks_deletion_until_removed() {
     let cluster = Cluster::start().await;
-    let mut held = config_map("a");
-    held["metadata"]["finalizers"] = json!(["example.test/f"]);
-    cluster.call("POST", CONFIG_MAPS, Some(held)).await;
-    let (_, going) = cluster.call("DELETE", &format!("{CONFIG_MAPS}/a"), None).await;
-    assert!(going["metadata"]["deletionTimestamp"].is_string(), "{going}");
+    let mut object = config_map("a");
+    object["metadata"]["finalizers"] = json!(["example.test/f"]);
+    cluster.call("POST", CONFIG_MAPS, Some(object)).await;
+    let (_, terminating) = cluster.call("DELETE", &format!("{CONFIG_MAPS}/a"), None).await;
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string(), "{terminating}");
     let patch = json!({"metadata": {"finalizers": null}});
     let (status, _) = cluster.call("PATCH", &format!("{CONFIG_MAPS}/a"), Some(patch)).await;
     assert_eq!(status, StatusCode::OK);
@@ -315,10 +322,10 @@ async fn a_finalizer_holds_an_object_until_it_is_taken_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn services_made_at_once_never_share_an_address_or_a_port() {
+async fn concurrent_services_get_distinct_ips_and_ports() {
     let cluster = Arc::new(Cluster::start().await);
     let services = "/api/v1/namespaces/default/services";
-    let make = |name: String| {
+    let transform = |name: String| {
         let cluster = cluster.clone();
         async move {
             let service = json!({
@@ -328,10 +335,10 @@ async fn services_made_at_once_never_share_an_address_or_a_port() {
             cluster.call("POST", services, Some(service)).await
         }
     };
-    let made = futures::future::join_all((0..4).map(|number| make(format!("s{number}")))).await;
+    let results = futures::future::join_all((0..4).map(|number| transform(format!("s{number}")))).await;
     let mut addresses = Vec::new();
     let mut ports = Vec::new();
-    for (status, service) in made {
+    for (status, service) in results {
         assert_eq!(status, StatusCode::CREATED, "{service}");
         addresses.push(service["spec"]["clusterIP"].as_str().unwrap().to_owned());
         ports.push(service["spec"]["ports"][0]["nodePort"].as_u64().unwrap());
@@ -341,20 +348,20 @@ async fn services_made_at_once_never_share_an_address_or_a_port() {
     addresses.sort();
     addresses.dedup();
     assert_eq!(addresses.len(), 4);
-    let (status, full) = make("s9".into()).await;
+    let (status, full) = transform("s9".into()).await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{full}");
     cluster.call("DELETE", &format!("{services}/s0"), None).await;
-    assert_eq!(make("s9".into()).await.0, StatusCode::CREATED, "what is given back can be had again");
+    assert_eq!(transform("s9".into()).await.0, StatusCode::CREATED, "a released port can be allocated again");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_does_what_no_role_allows() {
+async fn requests_without_rbac_permission_are_forbidden() {
     let cluster = Cluster::start().await;
     let bob = UserInfo { name: "bob".into(), groups: vec!["system:authenticated".into()], ..UserInfo::default() };
-    let (status, refused) = cluster.call_as(&bob, "GET", CONFIG_MAPS, "", None).await;
+    let (status, denial) = cluster.call_as(&bob, "GET", CONFIG_MAPS, "", None).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
     assert_eq!(
-        refused["message"],
+        denial["message"],
         "configmaps is forbidden: User \"bob\" cannot list resource \"configmaps\" in API group \"\" in the namespace \"default\""
     );
     let request = Request::get(CONFIG_MAPS).header("Impersonate-User", "bob").body(Body::empty()).unwrap();
@@ -388,16 +395,16 @@ async fn generated_names_differ_and_every_resource_can_be_listed() {
     cluster.stop().await;
 }
 
-const DEFINITIONS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
+const CRDS: &str = "/apis/apiextensions.k8s.io/v1/customresourcedefinitions";
 
-/// Reads events of a watch until one satisfies.
+/// Watches `path` and returns the first event that satisfies the predicate.
 async fn until(cluster: &Cluster, path: &str, satisfied: impl Fn(&Value) -> bool) -> Value {
     let response = cluster.send(&admin(), Request::get(path).body(Body::empty()).unwrap()).await;
     let mut events = response.into_body().into_data_stream();
     let mut text = Vec::new();
     let wait = async {
         loop {
-            text.extend_from_slice(&events.next().await.expect("the watch goes on").unwrap());
+            text.extend_from_slice(&events.next().await.expect("the watch stays open").unwrap());
             while let Some(end) = text.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = text.drain(..=end).collect();
                 let event: Value = serde_json::from_slice(&line).unwrap();
@@ -407,13 +414,13 @@ async fn until(cluster: &Cluster, path: &str, satisfied: impl Fn(&Value) -> bool
             }
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(20), wait).await.expect("it comes about in time")
+    tokio::time::timeout(std::time::Duration::from_secs(20), wait).await.expect("the event arrives before the timeout")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_custom_resource_lives_as_long_as_its_definition() {
+async fn custom_resource_lifecycle_follows_crd() {
     let cluster = Cluster::start().await;
-    let definition = json!({
+    let crd = json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "widgets.example.test"},
         "spec": {"group": "example.test", "scope": "Namespaced",
             "names": {"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList"},
@@ -423,14 +430,14 @@ async fn a_custom_resource_lives_as_long_as_its_definition() {
     });
     let widgets = "/apis/example.test/v1/namespaces/default/widgets";
     assert_eq!(cluster.call("GET", widgets, None).await.0, StatusCode::NOT_FOUND);
-    let (status, created) = cluster.call("POST", DEFINITIONS, Some(definition)).await;
+    let (status, created) = cluster.call("POST", CRDS, Some(crd)).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
     let established = |event: &Value| {
         let conditions = event.pointer("/object/status/conditions").and_then(Value::as_array);
         conditions.into_iter().flatten().any(|one| one["type"] == "Established" && one["status"] == "True")
     };
-    until(&cluster, &format!("{DEFINITIONS}?watch=1"), established).await;
-    // The table follows the condition: the first request that finds the resource ends the wait.
+    until(&cluster, &format!("{CRDS}?watch=1"), established).await;
+    // The resource table is updated after the condition, so poll until the resource is served.
     let widget =
         json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": {"name": "w"}, "spec": {"size": 2}});
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
@@ -452,25 +459,25 @@ async fn a_custom_resource_lives_as_long_as_its_definition() {
     assert_eq!((list["kind"].as_str(), list["items"][0]["spec"]["size"].as_i64()), (Some("WidgetList"), Some(3)));
     assert_eq!((&list["items"][0]["kind"], &list["metadata"]["continue"]), (&json!("Widget"), &json!("")));
     let other = json!({"apiVersion": "example.test/v1", "kind": "Gadget", "metadata": {"name": "g"}});
-    let (_, refused) = cluster.call("POST", widgets, Some(other)).await;
+    let (_, denial) = cluster.call("POST", widgets, Some(other)).await;
     assert_eq!(
-        refused["message"],
+        denial["message"],
         "Gadget.example.test \"g\" is invalid: kind: Invalid value: \"Gadget\": must be Widget"
     );
     let (_, discovered) = cluster.call("GET", "/apis/example.test/v1", None).await;
     assert_eq!(discovered["resources"][0]["name"], "widgets");
-    let (_, going) = cluster.call("DELETE", &format!("{DEFINITIONS}/widgets.example.test"), None).await;
-    assert!(going["metadata"]["deletionTimestamp"].is_string(), "{going}");
+    let (_, terminating) = cluster.call("DELETE", &format!("{CRDS}/widgets.example.test"), None).await;
+    assert!(terminating["metadata"]["deletionTimestamp"].is_string(), "{terminating}");
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
-    while cluster.call("GET", &format!("{DEFINITIONS}/widgets.example.test"), None).await.0 != StatusCode::NOT_FOUND {
-        assert!(tokio::time::Instant::now() < deadline, "the definition goes");
+    while cluster.call("GET", &format!("{CRDS}/widgets.example.test"), None).await.0 != StatusCode::NOT_FOUND {
+        assert!(tokio::time::Instant::now() < deadline, "the CRD is deleted before the deadline");
         tokio::task::yield_now().await;
     }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_at_once_never_share_the_last_of_a_quota() {
+async fn concurrent_creates_do_not_exceed_quota() {
     let cluster = Arc::new(Cluster::start().await);
     let quotas = "/api/v1/namespaces/default/resourcequotas";
     let hard = json!({"count/configmaps": "3"});
@@ -479,23 +486,23 @@ async fn requests_at_once_never_share_the_last_of_a_quota() {
     let status = json!({"status": {"hard": hard, "used": {"count/configmaps": "0"}}});
     let (_, quota) = cluster.call("PATCH", &format!("{quotas}/q/status"), Some(status)).await;
     assert_eq!(quota["status"]["used"]["count/configmaps"], "0", "{quota}");
-    let make = |number: usize| {
+    let transform = |number: usize| {
         let cluster = cluster.clone();
         async move { cluster.call("POST", CONFIG_MAPS, Some(config_map(&format!("c{number}")))).await }
     };
-    let made = futures::future::join_all((0..8).map(make)).await;
-    let created = made.iter().filter(|(status, _)| *status == StatusCode::CREATED).count();
-    assert_eq!(created, 3, "{made:?}");
+    let results = futures::future::join_all((0..8).map(transform)).await;
+    let created = results.iter().filter(|(status, _)| *status == StatusCode::CREATED).count();
+    assert_eq!(created, 3, "{results:?}");
     let (_, quota) = cluster.call("GET", &format!("{quotas}/q"), None).await;
     assert_eq!(quota["status"]["used"]["count/configmaps"], "3");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_body_in_protobuf_is_an_object_like_any_other() {
+async fn accepts_protobuf_body() {
     let cluster = Cluster::start().await;
     let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, u8::try_from(bytes.len()).unwrap()][..], bytes].concat();
     let meta = [field(1, b"v1"), field(2, b"ConfigMap")].concat();
-    // A Go client writes what is empty as well.
+    // Go clients also encode empty fields.
     let metadata = [field(1, b"p"), field(3, b""), field(8, b"")].concat();
     let object = [field(1, &metadata), field(2, &[field(1, b"k"), field(2, b"v")].concat())].concat();
     let body = [b"k8s\0".to_vec(), field(1, &meta), field(2, &object)].concat();
@@ -507,7 +514,7 @@ async fn a_body_in_protobuf_is_an_object_like_any_other() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_gives_rights_that_they_do_not_have() {
+async fn rbac_escalation_is_forbidden() {
     let cluster = Cluster::start().await;
     let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
     let role = |name: &str, resource: &str| {
@@ -524,14 +531,14 @@ async fn nobody_gives_rights_that_they_do_not_have() {
     let bob = UserInfo { name: "bob".into(), groups: vec!["system:authenticated".into()], ..UserInfo::default() };
     for (resource, want) in [("roles", StatusCode::CREATED), ("rolebindings", StatusCode::FORBIDDEN)] {
         let body = Some(role(resource, resource).to_string().into_bytes());
-        let (status, answer) = cluster.call_as(&bob, "POST", roles, "application/json", body).await;
-        assert_eq!(status, want, "{answer}");
+        let (status, reply) = cluster.call_as(&bob, "POST", roles, "application/json", body).await;
+        assert_eq!(status, want, "{reply}");
     }
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_pod_serves_is_reached_through_the_api_server() {
+async fn service_proxy_forwards_to_endpoint() {
     let cluster = Cluster::start().await;
     let listener = tokio::net::TcpListener::bind("127.64.0.9:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -540,9 +547,9 @@ async fn what_a_pod_serves_is_reached_through_the_api_server() {
             let service = hyper::service::service_fn(async |request: Request<hyper::body::Incoming>| {
                 let (method, uri) = (request.method().clone(), request.uri().clone());
                 let body = request.into_body().collect().await.unwrap().to_bytes();
-                let answer =
+                let echo =
                     json!({"method": method.as_str(), "uri": uri.to_string(), "body": String::from_utf8_lossy(&body)});
-                Ok::<_, std::convert::Infallible>(http::Response::new(Body::from(answer.to_string())))
+                Ok::<_, std::convert::Infallible>(http::Response::new(Body::from(echo.to_string())))
             });
             let connection = hyper::server::conn::http1::Builder::new();
             let _ = connection.serve_connection(hyper_util::rt::TokioIo::new(stream), service).await;
@@ -552,24 +559,24 @@ async fn what_a_pod_serves_is_reached_through_the_api_server() {
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": "s-1", "labels": {"kubernetes.io/service-name": "s"}},
         "endpoints": [{"addresses": ["127.64.0.9"], "conditions": {"ready": true}}], "ports": [{"name": "web", "port": port}]});
-    let (status, made) = cluster.call("POST", "/api/v1/namespaces/default/services", Some(service)).await;
-    assert_eq!(status, StatusCode::CREATED, "{made}");
-    let through = "/api/v1/namespaces/default/services/s:web/proxy/a/b?c=d";
-    let (status, none) = cluster.call("GET", through, None).await;
+    let (status, created) = cluster.call("POST", "/api/v1/namespaces/default/services", Some(service)).await;
+    assert_eq!(status, StatusCode::CREATED, "{created}");
+    let proxy_path = "/api/v1/namespaces/default/services/s:web/proxy/a/b?c=d";
+    let (status, none) = cluster.call("GET", proxy_path, None).await;
     assert_eq!(
         (status, none["message"].as_str()),
         (StatusCode::SERVICE_UNAVAILABLE, Some("no endpoints available for service \"s\""))
     );
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
-    let (status, made) = cluster.call("POST", slices, Some(slice)).await;
-    assert_eq!(status, StatusCode::CREATED, "{made}");
-    let (status, answer) = cluster.call_as(&admin(), "PUT", through, "text/plain", Some(b"hello".to_vec())).await;
-    assert_eq!((status, &answer), (StatusCode::OK, &json!({"method": "PUT", "uri": "/a/b?c=d", "body": "hello"})));
+    let (status, created) = cluster.call("POST", slices, Some(slice)).await;
+    assert_eq!(status, StatusCode::CREATED, "{created}");
+    let (status, reply) = cluster.call_as(&admin(), "PUT", proxy_path, "text/plain", Some(b"hello".to_vec())).await;
+    assert_eq!((status, &reply), (StatusCode::OK, &json!({"method": "PUT", "uri": "/a/b?c=d", "body": "hello"})));
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_forgotten_is_said_to_be_expired() {
+async fn compacted_revision_returns_expired() {
     let cluster = Cluster::start().await;
     let mut last = String::new();
     for name in ["a", "b", "c"] {
@@ -587,8 +594,8 @@ async fn what_is_forgotten_is_said_to_be_expired() {
     assert_eq!(expired["message"], "The resourceVersion for the provided list is too old.");
     let (status, expired) = cluster.call("GET", &format!("{CONFIG_MAPS}?limit=1&continue={token}"), None).await;
     assert_eq!(status, StatusCode::GONE, "{expired}");
-    // What is offered instead goes on from the same place, as of now.
-    let token = expired["metadata"]["continue"].as_str().expect("a token to go on with");
+    // The replacement token resumes from the same key at the latest revision.
+    let token = expired["metadata"]["continue"].as_str().expect("the 410 has a continue token");
     let (status, rest) = cluster.call("GET", &format!("{CONFIG_MAPS}?continue={token}"), None).await;
     let names: Vec<&str> =
         rest["items"].as_array().unwrap().iter().filter_map(|item| item["metadata"]["name"].as_str()).collect();
@@ -597,7 +604,7 @@ async fn what_is_forgotten_is_said_to_be_expired() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn policies_change_and_deny_what_their_bindings_cover() {
+async fn admission_policies_mutate_and_deny_bound_resources() {
     let cluster = Cluster::start().await;
     let group = "/apis/admissionregistration.k8s.io/v1";
     let rule = json!({"apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE", "UPDATE"], "resources": ["configmaps"]});
@@ -633,20 +640,21 @@ async fn policies_change_and_deny_what_their_bindings_cover() {
         ("mutatingadmissionpolicies", mutating),
         ("mutatingadmissionpolicybindings", bound),
     ] {
-        let (status, made) = cluster.call("POST", &format!("{group}/{resource}"), Some(body)).await;
-        assert_eq!(status, StatusCode::CREATED, "{made}");
+        let (status, created) = cluster.call("POST", &format!("{group}/{resource}"), Some(body)).await;
+        assert_eq!(status, StatusCode::CREATED, "{created}");
     }
     let map = |name: &str, data: Value, labels: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": labels}, "data": data});
-    let denied = |why: &str| {
-        format!("configmaps \"x\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied request: {why}")
+    let denied = |msg: &str| {
+        format!("configmaps \"x\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied request: {msg}")
     };
-    let (status, refused) = cluster.call("POST", CONFIG_MAPS, Some(map("x", json!({}), json!({})))).await;
-    let why = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
-    assert_eq!((status.as_u16(), refused["message"].as_str()), (422, Some(denied(why).as_str())));
-    let (status, made) = cluster.call("POST", CONFIG_MAPS, Some(map("limits", json!({"most": "1"}), json!({})))).await;
-    assert_eq!(status, StatusCode::CREATED, "{made}");
+    let (status, denial) = cluster.call("POST", CONFIG_MAPS, Some(map("x", json!({}), json!({})))).await;
+    let msg = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
+    assert_eq!((status.as_u16(), denial["message"].as_str()), (422, Some(denied(msg).as_str())));
+    let (status, created) =
+        cluster.call("POST", CONFIG_MAPS, Some(map("limits", json!({"most": "1"}), json!({})))).await;
+    assert_eq!(status, StatusCode::CREATED, "{created}");
     let authorizer = "!has(object.data) || authorizer.requestResource.check(object.data.a).allowed()";
-    for (data, code, reason, why) in [
+    for (data, code, reason, msg) in [
         (json!({"a": "get", "b": "2"}), 422, "Invalid", "at most 1".to_owned()),
         (json!({"a": "secret"}), 403, "Forbidden", "no secrets".to_owned()),
         (
@@ -656,10 +664,10 @@ async fn policies_change_and_deny_what_their_bindings_cover() {
             "expression '!has(object.data) || object.data.a != 'secret'' resulted in error: no such key: a".to_owned(),
         ),
     ] {
-        let (status, refused) = cluster.call("POST", CONFIG_MAPS, Some(map("x", data, json!({})))).await;
-        assert_eq!((status.as_u16(), refused["reason"].as_str()), (code, Some(reason)), "{refused}");
-        assert_eq!(refused["message"], denied(&why));
-        assert_eq!(refused["details"]["causes"][0]["message"], denied(&why)["configmaps \"x\" is forbidden: ".len()..]);
+        let (status, denial) = cluster.call("POST", CONFIG_MAPS, Some(map("x", data, json!({})))).await;
+        assert_eq!((status.as_u16(), denial["reason"].as_str()), (code, Some(reason)), "{denial}");
+        assert_eq!(denial["message"], denied(&msg));
+        assert_eq!(denial["details"]["causes"][0]["message"], denied(&msg)["configmaps \"x\" is forbidden: ".len()..]);
     }
     let bob = UserInfo { name: "bob".into(), groups: vec!["system:authenticated".into()], ..UserInfo::default() };
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "r"},
@@ -673,17 +681,17 @@ async fn policies_change_and_deny_what_their_bindings_cover() {
     }
     for (verb, want) in [("delete", 422), ("get", 201)] {
         let body = Some(map("x", json!({"a": verb}), json!({})).to_string().into_bytes());
-        let (status, answer) = cluster.call_as(&bob, "POST", CONFIG_MAPS, "application/json", body).await;
-        assert_eq!(status.as_u16(), want, "{answer}");
+        let (status, reply) = cluster.call_as(&bob, "POST", CONFIG_MAPS, "application/json", body).await;
+        assert_eq!(status.as_u16(), want, "{reply}");
         if want == 422 {
-            assert_eq!(answer["message"], denied(&format!("failed expression: {authorizer}")));
+            assert_eq!(reply["message"], denied(&format!("failed expression: {authorizer}")));
         } else {
-            assert_eq!(answer["metadata"]["labels"], json!({"by": "policy", "a/b": "policy"}));
+            assert_eq!(reply["metadata"]["labels"], json!({"by": "policy", "a/b": "policy"}));
         }
     }
     for (name, labels) in [("free", json!({})), ("y", json!({"loose": "yes"}))] {
-        let (status, made) = cluster.call("POST", CONFIG_MAPS, Some(map(name, json!({"b": "1"}), labels))).await;
-        assert_eq!(status, StatusCode::CREATED, "{made}");
+        let (status, created) = cluster.call("POST", CONFIG_MAPS, Some(map(name, json!({"b": "1"}), labels))).await;
+        assert_eq!(status, StatusCode::CREATED, "{created}");
     }
     cluster.stop().await;
 }

@@ -1,11 +1,11 @@
-//! `/version`.
+//! The `/version` endpoint.
 
 use serde_json::{Value, json};
 
-/// The version of Kubernetes that is served, and Coracle's own behind the plus.
+/// The Kubernetes version that is served, with Coracle's version as build metadata.
 pub const GIT_VERSION: &str = "v1.36.0+coracle.1";
 
-/// The answer.
+/// Returns the response body, upstream's `version.Info`.
 pub fn body() -> Value {
     json!({
         "major": "1",
@@ -24,7 +24,7 @@ pub fn body() -> Value {
     })
 }
 
-/// The architecture as Go names it.
+/// Returns the architecture as a `GOARCH` name.
 fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",

@@ -39,8 +39,8 @@ pub async fn lead(api: ApiServer, store: RaftStore, config: Config, ca: Arc<Clus
         let Some(term) = term else { return };
         tracing::info!(term, "this server leads");
         let own = Tasks::new();
-        let fenced = api.writing_to(store.fenced(term));
-        fenced.keep_house(&own);
+        let fenced = api.with_store(store.fenced(term));
+        fenced.spawn_event_expiry(&own);
         own.spawn("advertise", advertise(fenced.clone(), store.clone()));
         own.spawn("facts", tell_facts(fenced.clone(), store.clone(), config.network.clone()));
         start(&fenced, &config, &ca, &own).await;
@@ -80,7 +80,7 @@ async fn advertise(api: ApiServer, store: RaftStore) {
         }
         tokio::select! {
             there = again(&mut changes, failed) => if !there { return },
-            () = api.forgotten(), if !failed => {}
+            () = api.wait_for_service_deletion(), if !failed => {}
             // An error is the end of the store, which ends the other too.
             Ok(()) = alarms.changed() => {}
         }

@@ -284,7 +284,8 @@ impl Server {
         let serving = Renewed::new("of the API", &config.clock, Some(ca.certificate_pem()), move |now| {
             issuer.server("kube-apiserver", &names, now)
         })?;
-        let mut clients = apiserver::serve::serving(serving, ca.certificate_pem()).map_err(tls::TlsError::from)?;
+        let mut clients =
+            apiserver::serve::rotating_server_config(serving, ca.certificate_pem()).map_err(tls::TlsError::from)?;
         clients.time_provider = Arc::new(ClockTime(config.clock.clone()));
         let (ready, api) = watch::channel(None);
         let door = Door {
@@ -331,8 +332,8 @@ impl Server {
             tasks: tasks.clone(),
             metrics,
             tokens: Arc::new(tokens),
-            client_authority: tls::der(ca.certificate_pem())?,
-            own_paths: cluster_api::paths(own).merge(alarms::paths(store.clone())),
+            client_ca: tls::der(ca.certificate_pem())?,
+            extra_routes: cluster_api::paths(own).merge(alarms::paths(store.clone())),
         };
         // It waits for a quorum, which a store that has failed never has.
         let api = tokio::select! {

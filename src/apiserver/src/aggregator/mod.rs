@@ -1,12 +1,12 @@
-//! Versions of groups that other servers in the cluster serve, as an APIService with a `service` says: the aggregation layer.
+//! The aggregation layer: group versions that an APIService delegates to an extension API server.
 //!
 //! ```text
-//! APIService ──► is its server there, and what does it serve? ──► condition Available in its status
-//!                     └─► the table of resources, anew ──► discovery, and requests that are handed on (`proxy`)
+//! APIService ──► availability check and discovery ──► Available condition
+//!                     └─► rebuilt resource table ──► discovery, proxied requests (`proxy`)
 //! ```
 //!
-//! Such a server believes this one who asks: this one shows a certificate as `front-proxy-client`, and what is needed to check
-//! it stands in the ConfigMap `extension-apiserver-authentication`.
+//! Extension servers trust the user identity in proxied requests because this server presents the `front-proxy-client`
+//! certificate. They read the CA and header names from the ConfigMap `extension-apiserver-authentication`.
 
 mod proxy;
 
@@ -15,10 +15,10 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-pub use self::proxy::hand_on;
+pub use self::proxy::forward;
 use crate::{
     cacher::{Cursor, Entry, Scope},
-    conditions::tell,
+    conditions::update_condition,
     core::Core,
     custom::strings,
     resources::{Resource, Subresource, Table},
@@ -26,37 +26,39 @@ use crate::{
 
 const GROUP: &str = "apiregistration.k8s.io";
 const RESOURCE: &str = "apiservices";
-/// The name under which this server speaks for others.
+/// Common name of the client certificate used for proxied requests.
 pub const FRONT_PROXY: &str = "front-proxy-client";
-/// How often a server is asked whether it is still there: nobody tells when one stops answering.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// When one that is not there is asked again, which may be starting; then after twice as long, and so on.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How long it may take to answer.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Interval between availability checks. Polling is needed because no event signals that a server has stopped
+/// responding.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// First retry delay for an unavailable server, which may still be starting. Doubles up to `CHECK_INTERVAL`.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+/// Timeout of one availability check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A version of a group that another server serves.
+/// A group version served by an extension API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ApiService {
-    /// The group.
+    /// API group.
     pub group: String,
-    /// The version.
+    /// API version.
     pub version: String,
-    /// What its object says.
+    /// The APIService's `spec`.
     pub spec: Value,
-    /// What it serves, as it said last; nothing before it has.
+    /// Resources from the last successful discovery; `None` before the first.
     pub resources: Option<Vec<Resource>>,
-    /// Where it describes them in OpenAPI v3, if it does.
-    pub described_at: Option<String>,
+    /// Server-relative URL of its OpenAPI v3 document, if it publishes one.
+    pub openapi_url: Option<String>,
 }
 
-/// What the ConfigMap `extension-apiserver-authentication` says: how other servers know whom this one speaks for.
+/// Returns the data of the ConfigMap `extension-apiserver-authentication`, which configures request-header
+/// authentication in extension servers.
 pub fn authentication(cluster_ca: &str) -> Value {
     let list = |name: &str| json!([name]).to_string();
     json!({
         "client-ca-file": cluster_ca,
         "requestheader-client-ca-file": cluster_ca,
-        // The authority signs for others too.
+        // The cluster CA also signs other client certificates.
         "requestheader-allowed-names": list(FRONT_PROXY),
         "requestheader-username-headers": list("X-Remote-User"),
         "requestheader-uid-headers": list("X-Remote-Uid"),
@@ -65,7 +67,7 @@ pub fn authentication(cluster_ca: &str) -> Value {
     })
 }
 
-/// Keeps the table and the conditions those of the servers, for as long as this one runs.
+/// Reconciles the resource table and the `Available` conditions with the extension servers until shutdown.
 pub async fn run(core: Arc<Core>) {
     let cache = |group: &str, resource: &str| core.cacher.resource(group, resource);
     let (Some(services), Some(slices)) = (cache(GROUP, RESOURCE), cache("discovery.k8s.io", "endpointslices")) else {
@@ -73,30 +75,30 @@ pub async fn run(core: Arc<Core>) {
     };
     let stopping = core.tasks.stopping();
     let (mut changes, mut endpoints) = (services.snapshot(&Scope::All).1, slices.snapshot(&Scope::All).1);
-    let mut again = AGAIN;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let (asked, all_there) = round(&core).await;
-        let pause = if all_there { LOOK_EVERY } else { again };
-        again = if all_there { AGAIN } else { (again * 2).min(LOOK_EVERY) };
+        let (backends, all_available) = check_all(&core).await;
+        let delay = if all_available { CHECK_INTERVAL } else { backoff };
+        backoff = if all_available { INITIAL_BACKOFF } else { (backoff * 2).min(CHECK_INTERVAL) };
         tokio::select! {
-            () = changes.woken() => {}
-            () = moved(&mut endpoints, &asked), if !asked.is_empty() => {}
-            () = tokio::time::sleep(pause), if !asked.is_empty() => {}
+            () = changes.changed() => {}
+            () = endpoints_changed(&mut endpoints, &backends), if !backends.is_empty() => {}
+            () = tokio::time::sleep(delay), if !backends.is_empty() => {}
             () = stopping.cancelled() => return,
         }
     }
 }
 
-/// Waits until the endpoints of one of these Services, named by namespace and name, may have changed.
-async fn moved(endpoints: &mut Cursor, of: &BTreeSet<(String, String)>) {
+/// Waits until the EndpointSlices of one of `services` (namespace and name) may have changed.
+async fn endpoints_changed(endpoints: &mut Cursor, services: &BTreeSet<(String, String)>) {
     loop {
-        endpoints.woken().await;
-        let ours = |entry: &Entry| {
+        endpoints.changed().await;
+        let is_relevant = |entry: &Entry| {
             let service = entry.labels.get("kubernetes.io/service-name");
-            service.is_some_and(|service| of.contains(&(entry.namespace().to_owned(), service.clone())))
+            service.is_some_and(|service| services.contains(&(entry.namespace().to_owned(), service.clone())))
         };
-        match endpoints.ready(usize::MAX) {
-            Ok(changes) if !changes.iter().any(|change| ours(&change.entry)) => {}
+        match endpoints.read(usize::MAX) {
+            Ok(changes) if !changes.iter().any(|change| is_relevant(&change.entry)) => {}
             Ok(_) => return,
             Err(_) => {
                 endpoints.restart();
@@ -106,62 +108,64 @@ async fn moved(endpoints: &mut Cursor, of: &BTreeSet<(String, String)>) {
     }
 }
 
-/// Asks all servers once: which Services they are behind, and whether all answered.
-async fn round(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
+/// Checks every extension server once. Returns their Services and whether all were available.
+async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
     let Some(cache) = core.cacher.resource(GROUP, RESOURCE) else { return (BTreeSet::new(), true) };
     let entries =
         cache.list(&Scope::All, None, |entry| entry.object().pointer("/spec/service").is_some_and(Value::is_object)).0;
-    let known = &core.table();
-    let found = join_all(entries.iter().map(|entry| async move {
+    let current = &core.table();
+    let results = join_all(entries.iter().map(|entry| async move {
         let spec = entry.object()["spec"].clone();
         let text = |field: &str| spec[field].as_str().unwrap_or_default().to_owned();
         let (group, version) = (text("group"), text("version"));
-        let mut service = ApiService { group, version, spec, resources: None, described_at: None };
-        let asked = tokio::time::timeout(PATIENCE, proxy::discover(core, &service)).await;
-        let answer = asked
-            .unwrap_or_else(|_| Err(("FailedDiscoveryCheck", format!("no answer within {} s", PATIENCE.as_secs()))));
-        let condition = match answer {
-            Ok((list, described_at)) => {
+        let mut service = ApiService { group, version, spec, resources: None, openapi_url: None };
+        let discovery = tokio::time::timeout(CHECK_TIMEOUT, proxy::discover(core, &service)).await;
+        let result = discovery.unwrap_or_else(|_| {
+            Err(("FailedDiscoveryCheck", format!("no response within {} s", CHECK_TIMEOUT.as_secs())))
+        });
+        let condition = match result {
+            Ok((list, openapi_url)) => {
                 service.resources = Some(resources(&service, &list));
-                service.described_at = described_at;
+                service.openapi_url = openapi_url;
                 ("True", "Passed", "all checks passed".to_owned())
             }
-            Err((reason, why)) => {
-                let before = known.api_service(&service.group, &service.version);
-                service.resources = before.and_then(|before| before.resources.clone());
-                service.described_at = before.and_then(|before| before.described_at.clone());
-                ("False", reason, why)
+            Err((reason, msg)) => {
+                let previous = current.api_service(&service.group, &service.version);
+                service.resources = previous.and_then(|previous| previous.resources.clone());
+                service.openapi_url = previous.and_then(|previous| previous.openapi_url.clone());
+                ("False", reason, msg)
             }
         };
         (service, condition)
     }))
     .await;
-    let all_there = found.iter().all(|(_, condition)| condition.0 == "True");
+    let all_available = results.iter().all(|(_, condition)| condition.0 == "True");
     let (services, conditions): (Vec<_>, Vec<_>) =
-        found.into_iter().map(|(service, condition)| (Arc::new(service), condition)).unzip();
+        results.into_iter().map(|(service, condition)| (Arc::new(service), condition)).unzip();
     if !services.iter().eq(core.table().api_services()) {
-        core.tables.rcu(|table| Table::with(table.copied_custom(), services.clone(), table.measures()));
+        core.tables.rcu(|table| Table::with(table.cloned_custom(), services.clone(), table.serves_metrics()));
     }
-    // Whoever waits for the condition may ask at once.
+    // Set conditions after the table: a client that waits for `Available` may send a request immediately.
     for (entry, condition) in entries.iter().zip(conditions) {
-        tell(core, (GROUP, RESOURCE), entry, "Available", condition).await;
+        update_condition(core, (GROUP, RESOURCE), entry, "Available", condition).await;
     }
-    let behind = services.iter().map(|service| {
-        let named = |field: &str| service.spec["service"][field].as_str().unwrap_or_default().to_owned();
-        (named("namespace"), named("name"))
+    let backends = services.iter().map(|service| {
+        let service_field = |field: &str| service.spec["service"][field].as_str().unwrap_or_default().to_owned();
+        (service_field("namespace"), service_field("name"))
     });
-    (behind.collect(), all_there)
+    (backends.collect(), all_available)
 }
 
-/// The resources of an `APIResourceList`. What lies below one that is not there has a place of its own without any verbs.
+/// Parses an `APIResourceList`. A subresource whose parent is not listed gets a placeholder parent without verbs.
 fn resources(service: &ApiService, list: &Value) -> Vec<Resource> {
-    let mut all: Vec<Resource> = Vec::new();
+    let mut resources: Vec<Resource> = Vec::new();
     for item in list["resources"].as_array().into_iter().flatten() {
         let text = |field: &str| item[field].as_str().unwrap_or_default().to_owned();
         let name = text("name");
-        let (name, below) = name.split_once('/').map_or((name.as_str(), None), |(name, below)| (name, Some(below)));
-        let place = all.iter().position(|known| known.name == name).unwrap_or_else(|| {
-            all.push(Resource {
+        let (name, subresource) =
+            name.split_once('/').map_or((name.as_str(), None), |(name, subresource)| (name, Some(subresource)));
+        let index = resources.iter().position(|known| known.name == name).unwrap_or_else(|| {
+            resources.push(Resource {
                 group: service.group.clone(),
                 version: service.version.clone(),
                 name: name.to_owned(),
@@ -173,14 +177,14 @@ fn resources(service: &ApiService, list: &Value) -> Vec<Resource> {
                 categories: Vec::new(),
                 subresources: Vec::new(),
                 custom: None,
-                is_elsewhere: true,
+                is_aggregated: true,
             });
-            all.len() - 1
+            resources.len() - 1
         });
-        let resource = &mut all[place];
-        match below {
-            Some(below) => resource.subresources.push(Subresource {
-                name: below.to_owned(),
+        let resource = &mut resources[index];
+        match subresource {
+            Some(subresource) => resource.subresources.push(Subresource {
+                name: subresource.to_owned(),
                 group: text("group"),
                 version: text("version"),
                 kind: text("kind"),
@@ -195,7 +199,7 @@ fn resources(service: &ApiService, list: &Value) -> Vec<Resource> {
             }
         }
     }
-    all
+    resources
 }
 
 #[cfg(test)]
@@ -203,20 +207,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lies_below_a_resource_is_found_there_whether_it_is_listed_or_not() {
+    fn subresources_attach_to_listed_and_unlisted_parents() {
         let service = ApiService {
             group: "g".into(),
             version: "v1".into(),
             spec: Value::Null,
             resources: None,
-            described_at: None,
+            openapi_url: None,
         };
         let item = |name: &str| json!({"name": name, "kind": "K", "namespaced": true, "verbs": ["get"]});
-        let found = resources(&service, &json!({"resources": [item("a/b"), item("c"), item("c/d"), item("a")]}));
-        let shown: Vec<_> =
-            found.iter().map(|one| (one.name.as_str(), one.verbs.len(), one.subresources.len())).collect();
-        assert_eq!(shown, [("a", 1, 1), ("c", 1, 1)]);
-        assert!(found.iter().all(|one| !one.is_stored()));
+        let parsed = resources(&service, &json!({"resources": [item("a/b"), item("c"), item("c/d"), item("a")]}));
+        let summary: Vec<_> = parsed
+            .iter()
+            .map(|resource| (resource.name.as_str(), resource.verbs.len(), resource.subresources.len()))
+            .collect();
+        assert_eq!(summary, [("a", 1, 1), ("c", 1, 1)]);
+        assert!(parsed.iter().all(|resource| !resource.is_stored()));
         assert!(resources(&service, &json!({"kind": "Nonsense"})).is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Requests to another server that serves a part of the API.
+//! Proxying and discovery requests to extension API servers.
 
 use std::sync::Arc;
 
@@ -13,86 +13,91 @@ use serde_json::Value;
 use super::ApiService;
 use crate::{
     core::Core,
-    endpoints::{Answer, Context, Failure, body::LIMIT},
+    endpoints::{Context, Failure, HandlerResult, body::LIMIT},
     fail, keys, query,
     subresources::{self, Backend},
     webhooks,
 };
 
-/// Why an APIService is not available: a reason and a message, as Kubernetes words them.
+/// Reason and message of an `Available=False` condition, as kube-aggregator sets them.
 type Unavailable = (&'static str, String);
 
-/// Sends a request of a client to the server of an APIService, and its answer back.
+/// Proxies a client's request to the extension server of `service`.
 ///
 /// # Errors
-/// 503 when it is not there.
-pub async fn hand_on(core: &Core, context: &Context, service: &ApiService, mut request: Request<Body>) -> Answer {
-    speak_for(&context.user, request.headers_mut())?;
+/// Returns 503 if the server is unreachable.
+pub async fn forward(
+    core: &Core,
+    context: &Context,
+    service: &ApiService,
+    mut request: Request<Body>,
+) -> HandlerResult {
+    set_identity_headers(&context.user, request.headers_mut())?;
     let uri = context.uri.path_and_query().cloned().map(http::Uri::from).unwrap_or_default();
-    subresources::hand_on(request, uri, |outgoing| send(core, service, outgoing)).await
+    subresources::forward(request, uri, |outgoing| send(core, service, outgoing)).await
 }
 
-/// What a server says that it serves, and where it describes that.
+/// Fetches the server's `APIResourceList` and the URL of its OpenAPI document.
 pub(super) async fn discover(core: &Core, service: &ApiService) -> Result<(Value, Option<String>), Unavailable> {
     let path = format!("/apis/{}/{}", service.group, service.version);
-    let (namespace, name) = place(service);
+    let (namespace, name) = service_ref(service);
     let services = core.cacher.resource("", "services");
     if services.is_none_or(|services| services.get(&keys::object(namespace, name)).is_none()) {
         return Err(("ServiceNotFound", format!("service/{name} in {namespace:?} is not present")));
     }
     backend(core, service).map_err(|status| ("MissingEndpoints", status.message))?;
-    let list = ask(core, service, &path).await;
-    let failed = |why| ("FailedDiscoveryCheck", format!("failing or missing response from {path}: {why}"));
-    Ok((list.map_err(failed)?, described_at(core, service).await))
+    let list = get_json(core, service, &path).await;
+    let failed = |msg| ("FailedDiscoveryCheck", format!("failing or missing response from {path}: {msg}"));
+    Ok((list.map_err(failed)?, openapi_url(core, service).await))
 }
 
-/// Where a server says that it describes what it serves, in OpenAPI v3: the address changes with the description.
-async fn described_at(core: &Core, service: &ApiService) -> Option<String> {
-    let index = ask(core, service, "/openapi/v3").await.ok()?;
+/// Fetches the URL of the server's OpenAPI v3 document. The URL changes whenever the document does.
+async fn openapi_url(core: &Core, service: &ApiService) -> Option<String> {
+    let index = get_json(core, service, "/openapi/v3").await.ok()?;
     let version = format!("apis/{}/{}", service.group, service.version);
     index["paths"][version]["serverRelativeURL"].as_str().map(str::to_owned)
 }
 
-/// What a server answers to this one itself.
-async fn ask(core: &Core, service: &ApiService, path: &str) -> Result<Value, String> {
+/// Sends a GET as `system:kube-aggregator` and parses the JSON response.
+async fn get_json(core: &Core, service: &ApiService, path: &str) -> Result<Value, String> {
     let mut request = Request::get(path)
         .header(header::ACCEPT, "application/json")
         .body(Body::empty())
         .map_err(|error| error.to_string())?;
-    let own = UserInfo {
+    let aggregator = UserInfo {
         name: "system:kube-aggregator".to_owned(),
         groups: vec!["system:masters".to_owned()],
         ..UserInfo::default()
     };
-    speak_for(&own, request.headers_mut()).map_err(|status| status.message)?;
-    let answer = send(core, service, request).await.map_err(|status| status.message)?;
-    let code = answer.status();
-    let body = Limited::new(answer.into_body(), LIMIT).collect().await.map_err(|error| error.to_string())?;
+    set_identity_headers(&aggregator, request.headers_mut()).map_err(|status| status.message)?;
+    let response = send(core, service, request).await.map_err(|status| status.message)?;
+    let code = response.status();
+    let body = Limited::new(response.into_body(), LIMIT).collect().await.map_err(|error| error.to_string())?;
     if !code.is_success() {
         return Err(format!("bad status: {code}"));
     }
     serde_json::from_slice(&body.to_bytes()).map_err(|error| error.to_string())
 }
 
-fn place(service: &ApiService) -> (&str, &str) {
+fn service_ref(service: &ApiService) -> (&str, &str) {
     let text = |field: &str| service.spec["service"][field].as_str().unwrap_or_default();
     (text("namespace"), text("name"))
 }
 
 fn backend(core: &Core, service: &ApiService) -> Result<Backend, Failure> {
-    let (namespace, name) = place(service);
+    let (namespace, name) = service_ref(service);
     let port = service.spec["service"]["port"].as_u64().unwrap_or(443);
     subresources::backend(core, namespace, name, &port.to_string())
 }
 
 async fn send(core: &Core, service: &ApiService, request: Request<Body>) -> Result<Response<Incoming>, Failure> {
-    let tls = tls(core, &service.spec).map_err(|why| Box::new(fail::unavailable(why)))?;
-    let (namespace, name) = place(service);
+    let tls = tls(core, &service.spec).map_err(|msg| Box::new(fail::unavailable(msg)))?;
+    let (namespace, name) = service_ref(service);
     let name = format!("{name}.{namespace}.svc");
     subresources::send(core, &backend(core, service)?, Some((name, Arc::new(tls))), request).await
 }
 
-/// How the server is known, and this one to it.
+/// Builds the TLS configuration: server verification as in `spec`, and the front-proxy client certificate.
 fn tls(core: &Core, spec: &Value) -> Result<ClientConfig, String> {
     let builder = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
@@ -103,21 +108,21 @@ fn tls(core: &Core, spec: &Value) -> Result<ClientConfig, String> {
         builder.with_root_certificates(webhooks::roots(spec)?)
     };
     Ok(match &core.config.front_proxy {
-        Some(shown) => builder.with_client_cert_resolver(shown.clone()),
+        Some(resolver) => builder.with_client_cert_resolver(resolver.clone()),
         None => builder.with_no_client_auth(),
     })
 }
 
-/// Says in headers who asks, and nothing that a client said there itself.
-fn speak_for(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), Failure> {
-    let claimed =
-        |name: &&HeaderName| ["x-remote-", "impersonate-"].iter().any(|begin| name.as_str().starts_with(begin));
-    let claims: Vec<HeaderName> = headers.keys().filter(claimed).cloned().collect();
-    for name in claims {
+/// Sets the `X-Remote-*` headers for `user`, after removing any identity headers that the client sent.
+fn set_identity_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), Failure> {
+    let is_identity =
+        |name: &&HeaderName| ["x-remote-", "impersonate-"].iter().any(|prefix| name.as_str().starts_with(prefix));
+    let spoofed: Vec<HeaderName> = headers.keys().filter(is_identity).cloned().collect();
+    for name in spoofed {
         headers.remove(name);
     }
     let mut add = |name: &str, value: &str| -> Result<(), Failure> {
-        let invalid = |error: http::Error| Box::new(fail::internal(format!("{name} of the user: {error}")));
+        let invalid = |error: http::Error| Box::new(fail::internal(format!("failed to set header {name}: {error}")));
         let header = HeaderName::from_bytes(name.as_bytes()).map_err(|error| invalid(error.into()))?;
         headers.append(header, HeaderValue::from_bytes(value.as_bytes()).map_err(|error| invalid(error.into()))?);
         Ok(())
@@ -142,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_client_is_who_this_server_says_and_not_who_it_says_itself() {
+    fn client_identity_headers_are_replaced() {
         let mut headers = HeaderMap::new();
         for name in ["x-remote-user", "x-remote-group", "x-remote-extra-a", "impersonate-user", "accept"] {
             headers.append(name, HeaderValue::from_static("root"));
@@ -153,17 +158,17 @@ mod tests {
             extra: [("example.test/Key".to_owned(), vec!["v".to_owned()])].into(),
             ..UserInfo::default()
         };
-        speak_for(&user, &mut headers).unwrap();
-        let mut shown: Vec<String> =
+        set_identity_headers(&user, &mut headers).unwrap();
+        let mut actual: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
-        shown.sort();
-        let wanted = [
+        actual.sort();
+        let expected = [
             "accept: root",
             "x-remote-extra-example.test%2fkey: v",
             "x-remote-group: a",
             "x-remote-group: b",
             "x-remote-user: jane",
         ];
-        assert_eq!(shown, wanted);
+        assert_eq!(actual, expected);
     }
 }

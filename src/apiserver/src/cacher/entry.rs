@@ -1,4 +1,4 @@
-//! One object in the watch cache: its bytes, and the few words that selectors ask for.
+//! A watch cache entry: an object's encoded bytes, plus the labels and fields that selectors match.
 
 use std::{
     collections::BTreeMap,
@@ -14,48 +14,48 @@ use tokio::sync::oneshot;
 use super::fields;
 use crate::encoding::{self, Encoded};
 
-/// An entry in another version, or why there is none.
-type Converted = Result<Arc<Entry>, String>;
+/// The entry converted to another API version, or the conversion error.
+type ConversionResult = Result<Arc<Entry>, String>;
 
-/// What an entry is in another version, as soon as somebody has found out.
-pub type Found = Shared<oneshot::Receiver<Converted>>;
+/// A pending or finished conversion that any number of readers can await.
+pub type ConversionFuture = Shared<oneshot::Receiver<ConversionResult>>;
 
-/// Tells all who wait for it what an entry is in another version.
-pub type Tell = oneshot::Sender<Converted>;
+/// Delivers the result of a conversion to all its waiters.
+pub type ConversionSender = oneshot::Sender<ConversionResult>;
 
-/// What was made of an entry, or is being made.
+/// A cached conversion, which may still be in progress.
 #[derive(Debug)]
 struct Conversion {
     api_version: String,
-    /// The revision of the definition by which it is done.
-    since: u64,
-    found: Found,
+    /// Revision of the CRD that the conversion was made with.
+    crd_revision: u64,
+    result: ConversionFuture,
 }
 
 /// An object at one revision.
 #[derive(Debug)]
 pub struct Entry {
-    /// `namespace/name`, or `name` of a cluster-scoped object: the order of lists.
+    /// `namespace/name`, or `name` if cluster-scoped. Lists are sorted by this key.
     pub key: String,
-    /// The revision of its last write; for an event of a deletion the revision of the deletion.
+    /// Revision of the last write, or of the deletion in a delete event.
     pub revision: u64,
-    /// Its labels.
+    /// `metadata.labels`.
     pub labels: BTreeMap<String, String>,
-    /// Its selectable fields besides name and namespace.
+    /// Selectable fields other than name and namespace.
     pub fields: Vec<(&'static str, String)>,
-    /// Its bytes.
+    /// The stored JSON.
     pub encoded: Encoded,
-    /// Whether a webhook made it of an object that is stored in another version.
+    /// Whether this is the output of a conversion webhook rather than the stored version.
     pub is_converted: bool,
     decoded: OnceLock<Arc<Value>>,
     conversions: Mutex<Vec<Conversion>>,
 }
 
 impl Entry {
-    /// Reads a stored value.
+    /// Parses a stored value.
     ///
     /// # Errors
-    /// When it is no JSON object.
+    /// Fails if the value is not valid JSON.
     pub fn read(
         group: &str,
         resource: &str,
@@ -76,8 +76,8 @@ impl Entry {
         })
     }
 
-    /// The same object as it was, at the revision at which it went away.
-    pub fn gone(&self, revision: u64) -> Self {
+    /// Returns a copy with a different revision, as needed for a delete event.
+    pub fn with_revision(&self, revision: u64) -> Self {
         Self {
             key: self.key.clone(),
             revision,
@@ -90,55 +90,57 @@ impl Entry {
         }
     }
 
-    /// The same object in another version, as a webhook made it.
+    /// Returns an entry for `object`, a conversion webhook's output for this entry.
     pub fn converted(&self, object: &Value) -> Self {
         let encoded = encoding::encode(object);
-        Self { labels: labels_of(object), encoded, is_converted: true, ..self.gone(self.revision) }
+        Self { labels: labels_of(object), encoded, is_converted: true, ..self.with_revision(self.revision) }
     }
 
-    /// What the entry is in another version by a definition of revision `since`. Who is given somebody to tell is the one to find out.
-    pub fn in_version(&self, api_version: &str, since: u64) -> (Found, Option<Tell>) {
+    /// Returns the conversion to `api_version` under the given CRD revision. If none is cached or the last one failed,
+    /// also returns a sender, and the caller must perform the conversion.
+    pub fn conversion(&self, api_version: &str, crd_revision: u64) -> (ConversionFuture, Option<ConversionSender>) {
         let mut conversions = self.conversions.lock();
-        let known = conversions.iter().find(|known| known.api_version == api_version && known.since == since);
-        let failed = |found: &Found| found.peek().is_some_and(|found| !matches!(found, Ok(Ok(_))));
-        if let Some(known) = known.filter(|known| !failed(&known.found)) {
-            return (known.found.clone(), None);
+        let cached =
+            conversions.iter().find(|cached| cached.api_version == api_version && cached.crd_revision == crd_revision);
+        let failed = |result: &ConversionFuture| result.peek().is_some_and(|result| !matches!(result, Ok(Ok(_))));
+        if let Some(cached) = cached.filter(|cached| !failed(&cached.result)) {
+            return (cached.result.clone(), None);
         }
-        let (tell, told) = oneshot::channel();
-        let found = told.shared();
-        conversions.retain(|known| known.api_version != api_version);
-        conversions.push(Conversion { api_version: api_version.to_owned(), since, found: found.clone() });
-        (found, Some(tell))
+        let (sender, receiver) = oneshot::channel();
+        let result = receiver.shared();
+        conversions.retain(|cached| cached.api_version != api_version);
+        conversions.push(Conversion { api_version: api_version.to_owned(), crd_revision, result: result.clone() });
+        (result, Some(sender))
     }
 
-    /// The object decoded; kept, so that readers that ask often (authorization, admission) share one.
+    /// Returns the decoded object. It is cached, so frequent readers (authorization, admission) share one copy.
     pub fn object(&self) -> Arc<Value> {
         self.decoded
             .get_or_init(|| {
-                Arc::new(self.encoded.decode(self.revision).expect("the entry was decoded when it was read"))
+                Arc::new(self.encoded.decode(self.revision).expect("the entry was validated as JSON on creation"))
             })
             .clone()
     }
 
-    /// The object decoded for one use.
+    /// Returns an owned copy of the object without caching the decoded form.
     pub fn decode(&self) -> Value {
         match self.decoded.get() {
             Some(object) => (**object).clone(),
-            None => self.encoded.decode(self.revision).expect("the entry was decoded when it was read"),
+            None => self.encoded.decode(self.revision).expect("the entry was validated as JSON on creation"),
         }
     }
 
-    /// Its name.
+    /// Returns `metadata.name`.
     pub fn name(&self) -> &str {
         self.key.rsplit_once('/').map_or(self.key.as_str(), |(_, name)| name)
     }
 
-    /// Its namespace; empty for a cluster-scoped object.
+    /// Returns the namespace, which is empty for a cluster-scoped object.
     pub fn namespace(&self) -> &str {
         self.key.rsplit_once('/').map_or("", |(namespace, _)| namespace)
     }
 
-    /// What a field selector sees under `field`.
+    /// Returns the value that a field selector matches for `field`; empty if the field is unknown.
     pub fn field(&self, field: &str) -> &str {
         match field {
             "metadata.name" => self.name(),
@@ -148,7 +150,7 @@ impl Entry {
     }
 }
 
-/// The labels of an object.
+/// Returns `metadata.labels`, skipping values that are not strings.
 pub fn labels_of(object: &Value) -> BTreeMap<String, String> {
     object
         .pointer("/metadata/labels")

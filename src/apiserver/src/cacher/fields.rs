@@ -1,8 +1,8 @@
-//! The fields by which a resource's objects can be selected besides `metadata.name` and `metadata.namespace`.
+//! Field selector support: the selectable fields of each resource, besides `metadata.name` and `metadata.namespace`.
 
 use serde_json::Value;
 
-/// Path in the object for each selectable field of a resource; `true` for the value of an absent boolean being `false`.
+/// Pairs of field selector label and JSON pointer.
 type Selectable = &'static [(&'static str, &'static str)];
 
 const PODS: Selectable = &[
@@ -13,7 +13,7 @@ const PODS: Selectable = &[
     ("spec.hostNetwork", "/spec/hostNetwork"),
     ("status.phase", "/status/phase"),
     ("status.podIP", "/status/podIP"),
-    // It can be asked for, and is always empty.
+    // Accepted as a selector, but always empty.
     ("status.podIPs", "/status/podIPs"),
     ("status.nominatedNodeName", "/status/nominatedNodeName"),
 ];
@@ -32,9 +32,9 @@ const EVENTS: Selectable = &[
     ("type", "/type"),
 ];
 
-/// Resources whose selectable booleans read `false` when they are absent.
+/// Boolean fields, which match `false` when absent.
 const BOOLEANS: &[&str] = &["spec.hostNetwork", "spec.unschedulable"];
-/// Numbers read `0` when they are absent.
+/// Numeric fields, which match `0` when absent.
 const NUMBERS: &[&str] = &["status.replicas", "status.successful"];
 
 fn table(group: &str, resource: &str) -> Selectable {
@@ -57,23 +57,23 @@ fn table(group: &str, resource: &str) -> Selectable {
     }
 }
 
-/// What a field selector sees of `object`.
+/// Extracts the selectable fields of `object` as strings.
 pub fn selectable(group: &str, resource: &str, object: &Value) -> Vec<(&'static str, String)> {
     let read = |(field, pointer): &(&'static str, &str)| match text(field, object.pointer(pointer)) {
-        // Newer events name who reports them elsewhere.
-        found if found.is_empty() && *field == "source" => (*field, text(field, object.pointer("/reportingComponent"))),
-        found => (*field, found),
+        // Newer events set `reportingComponent` instead of `source`.
+        value if value.is_empty() && *field == "source" => (*field, text(field, object.pointer("/reportingComponent"))),
+        value => (*field, value),
     };
     table(group, resource).iter().map(read).collect()
 }
 
-/// Whether `field` selects objects of the resource.
+/// Returns whether the resource supports `field` in field selectors.
 pub fn is_selectable(group: &str, resource: &str, field: &str) -> bool {
     matches!(field, "metadata.name" | "metadata.namespace")
         || table(group, resource).iter().any(|(name, _)| *name == field)
 }
 
-/// Why `field` does not select objects of the resource, as kube-apiserver words it.
+/// Returns kube-apiserver's error message for an unsupported field selector.
 pub fn unsupported(group: &str, resource: &str, field: &str) -> String {
     if table(group, resource).is_empty() {
         format!("\"{field}\" is not a known field selector: only \"metadata.name\", \"metadata.namespace\"")
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pods_are_selected_by_their_node_and_absent_booleans_are_false() {
+    fn pod_fields_include_node_name_and_default_booleans() {
         let fields = selectable("", "pods", &json!({"spec":{"nodeName":"n"},"status":{"phase":"Running"}}));
         assert!(fields.contains(&("spec.nodeName", "n".into())));
         assert!(fields.contains(&("spec.hostNetwork", "false".into())));
@@ -108,14 +108,14 @@ mod tests {
     }
 
     #[test]
-    fn events_are_selected_by_whoever_reports_them() {
+    fn event_source_falls_back_to_reporting_component() {
         for event in [json!({"source": {"component": "s"}}), json!({"source": {}, "reportingComponent": "s"})] {
             assert!(selectable("", "events", &event).contains(&("source", "s".into())), "{event}");
         }
     }
 
     #[test]
-    fn unknown_fields_are_named_as_kubernetes_names_them() {
+    fn unsupported_field_messages_match_upstream() {
         assert!(!is_selectable("", "configmaps", "data.n"));
         assert_eq!(unsupported("", "pods", "spec.containers"), "field label not supported: spec.containers");
         assert!(unsupported("", "configmaps", "data.n").starts_with("\"data.n\" is not a known field selector"));

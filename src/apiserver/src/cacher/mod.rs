@@ -1,13 +1,13 @@
-//! The watch cache: every resource's objects as bytes, kept current by one watch of the store.
+//! The watch cache: all objects of all resources as encoded bytes, fed by a single watch on the store.
 //!
 //! ```text
-//! store ── one range at start, then one watch of everything ──► dispatch ──► ResourceCache of each resource
+//! store ── initial range read, then one watch on all keys ──► dispatch ──► ResourceCache of each resource
 //!                                                                            │ objects  (lists, gets)
 //!                                                                            └ history  (watches)
 //! ```
 //!
-//! A batch of the store holds all events of one revision, so all resources advance together, and `revision` says how far.
-//! A reader that must see what was committed before it asked waits for that ([`Cacher::fresh`]).
+//! Each batch from the store holds all events of one revision, so all resources advance together to
+//! [`Cacher::revision`]. A consistent read first waits for the cache to catch up with the store ([`Cacher::sync`]).
 
 mod entry;
 mod fields;
@@ -24,39 +24,39 @@ use storage::{EventKind, KeyRange, RangeRequest, SharedStore, StoreError, WatchR
 use tokio::sync::watch;
 
 pub use self::{
-    entry::{Entry, Tell},
+    entry::{ConversionSender, Entry},
     fields::{is_selectable, unsupported},
     reader::CacheReader,
-    resource::{Change, Cursor, Event, ResourceCache, Scope, TooOld},
+    resource::{Change, Cursor, Event, ResourceCache, RevisionExpired, Scope},
 };
 use crate::keys;
 
 /// How long a reader waits for the cache to catch up with the store.
-const CATCH_UP: Duration = Duration::from_secs(3);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The cache did not reach a revision in time.
+/// The cache did not reach a revision before the timeout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Behind {
-    /// The revision that was waited for.
-    pub wanted: u64,
-    /// How far the cache is.
+pub struct RevisionTimeout {
+    /// The revision that the caller waited for.
+    pub requested: u64,
+    /// The cache's revision at the timeout.
     pub current: u64,
 }
 
-/// Why the cache cannot be said to be fresh.
+/// Error from [`Cacher::sync`].
 #[derive(Debug, thiserror::Error)]
-pub enum NotFresh {
-    /// It has not caught up.
-    #[error("the watch cache is at {} of {}", .0.current, .0.wanted)]
-    Behind(Behind),
-    /// The store does not say what it should hold.
+pub enum SyncError {
+    /// The cache did not catch up in time.
+    #[error("timed out waiting for the watch cache: at revision {}, need {}", .0.current, .0.requested)]
+    RevisionTimeout(RevisionTimeout),
+    /// The store's current revision could not be read.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-impl From<Behind> for NotFresh {
-    fn from(behind: Behind) -> Self {
-        Self::Behind(behind)
+impl From<RevisionTimeout> for SyncError {
+    fn from(timeout: RevisionTimeout) -> Self {
+        Self::RevisionTimeout(timeout)
     }
 }
 
@@ -71,8 +71,8 @@ pub struct Cacher {
 /// Caches by group and plural name.
 type Caches = HashMap<String, HashMap<String, Arc<ResourceCache>>>;
 
-/// Where definitions of custom resources lie: each brings a cache with it.
-const DEFINITIONS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
+/// Group and resource of CRDs. Each CRD adds a cache for its custom resource.
+const CRDS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
 
 impl std::fmt::Debug for Cacher {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -81,10 +81,10 @@ impl std::fmt::Debug for Cacher {
 }
 
 impl Cacher {
-    /// Loads `resources` (group and plural name of each) and keeps them current until `tasks` stop.
+    /// Loads `resources` (group and plural name) and spawns the task that keeps them up to date.
     ///
     /// # Errors
-    /// When the store cannot be read.
+    /// Fails if the store cannot be read.
     pub async fn start(
         store: SharedStore,
         clock: SharedClock,
@@ -104,21 +104,21 @@ impl Cacher {
         Ok(cacher)
     }
 
-    /// The cache of one resource.
+    /// Returns the cache of one resource, by storage group and plural name.
     pub fn resource(&self, group: &str, resource: &str) -> Option<Arc<ResourceCache>> {
         self.resources.load().get(group)?.get(resource).cloned()
     }
 
-    /// All caches.
+    /// Returns the caches of all resources.
     pub fn resources(&self) -> Vec<Arc<ResourceCache>> {
         self.resources.load().values().flat_map(HashMap::values).cloned().collect()
     }
 
-    /// Makes the cache of the resource that a stored definition brings, once and for good; what happened to the resource
-    /// before `revision` is not remembered.
-    fn define(&self, definition: &[u8], revision: u64) {
-        let Ok(definition) = serde_json::from_slice::<serde_json::Value>(definition) else { return };
-        let text = |pointer: &str| definition.pointer(pointer).and_then(serde_json::Value::as_str).map(str::to_owned);
+    /// Creates the cache for the resource of a stored CRD, unless it exists. Its history starts at `revision`. Caches
+    /// are never removed.
+    fn add_crd_cache(&self, crd: &[u8], revision: u64) {
+        let Ok(crd) = serde_json::from_slice::<serde_json::Value>(crd) else { return };
+        let text = |pointer: &str| crd.pointer(pointer).and_then(serde_json::Value::as_str).map(str::to_owned);
         let (Some(group), Some(plural)) = (text("/spec/group"), text("/spec/names/plural")) else { return };
         if self.resource(&group, &plural).is_some() {
             return;
@@ -132,56 +132,56 @@ impl Cacher {
         });
     }
 
-    /// The store behind it.
+    /// Returns the underlying store.
     pub fn store(&self) -> &SharedStore {
         &self.store
     }
 
-    /// How far the cache is.
+    /// Returns the last store revision that the cache has applied.
     pub fn revision(&self) -> u64 {
         *self.revision.borrow()
     }
 
-    /// Waits until the cache holds everything that was acknowledged before the call, by whichever server.
+    /// Waits until the cache contains every write that any server acknowledged before this call.
     ///
     /// # Errors
-    /// When it does not come about, or nobody can say now what was acknowledged.
-    pub async fn fresh(&self) -> Result<u64, NotFresh> {
+    /// Fails on timeout, or if the store cannot report its current revision.
+    pub async fn sync(&self) -> Result<u64, SyncError> {
         let committed = self.store.current_revision().await?;
-        Ok(self.reach(committed).await?)
+        Ok(self.wait_for_revision(committed).await?)
     }
 
-    /// Waits until the cache holds everything up to `revision`.
+    /// Waits until the cache has applied `revision`, and returns the cache's revision.
     ///
     /// # Errors
-    /// When it does not come about.
-    pub async fn reach(&self, revision: u64) -> Result<u64, Behind> {
+    /// Fails on timeout.
+    pub async fn wait_for_revision(&self, revision: u64) -> Result<u64, RevisionTimeout> {
         let current = self.revision();
         if current >= revision {
             return Ok(current);
         }
         let mut progress = self.revision.subscribe();
-        let reached = tokio::time::timeout(CATCH_UP, progress.wait_for(|current| *current >= revision)).await;
+        let reached = tokio::time::timeout(CATCH_UP_TIMEOUT, progress.wait_for(|current| *current >= revision)).await;
         match reached {
             Ok(Ok(current)) => Ok(*current),
-            _ => Err(Behind { wanted: revision, current: self.revision() }),
+            _ => Err(RevisionTimeout { requested: revision, current: self.revision() }),
         }
     }
 
-    /// Told whenever the cache advances.
+    /// Subscribes to changes of the cache's revision.
     pub fn progress(&self) -> watch::Receiver<u64> {
         self.revision.subscribe()
     }
 
     async fn load(&self) -> Result<u64, StoreError> {
         let range = KeyRange::prefix(keys::ROOT);
-        let answer = self.store.range(RangeRequest::new(range)).await?;
-        let definitions = keys::prefix(DEFINITIONS.0, DEFINITIONS.1);
-        for kv in answer.kvs.iter().filter(|kv| kv.key.starts_with(definitions.as_bytes())) {
-            self.define(&kv.value, answer.revision);
+        let response = self.store.range(RangeRequest::new(range)).await?;
+        let crd_prefix = keys::prefix(CRDS.0, CRDS.1);
+        for kv in response.kvs.iter().filter(|kv| kv.key.starts_with(crd_prefix.as_bytes())) {
+            self.add_crd_cache(&kv.value, response.revision);
         }
         let mut loaded: HashMap<(String, String), Vec<Entry>> = HashMap::new();
-        for kv in &answer.kvs {
+        for kv in &response.kvs {
             let Some((cache, key)) = self.find(&kv.key) else { continue };
             if let Some(entry) = read(&cache, key, kv.value.clone(), kv.mod_revision) {
                 loaded.entry((cache.group.clone(), cache.resource.clone())).or_default().push(entry);
@@ -189,17 +189,17 @@ impl Cacher {
         }
         for cache in self.resources() {
             let entries = loaded.remove(&(cache.group.clone(), cache.resource.clone())).unwrap_or_default();
-            cache.load(entries, answer.revision);
+            cache.load(entries, response.revision);
         }
-        self.revision.send_replace(answer.revision);
-        Ok(answer.revision)
+        self.revision.send_replace(response.revision);
+        Ok(response.revision)
     }
 
-    /// Follows the store for ever; after a gap in its watch, loads everything anew and goes on.
+    /// Applies the store's events forever. Relists whenever the watch ends, since events may have been missed.
     async fn dispatch(&self, mut revision: u64) {
         loop {
-            if let Err(error) = self.follow(&mut revision).await {
-                tracing::warn!(%error, revision, "the store's watch broke off; reading everything anew");
+            if let Err(error) = self.apply_events(&mut revision).await {
+                tracing::warn!(%error, revision, "store watch failed; reloading the watch cache");
             }
             loop {
                 match self.load().await {
@@ -208,8 +208,8 @@ impl Cacher {
                         break;
                     }
                     Err(error) => {
-                        tracing::error!(%error, "the store cannot be read");
-                        // Nobody waits on this path: the store itself is unavailable.
+                        tracing::error!(%error, "failed to load the watch cache");
+                        // A fixed delay is fine here, since the store itself is unavailable.
                         tokio::time::sleep(Duration::from_millis(200)).await;
                     }
                 }
@@ -217,7 +217,7 @@ impl Cacher {
         }
     }
 
-    async fn follow(&self, revision: &mut u64) -> Result<(), StoreError> {
+    async fn apply_events(&self, revision: &mut u64) -> Result<(), StoreError> {
         let mut batches =
             self.store.watch(WatchRequest { range: KeyRange::all(), start_revision: Some(*revision + 1) })?;
         while let Some(batch) = batches.next().await {
@@ -225,16 +225,16 @@ impl Cacher {
             if batch.revision < *revision {
                 continue;
             }
-            // By resource: what one write did to several objects of it is seen at once.
+            // Group by resource, so that a write to several objects becomes visible atomically.
             let mut changed: Vec<(Arc<ResourceCache>, Vec<Event>)> = Vec::with_capacity(1);
             for event in batch.events.iter() {
                 let Some((cache, key)) = self.find(&event.kv.key) else { continue };
                 let revision = event.kv.mod_revision;
                 let event = match event.kind {
                     EventKind::Put => {
-                        // Before the definition is seen: whoever sees it may write such a resource at once.
-                        if (cache.group.as_str(), cache.resource.as_str()) == DEFINITIONS {
-                            self.define(&event.kv.value, batch.revision);
+                        // Create the cache first: a client that sees the CRD may immediately write a custom resource.
+                        if (cache.group.as_str(), cache.resource.as_str()) == CRDS {
+                            self.add_crd_cache(&event.kv.value, batch.revision);
                         }
                         let Some(entry) = read(&cache, key, event.kv.value.clone(), revision) else { continue };
                         Event::Put(entry)
@@ -266,7 +266,7 @@ fn read(cache: &ResourceCache, key: &str, value: Bytes, revision: u64) -> Option
     match Entry::read(&cache.group, &cache.resource, key.to_owned(), value, revision) {
         Ok(entry) => Some(entry),
         Err(error) => {
-            tracing::error!(resource = cache.resource, key, revision, %error, "a stored object cannot be read");
+            tracing::error!(resource = cache.resource, key, revision, %error, "failed to decode stored object");
             None
         }
     }

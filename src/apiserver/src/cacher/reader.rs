@@ -1,4 +1,4 @@
-//! The watch cache as authorization and admission see it.
+//! Adapts the watch cache to the `ObjectReader` used by authentication, authorization and admission.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::{Cacher, Scope};
 pub struct CacheReader(Arc<Cacher>);
 
 impl CacheReader {
-    /// A reader of `cacher`.
+    /// Wraps `cacher`.
     pub fn new(cacher: Arc<Cacher>) -> Self {
         Self(cacher)
     }
@@ -30,7 +30,7 @@ impl ObjectReader for CacheReader {
         cache.list(&scope, None, |_| true).0.iter().map(|entry| entry.object()).collect()
     }
 
-    /// Only these are decoded: a node asks often, and the pods of others are many.
+    /// Filters before decoding, because nodes send many requests and most Pods belong to other nodes.
     fn pods_of(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
         let Some(cache) = self.0.resource("", "pods") else { return Vec::new() };
         let scope = Scope::Namespace(namespace.to_owned());

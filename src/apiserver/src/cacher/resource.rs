@@ -1,8 +1,8 @@
-//! The objects of one resource, in memory, and what happened to them lately.
+//! The cached objects and recent event history of one resource.
 //!
-//! Lists and watches are answered from here. Watchers hold no queue of their own: each has a position in the shared
-//! history and reads on when it is woken, so a thousand watchers cost no more memory than one, and one that falls behind
-//! the history is told so (410 `Expired`) instead of holding the others up.
+//! Lists and watches are served from here. A watcher has no queue of its own, only a cursor into the shared history, so
+//! memory does not grow with the number of watchers. A watcher that falls behind the history gets 410 `Expired` instead
+//! of blocking the others.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,35 +16,35 @@ use tokio::sync::watch;
 
 use super::entry::Entry;
 
-/// Changes that are always remembered.
+/// Number of changes retained regardless of age.
 const HISTORY_MIN: usize = 256;
-/// Changes that are remembered at most.
+/// Maximum number of retained changes.
 const HISTORY_MAX: usize = 20_000;
-/// How long a change between the two is remembered.
+/// Maximum age of the changes beyond `HISTORY_MIN`.
 const HISTORY_AGE: SignedDuration = SignedDuration::from_secs(90);
 
-/// What happened to one object.
+/// A create, update or delete of one object.
 #[derive(Debug)]
 pub struct Change {
-    /// The revision at which it happened.
+    /// Store revision of the write.
     pub revision: u64,
-    /// The object as it is now, or as it was when it was deleted.
+    /// The new state, or the last state if the object was deleted.
     pub entry: Arc<Entry>,
-    /// The object before.
+    /// The previous state; `None` for a create.
     pub before: Option<Arc<Entry>>,
-    /// Whether it is gone.
+    /// Whether the object was deleted.
     pub deleted: bool,
     at: Timestamp,
 }
 
 impl Change {
-    /// The entries that say what the object is, and what it was: of one that is gone only the latter.
+    /// Iterates over the new state (omitted for a delete), then the previous state.
     pub fn entries(&self) -> impl Iterator<Item = &Arc<Entry>> {
         Some(&self.entry).filter(|_| !self.deleted).into_iter().chain(&self.before)
     }
 
-    /// The same change, told by other entries, which come in the order of [`Self::entries`].
-    pub fn told_by(&self, entries: &mut impl Iterator<Item = Arc<Entry>>) -> Self {
+    /// Returns this change with its entries replaced, consuming `entries` in the order of [`Self::entries`].
+    pub fn with_entries(&self, entries: &mut impl Iterator<Item = Arc<Entry>>) -> Self {
         let entry = if self.deleted { None } else { entries.next() };
         Self {
             revision: self.revision,
@@ -56,31 +56,31 @@ impl Change {
     }
 }
 
-/// What a write of the store did to one object.
+/// A store event for one object.
 #[derive(Debug)]
 pub enum Event {
-    /// It was created or changed.
+    /// The object was created or updated.
     Put(Entry),
-    /// It went away.
+    /// The object was deleted.
     Delete {
-        /// What it was stored under.
+        /// The object's cache key.
         key: String,
-        /// The revision at which it happened.
+        /// Store revision of the deletion.
         revision: u64,
     },
 }
 
-/// Which objects of a resource are meant.
+/// The namespace scope of a list or watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Scope {
-    /// All of them.
+    /// All namespaces, or a cluster-scoped resource.
     All,
-    /// Those of one namespace.
+    /// A single namespace.
     Namespace(String),
 }
 
 impl Scope {
-    /// Whether the object under `key` is meant.
+    /// Returns whether the cache key `key` is in scope.
     pub fn contains(&self, key: &str) -> bool {
         match self {
             Self::All => true,
@@ -90,7 +90,7 @@ impl Scope {
         }
     }
 
-    /// What the keys of the objects begin with.
+    /// Returns the common prefix of the cache keys in scope.
     pub fn prefix(&self) -> String {
         match self {
             Self::All => String::new(),
@@ -99,9 +99,9 @@ impl Scope {
     }
 }
 
-/// The revision asked for is older than what is remembered.
+/// The requested revision is older than the retained history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct TooOld {
+pub struct RevisionExpired {
     /// The oldest revision from which a watch may start.
     pub oldest: u64,
 }
@@ -110,51 +110,51 @@ pub struct TooOld {
 struct State {
     objects: BTreeMap<String, Arc<Entry>>,
     history: VecDeque<Arc<Change>>,
-    /// The position of the first remembered change.
+    /// Cursor position of the oldest retained change.
     first: u64,
-    /// Every change after this revision is remembered.
+    /// The history contains every change after this revision.
     since: u64,
-    /// Nothing has changed since this revision.
+    /// Revision of the latest change or reload.
     changed: u64,
 }
 
 /// One resource's part of the watch cache.
 #[derive(Debug)]
 pub struct ResourceCache {
-    /// The API group it is stored under.
+    /// Storage API group.
     pub group: String,
-    /// Its plural name.
+    /// Plural resource name.
     pub resource: String,
     state: RwLock<State>,
-    woken: watch::Sender<u64>,
+    notifier: watch::Sender<u64>,
 }
 
-/// A reader's position in the history.
+/// A watcher's position in the history.
 #[derive(Debug)]
 pub struct Cursor {
     cache: Arc<ResourceCache>,
     position: u64,
     after: u64,
-    woken: watch::Receiver<u64>,
+    notifier: watch::Receiver<u64>,
 }
 
 impl ResourceCache {
-    /// An empty cache.
+    /// Creates an empty cache.
     pub fn new(group: &str, resource: &str) -> Self {
         Self {
             group: group.to_owned(),
             resource: resource.to_owned(),
             state: RwLock::default(),
-            woken: watch::Sender::new(0),
+            notifier: watch::Sender::new(0),
         }
     }
 
-    /// Takes in the whole state of the store, read at `revision`. What happened before is not known, and may have been a
-    /// deletion; so whoever follows is told to begin anew.
+    /// Replaces the contents with a full list read at `revision`. Earlier events, including deletions, may have been
+    /// missed, so all existing cursors expire.
     pub fn load(&self, entries: Vec<Entry>, revision: u64) {
         let mut state = self.state.write();
         state.objects = entries.into_iter().map(|entry| (entry.key.clone(), Arc::new(entry))).collect();
-        // Behind all positions that readers may have.
+        // Move past every position that a cursor can have.
         state.first += state.history.len() as u64 + 1;
         state.history.clear();
         state.since = revision;
@@ -163,7 +163,7 @@ impl ResourceCache {
         self.wake();
     }
 
-    /// Takes in what one write of the store did to the resource, all at once: whoever reads sees the whole of it or nothing.
+    /// Applies the events of one store revision atomically: readers see all of them or none.
     pub fn apply(&self, events: Vec<Event>, now: Timestamp) {
         let mut state = self.state.write();
         for event in events {
@@ -171,12 +171,12 @@ impl ResourceCache {
                 Event::Put(entry) => {
                     let entry = Arc::new(entry);
                     let before = state.objects.insert(entry.key.clone(), entry.clone());
-                    state.remember(Change { revision: entry.revision, entry, before, deleted: false, at: now });
+                    state.record(Change { revision: entry.revision, entry, before, deleted: false, at: now });
                 }
                 Event::Delete { key, revision } => {
                     let Some(before) = state.objects.remove(&key) else { continue };
-                    let entry = Arc::new(before.gone(revision));
-                    state.remember(Change { revision, entry, before: Some(before), deleted: true, at: now });
+                    let entry = Arc::new(before.with_revision(revision));
+                    state.record(Change { revision, entry, before: Some(before), deleted: true, at: now });
                 }
             }
         }
@@ -185,26 +185,26 @@ impl ResourceCache {
     }
 
     fn wake(&self) {
-        self.woken.send_modify(|count| *count += 1);
+        self.notifier.send_modify(|count| *count += 1);
     }
 
-    /// The object under `key`.
+    /// Returns the object with the cache key `key`.
     pub fn get(&self, key: &str) -> Option<Arc<Entry>> {
         self.state.read().objects.get(key).cloned()
     }
 
-    /// How many objects there are.
+    /// Returns the number of objects.
     pub fn len(&self) -> usize {
         self.state.read().objects.len()
     }
 
-    /// Whether there is no object.
+    /// Returns whether the cache holds no objects.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// The objects of `scope` from `start` on that `select` takes, in the order of their keys, and a revision since which
-    /// nothing has happened to the resource.
+    /// Lists the objects in `scope` that `select` accepts, in key order from `start`. Also returns a revision since
+    /// which the resource has not changed.
     pub fn list(
         &self,
         scope: &Scope,
@@ -224,32 +224,32 @@ impl ResourceCache {
         (objects, state.changed)
     }
 
-    /// A reader of everything that happens after `revision`.
+    /// Returns a cursor over the changes after `revision`.
     ///
     /// # Errors
-    /// When some of it is forgotten already.
-    pub fn follow(self: &Arc<Self>, revision: u64) -> Result<Cursor, TooOld> {
-        let woken = self.woken.subscribe();
+    /// Fails if some of them were already evicted from the history.
+    pub fn watch_from(self: &Arc<Self>, revision: u64) -> Result<Cursor, RevisionExpired> {
+        let notifier = self.notifier.subscribe();
         let state = self.state.read();
         if revision < state.since {
-            return Err(TooOld { oldest: state.since });
+            return Err(RevisionExpired { oldest: state.since });
         }
         let skipped = state.history.partition_point(|change| change.revision <= revision);
-        Ok(Cursor { cache: self.clone(), position: state.first + skipped as u64, after: revision, woken })
+        Ok(Cursor { cache: self.clone(), position: state.first + skipped as u64, after: revision, notifier })
     }
 
-    /// All objects of `scope` now, and a reader of everything that happens after.
+    /// Returns the current objects in `scope` and a cursor over all later changes, in any namespace.
     pub fn snapshot(self: &Arc<Self>, scope: &Scope) -> (Vec<Arc<Entry>>, Cursor) {
-        let woken = self.woken.subscribe();
+        let notifier = self.notifier.subscribe();
         let state = self.state.read();
         let objects = state.objects.values().filter(|entry| scope.contains(&entry.key)).cloned().collect();
         let position = state.first + state.history.len() as u64;
-        (objects, Cursor { cache: self.clone(), position, after: state.changed, woken })
+        (objects, Cursor { cache: self.clone(), position, after: state.changed, notifier })
     }
 }
 
 impl State {
-    fn remember(&mut self, change: Change) {
+    fn record(&mut self, change: Change) {
         let now = change.at;
         self.changed = change.revision;
         self.history.push_back(Arc::new(change));
@@ -266,38 +266,38 @@ impl State {
 }
 
 impl Cursor {
-    /// What happened since the last call, without waiting.
+    /// Returns up to `limit` unread changes without waiting.
     ///
     /// # Errors
-    /// When some of it is forgotten already: the reader was too slow.
-    pub fn ready(&mut self, at_most: usize) -> Result<Vec<Arc<Change>>, TooOld> {
+    /// Fails if the reader was so slow that unread changes were evicted from the history.
+    pub fn read(&mut self, limit: usize) -> Result<Vec<Arc<Change>>, RevisionExpired> {
         let state = self.cache.state.read();
         let Some(offset) = self.position.checked_sub(state.first) else {
-            return Err(TooOld { oldest: state.since });
+            return Err(RevisionExpired { oldest: state.since });
         };
         let offset = usize::try_from(offset).unwrap_or(usize::MAX);
-        let changes: Vec<_> = state.history.iter().skip(offset).take(at_most).cloned().collect();
+        let changes: Vec<_> = state.history.iter().skip(offset).take(limit).cloned().collect();
         drop(state);
         self.position += changes.len() as u64;
         let after = self.after;
         Ok(changes.into_iter().filter(|change| change.revision > after).collect())
     }
 
-    /// Forgets what it has not read, and goes on from now.
+    /// Skips all unread changes.
     pub fn restart(&mut self) {
         let cache = self.cache.clone();
         *self = cache.snapshot(&Scope::All).1;
     }
 
-    /// The revision after which it reads.
+    /// Returns the revision at which the cursor started.
     pub fn after(&self) -> u64 {
         self.after
     }
 
-    /// Waits until something may have happened.
-    pub async fn woken(&mut self) {
-        // The sender lives in the cache that this cursor holds, so it cannot be gone.
-        let _ = self.woken.changed().await;
+    /// Waits for a notification of new changes. Wake-ups may be spurious.
+    pub async fn changed(&mut self) {
+        // Cannot fail: the sender lives in the cache, which this cursor keeps alive.
+        let _ = self.notifier.changed().await;
     }
 }
 
@@ -328,79 +328,83 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_sees_what_happens_after_its_revision_in_order() {
+    fn cursor_yields_later_changes_in_order() {
         let cache = Arc::new(ResourceCache::new("", "configmaps"));
         cache.load(vec![entry("a/x", 3)], 5);
         cache.apply(vec![put("a/y", 6)], at(0));
-        let mut cursor = cache.follow(5).unwrap();
+        let mut cursor = cache.watch_from(5).unwrap();
         cache.apply(vec![delete("a/x", 7)], at(0));
-        let seen = cursor.ready(10).unwrap();
+        let changes = cursor.read(10).unwrap();
         assert_eq!(
-            seen.iter().map(|change| (change.revision, change.deleted)).collect::<Vec<_>>(),
+            changes.iter().map(|change| (change.revision, change.deleted)).collect::<Vec<_>>(),
             [(6, false), (7, true)]
         );
-        assert_eq!(seen[1].entry.revision, 7, "a deletion carries its own revision");
-        assert!(cursor.ready(10).unwrap().is_empty());
-        assert_eq!(cache.follow(4).unwrap_err(), TooOld { oldest: 5 });
+        assert_eq!(changes[1].entry.revision, 7, "a deletion carries its own revision");
+        assert!(cursor.read(10).unwrap().is_empty());
+        assert_eq!(cache.watch_from(4).unwrap_err(), RevisionExpired { oldest: 5 });
     }
 
     #[test]
-    fn what_one_write_did_is_seen_at_once() {
+    fn events_of_one_revision_apply_atomically() {
         let cache = Arc::new(ResourceCache::new("", "configmaps"));
         cache.load(vec![entry("a/x", 3)], 3);
-        let mut before = cache.follow(3).unwrap();
+        let mut before = cache.watch_from(3).unwrap();
         cache.apply(vec![put("a/y", 4), delete("a/x", 4), delete("a/never", 4), put("a/z", 4)], at(0));
-        let seen = before.ready(10).unwrap();
-        let keys: Vec<_> = seen.iter().map(|change| (change.entry.key.as_str(), change.deleted)).collect();
+        let changes = before.read(10).unwrap();
+        let keys: Vec<_> = changes.iter().map(|change| (change.entry.key.as_str(), change.deleted)).collect();
         assert_eq!(keys, [("a/y", false), ("a/x", true), ("a/z", false)]);
         let (objects, mut after) = cache.snapshot(&Scope::All);
         assert_eq!((objects.len(), after.after()), (2, 4));
-        assert!(after.ready(10).unwrap().is_empty());
+        assert!(after.read(10).unwrap().is_empty());
     }
 
     #[test]
-    fn whoever_follows_begins_anew_when_the_state_of_the_store_is_read_anew() {
+    fn reload_expires_existing_cursors() {
         let cache = Arc::new(ResourceCache::new("", "configmaps"));
         cache.load(vec![entry("a/x", 3), entry("a/y", 4)], 5);
-        let mut cursors = [cache.follow(5).unwrap(), cache.snapshot(&Scope::All).1];
+        let mut cursors = [cache.watch_from(5).unwrap(), cache.snapshot(&Scope::All).1];
         cache.load(vec![entry("a/x", 3)], 9);
         for cursor in &mut cursors {
-            assert_eq!(cursor.ready(10).unwrap_err(), TooOld { oldest: 9 });
+            assert_eq!(cursor.read(10).unwrap_err(), RevisionExpired { oldest: 9 });
         }
-        assert_eq!(cache.list(&Scope::All, None, |_| true).1, 9, "something was deleted, nobody knows when");
-        let mut cursor = cache.follow(9).unwrap();
+        assert_eq!(cache.list(&Scope::All, None, |_| true).1, 9, "the revision of the missed deletion is unknown");
+        let mut cursor = cache.watch_from(9).unwrap();
         cache.apply(vec![put("a/z", 10)], at(0));
-        assert_eq!(cursor.ready(10).unwrap().len(), 1);
+        assert_eq!(cursor.read(10).unwrap().len(), 1);
     }
 
     #[test]
-    fn a_reader_behind_the_history_is_told_so() {
+    fn slow_cursor_expires() {
         let cache = Arc::new(ResourceCache::new("", "configmaps"));
-        let mut cursor = cache.follow(0).unwrap();
+        let mut cursor = cache.watch_from(0).unwrap();
         for revision in 1..=(HISTORY_MIN as u64 + 10) {
             cache.apply(vec![put("a/x", revision)], at(revision as i64 * 1000));
         }
-        assert_eq!(cursor.ready(10).unwrap_err(), TooOld { oldest: 10 });
-        assert!(cache.follow(10).is_ok());
+        assert_eq!(cursor.read(10).unwrap_err(), RevisionExpired { oldest: 10 });
+        assert!(cache.watch_from(10).is_ok());
     }
 
     #[test]
-    fn a_namespace_is_not_the_prefix_of_another() {
+    fn namespace_scope_does_not_match_longer_names() {
         let cache = Arc::new(ResourceCache::new("", "configmaps"));
         cache.load(vec![entry("a/x", 1), entry("ab/x", 1), entry("a-b/x", 1)], 1);
         let (listed, _) = cache.list(&Scope::Namespace("a".into()), None, |_| true);
         assert_eq!(listed.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>(), ["a/x"]);
         let (listed, _) = cache.list(&Scope::All, Some("a/y"), |_| true);
-        assert_eq!(listed.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>(), ["ab/x"], "from a key on");
+        assert_eq!(
+            listed.iter().map(|entry| entry.key.as_str()).collect::<Vec<_>>(),
+            ["ab/x"],
+            "the list resumes at the start key"
+        );
     }
 
     #[tokio::test]
-    async fn a_waiting_follower_is_woken_by_a_change() {
+    async fn change_wakes_waiting_cursor() {
         let cache = Arc::new(ResourceCache::new("", "configmaps"));
-        let mut cursor = cache.follow(0).unwrap();
+        let mut cursor = cache.watch_from(0).unwrap();
         let writer = cache.clone();
         tokio::spawn(async move { writer.apply(vec![put("a/x", 1)], at(0)) });
-        cursor.woken().await;
-        assert_eq!(cursor.ready(1).unwrap().len(), 1);
+        cursor.changed().await;
+        assert_eq!(cursor.read(1).unwrap().len(), 1);
     }
 }

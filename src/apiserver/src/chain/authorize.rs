@@ -1,20 +1,20 @@
-//! Whether a request may be made.
+//! Request authorization.
 
 use apimachinery::status::Status;
 use auth::{Attributes, Decision, NodeAuthorizer, RbacAuthorizer};
 
 use crate::{core::Core, fail};
 
-/// All that say what clients may do.
+/// The authorizer chain, equivalent to `--authorization-mode=Node,RBAC`.
 pub struct Authorizers {
-    /// What nodes may do.
+    /// Authorizes kubelets.
     pub node: NodeAuthorizer,
-    /// What roles allow.
+    /// Authorizes by Roles and ClusterRoles.
     pub rbac: RbacAuthorizer,
 }
 
 impl Authorizers {
-    /// Asks them in turn; the first that has an opinion decides.
+    /// Returns the first decision other than `NoOpinion`. Members of `system:masters` are always allowed.
     pub fn decide(&self, attributes: &Attributes) -> Decision {
         if attributes.user.groups.iter().any(|group| group == "system:masters") {
             return Decision::Allow(String::new());
@@ -26,7 +26,7 @@ impl Authorizers {
             match authorize() {
                 Decision::NoOpinion(reason) if reason.is_empty() => {}
                 Decision::NoOpinion(reason) => reasons.push(reason),
-                decided => return decided,
+                decision => return decision,
             }
         }
         Decision::NoOpinion(reasons.join(", "))
@@ -39,19 +39,19 @@ impl admission::Authorizer for Authorizers {
     }
 }
 
-/// Lets an allowed request through.
+/// Checks that the request is allowed.
 ///
 /// # Errors
-/// 403 in kube-apiserver's words.
+/// Returns kube-apiserver's 403 otherwise.
 pub fn require(core: &Core, attributes: &Attributes) -> Result<(), Box<Status>> {
     match core.authorizers.decide(attributes) {
         Decision::Allow(_) => Ok(()),
-        Decision::Deny(reason) | Decision::NoOpinion(reason) => Err(refusal(attributes, &reason).into()),
+        Decision::Deny(reason) | Decision::NoOpinion(reason) => Err(forbidden_status(attributes, &reason).into()),
     }
 }
 
-/// The 403 for a request that is not allowed.
-pub fn refusal(attributes: &Attributes, reason: &str) -> Status {
+/// Builds the 403 status for a denied request.
+pub fn forbidden_status(attributes: &Attributes, reason: &str) -> Status {
     let user = &attributes.user.name;
     let suffix = if reason.is_empty() { String::new() } else { format!(": {reason}") };
     let verb = &attributes.verb;
@@ -66,14 +66,14 @@ pub fn refusal(attributes: &Attributes, reason: &str) -> Status {
     } else {
         format!("{}/{}", attributes.resource, attributes.subresource)
     };
-    let place = if attributes.namespace.is_empty() {
+    let scope = if attributes.namespace.is_empty() {
         "at the cluster scope".to_owned()
     } else {
         format!("in the namespace {:?}", attributes.namespace)
     };
-    let why = format!(
-        "User {user:?} cannot {verb} resource {resource:?} in API group {:?} {place}{suffix}",
+    let msg = format!(
+        "User {user:?} cannot {verb} resource {resource:?} in API group {:?} {scope}{suffix}",
         attributes.api_group
     );
-    fail::forbidden(&attributes.api_group, &attributes.resource, &attributes.name, &why)
+    fail::forbidden(&attributes.api_group, &attributes.resource, &attributes.name, &msg)
 }

@@ -1,13 +1,14 @@
-//! Acting as somebody else, for those who may.
+//! User impersonation through the `Impersonate-*` headers.
 //!
-//! There are narrow ways, each for one sort of user and with verbs that also say what may be done in the other's name, and the
-//! old one, whose verb `impersonate` allows everything that the other may do. The first that fits and is allowed counts.
+//! The constrained impersonation modes are tried first. Each covers one kind of user and also restricts the verbs
+//! allowed while impersonating. The legacy `impersonate` verb, which grants all of the target's permissions, is the
+//! fallback. The first applicable mode that is authorized wins.
 
 use apimachinery::{names, status::Status};
 use auth::{Attributes, UserInfo};
 use http::HeaderMap;
 
-use super::authorize::refusal;
+use super::authorize::forbidden_status;
 use crate::{fail, query};
 
 const USER: &str = "impersonate-user";
@@ -15,62 +16,62 @@ const GROUP: &str = "impersonate-group";
 const UID: &str = "impersonate-uid";
 const EXTRA: &str = "impersonate-extra-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
-/// From so many groups or extras on, the right to all of them is asked about first.
-const MANY: usize = 4;
+/// With at least this many groups or extras, a wildcard permission is checked before the individual ones.
+const WILDCARD_THRESHOLD: usize = 4;
 
-/// Asks whether something is allowed; 403 otherwise.
+/// Authorization callback; returns 403 if the request is not allowed.
 type Require<'a> = &'a dyn Fn(&Attributes) -> Result<(), Box<Status>>;
 
-/// The identity under which a request goes on: `user`'s, or the one that its headers ask for. `asked` is what a user asks for
-/// by it.
+/// Returns the effective user: the one named in the impersonation headers, or else `user`. `attributes_for` builds the
+/// request's authorization attributes for a user.
 ///
 /// # Errors
-/// 403 when the user may not impersonate; 400 when the headers name nobody.
+/// Returns 403 if `user` may not impersonate the target, and 400 if the headers lack a user name.
 pub fn impersonate(
     headers: &HeaderMap,
     user: UserInfo,
-    asked: &dyn Fn(&UserInfo) -> Attributes,
+    attributes_for: &dyn Fn(&UserInfo) -> Attributes,
     require: Require<'_>,
 ) -> Result<UserInfo, Box<Status>> {
-    let Some(wanted) = wanted(headers)? else { return Ok(user) };
-    let asked = asked(&user);
-    let mut refused = None;
+    let Some(target) = parse_headers(headers)? else { return Ok(user) };
+    let attributes = attributes_for(&user);
+    let mut first_denial = None;
     for mode in ["associated-node", "arbitrary-node", "serviceaccount", "user-info"] {
-        if !fits(mode, &wanted, &user) {
+        if !mode_applies(mode, &target, &user) {
             continue;
         }
-        match narrowly(mode, &wanted, &asked, require) {
+        match impersonate_constrained(mode, &target, &attributes, require) {
             Ok(user) => return Ok(user),
-            Err(failure) => refused = refused.or(Some(failure)),
+            Err(failure) => first_denial = first_denial.or(Some(failure)),
         }
     }
-    // Who is refused in every way is told of the first.
-    As { verb: "impersonate", narrow: false, requester: &user, require }
-        .act(&wanted)
-        .map_err(|failure| refused.unwrap_or(failure))
+    // If every mode is denied, report the first denial.
+    Impersonator { verb: "impersonate", constrained: false, requester: &user, require }
+        .authorize(&target)
+        .map_err(|failure| first_denial.unwrap_or(failure))
 }
 
-/// What the headers ask for.
-fn wanted(headers: &HeaderMap) -> Result<Option<UserInfo>, Box<Status>> {
+/// Parses the impersonation headers; `None` if there are none.
+fn parse_headers(headers: &HeaderMap) -> Result<Option<UserInfo>, Box<Status>> {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok()).unwrap_or_default().to_owned();
     let groups = headers.get_all(GROUP).iter().filter_map(|value| value.to_str().ok().map(str::to_owned)).collect();
-    let mut wanted = UserInfo { name: text(USER), uid: text(UID), groups, ..UserInfo::default() };
+    let mut target = UserInfo { name: text(USER), uid: text(UID), groups, ..UserInfo::default() };
     for (header, value) in headers {
         if let (Some(key), Ok(value)) = (header.as_str().strip_prefix(EXTRA), value.to_str()) {
-            wanted.extra.entry(query::decode_path(key)).or_default().push(value.to_owned());
+            target.extra.entry(query::decode_path(key)).or_default().push(value.to_owned());
         }
     }
-    if !wanted.name.is_empty() {
-        return Ok(Some(wanted));
+    if !target.name.is_empty() {
+        return Ok(Some(target));
     }
-    if wanted == UserInfo::default() {
+    if target == UserInfo::default() {
         return Ok(None);
     }
-    Err(fail::bad_request(format!("requested {} without impersonating a user name", in_go(&wanted))).into())
+    Err(fail::bad_request(format!("requested {} without impersonating a user name", format_go_user(&target))).into())
 }
 
-/// A user as Go shows a structure.
-fn in_go(user: &UserInfo) -> String {
+/// Formats a nameless user like Go's `%#v`.
+fn format_go_user(user: &UserInfo) -> String {
     let list = |texts: &[String]| texts.iter().map(|text| format!("{text:?}")).collect::<Vec<_>>().join(", ");
     let groups = if user.groups.is_empty() { "(nil)".to_owned() } else { format!("{{{}}}", list(&user.groups)) };
     let extra: Vec<String> =
@@ -82,75 +83,81 @@ fn in_go(user: &UserInfo) -> String {
     )
 }
 
-fn node_of(name: &str) -> Option<&str> {
+fn node_name(name: &str) -> Option<&str> {
     name.strip_prefix("system:node:").filter(|node| names::is_dns1123_subdomain(node).is_empty())
 }
 
-fn account_of(name: &str) -> Option<(&str, &str)> {
+fn service_account(name: &str) -> Option<(&str, &str)> {
     let (namespace, account) = name.strip_prefix("system:serviceaccount:")?.split_once(':')?;
     (!namespace.is_empty() && !account.is_empty() && !account.contains(':')).then_some((namespace, account))
 }
 
-/// Whether a narrow way is for such a user.
-fn fits(mode: &str, wanted: &UserInfo, requester: &UserInfo) -> bool {
-    let named_only = wanted.uid.is_empty() && wanted.groups.is_empty() && wanted.extra.is_empty();
-    let (node, account) = (node_of(&wanted.name), account_of(&wanted.name));
+/// Returns whether a constrained mode applies to the target user.
+fn mode_applies(mode: &str, target: &UserInfo, requester: &UserInfo) -> bool {
+    let name_only = target.uid.is_empty() && target.groups.is_empty() && target.extra.is_empty();
+    let (node, account) = (node_name(&target.name), service_account(&target.name));
     match mode {
-        // A pod's account may act as the node that the pod is on.
+        // A Pod's ServiceAccount may impersonate the node that the Pod runs on.
         "associated-node" => {
-            let own = requester.extra.get("authentication.kubernetes.io/node-name").map(Vec::as_slice);
-            named_only
-                && node.is_some_and(|node| matches!(own, Some([own]) if own == node))
-                && account_of(&requester.name).is_some()
+            let pod_node = requester.extra.get("authentication.kubernetes.io/node-name").map(Vec::as_slice);
+            name_only
+                && node.is_some_and(|node| matches!(pod_node, Some([pod_node]) if pod_node == node))
+                && service_account(&requester.name).is_some()
         }
-        "arbitrary-node" => named_only && node.is_some(),
-        "serviceaccount" => named_only && account.is_some(),
+        "arbitrary-node" => name_only && node.is_some(),
+        "serviceaccount" => name_only && account.is_some(),
         _ => node.is_none() && account.is_none(),
     }
 }
 
-fn narrowly(mode: &str, wanted: &UserInfo, asked: &Attributes, require: Require<'_>) -> Result<UserInfo, Box<Status>> {
-    let mut asked = asked.clone();
+fn impersonate_constrained(
+    mode: &str,
+    target: &UserInfo,
+    attributes: &Attributes,
+    require: Require<'_>,
+) -> Result<UserInfo, Box<Status>> {
+    let mut attributes = attributes.clone();
     if mode == "associated-node" {
-        // On which node it is was looked at; authorizers see one requester for all nodes.
-        let keys = std::mem::take(&mut asked.user.extra).into_keys().collect();
-        asked.user.extra.insert("authentication.kubernetes.io/associated-node-keys".into(), keys);
+        // The node name is already checked, so authorizers see the same requester on every node.
+        let keys = std::mem::take(&mut attributes.user.extra).into_keys().collect();
+        attributes.user.extra.insert("authentication.kubernetes.io/associated-node-keys".into(), keys);
     }
-    asked.verb = format!("impersonate-on:{mode}:{}", asked.verb);
-    require(&asked)?;
-    As { verb: &format!("impersonate:{mode}"), narrow: true, requester: &asked.user, require }.act(wanted)
+    attributes.verb = format!("impersonate-on:{mode}:{}", attributes.verb);
+    require(&attributes)?;
+    Impersonator { verb: &format!("impersonate:{mode}"), constrained: true, requester: &attributes.user, require }
+        .authorize(target)
 }
 
-/// One way to act as another.
-struct As<'a> {
+/// Authorizes impersonation in one mode.
+struct Impersonator<'a> {
     verb: &'a str,
-    narrow: bool,
+    constrained: bool,
     requester: &'a UserInfo,
     require: Require<'a>,
 }
 
-impl As<'_> {
-    fn act(&self, wanted: &UserInfo) -> Result<UserInfo, Box<Status>> {
-        let mut user = wanted.clone();
-        let group = if self.narrow { AUTHENTICATION } else { "" };
-        let mut named = self.asks(group, "users", &wanted.name);
-        if let Some(node) = node_of(&wanted.name).filter(|_| self.narrow) {
-            named.resource = "nodes".into();
-            named.name = if self.verb == "impersonate:associated-node" { "*".into() } else { node.into() };
+impl Impersonator<'_> {
+    fn authorize(&self, target: &UserInfo) -> Result<UserInfo, Box<Status>> {
+        let mut user = target.clone();
+        let group = if self.constrained { AUTHENTICATION } else { "" };
+        let mut user_attributes = self.attributes(group, "users", &target.name);
+        if let Some(node) = node_name(&target.name).filter(|_| self.constrained) {
+            user_attributes.resource = "nodes".into();
+            user_attributes.name = if self.verb == "impersonate:associated-node" { "*".into() } else { node.into() };
             user.groups = vec!["system:nodes".into()];
-        } else if let Some((namespace, account)) = account_of(&wanted.name) {
-            (named.resource, named.namespace, named.name) =
+        } else if let Some((namespace, account)) = service_account(&target.name) {
+            (user_attributes.resource, user_attributes.namespace, user_attributes.name) =
                 ("serviceaccounts".into(), namespace.into(), account.into());
-            if wanted.groups.is_empty() {
+            if target.groups.is_empty() {
                 user.groups = vec!["system:serviceaccounts".into(), format!("system:serviceaccounts:{namespace}")];
             }
         }
-        (self.require)(&named)?;
-        if !wanted.uid.is_empty() {
-            (self.require)(&self.asks(AUTHENTICATION, "uids", &wanted.uid))?;
+        (self.require)(&user_attributes)?;
+        if !target.uid.is_empty() {
+            (self.require)(&self.attributes(AUTHENTICATION, "uids", &target.uid))?;
         }
-        self.groups(group, &wanted.groups)?;
-        self.extra(wanted)?;
+        self.groups(group, &target.groups)?;
+        self.extra(target)?;
         let implied = if user.name == "system:anonymous" { "system:unauthenticated" } else { "system:authenticated" };
         if !user.groups.iter().any(|group| group == implied || group == "system:unauthenticated") {
             user.groups.push(implied.into());
@@ -158,7 +165,7 @@ impl As<'_> {
         Ok(user)
     }
 
-    fn asks(&self, group: &str, resource: &str, name: &str) -> Attributes {
+    fn attributes(&self, group: &str, resource: &str, name: &str) -> Attributes {
         Attributes {
             user: self.requester.clone(),
             verb: self.verb.into(),
@@ -172,55 +179,57 @@ impl As<'_> {
     }
 
     fn groups(&self, api_group: &str, groups: &[String]) -> Result<(), Box<Status>> {
-        let ask = |name: &str| self.asks(api_group, "groups", name);
-        if self.narrow {
+        let attributes = |name: &str| self.attributes(api_group, "groups", name);
+        if self.constrained {
             if groups.iter().any(String::is_empty) {
-                return Err(refusal(&ask(""), "impersonating the empty string group is not allowed").into());
+                return Err(
+                    forbidden_status(&attributes(""), "impersonating the empty string group is not allowed").into()
+                );
             }
             if groups.iter().any(|group| group == "system:masters") {
-                let why = "impersonating the system:masters group is not allowed";
-                return Err(refusal(&ask("system:masters"), why).into());
+                let msg = "impersonating the system:masters group is not allowed";
+                return Err(forbidden_status(&attributes("system:masters"), msg).into());
             }
-            if groups.len() >= MANY && (self.require)(&ask("*")).is_ok() {
+            if groups.len() >= WILDCARD_THRESHOLD && (self.require)(&attributes("*")).is_ok() {
                 return Ok(());
             }
         }
-        groups.iter().try_for_each(|group| (self.require)(&ask(group)))
+        groups.iter().try_for_each(|group| (self.require)(&attributes(group)))
     }
 
-    fn extra(&self, wanted: &UserInfo) -> Result<(), Box<Status>> {
-        let ask = |key: &str, value: &str| Attributes {
+    fn extra(&self, target: &UserInfo) -> Result<(), Box<Status>> {
+        let attributes = |key: &str, value: &str| Attributes {
             subresource: key.into(),
-            ..self.asks(AUTHENTICATION, "userextras", value)
+            ..self.attributes(AUTHENTICATION, "userextras", value)
         };
-        if self.narrow {
-            if let Some(why) = wanted.extra.iter().find_map(|(key, values)| unfit(key, values)) {
-                return Err(refusal(&ask("", ""), &why).into());
+        if self.constrained {
+            if let Some(msg) = target.extra.iter().find_map(|(key, values)| validate_extra(key, values)) {
+                return Err(forbidden_status(&attributes("", ""), &msg).into());
             }
-            let count: usize = wanted.extra.values().map(Vec::len).sum();
-            if count >= MANY && (self.require)(&ask("*", "*")).is_ok() {
+            let count: usize = target.extra.values().map(Vec::len).sum();
+            if count >= WILDCARD_THRESHOLD && (self.require)(&attributes("*", "*")).is_ok() {
                 return Ok(());
             }
         }
-        for (key, values) in &wanted.extra {
-            values.iter().try_for_each(|value| (self.require)(&ask(key, value)))?;
+        for (key, values) in &target.extra {
+            values.iter().try_for_each(|value| (self.require)(&attributes(key, value)))?;
         }
         Ok(())
     }
 }
 
-/// What keeps an extra from being given in a narrow way.
-fn unfit(key: &str, values: &[String]) -> Option<String> {
+/// Returns why an extra is invalid in constrained impersonation, if it is.
+fn validate_extra(key: &str, values: &[String]) -> Option<String> {
     if key.is_empty() {
         return Some("impersonating the empty string key in extra is not allowed".into());
     }
-    if let Some(why) = names::is_domain_prefixed_path(key).first() {
+    if let Some(msg) = names::is_domain_prefixed_path(key).first() {
         return Some(format!(
-            "impersonating an invalid key in extra is not allowed: extra.key: Invalid value: {key:?}: {why}"
+            "impersonating an invalid key in extra is not allowed: extra.key: Invalid value: {key:?}: {msg}"
         ));
     }
-    let why = "impersonating the empty string value in extra is not allowed";
-    values.iter().any(String::is_empty).then(|| why.to_owned())
+    let msg = "impersonating the empty string value in extra is not allowed";
+    values.iter().any(String::is_empty).then(|| msg.to_owned())
 }
 
 #[cfg(test)]
@@ -231,47 +240,47 @@ mod tests {
         pairs.iter().map(|(name, value)| (name.parse::<http::HeaderName>().unwrap(), value.parse().unwrap())).collect()
     }
 
-    /// Acts with the rights to some verbs on some resources.
-    fn act(pairs: &[(&'static str, &str)], rights: &[(&str, &str)]) -> Result<UserInfo, Box<Status>> {
-        let asked = |user: &UserInfo| Attributes {
+    /// Impersonates as a user who is allowed exactly the given (verb, resource) pairs.
+    fn try_impersonate(pairs: &[(&'static str, &str)], permissions: &[(&str, &str)]) -> Result<UserInfo, Box<Status>> {
+        let attributes_for = |user: &UserInfo| Attributes {
             user: user.clone(),
             verb: "list".into(),
             resource: "pods".into(),
             resource_request: true,
             ..Attributes::default()
         };
-        let require = |asked: &Attributes| {
-            let may = rights.contains(&(asked.verb.as_str(), asked.resource.as_str()));
-            if may { Ok(()) } else { Err(refusal(asked, "").into()) }
+        let require = |attributes: &Attributes| {
+            let allowed = permissions.contains(&(attributes.verb.as_str(), attributes.resource.as_str()));
+            if allowed { Ok(()) } else { Err(forbidden_status(attributes, "").into()) }
         };
         let alice = UserInfo { name: "alice".into(), ..UserInfo::default() };
-        impersonate(&headers(pairs), alice, &asked, &require)
+        impersonate(&headers(pairs), alice, &attributes_for, &require)
     }
 
     #[test]
-    fn nobody_is_impersonated_without_a_name() {
-        assert_eq!(act(&[], &[]).unwrap().name, "alice");
-        let failure = act(&[("impersonate-group", "devs")], &[]).unwrap_err();
-        let wanted = "requested &user.DefaultInfo{Name:\"\", UID:\"\", Groups:[]string{\"devs\"}, \
+    fn impersonation_requires_user_name() {
+        assert_eq!(try_impersonate(&[], &[]).unwrap().name, "alice");
+        let failure = try_impersonate(&[("impersonate-group", "devs")], &[]).unwrap_err();
+        let expected = "requested &user.DefaultInfo{Name:\"\", UID:\"\", Groups:[]string{\"devs\"}, \
                       Extra:map[string][]string(nil)} without impersonating a user name";
-        assert_eq!((fail::code_of(&failure), failure.message.as_str()), (400, wanted));
+        assert_eq!((fail::code_of(&failure), failure.message.as_str()), (400, expected));
     }
 
     #[test]
-    fn the_first_way_that_is_allowed_counts() {
+    fn first_authorized_mode_wins() {
         let bob = [("impersonate-user", "bob")];
-        let narrow = [("impersonate-on:user-info:list", "pods"), ("impersonate:user-info", "users")];
-        assert_eq!(act(&bob, &narrow).unwrap().groups, ["system:authenticated"]);
-        assert_eq!(act(&bob, &[("impersonate", "users")]).unwrap().name, "bob");
-        let failure = act(&bob, &narrow[1..]).unwrap_err();
+        let constrained = [("impersonate-on:user-info:list", "pods"), ("impersonate:user-info", "users")];
+        assert_eq!(try_impersonate(&bob, &constrained).unwrap().groups, ["system:authenticated"]);
+        assert_eq!(try_impersonate(&bob, &[("impersonate", "users")]).unwrap().name, "bob");
+        let failure = try_impersonate(&bob, &constrained[1..]).unwrap_err();
         assert!(failure.message.contains("cannot impersonate-on:user-info:list resource \"pods\""), "{failure:?}");
     }
 
     #[test]
-    fn a_node_acts_with_the_groups_of_nodes_where_that_is_all_that_is_allowed() {
+    fn constrained_node_impersonation_adds_nodes_group() {
         let node = [("impersonate-user", "system:node:n")];
-        let narrow = [("impersonate-on:arbitrary-node:list", "pods"), ("impersonate:arbitrary-node", "nodes")];
-        assert_eq!(act(&node, &narrow).unwrap().groups, ["system:nodes", "system:authenticated"]);
-        assert_eq!(act(&node, &[("impersonate", "users")]).unwrap().groups, ["system:authenticated"]);
+        let constrained = [("impersonate-on:arbitrary-node:list", "pods"), ("impersonate:arbitrary-node", "nodes")];
+        assert_eq!(try_impersonate(&node, &constrained).unwrap().groups, ["system:nodes", "system:authenticated"]);
+        assert_eq!(try_impersonate(&node, &[("impersonate", "users")]).unwrap().groups, ["system:authenticated"]);
     }
 }

@@ -1,37 +1,36 @@
-//! The limit on requests that are worked on at once: 400 that read, 200 that write.
+//! Max-in-flight limits: 400 read-only and 200 mutating requests at a time.
 //!
-//! Requests that last as long as they want (watches, streams) are not counted, and members of `system:masters` are never
-//! turned away.
+//! Long-running requests (watches, streams) are not counted, and members of `system:masters` are never rejected.
 
 use std::sync::Arc;
 
 use auth::UserInfo;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Reading requests at once.
+/// Default limit on concurrent read-only requests.
 pub const READS_MAX: usize = 400;
-/// Writing requests at once.
+/// Default limit on concurrent mutating requests.
 pub const WRITES_MAX: usize = 200;
 
-/// The permits of both kinds.
+/// Separate concurrency limits for read-only and mutating requests.
 #[derive(Debug, Clone)]
 pub struct InFlight {
     reads: Arc<Semaphore>,
     writes: Arc<Semaphore>,
 }
 
-/// Held while a request is worked on.
+/// Occupies an in-flight slot until dropped.
 #[derive(Debug)]
 pub struct Permit(#[allow(dead_code, reason = "held for its drop")] Option<OwnedSemaphorePermit>);
 
 impl InFlight {
-    /// Limits of `reads` and `writes` at once.
+    /// Creates a limiter with the given numbers of slots.
     pub fn new(reads: usize, writes: usize) -> Self {
         Self { reads: Arc::new(Semaphore::new(reads)), writes: Arc::new(Semaphore::new(writes)) }
     }
 
-    /// A permit for a request; `None` when there are too many.
-    pub fn enter(&self, read: bool, user: &UserInfo) -> Option<Permit> {
+    /// Acquires a slot without waiting; `None` if the limit is reached.
+    pub fn try_acquire(&self, read: bool, user: &UserInfo) -> Option<Permit> {
         let kind = if read { &self.reads } else { &self.writes };
         match kind.clone().try_acquire_owned() {
             Ok(permit) => Some(Permit(Some(permit))),
@@ -40,7 +39,7 @@ impl InFlight {
         }
     }
 
-    /// How many requests of each kind are being worked on.
+    /// Returns the numbers of read-only and mutating requests in flight, assuming the default limits.
     pub fn current(&self) -> (usize, usize) {
         (
             READS_MAX.saturating_sub(self.reads.available_permits()),
@@ -60,15 +59,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_one_too_many_is_turned_away_unless_it_is_an_administrator() {
+    fn limit_rejects_all_but_system_masters() {
         let limits = InFlight::new(1, 1);
         let user = UserInfo::default();
-        let held = limits.enter(true, &user).unwrap();
-        assert!(limits.enter(true, &user).is_none());
-        assert!(limits.enter(false, &user).is_some(), "writes are counted apart");
+        let permit = limits.try_acquire(true, &user).unwrap();
+        assert!(limits.try_acquire(true, &user).is_none());
+        assert!(limits.try_acquire(false, &user).is_some(), "writes have a separate limit");
         let admin = UserInfo { groups: vec!["system:masters".into()], ..UserInfo::default() };
-        assert!(limits.enter(true, &admin).is_some());
-        drop(held);
-        assert!(limits.enter(true, &user).is_some());
+        assert!(limits.try_acquire(true, &admin).is_some());
+        drop(permit);
+        assert!(limits.try_acquire(true, &user).is_some());
     }
 }

@@ -1,11 +1,11 @@
-//! The handler chain: what every request passes through, in Kubernetes' order, before an endpoint sees it.
+//! The handler chain: the filters that every request passes, in kube-apiserver's order, before it reaches an endpoint.
 //!
 //! ```text
 //! panic guard ► request info ► timeout ► authentication ► impersonation ► in-flight limit ► authorization ► endpoint
 //! ```
 //!
-//! A request that a component of this process makes enters with its identity as an extension of the request and skips
-//! nothing but authentication: limits, authorization and metrics see it like any other.
+//! In-process clients pass their identity as a request extension. They skip only authentication: limits, authorization
+//! and metrics apply as usual.
 
 pub mod authorize;
 pub mod impersonate;
@@ -19,6 +19,7 @@ use auth::{Attributes, AuthError, UserInfo};
 use axum::body::Body;
 use futures::FutureExt;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, header};
+use tracing::{Instrument, Span, field};
 
 pub use self::request_info::RequestInfo;
 use crate::{
@@ -27,30 +28,32 @@ use crate::{
     fail, pretty, respond,
 };
 
-/// How long a request that is no stream may take.
+/// Timeout for requests that are not long-running.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Which request an answer belongs to, for whoever looks for it in several logs.
+/// Header that correlates a request and its response across logs.
 const AUDIT_ID: HeaderName = HeaderName::from_static("audit-id");
 
-/// The certificate with which the client of a connection identified itself, in DER.
+/// Request extension holding the connection's client certificate, in DER.
 #[derive(Debug, Clone)]
 pub struct PeerCertificate(pub Arc<[u8]>);
 
-/// Answers a request.
+/// Handles one API request.
 pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
-    let info = RequestInfo::of(request.method(), request.uri());
-    let for_people = pretty::is_wanted(&request);
+    let info = RequestInfo::parse(request.method(), request.uri());
+    let pretty_print = pretty::is_requested(&request);
     let warnings = Warnings::default();
     let id = request_id(&core, request.headers());
     let started = core.clock.now();
-    let observed = core.metrics.begin(&info);
-    let answer = AssertUnwindSafe(guarded(core.clone(), info, request, warnings.clone())).catch_unwind().await;
-    let mut response = answer.unwrap_or_else(|_| {
+    let observation = core.metrics.begin(&info);
+    let span = request_span(&info);
+    let handler = with_timeout(core.clone(), info, request, warnings.clone(), span.clone()).instrument(span);
+    let result = AssertUnwindSafe(handler).catch_unwind().await;
+    let mut response = result.unwrap_or_else(|_| {
         let text = "This request caused apiserver to panic. Look in the logs for details.\n";
         respond::text(StatusCode::INTERNAL_SERVER_ERROR, text)
     });
-    if for_people {
+    if pretty_print {
         response = pretty::print(response).await;
     }
     for warning in warnings.take() {
@@ -60,57 +63,85 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     }
     response.headers_mut().insert(AUDIT_ID, id);
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
-    core.metrics.end(observed, response.status(), core.clock.now().duration_since(started));
+    core.metrics.end(observation, response.status(), core.clock.now().duration_since(started));
     response
 }
 
-/// What the client calls its request, or a new name for it.
+/// Creates the span of a request. `user` is recorded after authentication and impersonation.
+///
+/// The URI is left out because query strings and proxied paths can contain secrets.
+fn request_span(info: &RequestInfo) -> Span {
+    // Recorded as `&str` rather than with `%`, so that control characters from the path are escaped in the log.
+    fn non_empty(value: &str) -> Option<&str> {
+        (!value.is_empty()).then_some(value)
+    }
+
+    tracing::info_span!(
+        "request",
+        verb = non_empty(&info.verb),
+        resource = non_empty(&info.resource),
+        subresource = non_empty(&info.subresource),
+        namespace = non_empty(&info.namespace),
+        name = non_empty(&info.name),
+        user = field::Empty,
+    )
+}
+
+/// Returns the client's `Audit-ID`, or generates one.
 fn request_id(core: &Core, headers: &HeaderMap) -> HeaderValue {
-    let new = || HeaderValue::from_str(&core.entropy.uuid()).expect("a UUID is of letters, digits and hyphens");
+    let new = || HeaderValue::from_str(&core.entropy.uuid()).expect("a UUID is a valid header value");
     headers.get(AUDIT_ID).filter(|id| !id.is_empty()).cloned().unwrap_or_else(new)
 }
 
-async fn guarded(core: Arc<Core>, info: RequestInfo, request: Request<Body>, warnings: Warnings) -> Response<Body> {
+async fn with_timeout(
+    core: Arc<Core>,
+    info: RequestInfo,
+    request: Request<Body>,
+    warnings: Warnings,
+    span: Span,
+) -> Response<Body> {
     if info.is_long_running(request.uri()) {
-        return answered(authenticated(core, info, request, warnings).await);
+        return into_response(filter_and_route(core, info, request, warnings, span).await);
     }
-    match tokio::time::timeout(TIMEOUT, authenticated(core, info, request, warnings)).await {
-        Ok(answer) => answered(answer),
+    match tokio::time::timeout(TIMEOUT, filter_and_route(core, info, request, warnings, span)).await {
+        Ok(result) => into_response(result),
         Err(_) => respond::status(&fail::timeout(
             "request did not complete within the allotted timeout of 60s; the work it began may still complete",
         )),
     }
 }
 
-fn answered(answer: Result<Response<Body>, Box<Status>>) -> Response<Body> {
-    answer.unwrap_or_else(|status| respond::status(&status))
+fn into_response(result: Result<Response<Body>, Box<Status>>) -> Response<Body> {
+    result.unwrap_or_else(|status| respond::status(&status))
 }
 
-async fn authenticated(
+async fn filter_and_route(
     core: Arc<Core>,
     info: RequestInfo,
     mut request: Request<Body>,
     warnings: Warnings,
+    span: Span,
 ) -> Result<Response<Body>, Box<Status>> {
     let user = match request.extensions_mut().remove::<UserInfo>() {
         Some(user) => user,
         None => match authenticate(&core, &request) {
             Ok(user) => user,
             Err(_) => {
-                core.cacher.fresh().await?;
+                core.cacher.sync().await?;
                 authenticate(&core, &request).map_err(unauthorized)?
             }
         },
     };
-    // What proves the identity is of no use behind this point, and must not leak into what is proxied.
-    forget_token(request.headers_mut());
-    let may = |asked: &Attributes| authorize::require(&core, asked);
-    let user = impersonate::impersonate(request.headers(), user, &|user| attributes(&info, user), &may)?;
+    // Credentials are not needed past this point and must not leak into proxied requests.
+    strip_token(request.headers_mut());
+    let require = |requested: &Attributes| authorize::require(&core, requested);
+    let user = impersonate::impersonate(request.headers(), user, &|user| attributes(&info, user), &require)?;
+    span.record("user", user.name.as_str());
     let read = info.is_read();
     let permit = if info.is_long_running(request.uri()) {
         None
     } else {
-        let Some(permit) = core.inflight.enter(read, &user) else {
+        let Some(permit) = core.inflight.try_acquire(read, &user) else {
             let mut response =
                 respond::text(StatusCode::TOO_MANY_REQUESTS, "Too many requests, please try again later.\n");
             response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
@@ -119,26 +150,28 @@ async fn authenticated(
         Some(permit)
     };
     if info.is_resource {
-        // What this server has in memory may be as wrong as its copy of the store.
+        // If the local replica of the store is not serving, the watch cache may be just as wrong.
         core.store.serves().map_err(|error| fail::store(&error))?;
     }
-    let asked = attributes(&info, &user);
-    if authorize::require(&core, &asked).is_err() {
-        // What was acknowledged before the request came counts, also where the cache has not seen it yet.
-        core.cacher.fresh().await?;
-        authorize::require(&core, &asked)?;
+    let requested = attributes(&info, &user);
+    if authorize::require(&core, &requested).is_err() {
+        // The permission may have been granted by an acknowledged write that the cache has not applied yet.
+        core.cacher.sync().await?;
+        authorize::require(&core, &requested)?;
     }
     let context = Context { info, user, uri: request.uri().clone(), headers: request.headers().clone(), warnings };
-    let answer = endpoints::route(&core, context, request).await;
+    let result = endpoints::route(&core, context, request).await;
     drop(permit);
-    answer
+    result
 }
 
-/// The answer tells nothing; the log says why, and of a machine that cannot join to whoever reads it.
+/// Logs the cause and returns a bare 401. Join failures are warnings, so that operators can see why a node cannot join.
 fn unauthorized(error: AuthError) -> Box<Status> {
     match error {
-        AuthError::Join { .. } | AuthError::NotAToken(_) => tracing::warn!(%error, "a machine cannot join"),
-        _ => tracing::debug!(%error, "a request could not be authenticated"),
+        AuthError::Join { .. } | AuthError::NotAToken(_) => {
+            tracing::warn!(%error, "failed to authenticate joining node")
+        }
+        _ => tracing::debug!(%error, "failed to authenticate request"),
     }
     fail::unauthorized().into()
 }
@@ -154,10 +187,10 @@ fn authenticate(core: &Core, request: &Request<Body>) -> Result<UserInfo, AuthEr
     }))
 }
 
-/// How browsers, which cannot set its header, offer a token: as a protocol.
+/// Prefix of the WebSocket subprotocol that carries a bearer token, for browsers, which cannot set `Authorization`.
 const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 
-fn forget_token(headers: &mut HeaderMap) {
+fn strip_token(headers: &mut HeaderMap) {
     headers.remove(header::AUTHORIZATION);
     let lines: Vec<_> =
         headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|line| line.to_str().ok()).collect();
@@ -168,13 +201,13 @@ fn forget_token(headers: &mut HeaderMap) {
     let others =
         others.into_iter().filter(|protocol| !protocol.starts_with(TOKEN_PROTOCOL)).collect::<Vec<_>>().join(", ");
     headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
-    // They were a part of a header.
+    // Valid as a header value, since it was taken from one.
     if let Some(others) = HeaderValue::from_str(&others).ok().filter(|others| !others.is_empty()) {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
     }
 }
 
-/// The bearer token, from its header or, as browsers must, from the offered WebSocket protocols.
+/// Extracts the bearer token from the `Authorization` header or the offered WebSocket subprotocols.
 fn bearer(headers: &HeaderMap) -> Option<String> {
     if let Some(value) = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()) {
         let (scheme, token) = value.trim().split_once(' ')?;
@@ -186,7 +219,7 @@ fn bearer(headers: &HeaderMap) -> Option<String> {
     String::from_utf8(decoded).ok()
 }
 
-/// What a request is to the authorizers.
+/// Builds the authorization attributes of a request.
 pub fn attributes(info: &RequestInfo, user: &UserInfo) -> Attributes {
     Attributes {
         user: user.clone(),
@@ -202,7 +235,7 @@ pub fn attributes(info: &RequestInfo, user: &UserInfo) -> Attributes {
     }
 }
 
-/// A text as the quoted string of a `Warning` header.
+/// Formats `text` as the quoted-string of a `Warning` header.
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -225,12 +258,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_is_a_quoted_string() {
+    fn warning_is_escaped_as_quoted_string() {
         assert_eq!(quoted("unknown field \"spec.x\"\n"), "\"unknown field \\\"spec.x\\\" \"");
     }
 
     #[test]
-    fn a_token_is_read_from_its_header_or_the_websocket_protocol() {
+    fn bearer_token_comes_from_header_or_websocket_protocol() {
         let mut headers = HeaderMap::new();
         headers.insert(header::AUTHORIZATION, HeaderValue::from_static("bearer abc"));
         assert_eq!(bearer(&headers).as_deref(), Some("abc"));
@@ -240,7 +273,7 @@ mod tests {
         let offered = HeaderValue::from_static("v5.channel.k8s.io, base64url.bearer.authorization.k8s.io.YWJj");
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, offered);
         assert_eq!(bearer(&headers).as_deref(), Some("abc"));
-        forget_token(&mut headers);
+        strip_token(&mut headers);
         assert_eq!(headers[header::SEC_WEBSOCKET_PROTOCOL], "v5.channel.k8s.io");
     }
 }

@@ -1,35 +1,35 @@
-//! What a request is about, read from its method, path and query alone.
+//! Derives the verb, resource and name of a request from its method, path and query.
 
 use http::{Method, Uri};
 
 /// The parts of a request that authorization, limits and routing need.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RequestInfo {
-    /// Whether it is about a resource, as opposed to a path such as `/healthz`.
+    /// False for a non-resource URL such as `/healthz`.
     pub is_resource: bool,
-    /// The path as asked.
+    /// The raw request path.
     pub path: String,
-    /// The API verb; for other paths the method in lower case.
+    /// The API verb, or the lower-case HTTP method for a non-resource URL.
     pub verb: String,
-    /// API group.
+    /// API group; empty for the core group.
     pub group: String,
     /// API version.
     pub version: String,
-    /// Namespace; empty for none.
+    /// Empty for cluster-scoped and all-namespaces requests.
     pub namespace: String,
     /// Plural name of the resource.
     pub resource: String,
-    /// Subresource.
+    /// Empty for a request on the object itself.
     pub subresource: String,
-    /// Name of the object; empty for none.
+    /// Object name; empty for a collection, unless a field selector pins the name.
     pub name: String,
-    /// What follows the subresource (a proxied path).
+    /// Path segments after the subresource, as in a proxy request.
     pub rest: Vec<String>,
 }
 
 impl RequestInfo {
-    /// Reads a request.
-    pub fn of(method: &Method, uri: &Uri) -> Self {
+    /// Parses a request line. Paths that do not name a resource yield a non-resource request.
+    pub fn parse(method: &Method, uri: &Uri) -> Self {
         let path = uri.path();
         let mut info = Self { path: path.to_owned(), verb: method.as_str().to_ascii_lowercase(), ..Self::default() };
         let decoded: Vec<String> =
@@ -46,7 +46,7 @@ impl RequestInfo {
         info.is_resource = true;
         info.version.clone_from(&parts[0]);
         parts = &parts[1..];
-        info.verb = verb_of(method).to_owned();
+        info.verb = method_verb(method).to_owned();
         if parts[0] == "watch" && parts.len() > 1 {
             info.verb = "watch".into();
             parts = &parts[1..];
@@ -68,7 +68,7 @@ impl RequestInfo {
             info.verb = if info.verb == "delete" { "deletecollection".into() } else { "list".into() };
         }
         if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
-            let query = crate::query::Query::of(uri);
+            let query = crate::query::Query::from_uri(uri);
             if info.verb == "list" && query.flag("watch") {
                 info.verb = "watch".into();
             }
@@ -81,20 +81,20 @@ impl RequestInfo {
         info
     }
 
-    /// Whether the request may take as long as it wants.
+    /// Returns whether the request is exempt from the timeout and the in-flight limits.
     pub fn is_long_running(&self, uri: &Uri) -> bool {
         self.verb == "watch"
             || matches!(self.subresource.as_str(), "exec" | "attach" | "portforward" | "proxy")
-            || (self.subresource == "log" && crate::query::Query::of(uri).flag("follow"))
+            || (self.subresource == "log" && crate::query::Query::from_uri(uri).flag("follow"))
     }
 
-    /// Whether the request only reads.
+    /// Returns whether the verb is read-only.
     pub fn is_read(&self) -> bool {
         matches!(self.verb.as_str(), "get" | "list" | "watch" | "head" | "options")
     }
 }
 
-fn verb_of(method: &Method) -> &'static str {
+fn method_verb(method: &Method) -> &'static str {
     match *method {
         Method::POST => "create",
         Method::PUT => "update",
@@ -105,7 +105,8 @@ fn verb_of(method: &Method) -> &'static str {
     }
 }
 
-/// The name that a field selector of one requirement pins, so that rules by name apply to such lists and watches.
+/// Returns the name in a sole `metadata.name=` field selector, so that RBAC `resourceNames` apply to such lists and
+/// watches.
 fn single_name(selector: &str) -> Option<String> {
     let value = selector.strip_prefix("metadata.name=")?;
     let value = value.strip_prefix('=').unwrap_or(value);
@@ -117,11 +118,11 @@ mod tests {
     use super::*;
 
     fn info(method: Method, uri: &str) -> RequestInfo {
-        RequestInfo::of(&method, &uri.parse().unwrap())
+        RequestInfo::parse(&method, &uri.parse().unwrap())
     }
 
     #[test]
-    fn paths_of_resources_are_taken_apart() {
+    fn parses_resource_paths() {
         let pods = info(Method::GET, "/api/v1/namespaces/a/pods");
         assert_eq!((pods.verb.as_str(), pods.namespace.as_str(), pods.resource.as_str()), ("list", "a", "pods"));
         let log = info(Method::GET, "/api/v1/namespaces/a/pods/x/log?follow=true");
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn a_namespace_is_an_object_and_has_subresources() {
+    fn parses_namespace_and_its_subresources() {
         let namespace = info(Method::GET, "/api/v1/namespaces/a");
         assert_eq!(
             (namespace.resource.as_str(), namespace.name.as_str(), namespace.namespace.as_str()),
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn a_watch_is_asked_for_in_two_ways_and_a_pinned_name_counts() {
+    fn derives_collection_verbs_and_selector_name() {
         assert_eq!(info(Method::GET, "/api/v1/pods?watch=1").verb, "watch");
         let old = info(Method::GET, "/api/v1/watch/namespaces/a/pods");
         assert_eq!((old.verb.as_str(), old.namespace.as_str(), old.resource.as_str()), ("watch", "a", "pods"));
@@ -156,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn other_paths_keep_their_method() {
+    fn non_resource_paths_use_http_method_as_verb() {
         for path in ["/healthz", "/api", "/apis", "/apis/apps", "/apis/apps/v1", "/api/v1"] {
             let other = info(Method::GET, path);
             assert!(!other.is_resource, "{path}");

@@ -1,5 +1,5 @@
-//! HorizontalPodAutoscalers of `autoscaling/v1`, whose fields know of no other metric than how busy processors are. What else
-//! `autoscaling/v2` has travels in annotations, so that whoever changes an object in the older version loses nothing.
+//! Converts HorizontalPodAutoscalers between `autoscaling/v2` and `autoscaling/v1`, which only has a CPU utilization
+//! target. The other v2 fields round-trip through annotations, so an update through v1 loses nothing.
 
 use serde_json::{Map, Value, json};
 
@@ -10,8 +10,8 @@ const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 
-/// The fields of each source of metrics as the annotations name them, and where they lie in `autoscaling/v2`. A star stands for
-/// `target` in a spec and for `current` in a status.
+/// For each metric source type, the field names in the annotation and their JSON pointers in `autoscaling/v2`. `*`
+/// stands for `target` in a spec and `current` in a status.
 const SOURCES: [(&str, &[(&str, &str)]); 5] = [
     (
         "object",
@@ -48,73 +48,73 @@ const SOURCES: [(&str, &[(&str, &str)]); 5] = [
     ),
 ];
 
-/// How busy processors are, as a target or as it is.
+/// Returns the `target` or `current` average utilization of a CPU resource metric.
 fn cpu_utilization<'m>(metric: &'m Value, part: &str) -> Option<&'m Value> {
     let is_cpu = metric["type"] == "Resource" && metric["resource"]["name"] == "cpu";
     metric["resource"][part].get("averageUtilization").filter(|_| is_cpu)
 }
 
-/// A metric of `autoscaling/v2` as annotations carry it.
+/// Converts an `autoscaling/v2` metric to its annotation format.
 fn to_annotation(metric: &Value, part: &str) -> Value {
-    let mut older = json!({"type": metric["type"]});
+    let mut v1 = json!({"type": metric["type"]});
     for (kind, fields) in SOURCES.iter().filter(|(kind, _)| metric[*kind].is_object()) {
-        older[*kind] = json!({});
-        for (name, place) in *fields {
-            if let Some(value) = metric[*kind].pointer(&place.replace('*', part)) {
-                older[*kind][name.replace('*', part)] = value.clone();
+        v1[*kind] = json!({});
+        for (name, pointer) in *fields {
+            if let Some(value) = metric[*kind].pointer(&pointer.replace('*', part)) {
+                v1[*kind][name.replace('*', part)] = value.clone();
             }
         }
     }
-    older
+    v1
 }
 
-fn from_annotation(older: &Value, part: &str) -> Value {
-    let mut metric = json!({"type": older["type"]});
-    for (kind, fields) in SOURCES.iter().filter(|(kind, _)| older[*kind].is_object()) {
+fn from_annotation(v1: &Value, part: &str) -> Value {
+    let mut metric = json!({"type": v1["type"]});
+    for (kind, fields) in SOURCES.iter().filter(|(kind, _)| v1[*kind].is_object()) {
         metric[*kind] = json!({});
-        for (name, place) in *fields {
-            let Some(value) = older[*kind].get(name.replace('*', part)).filter(|value| !value.is_null()) else {
+        for (name, pointer) in *fields {
+            let Some(value) = v1[*kind].get(name.replace('*', part)).filter(|value| !value.is_null()) else {
                 continue;
             };
-            let place = place.replace('*', part);
-            *place.split('/').skip(1).fold(&mut metric[*kind], |place, name| &mut place[name]) = value.clone();
+            let pointer = pointer.replace('*', part);
+            *pointer.split('/').skip(1).fold(&mut metric[*kind], |parent, name| &mut parent[name]) = value.clone();
         }
-        let Some(amounts) = metric[*kind][part].as_object_mut() else { continue };
-        // Kubernetes writes zero for what is not there.
-        if amounts.len() > 1 && amounts.get("value").is_some_and(|value| value == "0") {
-            amounts.remove("value");
+        let Some(values) = metric[*kind][part].as_object_mut() else { continue };
+        // Kubernetes writes zero for an unset value.
+        if values.len() > 1 && values.get("value").is_some_and(|value| value == "0") {
+            values.remove("value");
         }
         if part == "target" {
-            let has = |name: &str| amounts.contains_key(name);
+            let has = |name: &str| values.contains_key(name);
             let target = match (has("averageUtilization"), has("averageValue")) {
                 (true, _) => "Utilization",
                 (_, true) => "AverageValue",
                 _ => "Value",
             };
-            amounts.insert("type".into(), target.into());
+            values.insert("type".into(), target.into());
         }
     }
     metric
 }
 
-/// The same with the first letter of every field's name changed: a behavior is annotated with Go's own names.
-fn renamed(value: &Value, first: fn(&char) -> char) -> Value {
+/// Recursively maps the first letter of every key. The behavior annotation uses Go field names, which are capitalized.
+fn map_key_case(value: &Value, first: fn(&char) -> char) -> Value {
     match value {
         Value::Object(fields) => {
             let rename = |name: &str| {
                 let mut letters = name.chars();
                 letters.next().iter().map(first).chain(letters).collect::<String>()
             };
-            fields.iter().map(|(name, value)| (rename(name), renamed(value, first))).collect()
+            fields.iter().map(|(name, value)| (rename(name), map_key_case(value, first))).collect()
         }
-        Value::Array(items) => items.iter().map(|item| renamed(item, first)).collect(),
+        Value::Array(items) => items.iter().map(|item| map_key_case(item, first)).collect(),
         other => other.clone(),
     }
 }
 
-/// Makes an object of `autoscaling/v2` one of `autoscaling/v1`.
+/// Converts an `autoscaling/v2` object to `autoscaling/v1` in place.
 pub fn to_v1(object: &mut Value) {
-    let mut take = |side: &str, name: &str| object.get_mut(side)?.as_object_mut()?.remove(name);
+    let mut take = |section: &str, name: &str| object.get_mut(section)?.as_object_mut()?.remove(name);
     let list = |value: Option<Value>| match value {
         Some(Value::Array(items)) => items,
         _ => Vec::new(),
@@ -130,16 +130,16 @@ pub fn to_v1(object: &mut Value) {
     let others = metrics.iter().filter(|metric| cpu_utilization(metric, "target").is_none());
     let others: Vec<Value> = others.map(|metric| to_annotation(metric, "target")).collect();
     let current: Vec<Value> = current.iter().map(|metric| to_annotation(metric, "current")).collect();
-    let behavior = behavior.map(|behavior| renamed(&behavior, char::to_ascii_uppercase));
-    let some = |items: Vec<Value>| (!items.is_empty()).then_some(Value::Array(items));
+    let behavior = behavior.map(|behavior| map_key_case(&behavior, char::to_ascii_uppercase));
+    let non_empty = |items: Vec<Value>| (!items.is_empty()).then_some(Value::Array(items));
     annotate(object, |annotations| {
         for (name, value) in [
-            (METRICS, some(others)),
-            (CURRENT_METRICS, some(current)),
+            (METRICS, non_empty(others)),
+            (CURRENT_METRICS, non_empty(current)),
             (BEHAVIOR, behavior),
-            (CONDITIONS, some(conditions)),
+            (CONDITIONS, non_empty(conditions)),
         ] {
-            // Whatever a client wrote there itself is nothing that was converted.
+            // Discard client-supplied values, which did not come from a conversion.
             annotations.remove(name);
             if let Some(value) = value {
                 annotations.insert(name.to_owned(), value.to_string().into());
@@ -148,22 +148,22 @@ pub fn to_v1(object: &mut Value) {
     });
 }
 
-/// Makes an object of `autoscaling/v1` one of `autoscaling/v2`. Annotations that say nothing sensible are left out.
+/// Converts an `autoscaling/v1` object to `autoscaling/v2` in place. Malformed annotations are dropped.
 pub fn from_v1(object: &mut Value) {
-    let mut kept = Map::new();
+    let mut annotated = Map::new();
     annotate(object, |annotations| {
         for name in [METRICS, CURRENT_METRICS, BEHAVIOR, CONDITIONS] {
             let text = annotations.remove(name);
             if let Some(value) = text.as_ref().and_then(Value::as_str).and_then(|text| serde_json::from_str(text).ok())
             {
-                kept.insert(name.to_owned(), value);
+                annotated.insert(name.to_owned(), value);
             }
         }
     });
     let utilization =
-        |part: &str, amounts: Value| json!({"type": "Resource", "resource": {"name": "cpu", part: amounts}});
+        |part: &str, values: Value| json!({"type": "Resource", "resource": {"name": "cpu", part: values}});
     let list = |name: &str, part: &str| -> Option<Vec<Value>> {
-        Some(kept.get(name)?.as_array()?.iter().map(|metric| from_annotation(metric, part)).collect())
+        Some(annotated.get(name)?.as_array()?.iter().map(|metric| from_annotation(metric, part)).collect())
     };
     if let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) {
         let mut metrics = list(METRICS, "target").unwrap_or_default();
@@ -171,8 +171,8 @@ pub fn from_v1(object: &mut Value) {
             metrics.push(utilization("target", json!({"type": "Utilization", "averageUtilization": target})));
         }
         spec.insert("metrics".into(), metrics.into());
-        if let Some(behavior) = kept.get(BEHAVIOR).filter(|behavior| behavior.is_object()) {
-            spec.insert("behavior".into(), renamed(behavior, char::to_ascii_lowercase));
+        if let Some(behavior) = annotated.get(BEHAVIOR).filter(|behavior| behavior.is_object()) {
+            spec.insert("behavior".into(), map_key_case(behavior, char::to_ascii_lowercase));
         }
     }
     if let Some(status) = object.get_mut("status").and_then(Value::as_object_mut) {
@@ -181,13 +181,13 @@ pub fn from_v1(object: &mut Value) {
         if let Some(metrics) = list(CURRENT_METRICS, "current").or(current) {
             status.insert("currentMetrics".into(), metrics.into());
         }
-        if let Some(conditions) = kept.get(CONDITIONS).filter(|conditions| conditions.is_array()) {
+        if let Some(conditions) = annotated.get(CONDITIONS).filter(|conditions| conditions.is_array()) {
             status.insert("conditions".into(), conditions.clone());
         }
     }
 }
 
-/// Changes the annotations of an object, which has none at all rather than an empty map of them.
+/// Edits the annotations, removing the map if it ends up empty.
 fn annotate(object: &mut Value, change: impl FnOnce(&mut Map<String, Value>)) {
     let metadata = meta::metadata(object);
     let mut annotations = match metadata.remove("annotations") {
@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_is_lost_on_the_way_through_the_older_version() {
+    fn round_trip_through_v1_is_lossless() {
         let selector = json!({"matchLabels": {"a": "b"}});
         let utilization = |part: Value| json!({"type": "Resource", "resource": {"name": "cpu", "target": part}});
         let object = json!({
@@ -227,24 +227,24 @@ mod tests {
                 "currentMetrics": [{"type": "Resource", "resource": {"name": "cpu", "current": {"averageUtilization": 0, "averageValue": "0"}}}],
                 "conditions": [{"type": "AbleToScale", "status": "True"}]},
         });
-        let mut older = object.clone();
-        to_v1(&mut older);
-        assert_eq!(older["spec"], json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": 70}));
-        assert_eq!(older["status"], json!({"currentReplicas": 1, "currentCPUUtilizationPercentage": 0}));
+        let mut v1 = object.clone();
+        to_v1(&mut v1);
+        assert_eq!(v1["spec"], json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": 70}));
+        assert_eq!(v1["status"], json!({"currentReplicas": 1, "currentCPUUtilizationPercentage": 0}));
         let annotation = |name: &str| -> Value {
-            serde_json::from_str(older["metadata"]["annotations"][name].as_str().unwrap()).unwrap()
+            serde_json::from_str(v1["metadata"]["annotations"][name].as_str().unwrap()).unwrap()
         };
         assert_eq!(
             annotation(METRICS)[0],
             json!({"type": "Pods", "pods": {"metricName": "m", "targetAverageValue": "5"}})
         );
         assert_eq!(annotation(BEHAVIOR)["ScaleDown"]["Policies"][0]["PeriodSeconds"], 60);
-        from_v1(&mut older);
-        assert_eq!(older, object);
+        from_v1(&mut v1);
+        assert_eq!(v1, object);
     }
 
     #[test]
-    fn what_kubernetes_annotates_is_understood() {
+    fn parses_upstream_annotations() {
         let annotated = json!([{"type": "Object", "object": {"target": {"kind": "Service", "name": "s"}, "metricName": "m",
             "targetValue": "0", "averageValue": "5"}}]);
         let behavior = json!({"ScaleUp": null, "ScaleDown": {"StabilizationWindowSeconds": 5}});

@@ -1,5 +1,5 @@
-//! What happens to definitions: their names are accepted or refused, their resources served, and their objects deleted with
-//! them.
+//! The CRD controller: accepts or rejects names, serves established CRDs, and deletes the custom resources of a
+//! terminating CRD.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,67 +21,68 @@ use crate::{
     resources::{Resource, Table},
 };
 
-/// Holds a definition until its objects are gone.
+/// Blocks the removal of a CRD until its custom resources are deleted.
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
 
-/// What the store did not take, as in an election, is tried again after this.
-const AGAIN: Duration = Duration::from_secs(1);
+/// Retry delay after a failed write, for example during a leader election.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const GROUP: &str = "apiextensions.k8s.io";
 const RESOURCE: &str = "customresourcedefinitions";
 
-/// Marks a definition that is to be deleted: it waits for its objects.
-pub fn hold(definition: &mut Value, now: jiff::Timestamp) {
-    if !text(definition, "/metadata/deletionTimestamp").is_empty() {
+/// Adds the cleanup finalizer and the `Terminating` condition to a CRD on its first deletion.
+pub fn mark_terminating(crd: &mut Value, now: jiff::Timestamp) {
+    if !text(crd, "/metadata/deletionTimestamp").is_empty() {
         return;
     }
-    let mut finalizers: Vec<String> = meta::list(definition, "finalizers").into_iter().map(str::to_owned).collect();
+    let mut finalizers: Vec<String> = meta::list(crd, "finalizers").into_iter().map(str::to_owned).collect();
     if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
     }
-    meta::set_finalizers(definition, finalizers);
-    if !definition["status"].is_object() {
-        definition["status"] = json!({});
+    meta::set_finalizers(crd, finalizers);
+    if !crd["status"].is_object() {
+        crd["status"] = json!({});
     }
     let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will be issued as soon as possible";
     let pending = ("True", "InstanceDeletionPending", message.to_owned());
-    set_condition(&mut definition["status"], "Terminating", pending, &meta::time(now));
+    set_condition(&mut crd["status"], "Terminating", pending, &meta::time(now));
 }
 
-fn definitions(core: &Core) -> Vec<Arc<Entry>> {
+fn list_crds(core: &Core) -> Vec<Arc<Entry>> {
     let Some(cache) = core.cacher.resource(GROUP, RESOURCE) else { return Vec::new() };
     cache.list(&Scope::All, None, |_| true).0
 }
 
-/// Tells one set of definitions from the next: how many they are, and the revision of the newest.
+/// Detects changes to the set of CRDs by their count and highest revision.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Defined(usize, Option<u64>);
+pub struct CrdFingerprint(usize, Option<u64>);
 
-/// Serves the resources of all established definitions that the cache has. Whoever has heard that one is established may
-/// ask for them at once, so requests do not wait for the controller to come to this.
-pub async fn serve(core: &Core) {
-    let mut last = core.defined.lock().await;
-    let all = definitions(core);
-    let defined = Defined(all.len(), all.iter().map(|entry| entry.revision).max());
-    if *last == defined {
+/// Updates the resource table to serve all established CRDs in the watch cache. Request handlers call this too, because
+/// a client that has seen `Established` may use the resource before the controller runs.
+pub async fn sync_table(core: &Core) {
+    let mut last = core.crd_fingerprint.lock().await;
+    let crds = list_crds(core);
+    let fingerprint = CrdFingerprint(crds.len(), crds.iter().map(|entry| entry.revision).max());
+    if *last == fingerprint {
         return;
     }
     let established =
-        all.iter().map(|entry| entry.object()).filter(|one| condition(one, "Established") == Some("True"));
-    let served: Vec<Resource> = established.flat_map(|definition| resources(&definition)).collect();
-    if served != present(&core.table()) {
-        core.tables.rcu(|table| Table::with(served.clone(), table.api_services().cloned().collect(), table.measures()));
+        crds.iter().map(|entry| entry.object()).filter(|crd| condition(crd, "Established") == Some("True"));
+    let served: Vec<Resource> = established.flat_map(|crd| resources(&crd)).collect();
+    if served != served_resources(&core.table()) {
+        core.tables
+            .rcu(|table| Table::with(served.clone(), table.api_services().cloned().collect(), table.serves_metrics()));
     }
-    *last = defined;
+    *last = fingerprint;
 }
 
-fn condition<'d>(definition: &'d Value, kind: &str) -> Option<&'d str> {
-    let conditions = definition.pointer("/status/conditions").and_then(Value::as_array)?;
+fn condition<'d>(crd: &'d Value, kind: &str) -> Option<&'d str> {
+    let conditions = crd.pointer("/status/conditions").and_then(Value::as_array)?;
     conditions.iter().find(|condition| condition["type"] == kind)?["status"].as_str()
 }
 
-/// Keeps the served resources those of the definitions, for as long as the server runs.
+/// Reconciles CRDs until shutdown.
 pub async fn run(core: Arc<Core>) {
     let Some(cache) = core.cacher.resource(GROUP, RESOURCE) else { return };
     let stopping = core.tasks.stopping();
@@ -89,55 +90,54 @@ pub async fn run(core: Arc<Core>) {
     loop {
         let mut progress = core.cacher.progress();
         progress.mark_unchanged();
-        let Left { terminating, failed } = round(&core).await;
+        let Requeue { terminating, failed } = reconcile_all(&core).await;
         tokio::select! {
-            () = changes.woken() => {}
-            // What holds up a definition that goes is any object of its resource.
+            () = changes.changed() => {}
+            // A terminating CRD waits for its custom resources, so wake on any write.
             _ = progress.changed(), if terminating => {}
-            () = tokio::time::sleep(AGAIN), if failed => {}
+            () = tokio::time::sleep(RETRY_DELAY), if failed => {}
             () = stopping.cancelled() => return,
         }
     }
 }
 
-/// What a round has left undone.
+/// Reasons to reconcile again without a CRD change.
 #[derive(Default)]
-struct Left {
-    /// A definition is still going.
+struct Requeue {
+    /// A terminating CRD still has custom resources.
     terminating: bool,
-    /// Something could not be written.
+    /// A write failed.
     failed: bool,
 }
 
-/// Looks at every definition once.
-async fn round(core: &Arc<Core>) -> Left {
-    let mut left = Left::default();
-    let all = definitions(core);
-    for entry in &all {
-        let definition = entry.object();
-        let status = status_of(core, &definition, &all);
-        if definition["status"] != status {
-            let mut changed = (*definition).clone();
+/// Reconciles every CRD once.
+async fn reconcile_all(core: &Arc<Core>) -> Requeue {
+    let mut requeue = Requeue::default();
+    let crds = list_crds(core);
+    for entry in &crds {
+        let crd = entry.object();
+        let status = desired_status(core, &crd, &crds);
+        if crd["status"] != status {
+            let mut changed = (*crd).clone();
             changed["status"] = status;
             if let Err(error) = write(core, entry, &changed).await {
-                tracing::warn!(%error, definition = entry.name(), "the status of a definition could not be written");
-                left.failed = true;
+                tracing::warn!(%error, crd = entry.name(), "failed to update CRD status");
+                requeue.failed = true;
             }
         }
     }
-    serve(core).await;
-    for entry in &all {
-        let definition = entry.object();
-        if !text(&definition, "/metadata/deletionTimestamp").is_empty()
-            && meta::list(&definition, "finalizers").contains(&FINALIZER)
+    sync_table(core).await;
+    for entry in &crds {
+        let crd = entry.object();
+        if !text(&crd, "/metadata/deletionTimestamp").is_empty() && meta::list(&crd, "finalizers").contains(&FINALIZER)
         {
-            clean(core, entry, &definition, &mut left).await;
+            finalize(core, entry, &crd, &mut requeue).await;
         }
     }
-    left
+    requeue
 }
 
-fn present(table: &Table) -> Vec<Resource> {
+fn served_resources(table: &Table) -> Vec<Resource> {
     table.custom().map(|resource| (**resource).clone()).collect()
 }
 
@@ -145,19 +145,19 @@ async fn write(core: &Core, entry: &Entry, object: &Value) -> Result<(), StoreEr
     let key = keys::full(GROUP, RESOURCE, "", entry.name());
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision).put(key, encoding::encode(object).stored().clone());
-    // Somebody else's change brings the definition back here, so a refusal needs nothing.
+    // A conflict needs no retry, since the conflicting write triggers another reconcile.
     mutation.commit(&core.store).await.map(drop)
 }
 
-/// The names that are in use in a group, of definitions other than `name`.
-struct InUse {
+/// Names already accepted for the other CRDs of a group.
+struct NamesInUse {
     names: Vec<String>,
     kinds: Vec<String>,
 }
 
-fn in_use(group: &str, name: &str, all: &[Arc<Entry>]) -> InUse {
-    let mut used = InUse { names: Vec::new(), kinds: Vec::new() };
-    for entry in all.iter().filter(|entry| entry.name() != name) {
+fn names_in_use(group: &str, name: &str, crds: &[Arc<Entry>]) -> NamesInUse {
+    let mut used = NamesInUse { names: Vec::new(), kinds: Vec::new() };
+    for entry in crds.iter().filter(|entry| entry.name() != name) {
         let other = entry.object();
         if text(&other, "/spec/group") != group {
             continue;
@@ -172,35 +172,35 @@ fn in_use(group: &str, name: &str, all: &[Arc<Entry>]) -> InUse {
     used
 }
 
-/// The status that a definition should have.
-fn status_of(core: &Core, definition: &Value, all: &[Arc<Entry>]) -> Value {
+/// Computes the desired status of a CRD.
+fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
     let now = meta::time(core.clock.now());
-    let mut status = if definition["status"].is_object() { definition["status"].clone() } else { json!({}) };
-    let names = wanted_names(definition);
+    let mut status = if crd["status"].is_object() { crd["status"].clone() } else { json!({}) };
+    let names = requested_names(crd);
     let mut accepted = if status["acceptedNames"].is_object() { status["acceptedNames"].clone() } else { json!({}) };
-    let used = in_use(text(definition, "/spec/group"), text(definition, "/metadata/name"), all);
+    let used = names_in_use(text(crd, "/spec/group"), text(crd, "/metadata/name"), crds);
     let mut conflict = None;
-    for (field, of_kind, why) in [
+    for (field, is_kind, reason) in [
         ("plural", false, "PluralConflict"),
         ("singular", false, "SingularConflict"),
         ("shortNames", false, "ShortNamesConflict"),
         ("kind", true, "KindConflict"),
         ("listKind", true, "ListKindConflict"),
     ] {
-        let wanted = match &names[field] {
+        let requested = match &names[field] {
             Value::String(name) => vec![name.clone()],
             _ => strings(&names, &format!("/{field}")),
         };
-        let taken = if of_kind { &used.kinds } else { &used.names };
-        let conflicts: Vec<String> = wanted
+        let taken = if is_kind { &used.kinds } else { &used.names };
+        let conflicts: Vec<String> = requested
             .iter()
             .filter(|name| taken.contains(name))
             .map(|name| format!("{name:?} is already in use"))
             .collect();
         match apimachinery::field::aggregate(&conflicts) {
             None => accepted[field] = names[field].clone(),
-            // The last of them is told of.
-            Some(message) => conflict = Some(("False", why, message)),
+            // Only the last conflict is reported.
+            Some(message) => conflict = Some(("False", reason, message)),
         }
     }
     accepted["categories"] = names["categories"].clone();
@@ -215,11 +215,11 @@ fn status_of(core: &Core, definition: &Value, all: &[Arc<Entry>]) -> Value {
         }
     }
     status["acceptedNames"] = accepted;
-    if let Some(approval) = apis::approval_condition(definition) {
+    if let Some(approval) = apis::approval_condition(crd) {
         set_condition(&mut status, "KubernetesAPIApprovalPolicyConformant", approval, &now);
     }
     let accepted = conflict.unwrap_or_else(|| ("True", "NoConflicts", "no conflicts found".to_owned()));
-    let was_established = condition(definition, "Established") == Some("True");
+    let was_established = condition(crd, "Established") == Some("True");
     let established = if accepted.0 == "True" || was_established {
         ("True", "InitialNamesAccepted", "the initial names have been accepted".to_owned())
     } else {
@@ -228,7 +228,7 @@ fn status_of(core: &Core, definition: &Value, all: &[Arc<Entry>]) -> Value {
     set_condition(&mut status, "NamesAccepted", accepted, &now);
     set_condition(&mut status, "Established", established, &now);
     let mut stored = strings(&status, "/storedVersions");
-    let versions = definition.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten();
+    let versions = crd.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten();
     for version in versions.filter(|version| version["storage"] == true) {
         let name = text(version, "/name").to_owned();
         if !stored.contains(&name) {
@@ -239,9 +239,9 @@ fn status_of(core: &Core, definition: &Value, all: &[Arc<Entry>]) -> Value {
     status
 }
 
-/// The names that a definition asks for, with those that follow from others.
-fn wanted_names(definition: &Value) -> Value {
-    let mut names = definition.pointer("/spec/names").cloned().unwrap_or_else(|| json!({}));
+/// Returns `spec.names` with `singular` and `listKind` defaulted.
+fn requested_names(crd: &Value) -> Value {
+    let mut names = crd.pointer("/spec/names").cloned().unwrap_or_else(|| json!({}));
     let kind = text(&names, "/kind").to_owned();
     if text(&names, "/singular").is_empty() {
         names["singular"] = kind.to_lowercase().into();
@@ -252,32 +252,33 @@ fn wanted_names(definition: &Value) -> Value {
     names
 }
 
-/// Sets a condition to a status, a reason and a message; its time stays where the status does.
+/// Sets a condition's status, reason and message. `lastTransitionTime` changes only with the status.
 pub fn set_condition(status: &mut Value, kind: &str, (state, reason, message): (&str, &str, String), now: &str) {
     if !status["conditions"].is_array() {
         status["conditions"] = json!([]);
     }
     let Some(conditions) = status["conditions"].as_array_mut() else { return };
-    let wanted = |since: Value| json!({"type": kind, "status": state, "reason": reason, "message": message, "lastTransitionTime": since});
+    let build = |transition_time: Value| json!({"type": kind, "status": state, "reason": reason, "message": message, "lastTransitionTime": transition_time});
     match conditions.iter_mut().find(|condition| condition["type"] == kind) {
-        Some(present) => {
-            let since = if present["status"] == state { present["lastTransitionTime"].clone() } else { now.into() };
-            let mut next = wanted(since);
-            if let Some(observed) = present.get("observedGeneration") {
+        Some(existing) => {
+            let transition_time =
+                if existing["status"] == state { existing["lastTransitionTime"].clone() } else { now.into() };
+            let mut next = build(transition_time);
+            if let Some(observed) = existing.get("observedGeneration") {
                 next["observedGeneration"] = observed.clone();
             }
-            *present = next;
+            *existing = next;
         }
-        None => conditions.push(wanted(now.into())),
+        None => conditions.push(build(now.into())),
     }
 }
 
-/// Deletes the objects of a definition that goes, and lets it go when there is none.
-async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value, undone: &mut Left) {
-    let (group, plural) = (text(definition, "/spec/group"), text(definition, "/spec/names/plural"));
+/// Deletes the custom resources of a terminating CRD, and removes the cleanup finalizer once none remain.
+async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Requeue) {
+    let (group, plural) = (text(crd, "/spec/group"), text(crd, "/spec/names/plural"));
     let table = core.table();
     let served = table.custom().filter(|resource| resource.group == group && resource.name == plural);
-    // In the version in which they are stored nothing has to be converted.
+    // Prefer the storage version, which needs no conversion.
     let resource = served.min_by_key(|resource| {
         resource.custom.as_ref().is_some_and(|custom| custom.storage_version != resource.version)
     });
@@ -290,19 +291,19 @@ async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value, undone: &mut
                 Ok(_) => {}
                 Err(failure) if fail::code_of(&failure) == 404 => {}
                 Err(failure) => {
-                    log(&failure, object.name());
-                    undone.failed = true;
+                    log_delete_failure(&failure, object.name());
+                    requeue.failed = true;
                 }
             }
         }
-        core.cacher.fresh().await.ok();
+        core.cacher.sync().await.ok();
         if !cache.is_empty() {
-            undone.terminating = true;
+            requeue.terminating = true;
             return;
         }
     }
-    let mut left = definition.clone();
-    let finalizers: Vec<String> = meta::list(definition, "finalizers")
+    let mut updated = crd.clone();
+    let finalizers: Vec<String> = meta::list(crd, "finalizers")
         .into_iter()
         .filter(|finalizer| *finalizer != FINALIZER)
         .map(str::to_owned)
@@ -313,20 +314,20 @@ async fn clean(core: &Arc<Core>, entry: &Entry, definition: &Value, undone: &mut
     if finalizers.is_empty() {
         mutation.delete(key);
     } else {
-        meta::set_finalizers(&mut left, finalizers);
-        mutation.put(key, encoding::encode(&left).stored().clone());
+        meta::set_finalizers(&mut updated, finalizers);
+        mutation.put(key, encoding::encode(&updated).stored().clone());
     }
     if let Err(error) = mutation.commit(&core.store).await {
-        tracing::warn!(%error, definition = entry.name(), "a definition could not be let go");
-        undone.failed = true;
+        tracing::warn!(%error, crd = entry.name(), "failed to remove CRD cleanup finalizer");
+        requeue.failed = true;
     }
 }
 
-fn log(failure: &Status, name: &str) {
-    tracing::warn!(%failure, name, "an object of a definition that goes could not be deleted");
+fn log_delete_failure(failure: &Status, name: &str) {
+    tracing::warn!(%failure, name, "failed to delete custom resource of terminating CRD");
 }
 
-/// The server's own request for an object.
+/// Builds the context for the API server's own request to delete `object`.
 fn context(resource: &Resource, object: &Entry) -> Context {
     Context {
         info: RequestInfo {

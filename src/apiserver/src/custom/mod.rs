@@ -1,12 +1,12 @@
-//! Resources that are not built in: what a CustomResourceDefinition says of them, and how they are served.
+//! Custom resources: turns CustomResourceDefinitions (CRDs) into served resources.
 //!
 //! ```text
-//! definition ──► controller: names accepted? ──► conditions in its status
-//!                     └─► the table of resources, anew ──► discovery, endpoints
+//! CRD ──► controller: names accepted? ──► status conditions
+//!              └─► rebuilt resource table ──► discovery, endpoints
 //! ```
 //!
-//! An object of a custom resource goes the way of all objects; what its kind's own file says of a built-in one is said here by
-//! the definition's schema.
+//! Custom resources use the same handlers as built-in kinds. The CRD's schema takes the place of the per-kind
+//! defaulting and validation in the `apis` crate.
 
 mod controller;
 mod conversion;
@@ -21,99 +21,100 @@ use apimachinery::schema::{self, Schema};
 use serde_json::Value;
 
 pub use self::{
-    controller::{Defined, hold, run, serve, set_condition},
+    controller::{CrdFingerprint, mark_terminating, run, set_condition, sync_table},
     conversion::{Webhook, convert_entries},
     paths::JsonPath,
     rules::Rules,
 };
 use crate::resources::{Resource, Subresource};
 
-/// What a definition says of one version of its resource.
+/// Everything needed to serve one version of a CRD.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Custom {
-    /// The definition's name.
-    pub definition: String,
-    /// The kind of lists.
+pub struct CrdVersion {
+    /// Name of the CRD.
+    pub crd_name: String,
+    /// `listKind`.
     pub list_kind: String,
-    /// The schema of its objects.
+    /// This version's `openAPIV3Schema`.
     pub schema: Option<Arc<Value>>,
-    /// The same, as objects are held against it.
-    pub compiled: Compiled,
-    /// The rules that they have to meet besides.
+    /// The same schema, compiled for validation, pruning and defaulting.
+    pub compiled: CompiledSchema,
+    /// CEL validation rules (`x-kubernetes-validations`).
     pub rules: CompiledRules,
-    /// Whether `status` is a side of its own.
+    /// Whether the `status` subresource is enabled.
     pub has_status: bool,
-    /// Where the numbers of `scale` lie.
+    /// Field paths of the `scale` subresource, if it is enabled.
     pub scale: Option<Scale>,
-    /// The columns of tables, besides the name.
+    /// Printer columns, not including the name.
     pub columns: Vec<Column>,
-    /// The fields that field selectors know, as written, and where they lie.
+    /// `selectableFields`, as pairs of selector label and path.
     pub selectable: Vec<(String, JsonPath)>,
-    /// The version in which objects are stored.
+    /// Name of the storage version.
     pub storage_version: String,
-    /// The schema of that version.
-    pub stored: Compiled,
-    /// Whether it is another than that of this version.
-    pub converts: bool,
-    /// The schemas of all versions: what was stored long ago may be of any.
-    pub versions: Arc<BTreeMap<String, Compiled>>,
-    /// Who makes an object of one version of one of another; without it only the name of the version changes.
+    /// Schema of the storage version.
+    pub stored: CompiledSchema,
+    /// Whether the storage version's schema differs from this version's.
+    pub differs_from_storage: bool,
+    /// Schemas of all versions, since an old object may be stored in any of them.
+    pub versions: Arc<BTreeMap<String, CompiledSchema>>,
+    /// The conversion webhook. Without one, conversion only changes `apiVersion` and prunes.
     pub webhook: Option<Arc<Webhook>>,
-    /// The definition as it is.
-    pub since: Since,
-    /// What a client of a deprecated version is warned of.
+    /// Revision of the CRD that this was built from.
+    pub crd_revision: CrdRevision,
+    /// Warning sent to clients if this version is deprecated.
     pub deprecation: Option<String>,
-    /// Whether the definition is going away.
+    /// Whether the CRD is being deleted.
     pub is_terminating: bool,
 }
 
-/// A schema made of a definition's.
+/// A structural schema compiled from a CRD version's `openAPIV3Schema`.
 #[derive(Debug, Clone)]
-pub struct Compiled {
-    definition: Option<Arc<Value>>,
+pub struct CompiledSchema {
+    source: Option<Arc<Value>>,
     schema: Arc<Schema>,
 }
 
-impl Compiled {
-    fn of(definition: Option<Arc<Value>>, keeps_unknown: bool) -> Self {
+impl CompiledSchema {
+    fn new(source: Option<Arc<Value>>, preserve_unknown: bool) -> Self {
         let any = || Arc::new(serde_json::json!({"type": "object", "x-kubernetes-preserve-unknown-fields": true}));
-        let schema = schema::custom::compile(&definition.clone().unwrap_or_else(any), keeps_unknown);
-        Self { definition, schema: Arc::new(schema) }
+        let schema = schema::custom::compile(&source.clone().unwrap_or_else(any), preserve_unknown);
+        Self { source, schema: Arc::new(schema) }
     }
 
-    /// The schema.
+    /// Returns the compiled schema.
     pub fn schema(&self) -> &Schema {
         &self.schema
     }
 }
 
-/// It follows from the definition, which is compared instead.
-impl PartialEq for Compiled {
-    fn eq(&self, other: &Self) -> bool {
-        self.definition == other.definition
+/// Compares the source schemas, from which the compiled ones are derived.
+impl PartialEq for CompiledSchema {
+    fn eq(&self, b: &Self) -> bool {
+        self.source == b.source
     }
 }
 
-impl Eq for Compiled {}
+impl Eq for CompiledSchema {}
 
-/// The revision at which a definition took the form that it has: objects written before may have been written by another schema.
+/// The revision at which a CRD's current spec was observed. Older objects may have been written under a different
+/// schema.
 #[derive(Debug, Clone, Copy)]
-pub struct Since(pub u64);
+pub struct CrdRevision(pub u64);
 
-/// A definition whose status changes has another revision and yet the same form.
-impl PartialEq for Since {
+/// Always equal: a status update changes the CRD's revision without changing how it is served.
+impl PartialEq for CrdRevision {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Since {}
+impl Eq for CrdRevision {}
 
-/// The rules of a definition's schema, if it has any.
+/// The compiled CEL rules of a schema, if it has any.
 #[derive(Debug, Clone)]
 pub struct CompiledRules(pub Option<Arc<Rules>>);
 
-/// They follow from the definition, which is compared instead.
+/// Always equal: the rules are derived from the schema, which is compared instead.
 impl PartialEq for CompiledRules {
     fn eq(&self, _: &Self) -> bool {
         true
@@ -122,25 +123,25 @@ impl PartialEq for CompiledRules {
 
 impl Eq for CompiledRules {}
 
-/// Where the numbers of `scale` lie.
+/// Field paths of the `scale` subresource.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Scale {
-    /// How many are wanted.
+    /// `specReplicasPath`.
     pub spec: JsonPath,
-    /// How many there are.
+    /// `statusReplicasPath`.
     pub status: JsonPath,
-    /// What selects them, as text.
+    /// `labelSelectorPath`, which points to a serialized selector.
     pub selector: Option<JsonPath>,
 }
 
-/// A column of a table.
+/// One of a CRD's `additionalPrinterColumns`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Column {
-    /// Its definition as tables carry it.
+    /// The `TableColumnDefinition` sent to clients.
     pub definition: Value,
-    /// Its type.
+    /// OpenAPI type of the cells.
     pub kind: String,
-    /// Where its value lies.
+    /// Path of the cell value.
     pub path: JsonPath,
 }
 
@@ -148,7 +149,7 @@ fn text<'v>(value: &'v Value, pointer: &str) -> &'v str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// The texts of a list at a place in an object; none when there is no list.
+/// Returns the strings in the array at a JSON pointer; empty if there is no array.
 pub fn strings(value: &Value, pointer: &str) -> Vec<String> {
     let list = value.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
     list.filter_map(|item| item.as_str().map(str::to_owned)).collect()
@@ -158,29 +159,30 @@ fn verbs(verbs: &[&str]) -> Vec<String> {
     verbs.iter().map(|verb| (*verb).to_owned()).collect()
 }
 
-/// The resources, one a served version, that an accepted definition brings; the most stable version first.
-pub fn resources(definition: &Value) -> Vec<Resource> {
-    let group = text(definition, "/spec/group");
-    let names = &definition["status"]["acceptedNames"];
+/// Returns one resource per served version of an accepted CRD, highest version priority first.
+pub fn resources(crd: &Value) -> Vec<Resource> {
+    let group = text(crd, "/spec/group");
+    let names = &crd["status"]["acceptedNames"];
     let kind = text(names, "/kind");
     let list_kind = match text(names, "/listKind") {
         "" => format!("{kind}List"),
-        given => given.to_owned(),
+        explicit => explicit.to_owned(),
     };
-    let all: Vec<&Value> =
-        definition.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten().collect();
+    let all: Vec<&Value> = crd.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten().collect();
     let storage = all.iter().find(|version| version["storage"] == true).map_or("", |version| text(version, "/name"));
     let mut served: Vec<&Value> = all.iter().copied().filter(|version| version["served"] == true).collect();
-    served.sort_by(|one, other| compare_versions(text(one, "/name"), text(other, "/name")));
+    served.sort_by(|a, b| compare_versions(text(a, "/name"), text(b, "/name")));
     let schema_of = |version: &Value| version.pointer("/schema/openAPIV3Schema").cloned().map(Arc::new);
-    let keeps_unknown = definition["spec"]["preserveUnknownFields"] == true;
+    let preserve_unknown = crd["spec"]["preserveUnknownFields"] == true;
+    let compiled = |version: &&Value| {
+        (text(version, "/name").to_owned(), CompiledSchema::new(schema_of(version), preserve_unknown))
+    };
+    let versions: Arc<BTreeMap<String, CompiledSchema>> = Arc::new(all.iter().map(compiled).collect());
     let compiled =
-        |version: &&Value| (text(version, "/name").to_owned(), Compiled::of(schema_of(version), keeps_unknown));
-    let versions: Arc<BTreeMap<String, Compiled>> = Arc::new(all.iter().map(compiled).collect());
-    let compiled = |name: &str| versions.get(name).cloned().unwrap_or_else(|| Compiled::of(None, keeps_unknown));
+        |name: &str| versions.get(name).cloned().unwrap_or_else(|| CompiledSchema::new(None, preserve_unknown));
     let stored = compiled(storage);
-    let webhook = Webhook::of(definition).map(Arc::new);
-    let make = |version: &Value| {
+    let webhook = Webhook::from_crd(crd).map(Arc::new);
+    let transform = |version: &Value| {
         let name = text(version, "/name");
         let sub = |part: &str| version.pointer(&format!("/subresources/{part}")).filter(|part| part.is_object());
         let path = |value: &Value, pointer: &str| JsonPath::parse(text(value, pointer)).unwrap_or_default();
@@ -210,32 +212,32 @@ pub fn resources(definition: &Value) -> Vec<Resource> {
                 Some(better) => format!("{group}/{name} {kind} is deprecated; use {group}/{better} {kind}"),
                 None => format!("{group}/{name} {kind} is deprecated"),
             },
-            given => given.to_owned(),
+            explicit => explicit.to_owned(),
         });
         let selectable = version["selectableFields"].as_array().into_iter().flatten().filter_map(|field| {
             let path = text(field, "/jsonPath");
             Some((path.trim_start_matches('.').to_owned(), JsonPath::parse(path)?))
         });
         let schema = schema_of(version);
-        let rules = schema.as_deref().and_then(Rules::of_schema).map(Arc::new);
-        let custom = Custom {
+        let rules = schema.as_deref().and_then(Rules::from_schema).map(Arc::new);
+        let custom = CrdVersion {
             rules: CompiledRules(rules),
-            definition: text(definition, "/metadata/name").to_owned(),
+            crd_name: text(crd, "/metadata/name").to_owned(),
             list_kind: list_kind.clone(),
-            converts: stored.definition != schema,
+            differs_from_storage: stored.source != schema,
             stored: stored.clone(),
             compiled: compiled(name),
             versions: versions.clone(),
             webhook: webhook.clone(),
             schema,
-            since: Since(text(definition, "/metadata/resourceVersion").parse().unwrap_or_default()),
+            crd_revision: CrdRevision(text(crd, "/metadata/resourceVersion").parse().unwrap_or_default()),
             has_status: sub("status").is_some(),
             scale,
             columns: table::columns(version),
             selectable: selectable.collect(),
             storage_version: storage.to_owned(),
             deprecation,
-            is_terminating: !text(definition, "/metadata/deletionTimestamp").is_empty(),
+            is_terminating: !text(crd, "/metadata/deletionTimestamp").is_empty(),
         };
         Resource {
             group: group.to_owned(),
@@ -243,28 +245,29 @@ pub fn resources(definition: &Value) -> Vec<Resource> {
             name: text(names, "/plural").to_owned(),
             singular: text(names, "/singular").to_owned(),
             kind: kind.to_owned(),
-            namespaced: text(definition, "/spec/scope") == "Namespaced",
+            namespaced: text(crd, "/spec/scope") == "Namespaced",
             verbs: verbs(&["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"]),
             short_names: strings(names, "/shortNames"),
             categories: strings(names, "/categories"),
             subresources,
             custom: Some(Arc::new(custom)),
-            is_elsewhere: false,
+            is_aggregated: false,
         }
     };
-    served.iter().map(|version| make(version)).collect()
+    served.iter().map(|version| transform(version)).collect()
 }
 
-/// The served version that is more stable than a deprecated one, and itself is not deprecated.
+/// Returns the best served, non-deprecated version with a higher priority than `deprecated`.
 fn replacement<'d>(served: &[&'d Value], deprecated: &str) -> Option<&'d str> {
     let better = served.iter().copied().filter(|version| version["deprecated"] != true);
     let better = better.map(|version| text(version, "/name"));
-    better.filter(|name| compare_versions(name, deprecated).is_lt()).min_by(|one, other| compare_versions(one, other))
+    better.filter(|name| compare_versions(name, deprecated).is_lt()).min_by(|a, b| compare_versions(a, b))
 }
 
-/// The order of versions in discovery: stable before beta before alpha, higher numbers first, then everything else by name.
-pub fn compare_versions(one: &str, other: &str) -> std::cmp::Ordering {
-    /// Stability, major and minor number of `v1`, `v2beta3`.
+/// Orders versions by Kubernetes version priority: GA, then beta, then alpha, higher numbers first, and other names
+/// last in alphabetical order.
+pub fn compare_versions(a: &str, b: &str) -> std::cmp::Ordering {
+    /// Parses `v1` or `v2beta3` into (stability, major, minor).
     fn rank(version: &str) -> Option<(u8, u64, u64)> {
         let rest = version.strip_prefix('v')?;
         let digits = rest.find(|character: char| !character.is_ascii_digit()).unwrap_or(rest.len());
@@ -276,11 +279,11 @@ pub fn compare_versions(one: &str, other: &str) -> std::cmp::Ordering {
         };
         Some((stability, major, minor.parse().ok()?))
     }
-    match (rank(one), rank(other)) {
-        (Some(one), Some(other)) => other.cmp(&one),
+    match (rank(a), rank(b)) {
+        (Some(a), Some(b)) => b.cmp(&a),
         (Some(_), None) => std::cmp::Ordering::Less,
         (None, Some(_)) => std::cmp::Ordering::Greater,
-        (None, None) => one.cmp(other),
+        (None, None) => a.cmp(b),
     }
 }
 
@@ -291,16 +294,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_are_in_the_order_of_their_stability() {
+    fn versions_sort_by_priority() {
         let mut versions = ["foo1", "v1", "v10", "v2beta1", "v1beta2", "v1alpha1", "v2", "bar"];
-        versions.sort_by(|one, other| compare_versions(one, other));
+        versions.sort_by(|a, b| compare_versions(a, b));
         assert_eq!(versions, ["v10", "v2", "v1", "v2beta1", "v1beta2", "v1alpha1", "bar", "foo1"]);
     }
 
     #[test]
-    fn a_definition_brings_a_resource_for_each_served_version() {
+    fn crd_yields_one_resource_per_served_version() {
         let names = json!({"plural": "widgets", "singular": "widget", "kind": "Widget", "listKind": "WidgetList", "shortNames": ["wd"]});
-        let definition = json!({
+        let crd = json!({
             "metadata": {"name": "widgets.example.test"},
             "spec": {"group": "example.test", "scope": "Namespaced", "names": names, "versions": [
                 {"name": "v1beta1", "served": true, "storage": false, "deprecated": true},
@@ -309,7 +312,7 @@ mod tests {
                 {"name": "v2", "served": false, "storage": false}]},
             "status": {"acceptedNames": names},
         });
-        let resources = resources(&definition);
+        let resources = resources(&crd);
         let versions: Vec<&str> = resources.iter().map(|resource| resource.version.as_str()).collect();
         assert_eq!(versions, ["v1", "v1beta1"]);
         let subresources: Vec<&str> = resources[0].subresources.iter().map(|sub| sub.name.as_str()).collect();

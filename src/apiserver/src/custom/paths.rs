@@ -1,4 +1,4 @@
-//! The part of JSONPath that definitions of custom resources use: fields, indexes, wildcards and filters by equality.
+//! The JSONPath subset used in CRDs: fields, indexes, wildcards and equality filters.
 
 use serde_json::Value;
 
@@ -8,11 +8,11 @@ enum Step {
     Field(String),
     Index(i64),
     All,
-    /// Items of which the field has the value.
-    Where(Vec<String>, Value),
+    /// Selects the array items whose field at the path equals the value.
+    Filter(Vec<String>, Value),
 }
 
-/// A path into an object.
+/// A parsed JSONPath expression.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct JsonPath {
     text: String,
@@ -20,19 +20,19 @@ pub struct JsonPath {
 }
 
 impl JsonPath {
-    /// Reads `.a.b[0]['c'][?(@.type=="Ready")].d`; `None` for what is no such path.
+    /// Parses a path such as `.a.b[0]['c'][?(@.type=="Ready")].d`; `None` if it is invalid or unsupported.
     pub fn parse(text: &str) -> Option<Self> {
         let mut steps = Vec::new();
         let mut rest = text.trim().trim_start_matches('$');
         while !rest.is_empty() {
             if let Some(inner) = rest.strip_prefix('[') {
-                let end = close_of(inner)?;
-                steps.push(bracket(inner[..end].trim())?);
+                let end = closing_bracket(inner)?;
+                steps.push(parse_bracket(inner[..end].trim())?);
                 rest = &inner[end + 1..];
                 continue;
             }
             let inner = rest.strip_prefix('.')?;
-            // A dot in a name is written with a backslash.
+            // A backslash escapes a dot in a field name.
             let mut name = String::new();
             let mut at = 0;
             while let Some(character) = inner[at..].chars().next() {
@@ -60,41 +60,41 @@ impl JsonPath {
         Some(Self { text: text.to_owned(), steps })
     }
 
-    /// The path as it was written.
+    /// Returns the source text.
     pub fn as_str(&self) -> &str {
         &self.text
     }
 
-    /// All values at the path.
+    /// Returns all matching values.
     pub fn find<'v>(&self, object: &'v Value) -> Vec<&'v Value> {
-        let mut found = vec![object];
+        let mut matches = vec![object];
         for step in &self.steps {
-            found = found.into_iter().flat_map(|value| step.of(value)).collect();
+            matches = matches.into_iter().flat_map(|value| step.select(value)).collect();
         }
-        found
+        matches
     }
 
-    /// The first value at the path.
+    /// Returns the first matching value.
     pub fn first<'v>(&self, object: &'v Value) -> Option<&'v Value> {
         self.find(object).into_iter().next()
     }
 
-    /// Sets the value at a path of fields alone, making the objects above it.
+    /// Sets the value at the path, creating parent objects. Only paths made of field names are supported.
     pub fn set(&self, object: &mut Value, value: Value) {
-        let mut place = object;
+        let mut current = object;
         for step in &self.steps {
             let Step::Field(name) = step else { return };
-            if !place.is_object() {
-                *place = Value::Object(serde_json::Map::new());
+            if !current.is_object() {
+                *current = Value::Object(serde_json::Map::new());
             }
-            place = &mut place[name.as_str()];
+            current = &mut current[name.as_str()];
         }
-        *place = value;
+        *current = value;
     }
 }
 
 impl Step {
-    fn of<'v>(&self, value: &'v Value) -> Vec<&'v Value> {
+    fn select<'v>(&self, value: &'v Value) -> Vec<&'v Value> {
         match (self, value) {
             (Self::Field(name), Value::Object(fields)) => fields.get(name).into_iter().collect(),
             (Self::Index(index), Value::Array(items)) => {
@@ -104,17 +104,17 @@ impl Step {
             }
             (Self::All, Value::Array(items)) => items.iter().collect(),
             (Self::All, Value::Object(fields)) => fields.values().collect(),
-            (Self::Where(path, wanted), Value::Array(items)) => {
+            (Self::Filter(path, expected), Value::Array(items)) => {
                 let field = |item: &'v Value| path.iter().try_fold(item, |value, name| value.get(name));
-                items.iter().filter(|item| field(item) == Some(wanted)).collect()
+                items.iter().filter(|item| field(item) == Some(expected)).collect()
             }
             _ => Vec::new(),
         }
     }
 }
 
-/// Where the bracket closes, minding quotes.
-fn close_of(text: &str) -> Option<usize> {
+/// Finds the matching `]`, skipping quoted strings.
+fn closing_bracket(text: &str) -> Option<usize> {
     let mut quote = None;
     let mut depth = 0;
     for (at, character) in text.char_indices() {
@@ -135,7 +135,7 @@ fn unquoted(text: &str) -> Option<&str> {
     ['\'', '"'].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote))
 }
 
-fn bracket(text: &str) -> Option<Step> {
+fn parse_bracket(text: &str) -> Option<Step> {
     if text == "*" {
         return Some(Step::All);
     }
@@ -145,14 +145,14 @@ fn bracket(text: &str) -> Option<Step> {
     if let Ok(index) = text.parse() {
         return Some(Step::Index(index));
     }
-    let (path, wanted) = text.strip_prefix("?(")?.strip_suffix(')')?.split_once("==")?;
+    let (path, expected) = text.strip_prefix("?(")?.strip_suffix(')')?.split_once("==")?;
     let path = path.trim().strip_prefix("@.")?.split('.').map(str::to_owned).collect();
-    let wanted = wanted.trim();
-    let wanted = match unquoted(wanted) {
+    let expected = expected.trim();
+    let expected = match unquoted(expected) {
         Some(text) => Value::from(text),
-        None => serde_json::from_str(wanted).ok()?,
+        None => serde_json::from_str(expected).ok()?,
     };
-    Some(Step::Where(path, wanted))
+    Some(Step::Filter(path, expected))
 }
 
 #[cfg(test)]
@@ -162,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_to_values() {
+    fn parses_and_evaluates_paths() {
         let object = json!({"spec": {"size": 2, "a.b": "dotted", "list": [{"n": 1}, {"n": 2}]},
             "status": {"conditions": [{"type": "Other", "status": "False"}, {"type": "Ready", "status": "True"}]}});
         for (path, want) in [
@@ -176,8 +176,8 @@ mod tests {
             (".status.conditions[?(@.type=='Ready')].status", json!(["True"])),
             (".none.at.all", json!([])),
         ] {
-            let found = JsonPath::parse(path).unwrap_or_else(|| panic!("{path} is a path"));
-            assert_eq!(json!(found.find(&object)), want, "{path}");
+            let parsed = JsonPath::parse(path).unwrap_or_else(|| panic!("{path} is a path"));
+            assert_eq!(json!(parsed.find(&object)), want, "{path}");
         }
         for path in ["spec", ".a[", ".a..b", ".a[?(x)]"] {
             assert_eq!(JsonPath::parse(path), None, "{path}");

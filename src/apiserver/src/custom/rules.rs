@@ -1,8 +1,8 @@
-//! `x-kubernetes-validations`: the rules of a definition's schema, compiled once, held against objects.
+//! CEL validation rules of a CRD (`x-kubernetes-validations`), compiled once per schema.
 //!
-//! A rule sees the value of its place as `self`; one that also names `oldSelf` is about a change, and only runs where the old value of the
-//! same place is known: fields by name, elements of lists by their keys. Where a value did not change, what a rule has against it is only
-//! warned of.
+//! `self` is the value at the rule's schema node. A rule that references `oldSelf` is a transition rule and runs only
+//! where the old value can be correlated: by name for fields, by key for map-type lists. With validation ratcheting, a
+//! failure on an unchanged value is only a warning.
 
 use std::collections::BTreeMap;
 
@@ -10,23 +10,23 @@ use apimachinery::field::{ErrorKind, ErrorList, FieldError, Path};
 use cel::{Decl, EvalError, PER_CALL_LIMIT, PER_OBJECT_LIMIT, Program, Value as CelValue};
 use serde_json::Value;
 
-/// The longest message that an expression may make.
+/// Maximum length in bytes of a `messageExpression` result.
 const MESSAGE_MAX: usize = 5 * 1024;
 
-/// The rules of a schema.
+/// The compiled rules of a schema.
 #[derive(Debug)]
 pub struct Rules(Node);
 
-/// A place of a schema that has rules, or has places below it that do.
+/// A schema node that has rules, or descendants with rules.
 #[derive(Debug)]
 struct Node {
     decl: Option<std::sync::Arc<Decl>>,
     kind: String,
     rules: Vec<Rule>,
     fields: BTreeMap<String, Node>,
-    /// Elements of a list, or values of a map.
+    /// Node for list items or map values.
     element: Option<Box<Node>>,
-    /// Whether the old value of what is below can be known.
+    /// Whether children can be correlated with their old values.
     correlates: bool,
     keys: Vec<String>,
 }
@@ -38,7 +38,7 @@ struct Rule {
     message: String,
     message_program: Option<Program>,
     reason: String,
-    place: String,
+    field_path: String,
     optional_old: bool,
     uses_old: bool,
 }
@@ -48,8 +48,8 @@ fn text<'v>(value: &'v Value, name: &str) -> &'v str {
 }
 
 impl Rules {
-    /// The rules of a schema, if it has any.
-    pub fn of_schema(schema: &Value) -> Option<Self> {
+    /// Compiles the rules of `schema`; `None` if it has none.
+    pub fn from_schema(schema: &Value) -> Option<Self> {
         if !mentions_rules(schema) {
             return None;
         }
@@ -57,9 +57,10 @@ impl Rules {
         Node::build(schema, decl).map(Self)
     }
 
-    /// What is wrong with an object, or with its change; and what is only warned of.
+    /// Evaluates the rules on a created or updated object. Returns the errors and the ratcheted warnings.
     pub fn validate(&self, new: &Value, old: Option<&Value>) -> (ErrorList, Vec<String>) {
-        let mut run = Run { errors: ErrorList::new(), warnings: Vec::new(), budget: PER_OBJECT_LIMIT, stopped: false };
+        let mut run =
+            Evaluation { errors: ErrorList::new(), warnings: Vec::new(), budget: PER_OBJECT_LIMIT, stopped: false };
         run.node(&self.0, &Path::root(), new, old, old.is_some_and(|old| old == new));
         (run.errors, run.warnings)
     }
@@ -75,24 +76,24 @@ fn mentions_rules(schema: &Value) -> bool {
 
 impl Node {
     fn build(schema: &Value, decl: Option<std::sync::Arc<Decl>>) -> Option<Self> {
-        let given = schema.get("x-kubernetes-validations").and_then(Value::as_array).into_iter().flatten();
+        let declared = schema.get("x-kubernetes-validations").and_then(Value::as_array).into_iter().flatten();
         let rules: Vec<Rule> = match &decl {
-            Some(decl) => given.map(|rule| Rule::compile(rule, schema, decl)).collect(),
+            Some(decl) => declared.map(|rule| Rule::compile(rule, schema, decl)).collect(),
             None => Vec::new(),
         };
         let properties = schema.get("properties").and_then(Value::as_object).into_iter().flatten();
         let fields: BTreeMap<String, Self> = properties
             .filter_map(|(name, property)| {
-                let below = decl.as_ref().and_then(|decl| decl.field(name)).cloned();
-                Some((name.clone(), Self::build(property, below)?))
+                let child = decl.as_ref().and_then(|decl| decl.field(name)).cloned();
+                Some((name.clone(), Self::build(property, child)?))
             })
             .collect();
         let element = ["items", "additionalProperties"]
             .iter()
-            .find_map(|name| schema.get(name).filter(|below| below.is_object()));
-        let element = element.and_then(|below| {
+            .find_map(|name| schema.get(name).filter(|child| child.is_object()));
+        let element = element.and_then(|child| {
             let decl = decl.as_ref().and_then(|decl| decl.element()).cloned();
-            Self::build(below, decl).map(Box::new)
+            Self::build(child, decl).map(Box::new)
         });
         if rules.is_empty() && fields.is_empty() && element.is_none() {
             return None;
@@ -105,7 +106,7 @@ impl Node {
         Some(Self { decl, kind, rules, fields, element, correlates, keys })
     }
 
-    /// The old element that has the keys of a new one.
+    /// Finds the old list item with the same map keys as `new`.
     fn old_element<'o>(&self, new: &Value, old: Option<&'o Value>) -> Option<&'o Value> {
         let old = old?.as_array().filter(|_| self.correlates)?;
         old.iter().find(|item| self.keys.iter().all(|key| item.get(key) == new.get(key)))
@@ -127,37 +128,37 @@ impl Rule {
                 .filter(|text| !text.is_empty())
                 .and_then(|text| Program::compile(text, &env).ok()),
             reason: text(rule, "reason").to_owned(),
-            place: apis::field_path(text(rule, "fieldPath"), schema).unwrap_or_default(),
+            field_path: apis::field_path(text(rule, "fieldPath"), schema).unwrap_or_default(),
             optional_old,
             uses_old,
         }
     }
 
-    /// As errors name the rule.
-    fn shown(&self) -> &str {
+    /// Returns the text that identifies the rule in evaluation errors.
+    fn label(&self) -> &str {
         if self.message.is_empty() { &self.text } else { &self.message }
     }
 
-    /// What it says of a value, which is shown unless it is an object or a list.
+    /// Builds the error for a failed rule. Objects and arrays are not echoed in it.
     fn error(&self, path: &Path, kind: &str, value: &Value, detail: String) -> FieldError {
-        let shown = (!matches!(kind, "object" | "array")).then(|| value.clone());
+        let bad_value = (!matches!(kind, "object" | "array")).then(|| value.clone());
         match self.reason.as_str() {
             "FieldValueForbidden" => FieldError::forbidden(path, detail),
             "FieldValueRequired" => FieldError::required(path, detail),
-            "FieldValueDuplicate" => FieldError::new(ErrorKind::Duplicate, path, shown, ""),
-            _ => FieldError::new(ErrorKind::Invalid, path, shown, detail),
+            "FieldValueDuplicate" => FieldError::new(ErrorKind::Duplicate, path, bad_value, ""),
+            _ => FieldError::new(ErrorKind::Invalid, path, bad_value, detail),
         }
     }
 }
 
-struct Run {
+struct Evaluation {
     errors: ErrorList,
     warnings: Vec<String>,
     budget: u64,
     stopped: bool,
 }
 
-impl Run {
+impl Evaluation {
     fn node(&mut self, node: &Node, path: &Path, new: &Value, old: Option<&Value>, unchanged: bool) {
         if new.is_null() || self.stopped {
             return;
@@ -172,20 +173,21 @@ impl Run {
             Value::Array(items) => {
                 let Some(element) = &node.element else { return };
                 for (index, item) in items.iter().enumerate() {
-                    let before = node.old_element(item, old);
-                    let same = before.map_or(unchanged, |before| before == item);
-                    self.node(element, &path.index(index), item, before, same);
+                    let old_value = node.old_element(item, old);
+                    let is_unchanged = old_value.map_or(unchanged, |old_value| old_value == item);
+                    self.node(element, &path.index(index), item, old_value, is_unchanged);
                 }
             }
             Value::Object(fields) => {
                 for (name, value) in fields {
-                    let below = node.fields.get(name).map(|below| (below, path.child(name)));
-                    let Some((below, at)) = below.or_else(|| Some((node.element.as_deref()?, path.key(name)))) else {
+                    let child = node.fields.get(name).map(|child| (child, path.child(name)));
+                    let Some((child, at)) = child.or_else(|| Some((node.element.as_deref()?, path.key(name)))) else {
                         continue;
                     };
-                    let before = old.filter(|_| node.correlates).and_then(|old| old.get(name));
-                    let same = if node.correlates { before.is_some_and(|before| before == value) } else { unchanged };
-                    self.node(below, &at, value, before, same);
+                    let old_value = old.filter(|_| node.correlates).and_then(|old| old.get(name));
+                    let is_unchanged =
+                        if node.correlates { old_value.is_some_and(|old_value| old_value == value) } else { unchanged };
+                    self.node(child, &at, value, old_value, is_unchanged);
                 }
             }
             _ => {}
@@ -193,35 +195,35 @@ impl Run {
     }
 
     fn rules(&mut self, node: &Node, decl: &Decl, path: &Path, new: &Value, old: Option<&Value>, unchanged: bool) {
-        let own = CelValue::typed(new, decl);
-        let before = old.map(|old| CelValue::typed(old, decl));
+        let new_value = CelValue::typed(new, decl);
+        let old_value = old.map(|old| CelValue::typed(old, decl));
         for rule in &node.rules {
-            if rule.uses_old && before.is_none() && !rule.optional_old {
+            if rule.uses_old && old_value.is_none() && !rule.optional_old {
                 continue;
             }
             let program = match &rule.program {
                 Ok(program) => program,
-                Err(why) => {
+                Err(msg) => {
                     self.errors.push(FieldError::invalid(
                         path,
                         node.kind.as_str(),
-                        format!("rule compile error: {why}"),
+                        format!("rule compile error: {msg}"),
                     ));
                     continue;
                 }
             };
-            let old_self = match (rule.optional_old, &before) {
-                (true, before) => CelValue::optional(before.clone()),
-                (false, Some(before)) => before.clone(),
+            let old_self = match (rule.optional_old, &old_value) {
+                (true, old_value) => CelValue::optional(old_value.clone()),
+                (false, Some(old_value)) => old_value.clone(),
                 (false, None) => CelValue::Null,
             };
-            let given = [("self", own.clone()), ("oldSelf", old_self)];
-            let (outcome, cost) = program.run(&given, PER_CALL_LIMIT);
+            let variables = [("self", new_value.clone()), ("oldSelf", old_self)];
+            let (outcome, cost) = program.run(&variables, PER_CALL_LIMIT);
             if matches!(outcome, Err(EvalError::CostExceeded)) {
                 let detail = format!(
                     "'{}': no further validation rules will be run due to call cost exceeds limit for rule: {}",
                     EvalError::CostExceeded,
-                    rule.shown()
+                    rule.label()
                 );
                 return self.stop(FieldError::invalid(path, node.kind.as_str(), detail));
             }
@@ -237,19 +239,19 @@ impl Run {
                 Err(EvalError::NoSuchOverload) => {
                     let detail = format!(
                         "'no such overload': call arguments did not match a supported operator, function or macro signature for rule: {}",
-                        rule.shown()
+                        rule.label()
                     );
                     self.errors.push(FieldError::invalid(path, node.kind.as_str(), detail));
                     continue;
                 }
                 Err(error) => {
-                    let detail = format!("{error} evaluating rule: {}", rule.shown());
+                    let detail = format!("{error} evaluating rule: {}", rule.label());
                     self.errors.push(FieldError::invalid(path, node.kind.as_str(), detail));
                     continue;
                 }
             }
-            let at = if rule.place.is_empty() { path.clone() } else { path.child(&rule.place) };
-            let detail = self.message(rule, &given).unwrap_or_else(|| {
+            let at = if rule.field_path.is_empty() { path.clone() } else { path.child(&rule.field_path) };
+            let detail = self.message(rule, &variables).unwrap_or_else(|| {
                 if rule.message.is_empty() { format!("failed rule: {}", rule.text) } else { rule.message.clone() }
             });
             let error = rule.error(&at, &node.kind, new, detail);
@@ -261,13 +263,13 @@ impl Run {
         }
     }
 
-    /// What the rule's own expression says; none when that fails or says nothing usable.
-    fn message(&mut self, rule: &Rule, given: &[(&str, CelValue); 2]) -> Option<String> {
-        let (outcome, cost) = rule.message_program.as_ref()?.run(given, PER_CALL_LIMIT.min(self.budget));
+    /// Evaluates `messageExpression`; `None` if it fails or its result is empty, too long or multi-line.
+    fn message(&mut self, rule: &Rule, variables: &[(&str, CelValue); 2]) -> Option<String> {
+        let (outcome, cost) = rule.message_program.as_ref()?.run(variables, PER_CALL_LIMIT.min(self.budget));
         self.budget = self.budget.saturating_sub(cost);
         let value = outcome.ok()?;
-        let said = value.as_str()?.trim();
-        (!said.is_empty() && said.len() <= MESSAGE_MAX && !said.contains('\n')).then(|| said.to_owned())
+        let message = value.as_str()?.trim();
+        (!message.is_empty() && message.len() <= MESSAGE_MAX && !message.contains('\n')).then(|| message.to_owned())
     }
 
     fn stop(&mut self, error: FieldError) {
@@ -282,26 +284,26 @@ mod tests {
 
     use super::*;
 
-    fn said(rules: Value, new: Value, old: Option<Value>) -> (Vec<String>, usize) {
+    fn validate(rules: Value, new: Value, old: Option<Value>) -> (Vec<String>, usize) {
         let schema = json!({"type": "object", "properties": {"spec": {"type": "object", "x-kubernetes-validations": rules, "properties": {
             "n": {"type": "integer", "x-kubernetes-validations": [{"rule": "self < 10"}]},
             "s": {"type": "string"},
             "l": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": {
                 "type": "object", "properties": {"k": {"type": "string"}, "v": {"type": "integer"}},
                 "x-kubernetes-validations": [{"rule": "self.v >= oldSelf.v", "message": "must not shrink"}]}}}}}});
-        let rules = Rules::of_schema(&schema).unwrap();
+        let rules = Rules::from_schema(&schema).unwrap();
         let (errors, warnings) = rules.validate(&json!({"spec": new}), old.map(|old| json!({"spec": old})).as_ref());
         (errors.iter().map(ToString::to_string).collect(), warnings.len())
     }
 
     #[test]
-    fn rules_are_held_against_values_and_their_changes() {
+    fn evaluates_rules_and_transition_rules() {
         let none = || json!([]);
         let item = |v: i64| json!({"l": [{"k": "a", "v": v}]});
         for (rules, new, old, want, warned) in [
             (none(), json!({"n": 5}), None, vec![], 0),
             (none(), json!({"n": 50}), None, vec!["spec.n: Invalid value: 50: failed rule: self < 10"], 0),
-            // What did not change is only warned of.
+            // Ratcheting: an unchanged value only produces a warning.
             (none(), json!({"n": 50, "s": "b"}), Some(json!({"n": 50, "s": "a"})), vec![], 1),
             (
                 none(),
@@ -342,7 +344,7 @@ mod tests {
                 0,
             ),
         ] {
-            let (errors, warnings) = said(rules, new.clone(), old);
+            let (errors, warnings) = validate(rules, new.clone(), old);
             assert_eq!((errors.iter().map(String::as_str).collect::<Vec<_>>(), warnings), (want, warned), "of {new}");
         }
     }

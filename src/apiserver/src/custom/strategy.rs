@@ -1,4 +1,5 @@
-//! What a definition changes in the way of an object to the store: generations, and `status` as a side of its own.
+//! The registry strategy for custom resources: pruning, defaulting, validation, generation and the `status`
+//! subresource.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -7,52 +8,52 @@ use apimachinery::{
 };
 use serde_json::{Value, json};
 
-use super::{Custom, JsonPath};
+use super::{CrdVersion, JsonPath};
 use crate::registry::meta;
 
-impl Custom {
-    /// Whether what was stored at a revision can be served as it is.
+impl CrdVersion {
+    /// Returns whether an object stored at `revision` can be served without pruning or defaulting.
     pub fn is_current(&self, revision: u64) -> bool {
-        !self.converts && revision > self.since.0
+        !self.differs_from_storage && revision > self.crd_revision.0
     }
 
-    /// The schema of the version that an object is of.
-    fn own_schema(&self, object: &Value) -> &Schema {
+    /// Returns the schema for the object's `apiVersion`, or else the storage version's.
+    fn schema_for(&self, object: &Value) -> &Schema {
         let (_, version) = kinds::split_api_version(object["apiVersion"].as_str().unwrap_or_default());
         self.versions.get(version).unwrap_or(&self.stored).schema()
     }
 
-    /// An object without what its own version does not know.
-    pub fn known(&self, mut object: Value) -> Value {
-        schema::conform(self.own_schema(&object), &mut object);
+    /// Removes the fields that the object's own version does not declare.
+    pub fn prune(&self, mut object: Value) -> Value {
+        schema::conform(self.schema_for(&object), &mut object);
         object
     }
 
-    /// What was stored, with the defaults that have come since.
-    pub fn completed(&self, object: Value) -> Value {
-        let mut object = self.known(object);
-        schema::fill_defaults(self.own_schema(&object), &mut object);
+    /// Prunes a stored object and applies defaults, which may have been added since it was written.
+    pub fn prune_and_default(&self, object: Value) -> Value {
+        let mut object = self.prune(object);
+        schema::fill_defaults(self.schema_for(&object), &mut object);
         object
     }
 
-    /// What was stored, in this version, where no webhook has to make it of another.
+    /// Prepares a stored object for serving in this version when no webhook conversion is needed.
     pub fn from_storage(&self, object: Value) -> Value {
-        let mut object = self.completed(object);
-        if !std::ptr::eq(self.own_schema(&object), self.compiled.schema()) {
+        let mut object = self.prune_and_default(object);
+        if !std::ptr::eq(self.schema_for(&object), self.compiled.schema()) {
             schema::conform(self.compiled.schema(), &mut object);
         }
         object
     }
 
-    /// What is to be stored, in the version in which that is done.
+    /// Prunes an object to the storage version's schema.
     pub fn to_storage(&self, mut object: Value) -> Value {
-        if self.converts {
+        if self.differs_from_storage {
             schema::conform(self.stored.schema(), &mut object);
         }
         object
     }
 
-    /// What is wrong with a new object, by its schema and its rules.
+    /// Validates a new object against the schema and the CEL rules.
     pub fn validate_create(&self, object: &Value) -> ErrorList {
         let schema = self.compiled.schema();
         let mut errors = apis::validate_custom(object);
@@ -64,19 +65,19 @@ impl Custom {
         errors
     }
 
-    /// What is wrong with the change of an object, and what is only warned of.
-    pub fn validate_update(&self, side: Option<&str>, new: &Value, old: &Value) -> (ErrorList, Vec<String>) {
+    /// Validates an update. Returns the errors and the ratcheted warnings.
+    pub fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value) -> (ErrorList, Vec<String>) {
         let schema = self.compiled.schema();
-        let mut errors = if side == Some("status") {
+        let mut errors = if subresource == Some("status") {
             schema::validate_status(schema, new, old)
         } else {
             schema::validate(schema, new, Some(old))
         };
-        self.check_scale(side, new, &mut errors);
-        if side != Some("status") {
+        self.check_scale(subresource, new, &mut errors);
+        if subresource != Some("status") {
             apis::validate_embedded(schema, new, &Path::root(), &mut errors);
         }
-        // Lists that were wrong before may stay so.
+        // Ratcheting: list-type violations are allowed if the old object already had some.
         if schema::validate_lists(schema, old).is_empty() {
             errors.extend(schema::validate_lists(schema, new));
         }
@@ -84,7 +85,7 @@ impl Custom {
         (apis::validate_custom_update(new, old).into_iter().chain(errors).collect(), warnings)
     }
 
-    /// Holds an object against its rules, unless it is so wrong that they could not be understood.
+    /// Evaluates the CEL rules, unless schema errors make the object unsafe to evaluate.
     fn check_rules(&self, new: &Value, old: Option<&Value>, errors: &mut ErrorList) -> Vec<String> {
         let Some(rules) = &self.rules.0 else { return Vec::new() };
         let blocks = |error: &FieldError| {
@@ -98,48 +99,48 @@ impl Custom {
             )
         };
         if errors.iter().any(blocks) {
-            let why = "some validation rules were not checked because the object was invalid; correct the existing errors to complete \
+            let msg = "some validation rules were not checked because the object was invalid; correct the existing errors to complete \
                        validation";
-            errors.push(FieldError::invalid(&Path::root(), Value::Null, why));
+            errors.push(FieldError::invalid(&Path::root(), Value::Null, msg));
             return Vec::new();
         }
-        let (wrong, warnings) = rules.validate(new, old);
-        errors.extend(wrong);
+        let (rule_errors, warnings) = rules.validate(new, old);
+        errors.extend(rule_errors);
         warnings
     }
 
-    /// Where `scale` finds its numbers, there are such numbers or none.
-    fn check_scale(&self, side: Option<&str>, object: &Value, errors: &mut ErrorList) {
+    /// Checks that the `scale` paths are either unset or hold valid values.
+    fn check_scale(&self, subresource: Option<&str>, object: &Value, errors: &mut ErrorList) {
         let Some(scale) = &self.scale else { return };
-        let mut check = |place: &JsonPath| {
-            let mut refuse = |value: i64, why: String| {
-                errors.push(FieldError::invalid(&Path::new(place.as_str()), value, why));
+        let mut check = |path: &JsonPath| {
+            let mut reject = |value: i64, msg: String| {
+                errors.push(FieldError::invalid(&Path::new(path.as_str()), value, msg));
             };
-            match place.first(object) {
+            match path.first(object) {
                 None => {}
                 Some(value) => match value.as_i64() {
-                    Some(number) if number < 0 => refuse(number, "should be a non-negative integer".into()),
+                    Some(number) if number < 0 => reject(number, "should be a non-negative integer".into()),
                     Some(number) if number > i64::from(i32::MAX) => {
-                        refuse(number, format!("should be less than or equal to {}", i32::MAX));
+                        reject(number, format!("should be less than or equal to {}", i32::MAX));
                     }
                     Some(_) => {}
-                    None => refuse(0, wrong_type(place, value, "int64")),
+                    None => reject(0, wrong_type(path, value, "int64")),
                 },
             }
         };
-        if side != Some("status") {
+        if subresource != Some("status") {
             check(&scale.spec);
         }
         check(&scale.status);
-        if let Some(place) = &scale.selector
-            && let Some(value) = place.first(object).filter(|value| !value.is_string())
+        if let Some(path) = &scale.selector
+            && let Some(value) = path.first(object).filter(|value| !value.is_string())
         {
-            let why = wrong_type(place, value, "string");
-            errors.push(FieldError::invalid(&Path::new(place.as_str()), "", why));
+            let msg = wrong_type(path, value, "string");
+            errors.push(FieldError::invalid(&Path::new(path.as_str()), "", msg));
         }
     }
 
-    /// What is unwise in an object, or new in a change: finalizers that others might use as well.
+    /// Returns warnings for newly added finalizers whose names are invalid or not domain-qualified.
     pub fn warnings(&self, new: &Value, old: Option<&Value>) -> Vec<String> {
         let before = old.map(|old| meta::list(old, "finalizers")).unwrap_or_default();
         let mut added: Vec<&str> =
@@ -148,9 +149,9 @@ impl Custom {
         added.dedup();
         let mut warnings = Vec::new();
         for finalizer in added {
-            let shown = gotext::quote(finalizer);
-            let mut warn = |why: &str| warnings.push(format!("metadata.finalizers: {shown}: {why}"));
-            names::is_qualified_name(finalizer).iter().for_each(|why| warn(why));
+            let quoted = gotext::quote(finalizer);
+            let mut warn = |msg: &str| warnings.push(format!("metadata.finalizers: {quoted}: {msg}"));
+            names::is_qualified_name(finalizer).iter().for_each(|msg| warn(msg));
             if finalizer.contains('/') || matches!(finalizer, "orphan" | "foregroundDeletion" | "kubernetes") {
                 continue;
             }
@@ -162,7 +163,7 @@ impl Custom {
         warnings
     }
 
-    /// Makes a decoded object one that can be created.
+    /// Initializes `generation`, and drops `status` if it is a subresource.
     pub fn prepare_for_create(&self, object: &mut Value) {
         meta::set(object, "generation", 1);
         if self.has_status
@@ -172,9 +173,10 @@ impl Custom {
         }
     }
 
-    /// Keeps from `old` what a request about this side of an object cannot change, and counts generations.
-    pub fn prepare_for_update(&self, side: Option<&str>, new: &mut Value, old: &Value) {
-        if side == Some("status") {
+    /// Resets the fields that this (sub)resource may not change to their `old` values, and increments `generation` if
+    /// needed.
+    pub fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
+        if subresource == Some("status") {
             let (status, metadata) = (new.get("status").cloned(), new["metadata"].take());
             *new = old.clone();
             let fields = new.as_object_mut();
@@ -187,7 +189,7 @@ impl Custom {
                 }
                 _ => {}
             }
-            // Of the metadata only who owns which fields.
+            // A status update may change no metadata except `managedFields`.
             if let Some(managed) = metadata.get("managedFields") {
                 meta::set(new, "managedFields", managed.clone());
             }
@@ -201,7 +203,7 @@ impl Custom {
                 }
             }
         }
-        let part = |object: &Value| {
+        let generation_fields = |object: &Value| {
             let mut object = object.clone();
             if let Some(fields) = object.as_object_mut() {
                 fields.remove("metadata");
@@ -213,11 +215,11 @@ impl Custom {
             object
         };
         let generation = meta::number(old, "generation").unwrap_or(0);
-        let changed = part(new) != part(old);
+        let changed = generation_fields(new) != generation_fields(old);
         meta::set(new, "generation", if changed { generation + 1 } else { generation });
     }
 
-    /// The scale of an object, where its definition says where the numbers lie.
+    /// Returns the object's `Scale`, or `None` if the subresource is disabled.
     pub fn scale_of(&self, object: &Value) -> Option<Value> {
         let scale = self.scale.as_ref()?;
         let mut metadata = json!({});
@@ -241,21 +243,21 @@ impl Custom {
     }
 }
 
-/// As Go's accessors of unstructured objects word it.
-fn wrong_type(place: &JsonPath, value: &Value, wanted: &str) -> String {
+/// Formats a type error like Go's `unstructured` accessors.
+fn wrong_type(path: &JsonPath, value: &Value, expected: &str) -> String {
     let kind = gotext::type_name(value);
-    format!("{} accessor error: {} is of the type {kind}, expected {wanted}", place.as_str(), gotext::plain(value))
+    format!("{} accessor error: {} is of the type {kind}, expected {expected}", path.as_str(), gotext::plain(value))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn custom(schema: &Value) -> std::sync::Arc<Custom> {
-        let definition = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true,
+    fn custom(schema: &Value) -> std::sync::Arc<CrdVersion> {
+        let crd = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true,
             "schema": {"openAPIV3Schema": schema},
             "subresources": {"status": {}, "scale": {"specReplicasPath": ".spec.replicas", "statusReplicasPath": ".status.replicas"}}}]}});
-        super::super::resources(&definition)[0].custom.clone().unwrap()
+        super::super::resources(&crd)[0].custom.clone().unwrap()
     }
 
     fn texts(errors: &ErrorList) -> Vec<String> {
@@ -263,14 +265,14 @@ mod tests {
     }
 
     #[test]
-    fn rules_wait_for_an_object_that_they_can_understand() {
+    fn cel_rules_are_skipped_after_blocking_schema_errors() {
         let custom = custom(&json!({"type": "object", "properties": {"spec": {
             "type": "object", "properties": {"size": {"type": "integer", "maximum": 5}, "replicas": {"type": "integer"}},
             "x-kubernetes-validations": [{"rule": "self.size < 4", "message": "too much"}]}}}));
-        let said = |spec: Value| texts(&custom.validate_create(&json!({"metadata": {"name": "a"}, "spec": spec})));
-        assert!(said(json!({"size": 3, "replicas": 1})).is_empty());
+        let validate = |spec: Value| texts(&custom.validate_create(&json!({"metadata": {"name": "a"}, "spec": spec})));
+        assert!(validate(json!({"size": 3, "replicas": 1})).is_empty());
         assert_eq!(
-            said(json!({"size": 6})),
+            validate(json!({"size": 6})),
             [
                 "spec.size: Invalid value: 6: spec.size in body should be less than or equal to 5",
                 "spec: Invalid value: too much"
@@ -278,15 +280,15 @@ mod tests {
         );
         let unchecked = "<nil>: Invalid value: null: some validation rules were not checked because the object was invalid; correct the \
                          existing errors to complete validation";
-        assert_eq!(said(json!({"size": "a"}))[1], unchecked);
+        assert_eq!(validate(json!({"size": "a"}))[1], unchecked);
         assert_eq!(
-            said(json!({"size": 1, "replicas": -1})),
+            validate(json!({"size": 1, "replicas": -1})),
             [".spec.replicas: Invalid value: -1: should be a non-negative integer"]
         );
     }
 
     #[test]
-    fn any_finalizer_is_taken_and_some_are_warned_of() {
+    fn unqualified_finalizers_are_accepted_with_warning() {
         let custom = custom(&json!({"type": "object"}));
         let object = json!({"metadata": {"name": "a", "finalizers": ["mine", "a.example", "a.example/b", "orphan"]}});
         assert!(custom.validate_create(&object).is_empty());
@@ -304,9 +306,9 @@ mod tests {
     }
 
     #[test]
-    fn the_status_is_a_side_of_its_own_and_generations_count_the_rest() {
-        let definition = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}}]}});
-        let resources = super::super::resources(&definition);
+    fn status_subresource_is_isolated_and_does_not_bump_generation() {
+        let crd = json!({"spec": {"versions": [{"name": "v1", "served": true, "storage": true, "subresources": {"status": {}}}]}});
+        let resources = super::super::resources(&crd);
         let custom = resources[0].custom.as_ref().unwrap();
         let old = json!({"metadata": {"generation": 1}, "spec": {"a": 1}, "status": {"s": 1}});
         let mut new = json!({"metadata": {}, "spec": {"a": 2}, "status": {"s": 2}});

@@ -1,9 +1,9 @@
-//! The columns that a definition gives the tables of its resource.
+//! Server-side printing (`Table`) of custom resources from `additionalPrinterColumns`.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Column, Custom, JsonPath, text};
+use super::{Column, CrdVersion, JsonPath, text};
 use crate::registry::meta;
 
 const AGE: &str = "CreationTimestamp is a timestamp representing the server time when this object was created. It is not \
@@ -15,16 +15,16 @@ const NAME: &str = "Name must be unique within a namespace. Is required when cre
                     intended for creation idempotence and configuration definition. Cannot be updated. More info: \
                     https://kubernetes.io/docs/concepts/overview/working-with-objects/names#names";
 
-/// The columns of a version; its age where it names none.
+/// Returns the printer columns of a CRD version, or the default `Age` column if it has none.
 pub fn columns(version: &Value) -> Vec<Column> {
-    let given = version["additionalPrinterColumns"].as_array().filter(|columns| !columns.is_empty());
+    let declared = version["additionalPrinterColumns"].as_array().filter(|columns| !columns.is_empty());
     let age = json!([{"name": "Age", "type": "date", "description": AGE, "jsonPath": ".metadata.creationTimestamp"}]);
-    let columns = given.or(age.as_array()).cloned().unwrap_or_default();
+    let columns = declared.or(age.as_array()).cloned().unwrap_or_default();
     let read = |column: &Value| {
         let path = text(column, "/jsonPath");
         let description = match text(column, "/description") {
             "" => format!("Custom resource definition column (in JSONPath format): {path}"),
-            given => given.to_owned(),
+            declared => declared.to_owned(),
         };
         Some(Column {
             definition: json!({
@@ -38,8 +38,8 @@ pub fn columns(version: &Value) -> Vec<Column> {
     columns.iter().filter_map(read).collect()
 }
 
-impl Custom {
-    /// The table of `objects`.
+impl CrdVersion {
+    /// Renders `objects` as a `Table`.
     pub fn table(&self, objects: &[Value], now: Timestamp) -> Value {
         let mut definitions = vec![json!({
             "name": "Name", "type": "string", "format": "name", "priority": 0, "description": NAME,
@@ -59,7 +59,7 @@ fn cell(column: &Column, object: &Value, now: Timestamp) -> Value {
     let Some(value) = column.path.first(object) else { return Value::Null };
     match (column.kind.as_str(), value) {
         ("string", Value::String(text)) => text.clone().into(),
-        // As Go's templates print it.
+        // Matches the output of Go's templates.
         ("string", Value::Null) => "<no value>".into(),
         ("string", other) => other.to_string().into(),
         ("integer", Value::Number(number)) => {
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cells_are_of_the_types_of_their_columns() {
+    fn cells_follow_column_types() {
         let version = json!({"additionalPrinterColumns": [
             {"name": "Size", "type": "integer", "jsonPath": ".spec.size"},
             {"name": "Color", "type": "string", "jsonPath": ".spec.color", "priority": 1},

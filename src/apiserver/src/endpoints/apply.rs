@@ -1,4 +1,4 @@
-//! Server-side apply: the object that a writer wants, merged into what there is, with who owns which fields.
+//! Server-side apply: merges an applied configuration into the live object and updates `managedFields`.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
 
-use super::{Candidate, Context, Failure, body, create, options::WriteOptions, update};
+use super::{Context, Failure, UpdatedObject, body, create, options::WriteOptions, update};
 use crate::{
     chain::{self, authorize},
     core::Core,
@@ -17,77 +17,85 @@ use crate::{
     schemas,
 };
 
-/// How often an object that comes and goes is looked for.
-const ATTEMPTS: usize = 4;
+/// Maximum attempts when the object is concurrently created or deleted.
+const MAX_ATTEMPTS: usize = 4;
 
-/// Applies; creates the object when it is not there.
+/// Applies `config`, creating the object if it does not exist.
 ///
 /// # Errors
-/// 400 for what is no such object, 409 when it changes what others own, and as creations and updates fail.
+/// Returns 400 for an invalid object, 409 for a field ownership conflict, or any error of create and update.
 pub async fn apply(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
-    side: Option<&str>,
+    subresource: Option<&str>,
     config: &Value,
     mut options: WriteOptions,
 ) -> Result<(StatusCode, Value), Failure> {
-    options.applies = true;
+    options.is_apply = true;
     let manager = context.field_manager(options.field_manager.as_deref());
     let namespace = resource.namespace_of(&context.info).to_owned();
-    let make = |live: Option<&Value>| -> Result<Value, Failure> {
+    let transform = |live: Option<&Value>| -> Result<Value, Failure> {
         let now = core.clock.now();
-        let mut applied = managed_fields::apply(resource, side, live, config, &manager, options.force, now)?;
-        let target = body::Target::of(resource);
-        schemas::canonicalize(&target, &mut applied).map_err(|why| Box::new(fail::unknown(why)))?;
+        let mut applied = managed_fields::apply(resource, subresource, live, config, &manager, options.force, now)?;
+        let target = body::Target::for_resource(resource);
+        schemas::canonicalize(&target, &mut applied).map_err(|msg| Box::new(fail::unknown(msg)))?;
         apis::set_defaults(&target.group, &target.version, &target.kind, &mut applied);
         update::check_name(&applied, &context.info.name)?;
         create::check_namespace(resource, &mut applied, &namespace)?;
         Ok(applied)
     };
     let key = keys::object(&namespace, &context.info.name);
-    let is_there = || resource.cache(&core.cacher).get(&key).is_some();
-    for _ in 0..ATTEMPTS {
-        core.cacher.fresh().await?;
-        if !is_there() && side.is_none() {
-            let object = make(None)?;
+    let exists = || resource.cache(&core.cacher).get(&key).is_some();
+    for _ in 0..MAX_ATTEMPTS {
+        core.cacher.sync().await?;
+        if !exists() && subresource.is_none() {
+            let object = transform(None)?;
             let uid = meta::text(&object, "uid");
             if !uid.is_empty() {
-                let why =
+                let msg =
                     format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
-                return Err(fail::conflict(&resource.group, &resource.name, &context.info.name, &why).into());
+                return Err(fail::conflict(&resource.group, &resource.name, &context.info.name, &msg).into());
             }
             let mut attributes = chain::attributes(&context.info, &context.user);
             attributes.verb = "create".into();
             authorize::require(core, &attributes)?;
             match create::create_object(core, context, resource, object, &options).await {
-                Err(failure) if fail::code_of(&failure) == 409 && is_there() => continue,
+                Err(failure) if fail::code_of(&failure) == 409 && exists() => continue,
                 created => return Ok((StatusCode::CREATED, created?)),
             }
         }
-        let make = |live: Value| make(Some(&live));
-        match update::update_object(core, context, resource, side, Candidate::Made(&make), &options).await {
-            Err(failure) if fail::code_of(&failure) == 404 && side.is_none() && !is_there() => {}
+        let transform = |live: Value| transform(Some(&live));
+        match update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
+            .await
+        {
+            Err(failure) if fail::code_of(&failure) == 404 && subresource.is_none() && !exists() => {}
             updated => return Ok((StatusCode::OK, updated?)),
         }
     }
-    Err(fail::conflict(&resource.group, &resource.name, &context.info.name, "it comes and goes; try again").into())
+    Err(fail::conflict(
+        &resource.group,
+        &resource.name,
+        &context.info.name,
+        "the object was concurrently created and deleted; try again",
+    )
+    .into())
 }
 
-/// Reads what is to be applied.
+/// Parses an apply patch body.
 ///
 /// # Errors
-/// 400 for what is no object of the kind.
+/// Returns 400 if it is not YAML or does not have the target's group, version and kind.
 pub fn read(target: &body::Target, bytes: &Bytes) -> Result<Value, Failure> {
     let json =
-        body::to_json(bytes).map_err(|why| Box::new(fail::bad_request(format!("error decoding YAML: {why}"))))?;
+        body::to_json(bytes).map_err(|msg| Box::new(fail::bad_request(format!("error decoding YAML: {msg}"))))?;
     let config: Value = serde_json::from_slice(&json)
-        .map_err(|why| Box::new(fail::bad_request(format!("error decoding YAML: {why}"))))?;
+        .map_err(|msg| Box::new(fail::bad_request(format!("error decoding YAML: {msg}"))))?;
     let text = |field: &str| config.get(field).and_then(Value::as_str).unwrap_or_default();
     let (group, version) = kinds::split_api_version(text("apiVersion"));
     if (group, version, text("kind")) != (&target.group, &target.version, &target.kind) {
-        let why = format!("invalid object type: {group}/{version}, Kind={}", text("kind"));
-        return Err(fail::bad_request(why).into());
+        let msg = format!("invalid object type: {group}/{version}, Kind={}", text("kind"));
+        return Err(fail::bad_request(msg).into());
     }
     Ok(config)
 }

@@ -1,54 +1,54 @@
-//! The words with which Go's `encoding/json` refuses a text, since clients and people read them.
+//! Reproduces the syntax error messages of Go's `encoding/json`, which clients and users see from kube-apiserver.
 
-/// Why `text` is no JSON, or `None` when it is.
+/// Returns Go's error message for `text`, or `None` if it is valid JSON.
 pub fn syntax_error(text: &[u8]) -> Option<String> {
-    let mut scanner = Scanner { text, at: 0, depth: 0 };
-    scanner.space();
+    let mut scanner = Scanner { text, offset: 0, depth: 0 };
+    scanner.skip_whitespace();
     if let Err(error) = scanner.value() {
         return Some(error);
     }
-    scanner.space();
+    scanner.skip_whitespace();
     scanner.peek().map(|byte| invalid(byte, "after top-level value"))
 }
 
-/// Nesting beyond which a text is refused, as Go refuses it.
+/// Go's maximum nesting depth.
 const DEPTH_MAX: usize = 10_000;
 
 struct Scanner<'a> {
     text: &'a [u8],
-    at: usize,
+    offset: usize,
     depth: usize,
 }
 
-type Scanned = Result<(), String>;
+type ScanResult = Result<(), String>;
 
 impl Scanner<'_> {
     fn peek(&self) -> Option<u8> {
-        self.text.get(self.at).copied()
+        self.text.get(self.offset).copied()
     }
 
     fn next(&mut self) -> Result<u8, String> {
         let byte = self.peek().ok_or_else(|| "unexpected end of JSON input".to_owned())?;
-        self.at += 1;
+        self.offset += 1;
         Ok(byte)
     }
 
-    fn space(&mut self) {
+    fn skip_whitespace(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\r' | b'\n')) {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 
-    /// Scans with a stack of its own, so that nesting costs no stack of the machine.
-    fn value(&mut self) -> Scanned {
+    /// Scans one value. Uses an explicit stack so that deep nesting cannot overflow the call stack.
+    fn value(&mut self) -> ScanResult {
         let mut open: Vec<u8> = Vec::new();
         'value: loop {
-            self.space();
+            self.skip_whitespace();
             match self.next()? {
                 b'{' => {
                     open.push(b'{');
-                    self.deeper()?;
-                    self.space();
+                    self.push_depth()?;
+                    self.skip_whitespace();
                     match self.next()? {
                         b'}' => {
                             open.pop();
@@ -64,10 +64,10 @@ impl Scanner<'_> {
                 }
                 b'[' => {
                     open.push(b'[');
-                    self.deeper()?;
-                    self.space();
+                    self.push_depth()?;
+                    self.skip_whitespace();
                     if self.peek() == Some(b']') {
-                        self.at += 1;
+                        self.offset += 1;
                         open.pop();
                         self.depth -= 1;
                     } else {
@@ -88,14 +88,14 @@ impl Scanner<'_> {
                 byte if byte.is_ascii_digit() => self.number(byte)?,
                 byte => return Err(invalid(byte, "looking for beginning of value")),
             }
-            // A value has ended: close what closes, go on with what follows.
+            // A value has ended: consume closing brackets until a comma starts the next value.
             loop {
                 let Some(inside) = open.last() else { return Ok(()) };
-                self.space();
+                self.skip_whitespace();
                 let byte = self.next()?;
                 match (inside, byte) {
                     (b'{', b',') => {
-                        self.space();
+                        self.skip_whitespace();
                         let byte = self.next()?;
                         if byte != b'"' {
                             return Err(invalid(byte, "looking for beginning of object key string"));
@@ -116,20 +116,20 @@ impl Scanner<'_> {
         }
     }
 
-    fn deeper(&mut self) -> Scanned {
+    fn push_depth(&mut self) -> ScanResult {
         self.depth += 1;
         if self.depth > DEPTH_MAX { Err("exceeded max depth".into()) } else { Ok(()) }
     }
 
-    fn colon(&mut self) -> Scanned {
-        self.space();
+    fn colon(&mut self) -> ScanResult {
+        self.skip_whitespace();
         match self.next()? {
             b':' => Ok(()),
             byte => Err(invalid(byte, "after object key")),
         }
     }
 
-    fn string(&mut self) -> Scanned {
+    fn string(&mut self) -> ScanResult {
         loop {
             match self.next()? {
                 b'"' => return Ok(()),
@@ -151,23 +151,23 @@ impl Scanner<'_> {
         }
     }
 
-    fn literal(&mut self, word: &str) -> Scanned {
+    fn literal(&mut self, word: &str) -> ScanResult {
         for want in word.bytes().skip(1) {
             let byte = self.next()?;
             if byte != want {
-                let place = format!("in literal {word} (expecting {})", quote(want));
-                return Err(invalid(byte, &place));
+                let context = format!("in literal {word} (expecting {})", quote(want));
+                return Err(invalid(byte, &context));
             }
         }
         Ok(())
     }
 
-    fn number(&mut self, first: u8) -> Scanned {
+    fn number(&mut self, first: u8) -> ScanResult {
         if first != b'0' {
             self.digits();
         }
         if self.peek() == Some(b'.') {
-            self.at += 1;
+            self.offset += 1;
             let byte = self.next()?;
             if !byte.is_ascii_digit() {
                 return Err(invalid(byte, "after decimal point in numeric literal"));
@@ -175,7 +175,7 @@ impl Scanner<'_> {
             self.digits();
         }
         if matches!(self.peek(), Some(b'e' | b'E')) {
-            self.at += 1;
+            self.offset += 1;
             let mut byte = self.next()?;
             if matches!(byte, b'+' | b'-') {
                 byte = self.next()?;
@@ -190,16 +190,16 @@ impl Scanner<'_> {
 
     fn digits(&mut self) {
         while self.peek().is_some_and(|byte| byte.is_ascii_digit()) {
-            self.at += 1;
+            self.offset += 1;
         }
     }
 }
 
-fn invalid(byte: u8, place: &str) -> String {
-    format!("invalid character {} {place}", quote(byte))
+fn invalid(byte: u8, context: &str) -> String {
+    format!("invalid character {} {context}", quote(byte))
 }
 
-/// A byte as Go quotes a character.
+/// Quotes a byte like Go's `quoteChar`.
 fn quote(byte: u8) -> String {
     match byte {
         b'\'' => r"'\''".into(),
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn errors_are_worded_as_go_words_them() {
+    fn syntax_errors_match_go() {
         for (text, want) in [
             ("{\"broken", "unexpected end of JSON input"),
             ("", "unexpected end of JSON input"),
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_json_is_let_through_and_endless_nesting_is_not() {
+    fn accepts_valid_json_and_limits_nesting() {
         for text in ["{}", "[]", "[[],{}]", " {\"a\":[1,-2.5e+3,true,false,null,\"x\\u00e9\"],\"b\":{}} ", "0"] {
             assert_eq!(syntax_error(text.as_bytes()), None, "{text}");
         }

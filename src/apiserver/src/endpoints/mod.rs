@@ -1,4 +1,4 @@
-//! What answers a request that came through the chain.
+//! Routing and REST handlers for requests that have passed the handler chain.
 
 pub mod apply;
 pub mod body;
@@ -10,9 +10,9 @@ pub mod negotiate;
 pub mod options;
 pub mod patch;
 mod paths;
-mod present;
 mod protobuf;
 mod read;
+mod render;
 pub mod selectors;
 mod update;
 mod watch;
@@ -28,9 +28,9 @@ use tower::ServiceExt;
 
 pub use self::{
     create::{check_namespace, create_object},
-    delete::{Deleted, delete_object},
-    present::Presenter,
-    update::{Candidate, check_name, update_object},
+    delete::{DeleteOutcome, delete_object},
+    render::Renderer,
+    update::{UpdatedObject, check_name, update_object},
 };
 use crate::{
     aggregator::{self, ApiService},
@@ -43,18 +43,18 @@ use crate::{
     respond, reviews, subresources,
 };
 
-/// A failure on its way to the client.
+/// An API error, sent to the client as a `Status`.
 pub type Failure = Box<Status>;
 
-/// What endpoints answer.
-pub type Answer = Result<Response<Body>, Failure>;
+/// The result of a request handler.
+pub type HandlerResult = Result<Response<Body>, Failure>;
 
-/// Warnings that the answer will carry.
+/// Collects the `Warning` headers of a response. Clones share the list.
 #[derive(Debug, Clone, Default)]
 pub struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
-    /// Adds one, once.
+    /// Adds a warning, ignoring duplicates.
     pub fn add(&self, warning: impl Into<String>) {
         let warning = warning.into();
         let mut warnings = self.0.lock();
@@ -63,32 +63,32 @@ impl Warnings {
         }
     }
 
-    /// All of them.
+    /// Removes and returns all warnings.
     pub fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock())
     }
 }
 
-/// Who asks for what, and how.
+/// An authenticated and authorized request, without its body.
 #[derive(Debug, Clone)]
 pub struct Context {
-    /// What the request is about.
+    /// Verb, resource, namespace and name.
     pub info: RequestInfo,
-    /// Who asks.
+    /// The effective user, after impersonation.
     pub user: UserInfo,
-    /// The request's URI.
+    /// The request URI, including the query.
     pub uri: Uri,
-    /// The request's headers.
+    /// The request headers, without credentials.
     pub headers: HeaderMap,
-    /// Warnings for the answer.
+    /// Warnings to send with the response.
     pub warnings: Warnings,
 }
 
 impl Context {
-    /// The owner of the fields that the request changes.
-    pub fn field_manager(&self, given: Option<&str>) -> String {
-        if let Some(given) = given {
-            return given.to_owned();
+    /// Returns the field manager: the `fieldManager` option, else the product in `User-Agent`, else the user name.
+    pub fn field_manager(&self, explicit: Option<&str>) -> String {
+        if let Some(explicit) = explicit {
+            return explicit.to_owned();
         }
         let agent = self.headers.get(header::USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
         let product = agent.split('/').next().unwrap_or_default();
@@ -97,24 +97,24 @@ impl Context {
     }
 }
 
-/// Finds the endpoint and answers.
+/// Dispatches a request to its handler.
 ///
 /// # Errors
-/// Whatever the endpoint fails with.
-pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -> Answer {
+/// Returns 404 or 405 if there is no such handler, or the handler's error.
+pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -> HandlerResult {
     let info = &context.info;
     let mut table = core.table();
-    // Discovery, or a resource that may have been defined a moment ago.
+    // Discovery and unknown resources may depend on a CRD that was only just established.
     if info.path.starts_with("/apis") && table.find(&info.group, &info.version, &info.resource).is_none() {
-        crate::custom::serve(core).await;
+        crate::custom::sync_table(core).await;
         table = core.table();
     }
-    if let Some(service) = elsewhere(&table, info) {
-        return aggregator::hand_on(core, &context, service, request).await;
+    if let Some(service) = aggregated_service(&table, info) {
+        return aggregator::forward(core, &context, service, request).await;
     }
     if !info.is_resource {
         if info.path.starts_with("/coracle/") {
-            return own_path(core, context, request).await;
+            return route_extra(core, context, request).await;
         }
         return paths::route(core, &context);
     }
@@ -133,8 +133,8 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
             context.warnings.add(warning);
         }
         if custom.is_terminating && info.verb == "create" {
-            let why = "create not allowed while custom resource definition is terminating";
-            return Err(fail::status(405, "MethodNotAllowed", why, Some(serde_json::json!({}))).into());
+            let msg = "create not allowed while custom resource definition is terminating";
+            return Err(fail::status(405, "MethodNotAllowed", msg, Some(serde_json::json!({}))).into());
         }
     }
     if !resource.namespaced && !info.namespace.is_empty() && resource.name != "namespaces" {
@@ -143,11 +143,11 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     if !info.subresource.is_empty() {
         return subresources::route(core, &context, &resource, request).await;
     }
-    if !allows(&resource, info) {
+    if !is_verb_allowed(&resource, info) {
         return Err(fail::no_method().into());
     }
-    if resource_metrics::is(&resource) {
-        return resource_metrics::answer(core, &context, &resource).await;
+    if resource_metrics::is_metrics_resource(&resource) {
+        return resource_metrics::handle(core, &context, &resource).await;
     }
     if !resource.is_stored() {
         return reviews::route(core, &context, &resource, request).await;
@@ -165,8 +165,8 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     }
 }
 
-/// The other server that is asked for, be it for what it serves, or for how it describes that.
-fn elsewhere<'t>(table: &'t Table, info: &RequestInfo) -> Option<&'t Arc<ApiService>> {
+/// Returns the APIService to proxy to, for a resource, discovery or OpenAPI request of an aggregated group version.
+fn aggregated_service<'t>(table: &'t Table, info: &RequestInfo) -> Option<&'t Arc<ApiService>> {
     if info.is_resource {
         return table.api_service(&info.group, &info.version);
     }
@@ -175,37 +175,37 @@ fn elsewhere<'t>(table: &'t Table, info: &RequestInfo) -> Option<&'t Arc<ApiServ
     table.api_service(group, version)
 }
 
-/// What Kubernetes has not.
-async fn own_path(core: &Core, context: Context, mut request: Request<Body>) -> Answer {
+/// Handles the Coracle-specific paths under `/coracle/`.
+async fn route_extra(core: &Core, context: Context, mut request: Request<Body>) -> HandlerResult {
     request.extensions_mut().insert(context.user);
-    let Ok(response) = core.own_paths.clone().oneshot(request).await;
+    let Ok(response) = core.extra_routes.clone().oneshot(request).await;
     Ok(response)
 }
 
-/// Reads, updates or patches a subresource that is the object itself seen from one side, such as `status`.
+/// Handles get, update and patch of a subresource that is a view of the whole object, such as `status`.
 ///
 /// # Errors
-/// Whatever the verb fails with.
-pub async fn object_side(
+/// Returns 405 for other verbs, or the handler's error.
+pub async fn handle_object_subresource(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
     request: Request<Body>,
-) -> Answer {
-    let side = context.info.subresource.clone();
+) -> HandlerResult {
+    let subresource = context.info.subresource.clone();
     match context.info.verb.as_str() {
         "get" => read::get(core, context, resource).await,
-        "update" => update::update(core, context, resource, Some(&side), request).await,
-        "patch" => patch::patch(core, context, resource, Some(&side), request).await,
+        "update" => update::update(core, context, resource, Some(&subresource), request).await,
+        "patch" => patch::patch(core, context, resource, Some(&subresource), request).await,
         _ => Err(fail::no_method().into()),
     }
 }
 
-/// Whether the verb exists at this path: some need a name, some a namespace, some must not have one.
-fn allows(resource: &Resource, info: &RequestInfo) -> bool {
-    let named = matches!(info.verb.as_str(), "get" | "update" | "patch" | "delete");
+/// Returns whether the verb is valid for this path, given whether the path has a name and a namespace.
+fn is_verb_allowed(resource: &Resource, info: &RequestInfo) -> bool {
+    let needs_name = matches!(info.verb.as_str(), "get" | "update" | "patch" | "delete");
     let path_has_name = !info.name.is_empty() && !matches!(info.verb.as_str(), "list" | "watch" | "deletecollection");
     let in_namespace = !resource.namespaced || !info.namespace.is_empty();
-    let placed = in_namespace || matches!(info.verb.as_str(), "list" | "watch");
-    resource.has_verb(&info.verb) && placed && (named == path_has_name)
+    let scope_ok = in_namespace || matches!(info.verb.as_str(), "list" | "watch");
+    resource.has_verb(&info.verb) && scope_ok && (needs_name == path_has_name)
 }

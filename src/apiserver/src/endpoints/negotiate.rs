@@ -1,47 +1,47 @@
-//! Which form of an answer a client asked for, and which form of a body it sent.
+//! Content negotiation: the `Accept` and `Content-Type` headers.
 
 use http::{HeaderMap, header};
 
-/// The form of an object in an answer.
+/// The representation requested with the `as=` media type parameter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Form {
+pub enum Representation {
     /// The object itself.
     #[default]
     Object,
-    /// A `Table` for people.
+    /// A `Table`, as printed by `kubectl get`.
     Table,
-    /// Its metadata alone.
+    /// `PartialObjectMetadata`.
     Metadata,
-    /// A list's items' metadata alone.
+    /// `PartialObjectMetadataList`.
     MetadataList,
     /// Aggregated discovery.
     Discovery,
 }
 
-/// What a client accepts.
+/// The negotiated response format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Accepted {
-    /// The form.
-    pub form: Form,
-    /// Whether as YAML.
+pub struct ResponseFormat {
+    /// The representation of the object.
+    pub representation: Representation,
+    /// YAML if true, otherwise JSON.
     pub yaml: bool,
 }
 
-/// The first form in the `Accept` header that the server has; `None` for none (406).
-pub fn accept(headers: &HeaderMap) -> Option<Accepted> {
-    let mut clauses = Vec::new();
+/// Picks the supported format with the highest quality in `Accept`; `None` means 406.
+pub fn accept(headers: &HeaderMap) -> Option<ResponseFormat> {
+    let mut ranges = Vec::new();
     for value in headers.get_all(header::ACCEPT) {
-        clauses.extend(value.to_str().unwrap_or_default().split(',').map(Clause::of));
+        ranges.extend(value.to_str().unwrap_or_default().split(',').map(MediaRange::parse));
     }
-    clauses.retain(|clause| !clause.media.is_empty());
-    if clauses.is_empty() {
-        return Some(Accepted::default());
+    ranges.retain(|range| !range.media.is_empty());
+    if ranges.is_empty() {
+        return Some(ResponseFormat::default());
     }
-    clauses.sort_by(|one, other| other.quality.total_cmp(&one.quality));
-    clauses.iter().find_map(Clause::accepted)
+    ranges.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    ranges.iter().find_map(MediaRange::accepted)
 }
 
-struct Clause<'a> {
+struct MediaRange<'a> {
     media: &'a str,
     kind: &'a str,
     group: &'a str,
@@ -49,45 +49,45 @@ struct Clause<'a> {
     quality: f32,
 }
 
-impl<'a> Clause<'a> {
-    fn of(text: &'a str) -> Self {
+impl<'a> MediaRange<'a> {
+    fn parse(text: &'a str) -> Self {
         let mut parts = text.split(';').map(str::trim);
         let media = parts.next().unwrap_or_default();
-        let mut clause = Self { media, kind: "", group: "", version: "", quality: 1.0 };
+        let mut range = Self { media, kind: "", group: "", version: "", quality: 1.0 };
         for (name, value) in parts.filter_map(|part| part.split_once('=')) {
             match name.trim() {
-                "as" => clause.kind = value.trim(),
-                "g" => clause.group = value.trim(),
-                "v" => clause.version = value.trim(),
-                "q" => clause.quality = value.trim().parse().unwrap_or(1.0),
+                "as" => range.kind = value.trim(),
+                "g" => range.group = value.trim(),
+                "v" => range.version = value.trim(),
+                "q" => range.quality = value.trim().parse().unwrap_or(1.0),
                 _ => {}
             }
         }
-        clause
+        range
     }
 
-    fn accepted(&self) -> Option<Accepted> {
+    fn accepted(&self) -> Option<ResponseFormat> {
         let yaml = match self.media {
             "application/json" | "*/*" | "application/*" => false,
             "application/yaml" => true,
             _ => return None,
         };
-        let form = match (self.kind, self.group, self.version) {
-            ("", ..) => Form::Object,
-            ("Table", "meta.k8s.io", "v1" | "v1beta1") => Form::Table,
-            ("PartialObjectMetadata", "meta.k8s.io", "v1" | "v1beta1") => Form::Metadata,
-            ("PartialObjectMetadataList", "meta.k8s.io", "v1" | "v1beta1") => Form::MetadataList,
-            ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2") => Form::Discovery,
+        let representation = match (self.kind, self.group, self.version) {
+            ("", ..) => Representation::Object,
+            ("Table", "meta.k8s.io", "v1" | "v1beta1") => Representation::Table,
+            ("PartialObjectMetadata", "meta.k8s.io", "v1" | "v1beta1") => Representation::Metadata,
+            ("PartialObjectMetadataList", "meta.k8s.io", "v1" | "v1beta1") => Representation::MetadataList,
+            ("APIGroupDiscoveryList", "apidiscovery.k8s.io", "v2") => Representation::Discovery,
             _ => return None,
         };
-        Some(Accepted { form, yaml })
+        Some(ResponseFormat { representation, yaml })
     }
 }
 
-/// How a body is written.
+/// The encoding of a request body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyType {
-    /// JSON, also when the client does not say.
+    /// JSON, also the default without a `Content-Type`.
     Json,
     /// YAML.
     Yaml,
@@ -95,13 +95,13 @@ pub enum BodyType {
     Protobuf,
 }
 
-/// The media type of the body, without parameters.
+/// Returns the media type of the body, without parameters.
 pub fn content_type(headers: &HeaderMap) -> &str {
     let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     value.split(';').next().unwrap_or_default().trim()
 }
 
-/// How the body is written; `None` for a type that is not known (415).
+/// Returns the encoding of the body; `None` means 415.
 pub fn body_type(headers: &HeaderMap) -> Option<BodyType> {
     match content_type(headers) {
         "" | "application/json" | "*/*" => Some(BodyType::Json),
@@ -115,24 +115,27 @@ pub fn body_type(headers: &HeaderMap) -> Option<BodyType> {
 mod tests {
     use super::*;
 
-    fn accepted(value: &str) -> Option<Accepted> {
+    fn accepted(value: &str) -> Option<ResponseFormat> {
         let mut headers = HeaderMap::new();
         headers.insert(header::ACCEPT, value.parse().unwrap());
         accept(&headers)
     }
 
     #[test]
-    fn the_first_form_that_the_server_has_is_taken() {
+    fn picks_first_supported_media_type() {
         let table = accepted("application/json;as=Table;v=v1;g=meta.k8s.io,application/json").unwrap();
-        assert_eq!(table.form, Form::Table);
-        assert_eq!(accepted("application/vnd.kubernetes.protobuf,application/json").unwrap(), Accepted::default());
+        assert_eq!(table.representation, Representation::Table);
+        assert_eq!(
+            accepted("application/vnd.kubernetes.protobuf,application/json").unwrap(),
+            ResponseFormat::default()
+        );
         assert!(accepted("application/json;as=Nothing;g=x;v=v1, application/yaml").unwrap().yaml);
         assert!(!accepted("application/yaml;q=0.5,application/json").unwrap().yaml);
-        assert_eq!(accept(&HeaderMap::new()), Some(Accepted::default()));
+        assert_eq!(accept(&HeaderMap::new()), Some(ResponseFormat::default()));
     }
 
     #[test]
-    fn what_the_server_has_not_is_refused() {
+    fn rejects_unsupported_media_types() {
         assert_eq!(accepted("text/html"), None);
         assert_eq!(accepted("application/vnd.kubernetes.protobuf"), None);
     }

@@ -1,4 +1,4 @@
-//! The options of each verb, from the query (and for deletions the body), with Kubernetes' checks.
+//! Parses and validates the options of each verb, from the query string and, for deletes, the body.
 
 use apimachinery::status::Status;
 use http::Uri;
@@ -16,40 +16,40 @@ fn check(kind: &str, causes: &[Cause]) -> Result<(), Box<Status>> {
     if causes.is_empty() { Ok(()) } else { Err(fail::invalid("meta.k8s.io", kind, "", causes).into()) }
 }
 
-/// What happens to fields that the schema does not know.
+/// The `fieldValidation` option: how unknown and duplicate fields are handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum FieldValidation {
-    /// They are dropped silently.
+    /// Drop them silently.
     Ignore,
-    /// They are dropped with a warning.
+    /// Drop them with a warning.
     #[default]
     Warn,
-    /// They are refused.
+    /// Reject the request.
     Strict,
 }
 
 /// Options of `create`, `update` and `patch`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct WriteOptions {
-    /// Whether nothing is stored.
+    /// Process the request without persisting it.
     pub dry_run: bool,
-    /// Who owns the fields that change.
+    /// Manager name to record in `managedFields`.
     pub field_manager: Option<String>,
-    /// What happens to unknown fields.
+    /// Handling of unknown and duplicate fields.
     pub field_validation: FieldValidation,
-    /// Whether an apply takes over what others own.
+    /// Whether server-side apply takes ownership of conflicting fields.
     pub force: bool,
-    /// Whether it is an apply, which has settled already who owns which fields.
-    pub applies: bool,
+    /// Whether this is a server-side apply, which has already computed `managedFields`.
+    pub is_apply: bool,
 }
 
 impl WriteOptions {
-    /// Reads them; `kind` is `CreateOptions`, `UpdateOptions` or `PatchOptions`.
+    /// Parses the query. `kind` names the options in errors: `CreateOptions`, `UpdateOptions` or `PatchOptions`.
     ///
     /// # Errors
-    /// 422 when one of them makes no sense.
-    pub fn of(uri: &Uri, kind: &str) -> Result<Self, Box<Status>> {
-        let query = Query::of(uri);
+    /// Returns 422 for an invalid option.
+    pub fn parse(uri: &Uri, kind: &str) -> Result<Self, Box<Status>> {
+        let query = Query::from_uri(uri);
         let mut causes = dry_run_causes(&query.all("dryRun"));
         let field_manager = query.text("fieldManager").map(str::to_owned);
         if let Some(manager) = &field_manager {
@@ -77,7 +77,7 @@ impl WriteOptions {
             field_manager,
             field_validation,
             force: query.flag("force"),
-            applies: false,
+            is_apply: false,
         })
     }
 }
@@ -86,12 +86,12 @@ fn dry_run_causes(values: &[&str]) -> Vec<Cause> {
     if values.iter().all(|value| *value == "All") {
         return Vec::new();
     }
-    let listed = serde_json::to_string(values).expect("a list of strings is written as JSON");
+    let listed = serde_json::to_string(values).expect("strings serialize to JSON");
     let message = format!("Unsupported value: {listed}: supported values: \"All\"");
     vec![cause("dryRun", "FieldValueNotSupported", message)]
 }
 
-/// How a list's revision is chosen.
+/// The `resourceVersionMatch` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Match {
     /// Exactly the given revision.
@@ -103,51 +103,51 @@ pub enum Match {
 /// Options of `list`, `watch` and `deletecollection`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ListOptions {
-    /// Label selector.
+    /// Unparsed label selector; empty matches everything.
     pub label_selector: String,
-    /// Field selector.
+    /// Unparsed field selector; empty matches everything.
     pub field_selector: String,
-    /// The revision asked for; `None` for the newest.
+    /// The requested revision; `None` for the most recent.
     pub resource_version: Option<String>,
-    /// How it is meant.
+    /// How `resource_version` is interpreted.
     pub resource_version_match: Option<Match>,
-    /// Objects of one page; 0 for all.
+    /// Page size; 0 for unlimited.
     pub limit: usize,
-    /// Where a former page ended.
+    /// Token from the previous page; empty for the first.
     pub continue_token: String,
-    /// How long a watch lasts.
+    /// Duration of a watch.
     pub timeout_seconds: Option<u64>,
     /// Whether a watch may send bookmarks.
     pub allow_watch_bookmarks: bool,
-    /// Whether a watch begins with what there is.
+    /// Whether a watch starts with `ADDED` events for the existing objects.
     pub send_initial_events: Option<bool>,
 }
 
 impl ListOptions {
-    /// Reads them.
+    /// Parses the query of a list or, if `watch`, of a watch.
     ///
     /// # Errors
-    /// 400 when a number is none, 422 when they contradict each other.
-    pub fn of(uri: &Uri, watch: bool) -> Result<Self, Box<Status>> {
-        let query = Query::of(uri);
-        let integer = |name: &str| query.integer(name).map_err(|why| Box::new(fail::bad_request(why)));
+    /// Returns 400 for a malformed number, and 422 for conflicting options.
+    pub fn parse(uri: &Uri, watch: bool) -> Result<Self, Box<Status>> {
+        let query = Query::from_uri(uri);
+        let integer = |name: &str| query.integer(name).map_err(|msg| Box::new(fail::bad_request(msg)));
         let limit = integer("limit")?.unwrap_or(0);
         let timeout_seconds = integer("timeoutSeconds")?.and_then(|seconds| u64::try_from(seconds).ok());
         let mut causes = Vec::new();
         let resource_version = query.text("resourceVersion").map(str::to_owned);
-        let forbid = |field: &str, why: String| cause(field, "FieldValueForbidden", format!("Forbidden: {why}"));
+        let forbid = |field: &str, msg: String| cause(field, "FieldValueForbidden", format!("Forbidden: {msg}"));
         let send_initial_events = query.get("sendInitialEvents").map(|_| query.flag("sendInitialEvents"));
-        let given = query.text("resourceVersionMatch");
+        let match_option = query.text("resourceVersionMatch");
         let field = "resourceVersionMatch";
         if watch {
-            match (given, send_initial_events) {
+            match (match_option, send_initial_events) {
                 (Some(_), None) => {
                     causes.push(forbid(
                         field,
                         "resourceVersionMatch is forbidden for watch unless sendInitialEvents is provided".into(),
                     ));
                 }
-                (given, Some(_)) if given != Some("NotOlderThan") => {
+                (match_option, Some(_)) if match_option != Some("NotOlderThan") => {
                     causes.push(forbid(
                         field,
                         "sendInitialEvents requires setting resourceVersionMatch to NotOlderThan".into(),
@@ -159,7 +159,7 @@ impl ListOptions {
             if send_initial_events.is_some() {
                 causes.push(forbid("sendInitialEvents", "sendInitialEvents is forbidden for list".into()));
             }
-            if let Some(given) = given {
+            if let Some(match_option) = match_option {
                 if resource_version.is_none() {
                     causes.push(forbid(
                         field,
@@ -169,12 +169,12 @@ impl ListOptions {
                 if query.text("continue").is_some() {
                     causes.push(forbid(field, "resourceVersionMatch is forbidden when continue is provided".into()));
                 }
-                if !matches!(given, "Exact" | "NotOlderThan") {
+                if !matches!(match_option, "Exact" | "NotOlderThan") {
                     let message =
-                        format!("Unsupported value: {given:?}: supported values: \"Exact\", \"NotOlderThan\"");
+                        format!("Unsupported value: {match_option:?}: supported values: \"Exact\", \"NotOlderThan\"");
                     causes.push(cause(field, "FieldValueNotSupported", message));
                 }
-                if given == "Exact" && resource_version.as_deref() == Some("0") {
+                if match_option == "Exact" && resource_version.as_deref() == Some("0") {
                     causes.push(forbid(
                         field,
                         "resourceVersionMatch \"exact\" is forbidden for resourceVersion \"0\"".into(),
@@ -187,7 +187,7 @@ impl ListOptions {
             label_selector: query.get("labelSelector").unwrap_or_default().to_owned(),
             field_selector: query.get("fieldSelector").unwrap_or_default().to_owned(),
             resource_version,
-            resource_version_match: match given {
+            resource_version_match: match match_option {
                 Some("Exact") => Some(Match::Exact),
                 Some("NotOlderThan") => Some(Match::NotOlderThan),
                 _ => None,
@@ -201,41 +201,41 @@ impl ListOptions {
     }
 }
 
-/// What happens to the dependents of a deleted object.
+/// The `propagationPolicy` option: what the garbage collector does with dependents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Propagation {
-    /// They stay.
+    /// Keep the dependents.
     Orphan,
-    /// They are collected afterwards.
+    /// Delete the dependents after the owner.
     Background,
-    /// They are collected first.
+    /// Delete the dependents before the owner.
     Foreground,
 }
 
 /// Options of `delete` and `deletecollection`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeleteOptions {
-    /// Seconds of grace.
+    /// Overrides the object's own grace period.
     pub grace_period_seconds: Option<i64>,
-    /// What happens to the dependents.
+    /// `propagationPolicy`; `None` uses the resource's default.
     pub propagation: Option<Propagation>,
-    /// The older way to say it.
+    /// Deprecated predecessor of `propagationPolicy`.
     pub orphan_dependents: Option<bool>,
-    /// The uid that the object must have.
+    /// Precondition: the object must have this UID.
     pub uid: Option<String>,
-    /// The revision that the object must have.
+    /// Precondition: the object must have this `resourceVersion`.
     pub resource_version: Option<String>,
-    /// Whether nothing is stored.
+    /// Process the request without persisting it.
     pub dry_run: bool,
 }
 
 impl DeleteOptions {
-    /// Reads them from the query and, when there is one, the body, which wins.
+    /// Parses the body if it is not empty, and otherwise the query.
     ///
     /// # Errors
-    /// 400 and 422 as Kubernetes refuses them.
-    pub fn of(uri: &Uri, body: Option<&Value>) -> Result<Self, Box<Status>> {
-        let query = Query::of(uri);
+    /// Returns 400 for a malformed number, and 422 for invalid options.
+    pub fn parse(uri: &Uri, body: Option<&Value>) -> Result<Self, Box<Status>> {
+        let query = Query::from_uri(uri);
         let mut options = Self::default();
         let mut causes = Vec::new();
         let mut propagation: Option<String> = None;
@@ -252,7 +252,7 @@ impl DeleteOptions {
             }
         } else {
             options.grace_period_seconds =
-                query.integer("gracePeriodSeconds").map_err(|why| Box::new(fail::bad_request(why)))?;
+                query.integer("gracePeriodSeconds").map_err(|msg| Box::new(fail::bad_request(msg)))?;
             options.orphan_dependents = query.get("orphanDependents").map(|_| query.flag("orphanDependents"));
             propagation = query.text("propagationPolicy").map(str::to_owned).or(propagation);
             dry_run.extend(query.all("dryRun").into_iter().map(str::to_owned));
@@ -295,36 +295,36 @@ mod tests {
     }
 
     #[test]
-    fn options_that_make_no_sense_are_refused_in_kubernetes_words() {
-        let error = WriteOptions::of(&"/x?dryRun=Some".parse().unwrap(), "PatchOptions").unwrap_err();
+    fn invalid_options_get_upstream_messages() {
+        let error = WriteOptions::parse(&"/x?dryRun=Some".parse().unwrap(), "PatchOptions").unwrap_err();
         assert_eq!(
             message(&error),
             "PatchOptions.meta.k8s.io \"\" is invalid: dryRun: Unsupported value: [\"Some\"]: supported values: \"All\""
         );
-        let error = ListOptions::of(&"/x?resourceVersionMatch=Exact".parse().unwrap(), false).unwrap_err();
+        let error = ListOptions::parse(&"/x?resourceVersionMatch=Exact".parse().unwrap(), false).unwrap_err();
         assert!(message(&error).ends_with("resourceVersionMatch is forbidden unless resourceVersion is provided"));
-        let error = ListOptions::of(&"/x?sendInitialEvents=true".parse().unwrap(), true).unwrap_err();
+        let error = ListOptions::parse(&"/x?sendInitialEvents=true".parse().unwrap(), true).unwrap_err();
         assert!(message(&error).ends_with("sendInitialEvents requires setting resourceVersionMatch to NotOlderThan"));
-        let error = ListOptions::of(&"/x?limit=abc".parse().unwrap(), false).unwrap_err();
+        let error = ListOptions::parse(&"/x?limit=abc".parse().unwrap(), false).unwrap_err();
         assert_eq!(message(&error), "strconv.ParseInt: parsing \"abc\": invalid syntax");
     }
 
     #[test]
-    fn the_body_of_a_deletion_wins_over_its_query() {
+    fn delete_body_overrides_query() {
         let uri: Uri = "/x?gracePeriodSeconds=5".parse().unwrap();
-        assert_eq!(DeleteOptions::of(&uri, None).unwrap().grace_period_seconds, Some(5));
+        assert_eq!(DeleteOptions::parse(&uri, None).unwrap().grace_period_seconds, Some(5));
         let body = json!({"gracePeriodSeconds": 0, "propagationPolicy": "Foreground", "preconditions": {"uid": "u"}});
-        let options = DeleteOptions::of(&uri, Some(&body)).unwrap();
+        let options = DeleteOptions::parse(&uri, Some(&body)).unwrap();
         assert_eq!(options.grace_period_seconds, Some(0));
         assert_eq!(options.propagation, Some(Propagation::Foreground));
         assert_eq!(options.uid.as_deref(), Some("u"));
-        let error = DeleteOptions::of(&uri, Some(&json!({"propagationPolicy": "Nope"}))).unwrap_err();
-        let known = r#"Unsupported value: "Nope": supported values: "Foreground", "Background", "Orphan", "nil""#;
-        assert!(message(&error).ends_with(known), "{}", message(&error));
+        let error = DeleteOptions::parse(&uri, Some(&json!({"propagationPolicy": "Nope"}))).unwrap_err();
+        let expected = r#"Unsupported value: "Nope": supported values: "Foreground", "Background", "Orphan", "nil""#;
+        assert!(message(&error).ends_with(expected), "{}", message(&error));
     }
 
     #[test]
-    fn a_negative_limit_is_none() {
-        assert_eq!(ListOptions::of(&"/x?limit=-1".parse().unwrap(), false).unwrap().limit, 0);
+    fn negative_limit_means_unlimited() {
+        assert_eq!(ListOptions::parse(&"/x?limit=-1".parse().unwrap(), false).unwrap().limit, 0);
     }
 }

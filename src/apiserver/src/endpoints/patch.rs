@@ -1,4 +1,4 @@
-//! `patch`: JSON patch, merge patch and strategic merge patch; apply patches are in `apply`.
+//! The `patch` verb: JSON patch, merge patch and strategic merge patch. Server-side apply is in `apply`.
 
 use std::sync::Arc;
 
@@ -16,51 +16,53 @@ use http::{Request, StatusCode};
 use serde_json::Value;
 
 use super::{
-    Answer, Candidate, Context, Failure, Presenter, Warnings, apply, body, create, gojson, negotiate,
+    Context, Failure, HandlerResult, Renderer, UpdatedObject, Warnings, apply, body, create, gojson, negotiate,
     options::{FieldValidation, WriteOptions},
     update,
 };
 use crate::{core::Core, fail, resources::Resource, schemas};
 
-/// Operations of one JSON patch at most.
+/// Maximum number of operations in a JSON patch.
 const OPERATIONS_MAX: usize = 10_000;
 
 const JSON_PATCH: &str = "application/json-patch+json";
 const MERGE_PATCH: &str = "application/merge-patch+json";
 const STRATEGIC_PATCH: &str = "application/strategic-merge-patch+json";
 
-/// The media type of what is applied.
+/// Media type of server-side apply.
 pub const APPLY_YAML: &str = "application/apply-patch+yaml";
 
-/// Answers with the patched object.
+/// Handles a patch request and responds with the patched object.
 pub async fn patch(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
-    side: Option<&str>,
+    subresource: Option<&str>,
     request: Request<Body>,
-) -> Answer {
-    let presenter = Presenter::of(core, context, resource)?;
+) -> HandlerResult {
+    let renderer = Renderer::negotiate(core, context, resource)?;
     let media = negotiate::content_type(&context.headers).to_owned();
     check_media(&media, resource)?;
-    let options = WriteOptions::of(&context.uri, "PatchOptions")?;
+    let options = WriteOptions::parse(&context.uri, "PatchOptions")?;
     check_options(&options, &media)?;
     let bytes = body::read(request).await?;
-    let target = body::Target::of(resource);
+    let target = body::Target::for_resource(resource);
     if media == APPLY_YAML {
         let config = apply::read(&target, &bytes)?;
-        let (code, object) = apply::apply(core, context, resource, side, &config, options).await?;
-        return presenter.object(code, object);
+        let (code, object) = apply::apply(core, context, resource, subresource, &config, options).await?;
+        return renderer.object(code, object);
     }
     let name = context.info.name.clone();
-    let make = |present: Value| -> Result<Value, Failure> {
-        let mut patched = apply_patch(&target, &media, &bytes, &present, options.field_validation, &context.warnings)?;
+    let transform = |current: Value| -> Result<Value, Failure> {
+        let mut patched = apply_patch(&target, &media, &bytes, &current, options.field_validation, &context.warnings)?;
         update::check_name(&patched, &name)?;
         create::check_namespace(resource, &mut patched, resource.namespace_of(&context.info))?;
         Ok(patched)
     };
-    let object = update::update_object(core, context, resource, side, Candidate::Made(&make), &options).await?;
-    presenter.object(StatusCode::OK, object)
+    let object =
+        update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
+            .await?;
+    renderer.object(StatusCode::OK, object)
 }
 
 fn check_media(media: &str, resource: &Resource) -> Result<(), Failure> {
@@ -77,10 +79,10 @@ fn check_media(media: &str, resource: &Resource) -> Result<(), Failure> {
     }
 }
 
-/// What only an apply may, and must, say.
+/// Validates the options specific to server-side apply.
 ///
 /// # Errors
-/// 422 when it does not, or another patch does.
+/// Returns 422 if an apply lacks `fieldManager`, or another patch type sets `force`.
 pub fn check_options(options: &WriteOptions, media: &str) -> Result<(), Failure> {
     let (field, reason, message) = if media == APPLY_YAML && options.field_manager.is_none() {
         ("fieldManager", "FieldValueRequired", "Required value: is required for apply patch")
@@ -92,29 +94,29 @@ pub fn check_options(options: &WriteOptions, media: &str) -> Result<(), Failure>
     Err(fail::invalid_one("meta.k8s.io", "PatchOptions", "", field, reason, message).into())
 }
 
-/// The object that a patch makes of `present`, in canonical form and with defaults.
+/// Applies a patch to `current`, then canonicalizes and defaults the result.
 ///
 /// # Errors
-/// 400 for what is no patch, 422 for one that does not apply.
+/// Returns 400 for a malformed patch, and 422 for one that cannot be applied.
 pub fn apply_patch(
     target: &body::Target,
     media: &str,
     bytes: &Bytes,
-    present: &Value,
+    current: &Value,
     validation: FieldValidation,
     warnings: &Warnings,
 ) -> Result<Value, Failure> {
-    let refuse = |why: &str| Box::new(fail::bad_request(format!("error decoding patch: {why}")));
+    let reject = |msg: &str| Box::new(fail::bad_request(format!("error decoding patch: {msg}")));
     let tree: Tree = serde_json::from_slice(bytes)
-        .map_err(|error| refuse(&gojson::syntax_error(bytes).unwrap_or_else(|| error.to_string())))?;
+        .map_err(|error| reject(&gojson::syntax_error(bytes).unwrap_or_else(|| error.to_string())))?;
     let mut problems = if media == JSON_PATCH { Vec::new() } else { duplicates(&tree) };
     let patch = Value::from(tree);
     let mut patched = match media {
         JSON_PATCH => {
             let Value::Array(operations) = &patch else {
-                let why =
+                let msg =
                     format!("json: cannot unmarshal {} into Go value of type []handlers.jsonPatchOp", go_kind(&patch));
-                return Err(refuse(&why));
+                return Err(reject(&msg));
             };
             if operations.len() > OPERATIONS_MAX {
                 let message = format!(
@@ -123,35 +125,35 @@ pub fn apply_patch(
                 );
                 return Err(fail::status(413, "RequestEntityTooLarge", message, None).into());
             }
-            json_patch(present, &patch).ok_or_else(|| Box::new(fail::unprocessable()))?
+            json_patch(current, &patch).ok_or_else(|| Box::new(fail::unprocessable()))?
         }
         MERGE_PATCH | STRATEGIC_PATCH if !patch.is_object() => {
-            let why =
+            let msg =
                 format!("json: cannot unmarshal {} into Go value of type map[string]interface {{}}", go_kind(&patch));
-            return Err(refuse(&why));
+            return Err(reject(&msg));
         }
         MERGE_PATCH => {
-            let mut patched = present.clone();
+            let mut patched = current.clone();
             json_patch::merge(&mut patched, &patch);
             patched
         }
-        STRATEGIC_PATCH => strategic_patch(target, present, &patch)?,
+        STRATEGIC_PATCH => strategic_patch(target, current, &patch)?,
         _ => return Err(fail::unknown_patch().into()),
     };
     if !patched.is_object() {
         return Err(fail::unprocessable().into());
     }
-    // A patch cannot make an object of another kind.
+    // A patch cannot change the object's type.
     patched["apiVersion"] = target.api_version().into();
     patched["kind"] = target.kind.clone().into();
-    // What kube-apiserver decodes when it is done: the patch for a strategic one, else the patched object.
-    let shown = if media == STRATEGIC_PATCH { gotext::plain(&patch) } else { gotext::json(&patched) };
-    let invalid = |why: String| {
-        let message = format!("Invalid value: {}: {why}", gotext::quote(&shown));
+    // kube-apiserver's error quotes the patch for a strategic merge patch, and otherwise the patched object.
+    let bad_value = if media == STRATEGIC_PATCH { gotext::plain(&patch) } else { gotext::json(&patched) };
+    let invalid = |msg: String| {
+        let message = format!("Invalid value: {}: {msg}", gotext::quote(&bad_value));
         Box::new(fail::invalid_one("", "", "", "patch", "FieldValueInvalid", &message))
     };
     if media == STRATEGIC_PATCH
-        && let Some(schema) = schemas::of(target)
+        && let Some(schema) = schemas::lookup(target)
     {
         check_conversion(&schema, &patched).map_err(&invalid)?;
     }
@@ -166,7 +168,7 @@ pub fn apply_patch(
     Ok(patched)
 }
 
-/// A JSON patch (RFC 6902) applied; `None` when it is none, or one of its operations does not apply.
+/// Applies a JSON patch (RFC 6902); `None` if it is malformed or an operation fails.
 fn json_patch(object: &Value, patch: &Value) -> Option<Value> {
     let patch: json_patch::Patch = serde_json::from_value(patch.clone()).ok()?;
     let mut patched = object.clone();
@@ -174,9 +176,9 @@ fn json_patch(object: &Value, patch: &Value) -> Option<Value> {
     Some(patched)
 }
 
-fn strategic_patch(target: &body::Target, present: &Value, patch: &Value) -> Result<Value, Failure> {
-    let Some(schema) = schemas::of(target) else { return Err(fail::unknown_patch().into()) };
-    strategic::apply(&schema, present, patch).map_err(|error| match error {
+fn strategic_patch(target: &body::Target, current: &Value, patch: &Value) -> Result<Value, Failure> {
+    let Some(schema) = schemas::lookup(target) else { return Err(fail::unknown_patch().into()) };
+    strategic::apply(&schema, current, patch).map_err(|error| match error {
         strategic::Error::Malformed(_) => fail::bad_request(error.to_string()).into(),
         strategic::Error::Unfit(_) => fail::unknown(error.to_string()).into(),
     })
@@ -202,12 +204,12 @@ mod tests {
     fn patched(media: &str, patch: &str, validation: FieldValidation) -> Result<Value, Failure> {
         let target =
             body::Target { group: String::new(), version: "v1".into(), kind: "ConfigMap".into(), custom: None };
-        let present = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"a": "1"}});
-        apply_patch(&target, media, &Bytes::from(patch.to_owned()), &present, validation, &Warnings::default())
+        let current = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"a": "1"}});
+        apply_patch(&target, media, &Bytes::from(patch.to_owned()), &current, validation, &Warnings::default())
     }
 
     #[test]
-    fn patches_of_three_kinds_make_a_canonical_object() {
+    fn all_patch_types_yield_canonical_object() {
         for (media, patch) in [
             (JSON_PATCH, r#"[{"op": "add", "path": "/data/b", "value": "2"}, {"op": "remove", "path": "/data/a"}]"#),
             (MERGE_PATCH, r#"{"data": {"a": null, "b": "2"}, "binaryData": {}}"#),
@@ -220,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn a_patch_that_breaks_the_object_is_refused_as_a_patch() {
+    fn invalid_result_is_reported_on_patch_field() {
         let failure = patched(STRATEGIC_PATCH, r#"{"data": {"b": 2}}"#, FieldValidation::Warn).unwrap_err();
-        let why = r#" "" is invalid: patch: Invalid value: "map[data:map[b:2]]": cannot convert int64 to string"#;
-        assert_eq!((fail::code_of(&failure), failure.message.as_str()), (422, why));
+        let msg = r#" "" is invalid: patch: Invalid value: "map[data:map[b:2]]": cannot convert int64 to string"#;
+        assert_eq!((fail::code_of(&failure), failure.message.as_str()), (422, msg));
         let failure =
             patched(MERGE_PATCH, r#"{"nope": 1, "data": {"b": "1", "b": "2"}}"#, FieldValidation::Strict).unwrap_err();
-        let why = r#"strict decoding error: duplicate field "data.b", unknown field "nope""#;
-        assert!(failure.message.ends_with(why), "{}", failure.message);
+        let msg = r#"strict decoding error: duplicate field "data.b", unknown field "nope""#;
+        assert!(failure.message.ends_with(msg), "{}", failure.message);
     }
 }

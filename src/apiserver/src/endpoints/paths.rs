@@ -1,4 +1,4 @@
-//! What is served at paths that are no resources: discovery, OpenAPI, health, version, metrics, keys.
+//! Non-resource URLs: discovery, OpenAPI, health checks, version, metrics and OIDC discovery.
 
 use std::sync::Arc;
 
@@ -7,13 +7,13 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::json;
 
 use super::{
-    Answer, Context,
-    negotiate::{self, Form},
+    Context, HandlerResult,
+    negotiate::{self, Representation},
 };
 use crate::{core::Core, discovery, fail, health, openapi, respond, version};
 
-/// Answers a request for a path.
-pub fn route(core: &Arc<Core>, context: &Context) -> Answer {
+/// Handles a request for a non-resource URL.
+pub fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
     let path = context.info.path.trim_end_matches('/');
     let table = core.table();
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
@@ -23,9 +23,9 @@ pub fn route(core: &Arc<Core>, context: &Context) -> Answer {
         return Ok(respond::text(StatusCode::METHOD_NOT_ALLOWED, "405 method not allowed\n"));
     }
     match parts.as_slice() {
-        [] => Ok(respond::json(StatusCode::OK, &json!({"paths": listed(core)}))),
-        ["api"] | ["apis"] => root(core, context, parts == ["api"]),
-        ["api", "v1"] => Ok(found(discovery::resources(&table, "", "v1"))),
+        [] => Ok(respond::json(StatusCode::OK, &json!({"paths": root_paths(core)}))),
+        ["api"] | ["apis"] => discovery_root(core, context, parts == ["api"]),
+        ["api", "v1"] => Ok(json_or_not_found(discovery::resources(&table, "", "v1"))),
         ["api", _] => Err(fail::no_resource().into()),
         ["apis", group] => match discovery::group(&table, group) {
             Some(body) => Ok(respond::json(StatusCode::OK, &body)),
@@ -42,7 +42,7 @@ pub fn route(core: &Arc<Core>, context: &Context) -> Answer {
         ["version"] => Ok(respond::json(StatusCode::OK, &version::body())),
         ["healthz" | "livez" | "readyz", rest @ ..] => {
             let check = rest.join("/");
-            Ok(health::answer(core, context, parts[0], Some(check.as_str()).filter(|check| !check.is_empty())))
+            Ok(health::handle(core, context, parts[0], Some(check.as_str()).filter(|check| !check.is_empty())))
         }
         ["metrics"] => {
             let mut response = Response::new(Body::from(core.metrics.render(core)));
@@ -71,13 +71,13 @@ fn not_found() -> Response<Body> {
     respond::text(StatusCode::NOT_FOUND, "404 page not found\n")
 }
 
-fn found(body: Option<serde_json::Value>) -> Response<Body> {
+fn json_or_not_found(body: Option<serde_json::Value>) -> Response<Body> {
     body.map_or_else(not_found, |body| respond::json(StatusCode::OK, &body))
 }
 
-fn root(core: &Core, context: &Context, is_core: bool) -> Answer {
+fn discovery_root(core: &Core, context: &Context, is_core: bool) -> HandlerResult {
     let accepted = negotiate::accept(&context.headers).ok_or_else(|| Box::new(fail::not_acceptable()))?;
-    if accepted.form != Form::Discovery {
+    if accepted.representation != Representation::Discovery {
         let body = if is_core {
             discovery::versions(&core.config.advertised.to_string())
         } else {
@@ -86,8 +86,8 @@ fn root(core: &Core, context: &Context, is_core: bool) -> Answer {
         return Ok(respond::json(StatusCode::OK, &body));
     }
     let table = core.table();
-    let (body, tag) = table.aggregated(is_core);
-    let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|given| given.as_bytes() == tag.as_bytes());
+    let (body, etag) = table.aggregated(is_core);
+    let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|value| value.as_bytes() == etag.as_bytes());
     let mut response = if matches {
         let mut response = Response::new(Body::empty());
         *response.status_mut() = StatusCode::NOT_MODIFIED;
@@ -98,14 +98,14 @@ fn root(core: &Core, context: &Context, is_core: bool) -> Answer {
         response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
         response
     };
-    if let Ok(tag) = HeaderValue::from_str(tag) {
-        response.headers_mut().insert(header::ETAG, tag);
+    if let Ok(etag) = HeaderValue::from_str(etag) {
+        response.headers_mut().insert(header::ETAG, etag);
     }
     response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
-fn listed(core: &Core) -> Vec<String> {
+fn root_paths(core: &Core) -> Vec<String> {
     let mut paths: Vec<String> = [
         "/.well-known/openid-configuration",
         "/api",

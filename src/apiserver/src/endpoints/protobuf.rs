@@ -1,7 +1,7 @@
-//! Bodies in Kubernetes' protobuf form, which typed Go clients (kubectl among them) send.
+//! Decodes request bodies in the Kubernetes protobuf encoding, which typed Go clients such as kubectl send.
 //!
-//! The numbers of fields are data (`data/protobuf.tsv`); what is read becomes the same JSON that a client could have sent, and
-//! goes the same way from there. Answers are never in protobuf: every such client takes JSON as well.
+//! Field numbers come from `data/protobuf.tsv`. A body is transcoded to the equivalent JSON and then handled like a
+//! JSON request. Responses are never protobuf, since all such clients also accept JSON.
 
 use std::{collections::HashMap, sync::OnceLock};
 
@@ -10,33 +10,33 @@ use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 const TABLE: &str = include_str!("../../data/protobuf.tsv");
-/// What every body begins with.
+/// Magic prefix of the envelope.
 const MAGIC: &[u8] = b"k8s\0";
-/// How deep messages may lie in each other.
+/// Maximum message nesting depth.
 const DEPTH_MAX: usize = 100;
 
-/// Why a body is not read.
+/// Error from decoding a protobuf body.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProtobufError {
-    /// It does not begin as it should.
+    /// The magic prefix is missing.
     #[error("provided data does not appear to be a protobuf message, expected prefix {MAGIC:?}")]
     Prefix,
-    /// It breaks off, or is none.
+    /// The data is truncated or invalid.
     #[error("proto: {0}")]
     Malformed(&'static str),
-    /// The kind has no such form here.
-    #[error("no protobuf form of kind {kind:?} in version {api_version:?} is known: send JSON")]
+    /// The field table has no message for this kind.
+    #[error("protobuf is not supported for kind {kind:?} in version {api_version:?}; send JSON")]
     Unknown {
-        /// The version.
+        /// `apiVersion` from the envelope.
         api_version: String,
-        /// The kind.
+        /// `kind` from the envelope.
         kind: String,
     },
 }
 
-type Read<T> = Result<T, ProtobufError>;
+type DecodeResult<T> = Result<T, ProtobufError>;
 
-/// What a field is.
+/// A field's type, including the Kubernetes types with a custom JSON form.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Type {
     Text,
@@ -52,25 +52,25 @@ enum Type {
     IntOrString,
     Raw,
     Duration,
-    Wrapped,
+    StringList,
     SchemaOrBool,
     SchemaOrSchemas,
     SchemaOrStrings,
 }
 
-/// How often it may come.
+/// Whether a field is singular, repeated or a map.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Many {
-    One,
+enum Cardinality {
+    Single,
     List,
     Map,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Field {
-    /// Empty for a message whose fields are those of the message around it.
+    /// JSON name; empty for an inlined message.
     name: &'static str,
-    many: Many,
+    cardinality: Cardinality,
     kind: Type,
 }
 
@@ -91,10 +91,10 @@ fn messages() -> &'static Messages {
             else {
                 continue;
             };
-            let (many, code) = match code.as_bytes().first() {
-                Some(b'*') => (Many::List, &code[1..]),
-                Some(b'{') => (Many::Map, &code[1..]),
-                _ => (Many::One, code),
+            let (cardinality, code) = match code.as_bytes().first() {
+                Some(b'*') => (Cardinality::List, &code[1..]),
+                Some(b'{') => (Cardinality::Map, &code[1..]),
+                _ => (Cardinality::Single, code),
             };
             let kind = match code {
                 "s" => Type::Text,
@@ -109,20 +109,20 @@ fn messages() -> &'static Messages {
                 "!I" => Type::IntOrString,
                 "!R" => Type::Raw,
                 "!D" => Type::Duration,
-                "!L" => Type::Wrapped,
+                "!L" => Type::StringList,
                 "!B" => Type::SchemaOrBool,
                 "!A" => Type::SchemaOrSchemas,
                 "!S" => Type::SchemaOrStrings,
                 other => Type::Message(other.trim_start_matches('&')),
             };
-            messages.entry(current).or_default().insert(number, Field { name, many, kind });
+            messages.entry(current).or_default().insert(number, Field { name, cardinality, kind });
         }
         messages
     })
 }
 
-/// The message of a kind.
-fn message_of(api_version: &str, kind: &str) -> Option<&'static str> {
+/// Returns the name of the protobuf message for a kind.
+fn message_name(api_version: &str, kind: &str) -> Option<&'static str> {
     let name = if kind == "DeleteOptions" {
         "meta/v1.DeleteOptions".to_owned()
     } else {
@@ -132,16 +132,16 @@ fn message_of(api_version: &str, kind: &str) -> Option<&'static str> {
     messages().get_key_value(name.as_str()).map(|(name, _)| *name)
 }
 
-/// The object in a body.
+/// Decodes a protobuf envelope to the equivalent JSON object.
 ///
 /// # Errors
-/// When it is none.
-pub fn decode(body: &[u8]) -> Read<Value> {
+/// Fails if the body is malformed or its kind is unknown.
+pub fn decode(body: &[u8]) -> DecodeResult<Value> {
     let envelope = body.strip_prefix(MAGIC).ok_or(ProtobufError::Prefix)?;
     let (mut api_version, mut kind, mut raw, mut content_type) = (String::new(), String::new(), &[][..], String::new());
-    each(envelope, |number, wire| {
+    for_each_field(envelope, |number, wire| {
         match number {
-            1 => each(wire.bytes()?, |number, wire| {
+            1 => for_each_field(wire.bytes()?, |number, wire| {
                 match number {
                     1 => api_version = text(wire)?,
                     2 => kind = text(wire)?,
@@ -156,9 +156,9 @@ pub fn decode(body: &[u8]) -> Read<Value> {
         Ok(())
     })?;
     if content_type == "application/json" {
-        return serde_json::from_slice(raw).map_err(|_| ProtobufError::Malformed("the JSON inside is malformed"));
+        return serde_json::from_slice(raw).map_err(|_| ProtobufError::Malformed("malformed embedded JSON"));
     }
-    let name = message_of(&api_version, &kind)
+    let name = message_name(&api_version, &kind)
         .ok_or_else(|| ProtobufError::Unknown { api_version: api_version.clone(), kind: kind.clone() })?;
     let mut object = Map::new();
     message(name, raw, &mut object, 0)?;
@@ -167,7 +167,7 @@ pub fn decode(body: &[u8]) -> Read<Value> {
     Ok(Value::Object(object))
 }
 
-/// A value as it is on the wire.
+/// A raw field value, by wire type.
 #[derive(Debug, Clone, Copy)]
 enum Wire<'b> {
     Varint(u64),
@@ -176,14 +176,14 @@ enum Wire<'b> {
 }
 
 impl<'b> Wire<'b> {
-    fn bytes(self) -> Read<&'b [u8]> {
+    fn bytes(self) -> DecodeResult<&'b [u8]> {
         match self {
             Self::Bytes(bytes) => Ok(bytes),
             _ => Err(ProtobufError::Malformed("wrong wireType")),
         }
     }
 
-    fn number(self) -> Read<u64> {
+    fn number(self) -> DecodeResult<u64> {
         match self {
             Self::Varint(number) | Self::Fixed(number) => Ok(number),
             Self::Bytes(_) => Err(ProtobufError::Malformed("wrong wireType")),
@@ -191,7 +191,7 @@ impl<'b> Wire<'b> {
     }
 }
 
-fn varint(bytes: &mut &[u8]) -> Read<u64> {
+fn varint(bytes: &mut &[u8]) -> DecodeResult<u64> {
     let mut value = 0_u64;
     for shift in (0..70).step_by(7) {
         let (first, rest) = bytes.split_first().ok_or(ProtobufError::Malformed("unexpected EOF"))?;
@@ -207,7 +207,7 @@ fn varint(bytes: &mut &[u8]) -> Read<u64> {
     Err(ProtobufError::Malformed("integer overflow"))
 }
 
-fn cut<'b>(bytes: &mut &'b [u8], length: usize) -> Read<&'b [u8]> {
+fn take_bytes<'b>(bytes: &mut &'b [u8], length: usize) -> DecodeResult<&'b [u8]> {
     if length > bytes.len() {
         return Err(ProtobufError::Malformed("unexpected EOF"));
     }
@@ -217,19 +217,22 @@ fn cut<'b>(bytes: &mut &'b [u8], length: usize) -> Read<&'b [u8]> {
 }
 
 /// Visits every field of a message.
-fn each<'b>(mut bytes: &'b [u8], mut visit: impl FnMut(u64, Wire<'b>) -> Read<()>) -> Read<()> {
+fn for_each_field<'b>(
+    mut bytes: &'b [u8],
+    mut visit: impl FnMut(u64, Wire<'b>) -> DecodeResult<()>,
+) -> DecodeResult<()> {
     while !bytes.is_empty() {
         let tag = varint(&mut bytes)?;
-        let little = |taken: &[u8]| taken.iter().rev().fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
+        let little_endian = |taken: &[u8]| taken.iter().rev().fold(0_u64, |sum, byte| sum << 8 | u64::from(*byte));
         let wire = match tag & 7 {
             0 => Wire::Varint(varint(&mut bytes)?),
-            1 => Wire::Fixed(little(cut(&mut bytes, 8)?)),
+            1 => Wire::Fixed(little_endian(take_bytes(&mut bytes, 8)?)),
             2 => {
                 let length = varint(&mut bytes)?;
                 let length = usize::try_from(length).map_err(|_| ProtobufError::Malformed("negative length"))?;
-                Wire::Bytes(cut(&mut bytes, length)?)
+                Wire::Bytes(take_bytes(&mut bytes, length)?)
             }
-            5 => Wire::Fixed(little(cut(&mut bytes, 4)?)),
+            5 => Wire::Fixed(little_endian(take_bytes(&mut bytes, 4)?)),
             _ => return Err(ProtobufError::Malformed("illegal wireType")),
         };
         visit(tag >> 3, wire)?;
@@ -237,18 +240,18 @@ fn each<'b>(mut bytes: &'b [u8], mut visit: impl FnMut(u64, Wire<'b>) -> Read<()
     Ok(())
 }
 
-fn text(wire: Wire<'_>) -> Read<String> {
+fn text(wire: Wire<'_>) -> DecodeResult<String> {
     let text = std::str::from_utf8(wire.bytes()?).map_err(|_| ProtobufError::Malformed("invalid UTF-8"))?;
     Ok(text.to_owned())
 }
 
-fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usize) -> Read<()> {
+fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usize) -> DecodeResult<()> {
     if depth > DEPTH_MAX {
-        return Err(ProtobufError::Malformed("messages lie too deep in each other"));
+        return Err(ProtobufError::Malformed("exceeded max nesting depth"));
     }
-    // A message without fields here (an empty one, or one that is newer) says nothing.
+    // Messages that are not in the table (empty or newer ones) decode to nothing.
     let Some(fields) = messages().get(name) else { return Ok(()) };
-    each(bytes, |number, wire| {
+    for_each_field(bytes, |number, wire| {
         let Some(field) = fields.get(&number) else { return Ok(()) };
         if field.name.is_empty() {
             if let Type::Message(inner) = field.kind {
@@ -256,13 +259,13 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
             }
             return Ok(());
         }
-        match field.many {
-            Many::One => {
+        match field.cardinality {
+            Cardinality::Single => {
                 let value = value(field.kind, wire, depth)?;
-                // A message may come in several parts; those of Kubernetes' clients do not.
+                // Protobuf allows a message to be split and merged, but Kubernetes clients never do that.
                 object.insert(field.name.to_owned(), value);
             }
-            Many::List => {
+            Cardinality::List => {
                 let list = object.entry(field.name).or_insert_with(|| json!([]));
                 let Some(list) = list.as_array_mut() else { return Ok(()) };
                 match (field.kind, wire) {
@@ -275,9 +278,9 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
                     _ => list.push(value(field.kind, wire, depth)?),
                 }
             }
-            Many::Map => {
+            Cardinality::Map => {
                 let (mut key, mut inner) = (String::new(), None);
-                each(wire.bytes()?, |number, wire| {
+                for_each_field(wire.bytes()?, |number, wire| {
                     match number {
                         1 => key = text(wire)?,
                         2 => inner = Some(wire),
@@ -293,7 +296,7 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
     })
 }
 
-fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
+fn value(kind: Type, wire: Wire<'_>, depth: usize) -> DecodeResult<Value> {
     Ok(match kind {
         Type::Text => text(wire)?.into(),
         Type::Bytes => base64::engine::general_purpose::STANDARD.encode(wire.bytes()?).into(),
@@ -309,7 +312,7 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
         Type::Time | Type::MicroTime => time(wire.bytes()?, kind == Type::MicroTime)?,
         Type::Quantity => {
             let mut quantity = String::new();
-            each(wire.bytes()?, |number, wire| {
+            for_each_field(wire.bytes()?, |number, wire| {
                 if number == 1 {
                     quantity = text(wire)?;
                 }
@@ -319,7 +322,7 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
         }
         Type::IntOrString => {
             let (mut is_text, mut number_value, mut text_value) = (false, 0, String::new());
-            each(wire.bytes()?, |number, wire| {
+            for_each_field(wire.bytes()?, |number, wire| {
                 match number {
                     1 => is_text = wire.number()? == 1,
                     2 => number_value = wire.number()?.cast_signed(),
@@ -332,9 +335,9 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
         }
         Type::Raw => {
             let mut raw = Value::Null;
-            each(wire.bytes()?, |number, wire| {
+            for_each_field(wire.bytes()?, |number, wire| {
                 if number == 1 {
-                    let malformed = |_| ProtobufError::Malformed("the JSON inside is malformed");
+                    let malformed = |_| ProtobufError::Malformed("malformed embedded JSON");
                     raw = serde_json::from_slice(wire.bytes()?).map_err(malformed)?;
                 }
                 Ok(())
@@ -343,7 +346,7 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
         }
         Type::Duration => {
             let mut nanoseconds = 0;
-            each(wire.bytes()?, |number, wire| {
+            for_each_field(wire.bytes()?, |number, wire| {
                 if number == 1 {
                     nanoseconds = wire.number()?.cast_signed();
                 }
@@ -353,9 +356,9 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
             let seconds = nanoseconds as f64 / 1e9;
             format!("{seconds}s").into()
         }
-        Type::Wrapped => {
+        Type::StringList => {
             let mut items = Vec::new();
-            each(wire.bytes()?, |number, wire| {
+            for_each_field(wire.bytes()?, |number, wire| {
                 if number == 1 {
                     items.push(Value::from(text(wire)?));
                 }
@@ -367,10 +370,10 @@ fn value(kind: Type, wire: Wire<'_>, depth: usize) -> Read<Value> {
     })
 }
 
-fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> Read<Value> {
+fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> DecodeResult<Value> {
     const SCHEMA: Type = Type::Message("apiextensions/v1.JSONSchemaProps");
     let (mut allows, mut schema, mut items) = (false, None, Vec::new());
-    each(bytes, |number, wire| {
+    for_each_field(bytes, |number, wire| {
         match (kind, number) {
             (Type::SchemaOrBool, 1) => allows = wire.number()? != 0,
             (Type::SchemaOrBool, 2) | (_, 1) => schema = Some(value(SCHEMA, wire, depth)?),
@@ -387,9 +390,9 @@ fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> Read<Value> {
     })
 }
 
-fn time(bytes: &[u8], micro: bool) -> Read<Value> {
+fn time(bytes: &[u8], micro: bool) -> DecodeResult<Value> {
     let (mut seconds, mut nanoseconds) = (0, 0);
-    each(bytes, |number, wire| {
+    for_each_field(bytes, |number, wire| {
         match number {
             1 => seconds = wire.number()?.cast_signed(),
             2 => nanoseconds = i32::try_from(wire.number()?.cast_signed()).unwrap_or(0),
@@ -397,11 +400,11 @@ fn time(bytes: &[u8], micro: bool) -> Read<Value> {
         }
         Ok(())
     })?;
-    // The zero time of Go, and no time at all, are `null`.
+    // An unset time and Go's zero time are both `null`.
     if (seconds, nanoseconds) == (0, 0) || seconds == -62_135_596_800 {
         return Ok(Value::Null);
     }
-    let at = Timestamp::new(seconds, nanoseconds).map_err(|_| ProtobufError::Malformed("a time that is none"))?;
+    let at = Timestamp::new(seconds, nanoseconds).map_err(|_| ProtobufError::Malformed("timestamp out of range"))?;
     let format = if micro { "%Y-%m-%dT%H:%M:%S.%6fZ" } else { "%Y-%m-%dT%H:%M:%SZ" };
     Ok(at.strftime(format).to_string().into())
 }
@@ -410,7 +413,7 @@ fn time(bytes: &[u8], micro: bool) -> Read<Value> {
 mod tests {
     use super::*;
 
-    /// A field of bytes.
+    /// Encodes a length-delimited field.
     fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
         let length = u8::try_from(bytes.len()).expect("short");
         assert!(length < 128);
@@ -423,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn an_object_becomes_the_json_that_could_have_been_sent() {
+    fn decodes_to_equivalent_json() {
         let entry = [field(1, b"k"), field(2, b"v")].concat();
         let metadata = [field(1, b"name"), field(11, &entry), field(8, &[0x08, 0x80, 0xb0, 0xb7, 0xce, 0x06])].concat();
         let raw = [field(1, &metadata), field(2, &entry), field(3, &entry)].concat();
@@ -436,29 +439,29 @@ mod tests {
     }
 
     #[test]
-    fn numbers_inlined_messages_and_numbers_or_strings_are_read() {
+    fn decodes_integers_inlined_messages_and_int_or_string() {
         // replicas: 3 of a Deployment's spec; maxSurge "25%", maxUnavailable 1.
         let percent = [&[0x08, 1][..], &field(3, b"25%")].concat();
         let rolling = [field(1, &[0x10, 1]), field(2, &percent)].concat();
         let strategy = [field(1, b"RollingUpdate"), field(2, &rolling)].concat();
         let spec = [&[0x08, 3][..], &field(4, &strategy)].concat();
-        let read = decode(&body("apps/v1", "Deployment", &field(2, &spec))).unwrap();
-        assert_eq!(read["spec"]["replicas"], 3);
+        let decoded = decode(&body("apps/v1", "Deployment", &field(2, &spec))).unwrap();
+        assert_eq!(decoded["spec"]["replicas"], 3);
         let rolling = json!({"maxUnavailable": 1, "maxSurge": "25%"});
-        assert_eq!(read["spec"]["strategy"], json!({"type": "RollingUpdate", "rollingUpdate": rolling}));
-        // A volume's source lies in the volume itself.
+        assert_eq!(decoded["spec"]["strategy"], json!({"type": "RollingUpdate", "rollingUpdate": rolling}));
+        // VolumeSource is inlined in Volume.
         let volume = [field(1, b"v"), field(2, &field(1, &field(1, b"/x")))].concat();
-        let read = decode(&body("v1", "Pod", &field(2, &field(1, &volume)))).unwrap();
-        assert_eq!(read["spec"]["volumes"], json!([{"name": "v", "hostPath": {"path": "/x"}}]));
+        let decoded = decode(&body("v1", "Pod", &field(2, &field(1, &volume)))).unwrap();
+        assert_eq!(decoded["spec"]["volumes"], json!([{"name": "v", "hostPath": {"path": "/x"}}]));
     }
 
     #[test]
-    fn what_is_no_message_is_refused() {
+    fn rejects_malformed_input() {
         assert_eq!(decode(b"{}"), Err(ProtobufError::Prefix));
-        let whole = body("v1", "ConfigMap", &field(1, b"x"));
-        // Without its last field it is whole as well, and says less.
-        for cut in (5..whole.len()).filter(|cut| *cut != whole.len() - 5) {
-            assert!(decode(&whole[..cut]).is_err(), "cut at {cut}");
+        let complete = body("v1", "ConfigMap", &field(1, b"x"));
+        // Truncating exactly before the last field leaves a valid message.
+        for cut in (5..complete.len()).filter(|cut| *cut != complete.len() - 5) {
+            assert!(decode(&complete[..cut]).is_err(), "cut at {cut}");
         }
         assert!(matches!(decode(&body("v1", "Nothing", b"")), Err(ProtobufError::Unknown { .. })));
         let mut nested = Vec::new();

@@ -1,17 +1,17 @@
-//! `get`.
+//! The `get` verb.
 
 use std::sync::Arc;
 
-use super::{Answer, Context, Presenter, list};
+use super::{Context, HandlerResult, Renderer, list};
 use crate::{core::Core, custom::convert_entries, fail, keys, query::Query, resources::Resource};
 
-/// Answers with one object.
-pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> Answer {
-    let presenter = Presenter::of(core, context, resource)?;
-    match Query::of(&context.uri).text("resourceVersion").map(list::parse_version) {
-        None | Some(Ok(0)) => core.cacher.fresh().await?,
-        Some(Ok(revision)) => list::reach(core, revision).await?,
-        Some(Err(why)) => return Err(fail::unknown(why).into()),
+/// Handles a get request from the watch cache.
+pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> HandlerResult {
+    let renderer = Renderer::negotiate(core, context, resource)?;
+    match Query::from_uri(&context.uri).text("resourceVersion").map(list::parse_version) {
+        None | Some(Ok(0)) => core.cacher.sync().await?,
+        Some(Ok(revision)) => list::wait_for_revision(core, revision).await?,
+        Some(Err(msg)) => return Err(fail::unknown(msg).into()),
     };
     let info = &context.info;
     let namespace = resource.namespace_of(info);
@@ -20,5 +20,5 @@ pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) 
         return Err(fail::not_found(&resource.group, &resource.name, &info.name).into());
     };
     let converted = convert_entries(core, resource, vec![entry.clone()]).await?;
-    presenter.entry(converted.first().unwrap_or(&entry))
+    renderer.entry(converted.first().unwrap_or(&entry))
 }

@@ -1,4 +1,4 @@
-//! Label and field selectors, parsed once a request and asked once an object.
+//! Label and field selectors, parsed once per request and evaluated per object.
 
 use apimachinery::selectors::{FieldSelector, LabelSelector};
 use serde_json::Value;
@@ -11,13 +11,13 @@ use crate::{
     resources::Resource,
 };
 
-/// What a list or a watch selects.
+/// The combined selectors of a list or watch.
 #[derive(Debug, Clone)]
 pub struct Selection {
     labels: Option<LabelSelector>,
     fields: Vec<FieldRequirement>,
-    /// Whether it looks into objects that a webhook may have to convert first.
-    is_late: bool,
+    /// Whether matching depends on object contents that a conversion webhook may change.
+    needs_conversion: bool,
 }
 
 /// One requirement of a field selector.
@@ -26,13 +26,13 @@ struct FieldRequirement {
     field: String,
     value: String,
     equal: bool,
-    /// Where a field of a custom resource lies.
+    /// Path of a CRD's selectable field; `None` for built-in fields.
     path: Option<JsonPath>,
 }
 
 impl FieldRequirement {
     fn selects(&self, entry: &Entry) -> bool {
-        let found = match &self.path {
+        let is_equal = match &self.path {
             None => entry.field(&self.field) == self.value,
             Some(path) => match path.first(&entry.object()) {
                 None | Some(Value::Null) => self.value.is_empty(),
@@ -43,73 +43,73 @@ impl FieldRequirement {
                 }
             },
         };
-        found == self.equal
+        is_equal == self.equal
     }
 }
 
 impl Selection {
-    /// Reads both selectors of a request for `resource`.
+    /// Parses the label and field selectors of a request for `resource`.
     ///
     /// # Errors
-    /// 400 when one does not parse or names a field that cannot be selected by.
-    pub fn of(resource: &Resource, options: &ListOptions) -> Result<Self, Failure> {
+    /// Returns 400 for a malformed selector or an unsupported field.
+    pub fn new(resource: &Resource, options: &ListOptions) -> Result<Self, Failure> {
         let labels = if options.label_selector.is_empty() {
             None
         } else {
             let parsed = LabelSelector::parse(&options.label_selector);
-            Some(parsed.map_err(|why| Box::new(fail::bad_request(why.to_string())))?)
+            Some(parsed.map_err(|msg| Box::new(fail::bad_request(msg.to_string())))?)
         };
         let fields = if options.field_selector.is_empty() {
             Vec::new()
         } else {
             let parsed = FieldSelector::parse(&options.field_selector);
-            let parsed = parsed.map_err(|why| Box::new(fail::bad_request(why.to_string())))?;
+            let parsed = parsed.map_err(|msg| Box::new(fail::bad_request(msg.to_string())))?;
             requirements(resource, &parsed)?
         };
-        let by_webhook = resource.custom.as_ref().is_some_and(|custom| custom.webhook.is_some());
-        let looks_inside = labels.is_some() || fields.iter().any(|required| required.path.is_some());
-        Ok(Self { labels, fields, is_late: by_webhook && looks_inside })
+        let has_webhook = resource.custom.as_ref().is_some_and(|custom| custom.webhook.is_some());
+        let depends_on_content = labels.is_some() || fields.iter().any(|requirement| requirement.path.is_some());
+        Ok(Self { labels, fields, needs_conversion: has_webhook && depends_on_content })
     }
 
-    /// A selection of everything.
+    /// Returns a selection that matches every object.
     pub fn all() -> Self {
-        Self { labels: None, fields: Vec::new(), is_late: false }
+        Self { labels: None, fields: Vec::new(), needs_conversion: false }
     }
 
-    /// Whether it selects everything.
+    /// Returns whether the request has no selectors.
     pub fn is_all(&self) -> bool {
         self.labels.is_none() && self.fields.is_empty()
     }
 
-    /// Whether it can say only of converted entries what it selects.
-    pub fn is_late(&self) -> bool {
-        self.is_late
+    /// Returns whether entries must be converted before [`Self::selects`] is accurate.
+    pub fn needs_conversion(&self) -> bool {
+        self.needs_conversion
     }
 
-    /// Whether it may select `entry`, which need not be converted yet.
-    pub fn may_select(&self, entry: &Entry) -> bool {
-        if self.is_late {
-            self.fields.iter().all(|required| required.path.is_some() || required.selects(entry))
+    /// Prefilters an unconverted entry: false only if it cannot match after conversion either.
+    pub fn may_match(&self, entry: &Entry) -> bool {
+        if self.needs_conversion {
+            self.fields.iter().all(|requirement| requirement.path.is_some() || requirement.selects(entry))
         } else {
             self.selects(entry)
         }
     }
 
-    /// Whether it selects `entry`.
+    /// Returns whether `entry` matches both selectors.
     pub fn selects(&self, entry: &Entry) -> bool {
         self.labels.as_ref().is_none_or(|labels| labels.matches(&entry.labels))
-            && self.fields.iter().all(|required| required.selects(entry))
+            && self.fields.iter().all(|requirement| requirement.selects(entry))
     }
 
-    /// The only name it can select.
+    /// Returns the name that the field selector pins, if any.
     pub fn name(&self) -> Option<&str> {
-        let pinned = |required: &&FieldRequirement| required.equal && required.field == "metadata.name";
-        self.fields.iter().find(pinned).map(|required| required.value.as_str())
+        let pinned = |requirement: &&FieldRequirement| requirement.equal && requirement.field == "metadata.name";
+        self.fields.iter().find(pinned).map(|requirement| requirement.value.as_str())
     }
 }
 
 fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<FieldRequirement>, Failure> {
-    let (group, name) = crate::registry::strategy::storage_of(&resource.group, &resource.name);
+    let (group, name) = crate::registry::strategy::storage_resource(&resource.group, &resource.name);
     let mut requirements = Vec::new();
     for (field, equal, value) in selector.requirements() {
         let Some(field) = stored_field(&resource.group, field) else {
@@ -122,7 +122,7 @@ fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<Fie
             requirements.push(FieldRequirement { field, value: value.to_owned(), equal, path });
             continue;
         }
-        // What is not built in has fields of its own, and no namespace unless it is in one.
+        // Besides their selectable fields, custom resources support only the name and, if namespaced, the namespace.
         if resource.custom.is_some()
             && field != "metadata.name"
             && !(resource.namespaced && field == "metadata.namespace")
@@ -137,7 +137,8 @@ fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<Fie
     Ok(requirements)
 }
 
-/// `events.k8s.io` names the fields of stored events differently; `None` for what is called so only in the store.
+/// Maps an `events.k8s.io` field to its core Event name. Returns `None` for names that are only valid in the core
+/// group.
 fn stored_field(group: &str, field: &str) -> Option<String> {
     if group != "events.k8s.io" {
         return Some(field.to_owned());
@@ -155,11 +156,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_groups_of_events_have_names_of_their_own() {
-        let of = |group, field| stored_field(group, field).unwrap_or_default();
-        assert_eq!(of("events.k8s.io", "regarding.name"), "involvedObject.name");
-        assert_eq!(of("events.k8s.io", "reportingController"), "reportingComponent");
+    fn event_fields_map_to_storage_names() {
+        let mapped = |group, field| stored_field(group, field).unwrap_or_default();
+        assert_eq!(mapped("events.k8s.io", "regarding.name"), "involvedObject.name");
+        assert_eq!(mapped("events.k8s.io", "reportingController"), "reportingComponent");
         assert_eq!(stored_field("events.k8s.io", "involvedObject.name"), None);
-        assert_eq!(of("", "involvedObject.name"), "involvedObject.name");
+        assert_eq!(mapped("", "involvedObject.name"), "involvedObject.name");
     }
 }

@@ -1,4 +1,4 @@
-//! `update`, and the loop that every change of an existing object goes through.
+//! The `update` verb, and the optimistic concurrency loop shared by all modifications of existing objects.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::Value;
 
-use super::{Answer, Context, Failure, Presenter, body, create, options::WriteOptions};
+use super::{Context, Failure, HandlerResult, Renderer, body, create, options::WriteOptions};
 use crate::{
     admit,
     cacher::Entry,
@@ -23,90 +23,93 @@ use crate::{
     resources::Resource,
 };
 
-/// How often a change is made anew on top of somebody else's.
-const ATTEMPTS: usize = 8;
+/// Maximum attempts when the object is concurrently modified.
+const MAX_ATTEMPTS: usize = 8;
 
-/// Where the new state comes from.
-pub enum Candidate<'a> {
-    /// The client sent it.
-    Given(Value),
-    /// It is made from the present one; may be asked several times.
-    Made(&'a (dyn Fn(Value) -> Result<Value, Failure> + Send + Sync)),
+/// The source of an update's new object, like upstream's `UpdatedObjectInfo`.
+pub enum UpdatedObject<'a> {
+    /// The complete object, as sent by the client.
+    Provided(Value),
+    /// A function of the current object; called again on each retry.
+    Computed(&'a (dyn Fn(Value) -> Result<Value, Failure> + Send + Sync)),
 }
 
-/// Answers with the updated object.
+/// Handles an update request and responds with the updated object.
 pub async fn update(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
-    side: Option<&str>,
+    subresource: Option<&str>,
     request: Request<Body>,
-) -> Answer {
-    let presenter = Presenter::of(core, context, resource)?;
-    let options = WriteOptions::of(&context.uri, "UpdateOptions")?;
+) -> HandlerResult {
+    let renderer = Renderer::negotiate(core, context, resource)?;
+    let options = WriteOptions::parse(&context.uri, "UpdateOptions")?;
     let bytes = body::read(request).await?;
-    let kind = body::Target::of(resource);
+    let kind = body::Target::for_resource(resource);
     let mut object = body::decode(core, &kind, &context.headers, &bytes, options.field_validation, &context.warnings)?;
     let namespace = resource.namespace_of(&context.info);
     create::check_namespace(resource, &mut object, namespace)?;
     check_name(&object, &context.info.name)?;
-    if side.is_some() || !strategy::creates_on_update(&resource.group, &resource.name) {
-        let object = update_object(core, context, resource, side, Candidate::Given(object), &options).await?;
-        return presenter.object(StatusCode::OK, object);
+    if subresource.is_some() || !strategy::creates_on_update(&resource.group, &resource.name) {
+        let object =
+            update_object(core, context, resource, subresource, UpdatedObject::Provided(object), &options).await?;
+        return renderer.object(StatusCode::OK, object);
     }
     let key = keys::object(namespace, &context.info.name);
-    let is_there = || resource.cache(&core.cacher).get(&key).is_some();
-    for _ in 0..ATTEMPTS {
-        if !is_there() {
-            core.cacher.fresh().await?;
-            if !is_there() {
+    let exists = || resource.cache(&core.cacher).get(&key).is_some();
+    for _ in 0..MAX_ATTEMPTS {
+        if !exists() {
+            core.cacher.sync().await?;
+            if !exists() {
                 check_uid(resource, &object, &Value::Null)?;
                 let mut new = object.clone();
-                // As kube-apiserver does, whatever revision was given.
+                // Like kube-apiserver, ignore the resourceVersion in a create-on-update.
                 meta::remove(&mut new, "resourceVersion");
                 match create::create_object(core, context, resource, new, &options).await {
-                    // Somebody else was faster.
+                    // Created concurrently: retry as an update.
                     Err(failure) if failure.reason == "AlreadyExists" => continue,
-                    created => return presenter.object(StatusCode::CREATED, created?),
+                    created => return renderer.object(StatusCode::CREATED, created?),
                 }
             }
         }
-        match update_object(core, context, resource, side, Candidate::Given(object.clone()), &options).await {
-            // Somebody else has deleted it: then it is created.
+        match update_object(core, context, resource, subresource, UpdatedObject::Provided(object.clone()), &options)
+            .await
+        {
+            // Deleted concurrently: retry as a create.
             Err(failure) if failure.code == 404 => {}
-            updated => return presenter.object(StatusCode::OK, updated?),
+            updated => return renderer.object(StatusCode::OK, updated?),
         }
     }
     Err(fail::modified(&resource.group, &resource.name, &context.info.name).into())
 }
 
-/// The name in the body must be that of the URL.
+/// Checks that the name in the body matches the URL.
 ///
 /// # Errors
-/// 400 otherwise.
+/// Returns 400 otherwise.
 pub fn check_name(object: &Value, name: &str) -> Result<(), Failure> {
-    let given = meta::text(object, "name");
-    if given == name {
+    let provided = meta::text(object, "name");
+    if provided == name {
         return Ok(());
     }
-    if given.is_empty() {
-        let why = format!("the name of the object ({name} based on URL) was undeterminable: name must be provided");
-        return Err(fail::bad_request(why).into());
+    if provided.is_empty() {
+        let msg = format!("the name of the object ({name} based on URL) was undeterminable: name must be provided");
+        return Err(fail::bad_request(msg).into());
     }
-    Err(fail::bad_request(format!("the name of the object ({given}) does not match the name on the URL ({name})"))
+    Err(fail::bad_request(format!("the name of the object ({provided}) does not match the name on the URL ({name})"))
         .into())
 }
 
-/// Changes an existing object, again on top of somebody else's change where the request allows it.
+/// Updates an existing object, retrying on conflict unless the request requires a specific `resourceVersion`.
 ///
 /// # Errors
-/// 404 when it does not exist, 409 when it changed, and as its checks refuse it.
+/// Returns 404 if it does not exist, 409 on a conflict, or an admission, validation or store error.
 pub async fn update_object(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
-    side: Option<&str>,
-    candidate: Candidate<'_>,
+    subresource: Option<&str>,
+    updated: UpdatedObject<'_>,
     options: &WriteOptions,
 ) -> Result<Value, Failure> {
     let namespace = resource.namespace_of(&context.info);
@@ -114,126 +117,129 @@ pub async fn update_object(
     let key = keys::object(namespace, name);
     let cache = resource.cache(&core.cacher);
     let missing = || Box::new(fail::not_found(&resource.group, &resource.name, name));
-    // Also what admission looks up, and a change that turns out to be none, must be of a state that was acknowledged.
-    core.cacher.fresh().await?;
+    // Admission lookups and no-op detection must also see all acknowledged writes.
+    core.cacher.sync().await?;
     let mut entry = cache.get(&key).ok_or_else(missing)?;
-    let mut certain = false;
-    for _ in 0..ATTEMPTS {
-        let result = attempt(core, context, resource, side, &candidate, &entry, options).await;
+    let mut is_retry = false;
+    for _ in 0..MAX_ATTEMPTS {
+        let result = try_update(core, context, resource, subresource, &updated, &entry, options).await;
         match result {
             Ok(Attempt::Done(object)) => return Ok(object),
             Ok(Attempt::Stale) => {}
-            // Perhaps it is written all the same: made once more, it would be refused because of itself.
+            // The write may have been committed, and a retry would then conflict with it.
             Ok(Attempt::Failed(failure)) => return Err(failure),
-            // The refusal may be due to a state that is no longer the present one.
-            Err(failure) if certain => return Err(failure),
+            Err(failure) if is_retry => return Err(failure),
+            // On the first attempt, the error may be caused by an outdated object, so check before returning it.
             Err(failure) => {
-                core.cacher.fresh().await?;
+                core.cacher.sync().await?;
                 match cache.get(&key) {
                     Some(current) if current.revision == entry.revision => return Err(failure),
                     _ => {}
                 }
             }
         }
-        core.cacher.fresh().await?;
+        core.cacher.sync().await?;
         entry = cache.get(&key).ok_or_else(missing)?;
-        certain = true;
+        is_retry = true;
     }
     Err(fail::modified(&resource.group, &resource.name, name).into())
 }
 
 enum Attempt {
     Done(Value),
-    /// Somebody else has changed what it was made from.
+    /// A precondition failed because of a concurrent write.
     Stale,
-    /// The store could not say that it is written.
+    /// The commit returned an error, so its outcome may be unknown.
     Failed(Failure),
 }
 
-async fn attempt(
+async fn try_update(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
-    side: Option<&str>,
-    candidate: &Candidate<'_>,
+    subresource: Option<&str>,
+    updated: &UpdatedObject<'_>,
     entry: &Arc<Entry>,
     options: &WriteOptions,
 ) -> Result<Attempt, Failure> {
     let name = &context.info.name;
     let old = convert::read(core, resource, entry).await?;
-    let mut new = match candidate {
-        Candidate::Given(object) => object.clone(),
-        Candidate::Made(make) => make(old.clone())?,
+    let mut new = match updated {
+        UpdatedObject::Provided(object) => object.clone(),
+        UpdatedObject::Computed(transform) => transform(old.clone())?,
     };
-    let conditional = check_version(resource, &new, &old, entry.revision, matches!(candidate, Candidate::Made(_)))?;
-    if matches!(candidate, Candidate::Given(_)) {
+    let conditional =
+        check_version(resource, &new, &old, entry.revision, matches!(updated, UpdatedObject::Computed(_)))?;
+    if matches!(updated, UpdatedObject::Provided(_)) {
         check_uid(resource, &new, &old)?;
     }
     let now = core.clock.now();
-    meta::tidy(&mut new);
-    meta::drop_repeated_owners(&mut new, "").into_iter().for_each(|warning| context.warnings.add(warning));
-    meta::carry_over(&mut new, &old);
+    meta::omit_empty(&mut new);
+    meta::dedup_owner_references(&mut new, "").into_iter().for_each(|warning| context.warnings.add(warning));
+    meta::preserve_system_fields(&mut new, &old);
     meta::remove(&mut new, "resourceVersion");
     let manager = context.field_manager(options.field_manager.as_deref());
-    if !options.applies {
-        managed_fields::on_update(resource, side, &mut new, &old, &manager, now);
+    if !options.is_apply {
+        managed_fields::on_update(resource, subresource, &mut new, &old, &manager, now);
     }
-    let admission = admit::Admission::new(core, context, resource, side, options.dry_run);
+    let admission = admit::Admission::new(core, context, resource, subresource, options.dry_run);
     admission.mutate(Operation::Update, &mut new, Some(&old)).await?;
-    meta::drop_repeated_owners(&mut new, meta::AFTER_ADMISSION)
+    meta::dedup_owner_references(&mut new, meta::AFTER_ADMISSION)
         .into_iter()
         .for_each(|warning| context.warnings.add(warning));
-    meta::carry_over(&mut new, &old);
-    let checked_old = convert::checked_old(resource, entry, &old);
-    new = convert::to_checked(resource, new);
+    meta::preserve_system_fields(&mut new, &old);
+    let internal_old = convert::internal_old(resource, entry, &old);
+    new = convert::to_internal(resource, new);
     match &resource.custom {
-        Some(custom) => custom.prepare_for_update(side, &mut new, &checked_old),
-        None => apis::prepare_for_update(&resource.group, &resource.kind, side, &mut new, &checked_old),
+        Some(custom) => custom.prepare_for_update(subresource, &mut new, &internal_old),
+        None => apis::prepare_for_update(&resource.group, &resource.kind, subresource, &mut new, &internal_old),
     }
-    times::on_update(resource, side, &mut new, &checked_old, now);
-    // A binding is not a client's change of the pod: what it sets was made, and checked, by `subresources::binding`.
-    if side != Some("binding") {
+    times::on_update(resource, subresource, &mut new, &internal_old, now);
+    // A binding is not a client's Pod update: `subresources::binding` has already built and validated the change.
+    if subresource != Some("binding") {
         let (errors, warnings) = match &resource.custom {
-            Some(custom) => custom.validate_update(side, &new, &checked_old),
-            None => (apis::validate_update(&resource.group, &resource.kind, side, &new, &checked_old), Vec::new()),
+            Some(custom) => custom.validate_update(subresource, &new, &internal_old),
+            None => {
+                (apis::validate_update(&resource.group, &resource.kind, subresource, &new, &internal_old), Vec::new())
+            }
         };
         warnings.into_iter().for_each(|warning| context.warnings.add(warning));
-        let allocates =
-            side == Some("status") && new.pointer("/status/allocation") != checked_old.pointer("/status/allocation");
-        let mut all =
-            ErrorList::from_iter(allocates.then(|| admin_access::check(core, resource, side, &new)).flatten());
-        all.extend(errors);
-        admit::refuse_invalid(resource, name, &all)?;
+        let allocates = subresource == Some("status")
+            && new.pointer("/status/allocation") != internal_old.pointer("/status/allocation");
+        let mut all_errors =
+            ErrorList::from_iter(allocates.then(|| admin_access::check(core, resource, subresource, &new)).flatten());
+        all_errors.extend(errors);
+        admit::reject_invalid(resource, name, &all_errors)?;
     }
     let warnings = match &resource.custom {
-        Some(_) if side == Some("status") => Vec::new(),
-        Some(custom) => custom.warnings(&new, Some(&checked_old)),
-        None => apis::update_warnings(&resource.group, &resource.kind, side, &new, &checked_old),
+        Some(_) if subresource == Some("status") => Vec::new(),
+        Some(custom) => custom.warnings(&new, Some(&internal_old)),
+        None => apis::update_warnings(&resource.group, &resource.kind, subresource, &new, &internal_old),
     };
     warnings.into_iter().for_each(|warning| context.warnings.add(warning));
-    admission.validate(Operation::Update, Some(&*convert::as_requested(resource, &new)), Some(&old)).await?;
+    admission.validate(Operation::Update, Some(&*convert::from_internal(resource, &new)), Some(&old)).await?;
     escalation::check(core, context, resource, &new, Some(&old))?;
     let charges = admission.charges(Operation::Update, &mut new, Some(&old))?;
-    let reservations = services::on_update(core, resource, &mut new, &checked_old, options.dry_run)?;
-    let stored = convert::stored(core, resource, new).await?;
+    let reservations = services::on_update(core, resource, &mut new, &internal_old, options.dry_run)?;
+    let stored = convert::to_storage_version(core, resource, new).await?;
     let encoded = encoding::encode(&stored);
-    let mut answer = convert::served(core, resource, stored.clone()).await?;
-    let (group, stored_name) = strategy::storage_of(&resource.group, &resource.name);
+    let mut response = convert::to_served_version(core, resource, stored.clone()).await?;
+    let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, resource.namespace_of(&context.info), name);
-    let ends = side != Some("status") && ends_deletion(resource, &stored, &old);
+    let completes_deletion = subresource != Some("status") && should_remove(resource, &stored, &old);
     if options.dry_run {
-        encoding::set_resource_version(&mut answer, entry.revision);
-        return Ok(Attempt::Done(answer));
+        encoding::set_resource_version(&mut response, entry.revision);
+        return Ok(Attempt::Done(response));
     }
-    if !ends && reservations.is_empty() && is_same(&encoded, entry) {
-        // Nothing changes, so nothing is written and nobody is told.
-        encoding::set_resource_version(&mut answer, entry.revision);
-        keep_managed_fields(&mut answer, &old);
-        return Ok(Attempt::Done(answer));
+    if !completes_deletion && reservations.is_empty() && is_noop(&encoded, entry) {
+        // A no-op update writes nothing and produces no watch event.
+        encoding::set_resource_version(&mut response, entry.revision);
+        keep_managed_fields(&mut response, &old);
+        return Ok(Attempt::Done(response));
     }
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision).and(reservations.into_mutation()).and(charges);
-    if ends {
+    if completes_deletion {
         mutation.delete(key).and(services::on_delete(resource, &old).into_mutation());
     } else {
         mutation.put(key, encoded.stored().clone());
@@ -241,12 +247,12 @@ async fn attempt(
     match mutation.commit(&core.store).await {
         Err(error) => Ok(Attempt::Failed(fail::store(&error).into())),
         Ok(Outcome::Done(revision)) => {
-            encoding::set_resource_version(&mut answer, revision);
-            Ok(Attempt::Done(answer))
+            encoding::set_resource_version(&mut response, revision);
+            Ok(Attempt::Done(response))
         }
-        Ok(Outcome::Refused) => {
-            core.cacher.fresh().await?;
-            // What changed may be something else that the write depends on, such as a quota.
+        Ok(Outcome::Conflict) => {
+            core.cacher.sync().await?;
+            // The conflict may be on another key in the transaction, such as a quota.
             let current = resource.cache(&core.cacher).get(&entry.key);
             if conditional && current.is_none_or(|current| current.revision != entry.revision) {
                 return Err(fail::modified(&resource.group, &resource.name, name).into());
@@ -256,34 +262,34 @@ async fn attempt(
     }
 }
 
-/// Whether the update leaves behind an object that was only waiting for it to go.
-fn ends_deletion(resource: &Resource, new: &Value, old: &Value) -> bool {
-    if !deletion::ends_with_update(new, old) {
+/// Returns whether the update removes the last finalizer of a terminating object.
+fn should_remove(resource: &Resource, new: &Value, old: &Value) -> bool {
+    if !deletion::is_completed_by_update(new, old) {
         return false;
     }
-    // A namespace also waits for the finalizers of its spec.
+    // A Namespace also waits for `spec.finalizers`.
     !(resource.group.is_empty() && resource.name == "namespaces")
         || new.pointer("/spec/finalizers").and_then(Value::as_array).is_none_or(Vec::is_empty)
 }
 
-/// A request that names an object's uid is about no other of the same name, be it one that is yet to be created.
+/// Treats a UID in the request as a precondition, which also fails if the object does not exist.
 fn check_uid(resource: &Resource, new: &Value, old: &Value) -> Result<(), Failure> {
-    let (given, present) = (meta::text(new, "uid"), meta::text(old, "uid"));
-    if given.is_empty() || given == present {
+    let (provided, current) = (meta::text(new, "uid"), meta::text(old, "uid"));
+    if provided.is_empty() || provided == current {
         return Ok(());
     }
     let key = registry_key(resource, meta::text(new, "namespace"), meta::text(new, "name"));
-    let why = format!(
+    let msg = format!(
         "StorageError: invalid object, Code: 4, Key: {key}, ResourceVersion: 0, AdditionalErrorMsg: Precondition failed: \
-         UID in precondition: {given}, UID in object meta: {present}"
+         UID in precondition: {provided}, UID in object meta: {current}"
     );
-    Err(fail::conflict(&resource.group, &resource.name, meta::text(new, "name"), &why).into())
+    Err(fail::conflict(&resource.group, &resource.name, meta::text(new, "name"), &msg).into())
 }
 
-/// Under which key kube-apiserver keeps an object, as its refusals tell.
+/// Returns the etcd key that kube-apiserver would use, for its error messages.
 fn registry_key(resource: &Resource, namespace: &str, name: &str) -> String {
     let (group, plural) = (resource.group.as_str(), resource.name.as_str());
-    let folder = match (group, plural) {
+    let prefix = match (group, plural) {
         ("", "endpoints") => "services/endpoints",
         ("", "nodes") => "minions",
         ("", "replicationcontrollers") => "controllers",
@@ -292,49 +298,49 @@ fn registry_key(resource: &Resource, namespace: &str, name: &str) -> String {
         _ => plural,
     };
     let is_grouped = resource.custom.is_some() || matches!(group, "apiextensions.k8s.io" | "apiregistration.k8s.io");
-    let path = [if is_grouped { group } else { "" }, folder, namespace, name];
+    let path = [if is_grouped { group } else { "" }, prefix, namespace, name];
     path.iter().filter(|part| !part.is_empty()).fold("/registry".to_owned(), |key, part| format!("{key}/{part}"))
 }
 
-/// Whether the request depends on the revision it names; refuses one that has passed.
+/// Rejects a stale or missing `resourceVersion`. Returns whether the update is conditional on it.
 fn check_version(resource: &Resource, new: &Value, old: &Value, revision: u64, patched: bool) -> Result<bool, Failure> {
-    let given = meta::text(new, "resourceVersion");
+    let provided = meta::text(new, "resourceVersion");
     let name = meta::text(old, "name");
-    if given.is_empty() || given == "0" {
-        let is_checked =
+    if provided.is_empty() || provided == "0" {
+        let requires_version =
             resource.custom.is_some() || !strategy::allows_unconditional_update(&resource.group, &resource.name);
-        if !patched && is_checked {
+        if !patched && requires_version {
             let message = "Invalid value: 0: must be specified for an update";
             let cause = ("metadata.resourceVersion", "FieldValueInvalid", message);
             return Err(fail::invalid_one(&resource.group, &resource.name, name, cause.0, cause.1, cause.2).into());
         }
         return Ok(false);
     }
-    if given == revision.to_string() {
-        // A patch that does not name it carries the one it was made from.
+    if provided == revision.to_string() {
+        // A patch that does not set resourceVersion inherits it from the current object.
         return Ok(!patched);
     }
-    if given.parse::<u64>().is_err() {
-        let why = super::list::parse_version(given).err().unwrap_or_default();
-        return Err(fail::bad_request(format!("invalid resource version: {why}")).into());
+    if provided.parse::<u64>().is_err() {
+        let msg = super::list::parse_version(provided).err().unwrap_or_default();
+        return Err(fail::bad_request(format!("invalid resource version: {msg}")).into());
     }
     Err(fail::modified(&resource.group, &resource.name, name).into())
 }
 
-/// Whether the object is what is stored already, apart from who owned its fields when.
-fn is_same(encoded: &encoding::Encoded, entry: &Entry) -> bool {
+/// Returns whether the object equals the stored one, ignoring `managedFields` timestamps.
+fn is_noop(encoded: &encoding::Encoded, entry: &Entry) -> bool {
     if encoded.stored() == entry.encoded.stored() {
         return true;
     }
-    let (Ok(mut one), Ok(mut other)) = (encoded.decode(0), entry.encoded.decode(0)) else { return false };
-    managed_fields::forget_times(&mut one);
-    managed_fields::forget_times(&mut other);
-    one == other
+    let (Ok(mut new), Ok(mut stored)) = (encoded.decode(0), entry.encoded.decode(0)) else { return false };
+    managed_fields::forget_times(&mut new);
+    managed_fields::forget_times(&mut stored);
+    new == stored
 }
 
-fn keep_managed_fields(answer: &mut Value, old: &Value) {
+fn keep_managed_fields(response: &mut Value, old: &Value) {
     match old.pointer("/metadata/managedFields") {
-        Some(fields) => meta::set(answer, "managedFields", fields.clone()),
-        None => meta::remove(answer, "managedFields"),
+        Some(fields) => meta::set(response, "managedFields", fields.clone()),
+        None => meta::remove(response, "managedFields"),
     }
 }

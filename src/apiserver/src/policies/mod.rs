@@ -1,12 +1,12 @@
-//! Admission by policies: ValidatingAdmissionPolicies and MutatingAdmissionPolicies, whose rules are expressions in CEL, and the conditions
-//! under which they and webhooks apply.
+//! CEL admission: ValidatingAdmissionPolicy, MutatingAdmissionPolicy, and the `matchConditions` that they share with
+//! webhooks.
 //!
-//! A policy does nothing by itself: its bindings say where it holds, with which parameters. Expressions are compiled once for each version
-//! of an object; while there is no policy, a request only looks at whether the list is empty.
+//! A policy takes effect only through its bindings, which select resources and parameters. Expressions are compiled
+//! once per `resourceVersion`. Without policies, the cost per request is one emptiness check.
 
-mod compiled;
+mod cache;
+mod context;
 mod mutating;
-mod scene;
 mod validating;
 
 use std::sync::Arc;
@@ -15,115 +15,121 @@ use apimachinery::kinds;
 use serde_json::Value;
 
 pub use self::{
-    compiled::Cache,
+    cache::ExpressionCache,
+    context::{EvalContext, MatchResult, evaluate_conditions},
     mutating::mutate,
-    scene::{Applies, Scene, applies},
     validating::validate,
 };
 use crate::{
     cacher::{Entry, Scope},
-    webhooks::{Asked, matching},
+    webhooks::{AdmissionAttributes, matching},
 };
 
 const GROUP: &str = "admissionregistration.k8s.io";
 
-/// Policies of a kind with a binding each, in order of their names; none for requests that policies are not asked about.
-fn bound(asked: &Asked<'_>, policies: &str, bindings: &str) -> Vec<(Arc<Entry>, Arc<Value>)> {
-    let Some(cache) = asked.core.cacher.resource(GROUP, policies).filter(|cache| !cache.is_empty()) else {
+/// Returns (policy, binding) pairs in name order; none for resources that are exempt from admission policies.
+fn bound_policies(attrs: &AdmissionAttributes<'_>, policies: &str, bindings: &str) -> Vec<(Arc<Entry>, Arc<Value>)> {
+    let Some(cache) = attrs.core.cacher.resource(GROUP, policies).filter(|cache| !cache.is_empty()) else {
         return Vec::new();
     };
-    let resource = asked.resource;
-    // What decides about admission is not decided about by it: nobody could mend a broken policy.
+    let resource = attrs.resource;
+    // Admission configuration is exempt, or a broken policy could never be repaired.
     if resource.group == GROUP || matches!(resource.group.as_str(), "authentication.k8s.io" | "authorization.k8s.io") {
         return Vec::new();
     }
-    let Some(bindings) = asked.core.cacher.resource(GROUP, bindings).filter(|cache| !cache.is_empty()) else {
+    let Some(bindings) = attrs.core.cacher.resource(GROUP, bindings).filter(|cache| !cache.is_empty()) else {
         return Vec::new();
     };
     let bindings: Vec<Arc<Value>> =
         bindings.list(&Scope::All, None, |_| true).0.iter().map(|entry| entry.object()).collect();
     let policies = cache.list(&Scope::All, None, |_| true).0;
-    let of = |policy: Arc<Entry>| {
+    let with_bindings = |policy: Arc<Entry>| {
         let name = policy.name().to_owned();
-        let own: Vec<_> =
+        let matching_bindings: Vec<_> =
             bindings.iter().filter(|binding| binding["spec"]["policyName"] == name.as_str()).cloned().collect();
-        own.into_iter().map(move |binding| (policy.clone(), binding))
+        matching_bindings.into_iter().map(move |binding| (policy.clone(), binding))
     };
-    policies.into_iter().flat_map(of).collect()
+    policies.into_iter().flat_map(with_bindings).collect()
 }
 
-/// Whether constraints of a policy, or of a binding, are about a request; missing ones are about all.
-fn matches(asked: &Asked<'_>, constraints: Option<&Value>, object: Option<&Value>, old: Option<&Value>) -> bool {
+/// Returns whether a policy's `matchConstraints` or a binding's `matchResources` match the request. Absent constraints
+/// match everything.
+fn matches(
+    attrs: &AdmissionAttributes<'_>,
+    constraints: Option<&Value>,
+    object: Option<&Value>,
+    old: Option<&Value>,
+) -> bool {
     let Some(constraints) = constraints.filter(|constraints| constraints.is_object()) else { return true };
-    let subject = asked.subject();
-    let any = |field: &str| matching::any_rule(&constraints[field], &subject, asked.name);
+    let subject = attrs.subject();
+    let any = |field: &str| matching::matches_any_rule(&constraints[field], &subject, attrs.name);
     let listed = constraints["resourceRules"].as_array().is_some_and(|rules| !rules.is_empty());
     if listed && !any("resourceRules") || any("excludeResourceRules") {
         return false;
     }
     let objects: Vec<&Value> = object.into_iter().chain(old).collect();
-    let of_namespace = namespace(asked, object, old);
-    of_namespace.is_none_or(|namespace| matching::by_labels(constraints, "namespaceSelector", &[&namespace]))
-        && matching::by_labels(constraints, "objectSelector", &objects)
+    let namespace_object = namespace(attrs, object, old);
+    namespace_object.is_none_or(|namespace| matching::matches_selector(constraints, "namespaceSelector", &[&namespace]))
+        && matching::matches_selector(constraints, "objectSelector", &objects)
 }
 
-/// The namespace that a request is in, or is about.
-fn namespace(asked: &Asked<'_>, object: Option<&Value>, old: Option<&Value>) -> Option<Arc<Value>> {
-    if asked.resource.group.is_empty() && asked.resource.name == "namespaces" {
+/// Returns the request's Namespace, which is the object itself in a request for a Namespace.
+fn namespace(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Option<&Value>) -> Option<Arc<Value>> {
+    if attrs.resource.group.is_empty() && attrs.resource.name == "namespaces" {
         return object.or(old).map(|namespace| Arc::new(namespace.clone()));
     }
-    let name = asked.resource.namespace_of(&asked.context.info);
-    asked.core.cacher.resource("", "namespaces")?.get(name).map(|entry| entry.object())
+    let name = attrs.resource.namespace_of(&attrs.context.info);
+    attrs.core.cacher.resource("", "namespaces")?.get(name).map(|entry| entry.object())
 }
 
-/// The parameters that a binding names; one `None` for a policy that has none.
+/// Resolves a binding's `paramRef`. Yields a single `None` if the policy takes no parameters.
 ///
 /// # Errors
-/// When they are not there and must be.
-fn params(asked: &Asked<'_>, policy: &Value, binding: &Value) -> Result<Vec<Option<Arc<Value>>>, String> {
+/// Fails if the reference cannot be resolved, or nothing matches and `parameterNotFoundAction` is `Deny`.
+fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> Result<Vec<Option<Arc<Value>>>, String> {
     let kind = &policy["spec"]["paramKind"];
-    let wanted = &binding["spec"]["paramRef"];
-    if !kind.is_object() || !wanted.is_object() {
+    let param_ref = &binding["spec"]["paramRef"];
+    if !kind.is_object() || !param_ref.is_object() {
         return Ok(vec![None]);
     }
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (api_version, kind) = (text(&kind["apiVersion"]), text(&kind["kind"]));
     let (group, version) = kinds::split_api_version(&api_version);
-    let table = asked.core.table();
+    let table = attrs.core.table();
     let resource = table.resources(group, version).iter().find(|resource| resource.kind == kind).cloned();
     let Some(resource) = resource else {
         return Err(format!("failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'"));
     };
     let scope = if resource.namespaced {
-        let own = asked.resource.namespace_of(&asked.context.info);
-        match text(&wanted["namespace"]) {
-            given if !given.is_empty() => Scope::Namespace(given),
-            _ if own.is_empty() => {
+        let request_namespace = attrs.resource.namespace_of(&attrs.context.info);
+        match text(&param_ref["namespace"]) {
+            explicit if !explicit.is_empty() => Scope::Namespace(explicit),
+            _ if request_namespace.is_empty() => {
                 return Err(
                     "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".into()
                 );
             }
-            _ => Scope::Namespace(own.to_owned()),
+            _ => Scope::Namespace(request_namespace.to_owned()),
         }
     } else {
         Scope::All
     };
-    let name = text(&wanted["name"]);
-    let selector = Some(&wanted["selector"]).filter(|selector| selector.is_object());
+    let name = text(&param_ref["name"]);
+    let selector = Some(&param_ref["selector"]).filter(|selector| selector.is_object());
     let selector = selector
         .map(apimachinery::selectors::LabelSelector::from_value)
         .transpose()
         .map_err(|error| error.to_string())?;
-    let list = resource.cache(&asked.core.cacher).list(&scope, None, |_| true).0;
-    let found: Vec<Option<Arc<Value>>> = list
+    let list = resource.cache(&attrs.core.cacher).list(&scope, None, |_| true).0;
+    let params: Vec<Option<Arc<Value>>> = list
         .iter()
         .filter(|entry| name.is_empty() || entry.name() == name)
         .map(|entry| entry.object())
         .filter(|object| selector.as_ref().is_none_or(|selector| selector.matches_object(object)))
         .map(Some)
         .collect();
-    if found.is_empty() && wanted["parameterNotFoundAction"] == "Deny" {
+    if params.is_empty() && param_ref["parameterNotFoundAction"] == "Deny" {
         return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
     }
-    Ok(found)
+    Ok(params)
 }

@@ -1,104 +1,106 @@
-//! MutatingAdmissionPolicies.
+//! MutatingAdmissionPolicy evaluation.
 
 use apimachinery::status::{GroupResource, Status};
 use cel::{Key, Value as CelValue};
 use serde_json::{Value, json};
 
-use super::{Applies, Scene, applies, bound, compiled::Expression, matches, namespace, params};
+use super::{
+    EvalContext, MatchResult, bound_policies, cache::Expression, evaluate_conditions, matches, namespace, params,
+};
 use crate::{
     endpoints::{Failure, body::Target},
     managed_fields,
     registry::meta,
     schemas,
-    webhooks::Asked,
+    webhooks::AdmissionAttributes,
 };
 
-/// Lets all policies that are bound to a request change its object, in the order of their names; those that want to see what others made
-/// of it are asked once more.
+/// Applies all bound policies in name order. A policy with `reinvocationPolicy: IfNeeded` runs once more if the object
+/// changed after it.
 ///
 /// # Errors
-/// When one fails and must not.
-pub fn mutate(asked: &Asked<'_>, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
-    let bound = bound(asked, "mutatingadmissionpolicies", "mutatingadmissionpolicybindings");
-    let mut ran: Vec<(usize, Value)> = Vec::new();
-    for (at, (policy, binding)) in bound.iter().enumerate() {
-        if ask(asked, &policy.object(), binding, object, old)? {
-            ran.push((at, object.clone()));
+/// Fails if a policy fails and its `failurePolicy` is not `Ignore`.
+pub fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Option<&Value>) -> Result<(), Failure> {
+    let bound = bound_policies(attrs, "mutatingadmissionpolicies", "mutatingadmissionpolicybindings");
+    let mut invoked: Vec<(usize, Value)> = Vec::new();
+    for (index, (policy, binding)) in bound.iter().enumerate() {
+        if invoke(attrs, &policy.object(), binding, object, old)? {
+            invoked.push((index, object.clone()));
         }
     }
-    for (at, seen) in ran {
-        let (policy, binding) = &bound[at];
+    for (index, after_invocation) in invoked {
+        let (policy, binding) = &bound[index];
         let policy = policy.object();
-        if policy["spec"]["reinvocationPolicy"] == "IfNeeded" && seen != *object {
-            ask(asked, &policy, binding, object, old)?;
+        if policy["spec"]["reinvocationPolicy"] == "IfNeeded" && after_invocation != *object {
+            invoke(attrs, &policy, binding, object, old)?;
         }
     }
     Ok(())
 }
 
-/// Asks one policy, if it is about the request; whether it was.
-fn ask(
-    asked: &Asked<'_>,
+/// Applies one policy. Returns whether it matched the request.
+fn invoke(
+    attrs: &AdmissionAttributes<'_>,
     policy: &Value,
     binding: &Value,
     object: &mut Value,
     old: Option<&Value>,
 ) -> Result<bool, Failure> {
-    let covered = matches(asked, policy["spec"].get("matchConstraints"), Some(object), old)
-        && matches(asked, binding["spec"].get("matchResources"), Some(object), old);
-    if !covered {
+    let matched = matches(attrs, policy["spec"].get("matchConstraints"), Some(object), old)
+        && matches(attrs, binding["spec"].get("matchResources"), Some(object), old);
+    if !matched {
         return Ok(false);
     }
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-    let refuse = |why: String| -> Result<bool, Failure> {
+    let reject = |msg: String| -> Result<bool, Failure> {
         if policy["spec"]["failurePolicy"] == "Ignore" {
             return Ok(true);
         }
-        let resource = GroupResource::new(&asked.resource.group, &asked.resource.name);
-        let why = format!(
-            "MutatingAdmissionPolicy '{}' with binding '{}' denied request: {why}",
+        let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
+        let msg = format!(
+            "MutatingAdmissionPolicy '{}' with binding '{}' denied request: {msg}",
             name(policy),
             name(binding)
         );
-        Err(Box::new(Status::forbidden(&resource, asked.name, &why)))
+        Err(Box::new(Status::forbidden(&resource, attrs.name, &msg)))
     };
-    let all = match params(asked, policy, binding) {
-        Ok(all) => all,
-        Err(why) => return refuse(format!("failed to configure binding: {why}")),
+    let param_objects = match params(attrs, policy, binding) {
+        Ok(param_objects) => param_objects,
+        Err(msg) => return reject(format!("failed to configure binding: {msg}")),
     };
-    let compiled = asked.core.policies.policy(policy);
-    for params in all {
+    let compiled = attrs.core.policies.policy(policy);
+    for params in param_objects {
         for (index, (is_patch, expression)) in compiled.mutations.iter().enumerate() {
-            let of_namespace = namespace(asked, Some(object), old);
-            let mut scene = Scene::new(asked, Some(object), old, of_namespace.as_deref(), &compiled);
-            scene.set_params(params.as_deref());
+            let namespace_object = namespace(attrs, Some(object), old);
+            let mut eval = EvalContext::new(attrs, Some(object), old, namespace_object.as_deref(), &compiled);
+            eval.set_params(params.as_deref());
             if index == 0 {
-                match applies(&scene) {
-                    Applies::Yes => {}
-                    Applies::No => break,
-                    Applies::Unknown(why) => return refuse(why),
+                match evaluate_conditions(&eval) {
+                    MatchResult::Match => {}
+                    MatchResult::NoMatch => break,
+                    MatchResult::Error(msg) => return reject(msg),
                 }
             }
             let changed = if *is_patch {
-                patched(&scene, expression, object)
+                apply_json_patch(&eval, expression, object)
             } else {
-                applied(asked, &scene, expression, object)
+                apply_configuration(attrs, &eval, expression, object)
             };
             match changed {
                 Ok(changed) => *object = changed,
-                Err(why) => return refuse(why),
+                Err(msg) => return reject(msg),
             }
         }
     }
-    let target = Target::of(asked.resource);
-    schemas::canonicalize(&target, object).or_else(|why| refuse(why).map(|_| Vec::new()))?;
+    let target = Target::for_resource(attrs.resource);
+    schemas::canonicalize(&target, object).or_else(|msg| reject(msg).map(|_| Vec::new()))?;
     apis::set_defaults(&target.group, &target.version, &target.kind, object);
     Ok(true)
 }
 
-/// The object with a JSON patch applied that an expression makes.
-fn patched(scene: &Scene<'_>, expression: &Expression, object: &Value) -> Result<Value, String> {
-    let operations = scene.run(expression)?.to_json().map_err(|error| error.to_string())?;
+/// Evaluates a `JSONPatch` mutation and returns the patched object.
+fn apply_json_patch(eval: &EvalContext<'_>, expression: &Expression, object: &Value) -> Result<Value, String> {
+    let operations = eval.run(expression)?.to_json().map_err(|error| error.to_string())?;
     let patch: json_patch::Patch =
         serde_json::from_value(operations).map_err(|error| format!("invalid JSONPatch: {error}"))?;
     let mut changed = object.clone();
@@ -106,10 +108,15 @@ fn patched(scene: &Scene<'_>, expression: &Expression, object: &Value) -> Result
     Ok(changed)
 }
 
-/// The object with a configuration applied that an expression makes: what it says nothing of stays as it is.
-fn applied(asked: &Asked<'_>, scene: &Scene<'_>, expression: &Expression, object: &Value) -> Result<Value, String> {
-    let value = scene.run(expression)?;
-    check_names(&value, "Object")?;
+/// Evaluates an `ApplyConfiguration` mutation and merges it into the object, preserving the fields that it omits.
+fn apply_configuration(
+    attrs: &AdmissionAttributes<'_>,
+    eval: &EvalContext<'_>,
+    expression: &Expression,
+    object: &Value,
+) -> Result<Value, String> {
+    let value = eval.run(expression)?;
+    check_type_names(&value, "Object")?;
     let mut config = value.to_json().map_err(|error| error.to_string())?;
     if !config.is_object() {
         return Err(format!("unsupported return type from ApplyConfiguration expression: {config}"));
@@ -120,19 +127,19 @@ fn applied(asked: &Asked<'_>, scene: &Scene<'_>, expression: &Expression, object
     if config.pointer("/metadata/managedFields").is_some() {
         return Err("managedFields must not be set by an ApplyConfiguration".into());
     }
-    let (name, place) = (meta::text(object, "name"), meta::text(object, "namespace"));
+    let (name, object_namespace) = (meta::text(object, "name"), meta::text(object, "namespace"));
     if !config["metadata"].is_object() {
         config["metadata"] = json!({});
     }
     config["metadata"]["name"] = name.into();
-    if !place.is_empty() {
-        config["metadata"]["namespace"] = place.into();
+    if !object_namespace.is_empty() {
+        config["metadata"]["namespace"] = object_namespace.into();
     }
-    let now = asked.core.clock.now();
+    let now = attrs.core.clock.now();
     let manager = "mutatingadmissionpolicy";
-    let mut changed = managed_fields::apply(asked.resource, None, Some(object), &config, manager, true, now)
+    let mut changed = managed_fields::apply(attrs.resource, None, Some(object), &config, manager, true, now)
         .map_err(|failure| failure.message)?;
-    // The fields are the writer's, not the policy's.
+    // Field ownership stays with the client, not the policy.
     match object.pointer("/metadata/managedFields") {
         Some(fields) => meta::set(&mut changed, "managedFields", fields.clone()),
         None => meta::remove(&mut changed, "managedFields"),
@@ -140,21 +147,21 @@ fn applied(asked: &Asked<'_>, scene: &Scene<'_>, expression: &Expression, object
     Ok(changed)
 }
 
-/// What is made for a field has the field's own type: `Object.spec` for `spec`.
-fn check_names(value: &CelValue, path: &str) -> Result<(), String> {
+/// Checks that each CEL object initializer has the type name of its path, such as `Object.spec` for `spec`.
+fn check_type_names(value: &CelValue, path: &str) -> Result<(), String> {
     let Some((name, fields)) = value.message() else { return Ok(()) };
     if name != path {
-        let why = format!(
+        let msg = format!(
             "unexpected type name {name:?}, expected {path:?}, which matches field name path from root Object type"
         );
-        return Err(why);
+        return Err(msg);
     }
     for (key, field) in fields {
         let Key::String(key) = key else { continue };
-        let below = format!("{path}.{key}");
+        let child_path = format!("{path}.{key}");
         match field.items() {
-            Some(items) => items.iter().try_for_each(|item| check_names(item, &below))?,
-            None => check_names(field, &below)?,
+            Some(items) => items.iter().try_for_each(|item| check_type_names(item, &child_path))?,
+            None => check_type_names(field, &child_path)?,
         }
     }
     Ok(())

@@ -1,83 +1,86 @@
-//! ValidatingAdmissionPolicies.
+//! ValidatingAdmissionPolicy evaluation.
 
 use apimachinery::status::{GroupResource, Status, StatusCause};
 use serde_json::Value;
 
-use super::{Applies, Scene, applies, bound, compiled::Compiled, matches, namespace, params};
-use crate::{endpoints::Failure, webhooks::Asked};
+use super::{
+    EvalContext, MatchResult, bound_policies, cache::CompiledExpressions, evaluate_conditions, matches, namespace,
+    params,
+};
+use crate::{endpoints::Failure, webhooks::AdmissionAttributes};
 
-/// The longest message that an expression may make.
+/// Maximum length in bytes of a `messageExpression` result.
 const MESSAGE_MAX: usize = 5 * 1024;
 
-/// Something that a policy has against a request.
-struct Complaint {
+/// A failed validation or an evaluation error.
+struct Violation {
     message: String,
     reason: String,
 }
 
-impl Complaint {
+impl Violation {
     fn new(message: impl Into<String>) -> Self {
         Self { message: message.into(), reason: "Invalid".into() }
     }
 }
 
-/// Holds a request against all policies that are bound to it.
+/// Evaluates all bound policies against the request.
 ///
 /// # Errors
-/// When one denies it.
-pub fn validate(asked: &Asked<'_>, object: Option<&Value>, old: Option<&Value>) -> Result<(), Failure> {
-    let bound = bound(asked, "validatingadmissionpolicies", "validatingadmissionpolicybindings");
+/// Fails if a policy denies the request.
+pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Option<&Value>) -> Result<(), Failure> {
+    let bound = bound_policies(attrs, "validatingadmissionpolicies", "validatingadmissionpolicybindings");
     if bound.is_empty() {
         return Ok(());
     }
-    let of_namespace = namespace(asked, object, old);
-    let mut denied: Vec<Complaint> = Vec::new();
+    let namespace_object = namespace(attrs, object, old);
+    let mut denied: Vec<Violation> = Vec::new();
     for (policy, binding) in bound {
         let policy = policy.object();
-        let covered = matches(asked, policy["spec"].get("matchConstraints"), object, old)
-            && matches(asked, binding["spec"].get("matchResources"), object, old);
-        if !covered {
+        let matched = matches(attrs, policy["spec"].get("matchConstraints"), object, old)
+            && matches(attrs, binding["spec"].get("matchResources"), object, old);
+        if !matched {
             continue;
         }
         let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let (policy_name, binding_name) = (name(&policy), name(&binding));
-        let is_strict = policy["spec"]["failurePolicy"] != "Ignore";
-        let complaints = match params(asked, &policy, &binding) {
-            Err(why) if is_strict => vec![Complaint::new(format!("failed to configure binding: {why}"))],
+        let fail_closed = policy["spec"]["failurePolicy"] != "Ignore";
+        let violations = match params(attrs, &policy, &binding) {
+            Err(msg) if fail_closed => vec![Violation::new(format!("failed to configure binding: {msg}"))],
             Err(_) => continue,
             Ok(params) => {
-                let compiled = asked.core.policies.policy(&policy);
-                let mut scene = Scene::new(asked, object, old, of_namespace.as_deref(), &compiled);
-                let mut complaints = Vec::new();
+                let compiled = attrs.core.policies.policy(&policy);
+                let mut eval = EvalContext::new(attrs, object, old, namespace_object.as_deref(), &compiled);
+                let mut violations = Vec::new();
                 for params in params {
-                    scene.set_params(params.as_deref());
-                    judge(&scene, &compiled, &policy, is_strict, &mut complaints);
+                    eval.set_params(params.as_deref());
+                    evaluate(&eval, &compiled, &policy, fail_closed, &mut violations);
                 }
-                complaints
+                violations
             }
         };
         let actions: Vec<&str> =
             binding["spec"]["validationActions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        for complaint in complaints {
+        for violation in violations {
             if actions.contains(&"Warn") {
-                asked.context.warnings.add(format!(
+                attrs.context.warnings.add(format!(
                     "Validation failed for ValidatingAdmissionPolicy '{policy_name}' with binding '{binding_name}': {}",
-                    complaint.message
+                    violation.message
                 ));
             }
-            // What failed to be judged at all is denied whatever the binding does with judgements.
+            // A binding without `validationActions` denies.
             if actions.contains(&"Deny") || actions.is_empty() {
-                let said = format!(
+                let denial = format!(
                     "ValidatingAdmissionPolicy '{policy_name}' with binding '{binding_name}' denied request: {}",
-                    complaint.message
+                    violation.message
                 );
-                denied.push(Complaint { message: said, reason: complaint.reason });
+                denied.push(Violation { message: denial, reason: violation.reason });
             }
         }
     }
     let Some(first) = denied.first() else { return Ok(()) };
-    let resource = GroupResource::new(&asked.resource.group, &asked.resource.name);
-    let mut status = Status::forbidden(&resource, asked.name, &first.message);
+    let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
+    let mut status = Status::forbidden(&resource, attrs.name, &first.message);
     status.reason.clone_from(&first.reason);
     status.code = match first.reason.as_str() {
         "Unauthorized" => 401,
@@ -87,35 +90,43 @@ pub fn validate(asked: &Asked<'_>, object: Option<&Value>, old: Option<&Value>) 
     };
     if let Some(details) = &mut status.details {
         let cause =
-            |complaint: &Complaint| StatusCause { message: complaint.message.clone(), ..StatusCause::default() };
+            |violation: &Violation| StatusCause { message: violation.message.clone(), ..StatusCause::default() };
         details.causes = denied.iter().map(cause).collect();
     }
     Err(Box::new(status))
 }
 
-/// What one policy has against the request.
-fn judge(scene: &Scene<'_>, compiled: &Compiled, policy: &Value, is_strict: bool, complaints: &mut Vec<Complaint>) {
-    match applies(scene) {
-        Applies::Yes => {}
-        Applies::No => return,
-        Applies::Unknown(why) => {
-            if is_strict {
-                complaints.push(Complaint::new(why));
+/// Evaluates one policy and appends its violations.
+fn evaluate(
+    eval: &EvalContext<'_>,
+    compiled: &CompiledExpressions,
+    policy: &Value,
+    fail_closed: bool,
+    violations: &mut Vec<Violation>,
+) {
+    match evaluate_conditions(eval) {
+        MatchResult::Match => {}
+        MatchResult::NoMatch => return,
+        MatchResult::Error(msg) => {
+            if fail_closed {
+                violations.push(Violation::new(msg));
             }
             return;
         }
     }
-    let given = policy["spec"]["validations"].as_array().map_or(&[][..], Vec::as_slice);
-    for (validation, demanded) in compiled.validations.iter().zip(given) {
-        let text = |field: &str| demanded[field].as_str().unwrap_or_default().trim();
-        match scene.run(&validation.expression) {
+    let specs = policy["spec"]["validations"].as_array().map_or(&[][..], Vec::as_slice);
+    for (validation, spec) in compiled.validations.iter().zip(specs) {
+        let text = |field: &str| spec[field].as_str().unwrap_or_default().trim();
+        match eval.run(&validation.expression) {
             Ok(value) if value.is_true() => {}
             Ok(_) => {
-                let made = validation.message.as_ref().and_then(|message| scene.run(&Ok(message.clone())).ok());
-                let made = made.as_ref().and_then(|value| value.as_str()).map(str::trim);
-                let made = made.filter(|made| !made.is_empty() && made.len() <= MESSAGE_MAX && !made.contains('\n'));
-                let message = match (made, text("message")) {
-                    (Some(made), _) => made.to_owned(),
+                let computed = validation.message.as_ref().and_then(|message| eval.run(&Ok(message.clone())).ok());
+                let computed = computed.as_ref().and_then(|value| value.as_str()).map(str::trim);
+                let computed = computed.filter(|computed| {
+                    !computed.is_empty() && computed.len() <= MESSAGE_MAX && !computed.contains('\n')
+                });
+                let message = match (computed, text("message")) {
+                    (Some(computed), _) => computed.to_owned(),
                     (None, "") => format!("failed expression: {}", text("expression")),
                     (None, message) => message.to_owned(),
                 };
@@ -123,11 +134,11 @@ fn judge(scene: &Scene<'_>, compiled: &Compiled, policy: &Value, is_strict: bool
                     "" => "Invalid",
                     reason => reason,
                 };
-                complaints.push(Complaint { message, reason: reason.to_owned() });
+                violations.push(Violation { message, reason: reason.to_owned() });
             }
-            Err(why) if is_strict => {
-                let message = format!("expression '{}' resulted in error: {why}", text("expression"));
-                complaints.push(Complaint::new(message));
+            Err(msg) if fail_closed => {
+                let message = format!("expression '{}' resulted in error: {msg}", text("expression"));
+                violations.push(Violation::new(message));
             }
             Err(_) => {}
         }

@@ -1,31 +1,31 @@
-//! One write: an object and what belongs to it (addresses, ports), in one transaction.
+//! Builds the store transaction for an object and the keys that change with it, such as IP and port allocations.
 
 use bytes::Bytes;
 use storage::{Compare, CompareOp, KeyRange, Op, SharedStore, StoreError, Txn};
 
-/// What is to be true and what is to be done.
+/// A conditional write: preconditions, and the operations to apply if they all hold.
 #[derive(Debug, Default)]
 pub struct Mutation {
     compare: Vec<Compare>,
     ops: Vec<Op>,
 }
 
-/// How a write ended.
+/// The result of committing a [`Mutation`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It is durable, at this revision.
+    /// The write is durable at this revision.
     Done(u64),
-    /// What was to be true was not.
-    Refused,
+    /// A precondition failed and nothing was written.
+    Conflict,
 }
 
 impl Mutation {
-    /// Whether nothing is required or done.
+    /// Returns whether there are no preconditions and no operations.
     pub fn is_empty(&self) -> bool {
         self.compare.is_empty() && self.ops.is_empty()
     }
 
-    /// Requires that nothing lies under `key`.
+    /// Requires that `key` does not exist.
     pub fn absent(&mut self, key: Bytes) -> &mut Self {
         self.compare.push(Compare::ModRevision { key, op: CompareOp::Equal, value: 0 });
         self
@@ -43,25 +43,25 @@ impl Mutation {
         self
     }
 
-    /// Removes `key`.
+    /// Deletes `key`.
     pub fn delete(&mut self, key: Bytes) -> &mut Self {
         self.ops.push(Op::DeleteRange { range: KeyRange::key(key) });
         self
     }
 
-    /// Takes over what another mutation requires and does.
+    /// Appends the preconditions and operations of `other`.
     pub fn and(&mut self, other: Mutation) -> &mut Self {
         self.compare.extend(other.compare);
         self.ops.extend(other.ops);
         self
     }
 
-    /// Does it.
+    /// Commits the transaction.
     ///
     /// # Errors
-    /// When the store fails.
+    /// Fails on a store error. A failed precondition is not an error.
     pub async fn commit(self, store: &SharedStore) -> Result<Outcome, StoreError> {
-        let answer = store.txn(Txn { compare: self.compare, success: self.ops, failure: Vec::new() }).await?;
-        Ok(if answer.succeeded { Outcome::Done(answer.revision) } else { Outcome::Refused })
+        let response = store.txn(Txn { compare: self.compare, success: self.ops, failure: Vec::new() }).await?;
+        Ok(if response.succeeded { Outcome::Done(response.revision) } else { Outcome::Conflict })
     }
 }

@@ -1,5 +1,5 @@
-//! Nobody gives rights that they do not have: a role may only hold rules that its writer has or may escalate to, a binding
-//! only give a role whose rules its writer has or may bind.
+//! RBAC privilege escalation prevention. Writing a role requires holding all its permissions or the `escalate` verb.
+//! Writing a binding requires holding the role's permissions or the `can_bind` verb.
 
 use std::collections::BTreeSet;
 
@@ -16,10 +16,10 @@ use crate::{
 
 const GROUP: &str = "rbac.authorization.k8s.io";
 
-/// Refuses a write of a role or a binding that gives more than its writer has.
+/// Rejects a role or binding that grants permissions which the requester does not hold.
 ///
 /// # Errors
-/// 403 with the rules that the writer lacks, 404 for a binding of a role that does not exist.
+/// Returns 403 with the missing rules, or 404 if the bound role does not exist.
 pub fn check(
     core: &Core,
     context: &Context,
@@ -34,18 +34,18 @@ pub fn check(
     match resource.name.as_str() {
         "roles" | "clusterroles" => {
             let part = |object: &Value| (object["rules"].clone(), object["aggregationRule"].clone());
-            if old.is_some_and(|old| part(old) == part(new)) || may(core, context, resource, "escalate", "") {
+            if old.is_some_and(|old| part(old) == part(new)) || is_allowed(core, context, resource, "escalate", "") {
                 return Ok(());
             }
             let mut rules = new["rules"].as_array().cloned().unwrap_or_default();
             if new["aggregationRule"].is_object()
                 && old.is_none_or(|old| old["aggregationRule"] != new["aggregationRule"])
             {
-                // Whoever aggregates may come to hold everything.
+                // An aggregated role can come to include any permission.
                 rules.push(serde_json::json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
                 rules.push(serde_json::json!({"verbs": ["*"], "nonResourceURLs": ["*"]}));
             }
-            holds(core, context, resource, new, &rules)
+            require_permissions(core, context, resource, new, &rules)
         }
         "rolebindings" | "clusterrolebindings" => {
             let part = |object: &Value| (object["roleRef"].clone(), object["subjects"].clone());
@@ -55,13 +55,13 @@ pub fn check(
             let role = &new["roleRef"];
             let text = |field: &str| role.get(field).and_then(Value::as_str).unwrap_or_default();
             let roles = if text("kind") == "ClusterRole" { "clusterroles" } else { "roles" };
-            if bind(core, context, roles, text("name")) {
+            if can_bind(core, context, roles, text("name")) {
                 return Ok(());
             }
             let Some(rules) = core.authorizers.rbac.rules_of(role, &context.info.namespace) else {
                 return Err(fail::not_found(GROUP, roles, text("name")).into());
             };
-            holds(core, context, resource, new, &rules)
+            require_permissions(core, context, resource, new, &rules)
         }
         _ => Ok(()),
     }
@@ -81,32 +81,38 @@ fn attributes(context: &Context, verb: &str, resource: &str, name: &str, namespa
     }
 }
 
-fn may(core: &Core, context: &Context, resource: &Resource, verb: &str, name: &str) -> bool {
+fn is_allowed(core: &Core, context: &Context, resource: &Resource, verb: &str, name: &str) -> bool {
     let name = if name.is_empty() { &context.info.name } else { name };
     let attributes = attributes(context, verb, &resource.name, name, &context.info.namespace);
     matches!(core.authorizers.decide(&attributes), auth::Decision::Allow(_))
 }
 
-fn bind(core: &Core, context: &Context, roles: &str, name: &str) -> bool {
+fn can_bind(core: &Core, context: &Context, roles: &str, name: &str) -> bool {
     let attributes = attributes(context, "bind", roles, name, &context.info.namespace);
     matches!(core.authorizers.decide(&attributes), auth::Decision::Allow(_))
 }
 
-fn holds(core: &Core, context: &Context, resource: &Resource, new: &Value, rules: &[Value]) -> Result<(), Failure> {
+fn require_permissions(
+    core: &Core,
+    context: &Context,
+    resource: &Resource,
+    new: &Value,
+    rules: &[Value],
+) -> Result<(), Failure> {
     let missing = core.authorizers.rbac.uncovered(&context.user, &context.info.namespace, rules);
     if missing.is_empty() {
         return Ok(());
     }
-    let lines: BTreeSet<String> = compact(missing).iter().map(described).collect();
+    let lines: BTreeSet<String> = compact(missing).iter().map(format_rule).collect();
     let lines: Vec<String> = lines.into_iter().collect();
     let user = &context.user;
-    let why = format!(
+    let msg = format!(
         "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
         user.name,
         quoted(&user.groups),
         lines.join("\n")
     );
-    Err(fail::forbidden(&resource.group, &resource.name, meta::text(new, "name"), &why).into())
+    Err(fail::forbidden(&resource.group, &resource.name, meta::text(new, "name"), &msg).into())
 }
 
 fn quoted<T: AsRef<str>>(items: &[T]) -> String {
@@ -114,7 +120,7 @@ fn quoted<T: AsRef<str>>(items: &[T]) -> String {
     format!("[{}]", items.join(" "))
 }
 
-/// Puts rules that differ in their verb alone together.
+/// Merges rules that differ only in their verbs.
 fn compact(rules: Vec<Value>) -> Vec<Value> {
     let mut compacted: Vec<Value> = Vec::new();
     for rule in rules {
@@ -124,9 +130,9 @@ fn compact(rules: Vec<Value>) -> Vec<Value> {
                 .all(|field| other[*field] == rule[*field])
         };
         match compacted.iter_mut().find(same) {
-            Some(present) => {
+            Some(existing) => {
                 let verbs = rule["verbs"].as_array().cloned().unwrap_or_default();
-                if let Some(list) = present["verbs"].as_array_mut() {
+                if let Some(list) = existing["verbs"].as_array_mut() {
                     list.extend(verbs);
                 }
             }
@@ -136,8 +142,8 @@ fn compact(rules: Vec<Value>) -> Vec<Value> {
     compacted
 }
 
-/// A rule as Kubernetes prints it.
-fn described(rule: &Value) -> String {
+/// Formats a rule like Kubernetes' `CompactString`.
+fn format_rule(rule: &Value) -> String {
     let mut parts = Vec::new();
     for (name, field) in [
         ("APIGroups", "apiGroups"),
@@ -161,13 +167,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_printed_as_kubernetes_prints_them() {
+    fn rule_format_matches_upstream() {
         let rules = vec![
             json!({"verbs": ["get"], "apiGroups": [""], "resources": ["pods"]}),
             json!({"verbs": ["list"], "apiGroups": [""], "resources": ["pods"]}),
             json!({"verbs": ["get"], "nonResourceURLs": ["/x"]}),
         ];
-        let lines: Vec<String> = compact(rules).iter().map(described).collect();
+        let lines: Vec<String> = compact(rules).iter().map(format_rule).collect();
         assert_eq!(
             lines,
             [

@@ -1,37 +1,37 @@
-//! The fields of `metadata` that the server keeps.
+//! Accessors for `metadata`, and handling of its server-managed fields.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-/// The longest name that a suffix is added to.
+/// `generateName` is truncated to this length, so that the name with its suffix fits in 63 bytes.
 const GENERATE_BASE_MAX: usize = 58;
-/// Characters of a suffix.
+/// Length of the random suffix of a generated name.
 pub const SUFFIX: usize = 5;
 
-/// `metadata`, made where there is none.
+/// Returns `metadata`, creating it if needed.
 pub fn metadata(object: &mut Value) -> &mut Map<String, Value> {
     if !object.is_object() {
         *object = Value::Object(Map::new());
     }
-    let fields = object.as_object_mut().expect("it was made an object just above");
+    let fields = object.as_object_mut().expect("set to an object above");
     let metadata = fields.entry("metadata").or_insert_with(|| Value::Object(Map::new()));
     if !metadata.is_object() {
         *metadata = Value::Object(Map::new());
     }
-    metadata.as_object_mut().expect("it was made an object just above")
+    metadata.as_object_mut().expect("set to an object above")
 }
 
-/// A string of `metadata`; empty when it is not there.
+/// Returns a string field of `metadata`; empty if absent.
 pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
     object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// A number of `metadata`.
+/// Returns an integer field of `metadata`.
 pub fn number(object: &Value, field: &str) -> Option<i64> {
     object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_i64)
 }
 
-/// The strings of a list in `metadata`.
+/// Returns a string array field of `metadata`; empty if absent.
 pub fn list<'a>(object: &'a Value, field: &str) -> Vec<&'a str> {
     let list = object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_array);
     list.map(|list| list.iter().filter_map(Value::as_str).collect()).unwrap_or_default()
@@ -47,17 +47,17 @@ pub fn remove(object: &mut Value, field: &str) {
     metadata(object).remove(field);
 }
 
-/// Sets the finalizers; none at all leaves no empty list behind.
+/// Sets the finalizers, removing the field if there are none.
 pub fn set_finalizers(object: &mut Value, finalizers: Vec<String>) {
     if finalizers.is_empty() { remove(object, "finalizers") } else { set(object, "finalizers", finalizers) }
 }
 
-/// A time as `metav1.Time` writes it: in whole seconds.
+/// Formats a timestamp like `metav1.Time`, in whole seconds.
 pub fn time(now: Timestamp) -> String {
     now.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// A name from `generateName`.
+/// Builds a name from a `generateName` prefix and a suffix.
 pub fn generated(base: &str, suffix: &str) -> String {
     let mut end = base.len().min(GENERATE_BASE_MAX);
     while !base.is_char_boundary(end) {
@@ -66,42 +66,43 @@ pub fn generated(base: &str, suffix: &str) -> String {
     format!("{}{suffix}", &base[..end])
 }
 
-/// Takes over from `old` what an update cannot say otherwise, and what it leaves out; a change of the rest is for validation to refuse.
-pub fn carry_over(new: &mut Value, old: &Value) {
-    let of_old = |field: &str| old.get("metadata").and_then(|metadata| metadata.get(field)).cloned();
+/// Copies the server-managed fields from `old`. `uid` and `deletionGracePeriodSeconds` are only copied if omitted, so
+/// that validation can reject a change to them.
+pub fn preserve_system_fields(new: &mut Value, old: &Value) {
+    let old_field = |field: &str| old.get("metadata").and_then(|metadata| metadata.get(field)).cloned();
     for field in ["creationTimestamp", "generation"] {
-        match of_old(field) {
+        match old_field(field) {
             Some(value) => set(new, field, value),
             None => remove(new, field),
         }
     }
-    if let Some(value) = of_old("deletionTimestamp") {
+    if let Some(value) = old_field("deletionTimestamp") {
         set(new, "deletionTimestamp", value);
     }
     for field in ["uid", "deletionGracePeriodSeconds"] {
-        if let Some(value) = of_old(field) {
+        if let Some(value) = old_field(field) {
             metadata(new).entry(field).or_insert(value);
         }
     }
 }
 
-/// For [`drop_repeated_owners`]: a webhook may have repeated them.
+/// Warning suffix for [`dedup_owner_references`] after mutating admission, which may have added duplicates.
 pub const AFTER_ADMISSION: &str = " after mutating admission happens";
 
-/// Drops owners that are there before; returns what kube-apiserver warns of then.
-pub fn drop_repeated_owners(object: &mut Value, when: &str) -> Option<String> {
+/// Removes duplicate owner references. Returns kube-apiserver's warning if there were any.
+pub fn dedup_owner_references(object: &mut Value, when: &str) -> Option<String> {
     let owners = object.get_mut("metadata")?.get_mut("ownerReferences")?.as_array_mut()?;
-    let (mut kept, mut repeated) = (Vec::with_capacity(owners.len()), Vec::new());
+    let (mut unique, mut duplicates) = (Vec::with_capacity(owners.len()), Vec::new());
     for owner in owners.drain(..) {
-        if kept.contains(&owner) {
-            repeated.push(owner["uid"].as_str().unwrap_or_default().to_owned());
+        if unique.contains(&owner) {
+            duplicates.push(owner["uid"].as_str().unwrap_or_default().to_owned());
         } else {
-            kept.push(owner);
+            unique.push(owner);
         }
     }
-    *owners = kept;
-    let uids = repeated.join(", ");
-    (!repeated.is_empty()).then(|| {
+    *owners = unique;
+    let uids = duplicates.join(", ");
+    (!duplicates.is_empty()).then(|| {
         format!(
             ".metadata.ownerReferences contains duplicate entries{when}; API server dedups owner references in 1.20+, and may \
              reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {uids}"
@@ -109,8 +110,8 @@ pub fn drop_repeated_owners(object: &mut Value, when: &str) -> Option<String> {
     })
 }
 
-/// Drops `null` and empty collections that Go's encoder leaves out of `metadata`.
-pub fn tidy(object: &mut Value) {
+/// Removes null and empty fields from `metadata`, like Go's `omitempty`.
+pub fn omit_empty(object: &mut Value) {
     metadata(object).retain(|_, value| match value {
         Value::Null => false,
         Value::Array(items) => !items.is_empty(),
@@ -127,33 +128,33 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_base_is_cut_so_that_the_name_stays_a_name() {
+    fn generated_name_is_truncated_to_63_bytes() {
         assert_eq!(generated("web-", "abcde"), "web-abcde");
         assert_eq!(generated(&"x".repeat(100), "abcde").len(), 63);
     }
 
     #[test]
-    fn an_update_cannot_change_what_the_server_keeps() {
+    fn update_preserves_server_managed_fields() {
         let old = json!({"metadata": {"uid": "a", "generation": 2, "deletionTimestamp": "x"}});
         let mut new = json!({"metadata": {"generation": 7, "deletionTimestamp": "y", "name": "n"}});
-        carry_over(&mut new, &old);
+        preserve_system_fields(&mut new, &old);
         assert_eq!(new, json!({"metadata": {"uid": "a", "generation": 2, "deletionTimestamp": "x", "name": "n"}}));
     }
 
     #[test]
-    fn an_owner_is_one_however_often_it_is_named() {
+    fn duplicate_owner_references_are_removed() {
         let owner = |uid: &str| json!({"kind": "A", "name": "a", "uid": uid});
         let mut object = json!({"metadata": {"ownerReferences": [owner("1"), owner("2"), owner("1")]}});
-        let warning = drop_repeated_owners(&mut object, "").unwrap();
+        let warning = dedup_owner_references(&mut object, "").unwrap();
         assert!(warning.ends_with(
             "may reject such requests as early as 1.24; please fix your requests; duplicate UID(s) observed: 1"
         ));
         assert_eq!(object["metadata"]["ownerReferences"], json!([owner("1"), owner("2")]));
-        assert_eq!(drop_repeated_owners(&mut object, ""), None);
+        assert_eq!(dedup_owner_references(&mut object, ""), None);
     }
 
     #[test]
-    fn times_are_whole_seconds() {
+    fn time_is_truncated_to_seconds() {
         assert_eq!(time("2026-01-02T03:04:05.678Z".parse().unwrap()), "2026-01-02T03:04:05Z");
     }
 }

@@ -1,7 +1,7 @@
-//! The generic registry: what happens to an object between the endpoint that received it and the store.
+//! The generic registry: the steps that an object passes between a REST handler and the store.
 //!
-//! One path for all kinds. What differs between kinds is asked for: fields, defaults and checks of crate `apis`, a few facts
-//! of [`strategy`], addresses and ports of [`services`].
+//! All kinds share one code path. The `apis` crate supplies defaulting and validation, [`strategy`] the per-resource
+//! REST behaviour, and [`services`] cluster IP and node port allocation.
 
 pub mod admin_access;
 pub mod commit;

@@ -1,11 +1,11 @@
-//! Who asks for a certificate: the one who creates the request, whatever it says of itself.
+//! Records the requester of a CertificateSigningRequest (CSR).
 
 use auth::UserInfo;
 use serde_json::{Value, json};
 
 use crate::resources::Resource;
 
-/// Writes the user into a CertificateSigningRequest that is created.
+/// Overwrites the identity fields of a new CSR with the authenticated user. Does nothing for other kinds.
 pub fn stamp(resource: &Resource, object: &mut Value, user: &UserInfo) {
     if (resource.group.as_str(), resource.kind.as_str()) != ("certificates.k8s.io", "CertificateSigningRequest") {
         return;

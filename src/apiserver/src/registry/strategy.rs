@@ -1,25 +1,26 @@
-//! What sets one resource's behaviour apart from another's, beyond its fields: one fact a function.
+//! Per-resource REST behaviour, like upstream's registry strategies. Each function covers one property.
 
-/// Where a resource's objects are stored: its own group, or that of the resource whose other face it is.
-pub fn storage_of<'a>(group: &'a str, resource: &'a str) -> (&'a str, &'a str) {
+/// Returns the group and resource under which objects are stored. Only `events.k8s.io` differs, as it shares core
+/// Events.
+pub fn storage_resource<'a>(group: &'a str, resource: &'a str) -> (&'a str, &'a str) {
     match (group, resource) {
         ("events.k8s.io", "events") => ("", "events"),
         other => other,
     }
 }
 
-/// The version in which clients are told that a resource is stored.
+/// Returns the storage version reported in discovery.
 pub fn storage_version<'a>(group: &str, resource: &str, served: &'a str) -> &'a str {
     match (group, resource) {
         ("autoscaling", "horizontalpodautoscalers") => "v2",
-        // Kubernetes keeps these in older versions, so that an older server can still read them.
+        // Kubernetes stores these in older versions so that an older server can still read them.
         ("admissionregistration.k8s.io", "mutatingadmissionpolicies" | "mutatingadmissionpolicybindings")
         | ("apiextensions.k8s.io", "customresourcedefinitions") => "v1beta1",
         _ => served,
     }
 }
 
-/// Whether a deletion answers with the object that is gone, and not with a `Status`.
+/// Returns whether a delete responds with the deleted object instead of a `Status`.
 pub fn returns_deleted(group: &str, resource: &str) -> bool {
     matches!(
         (group, resource),
@@ -39,7 +40,7 @@ pub fn returns_deleted(group: &str, resource: &str) -> bool {
     )
 }
 
-/// Whether an update of an object that does not exist creates it.
+/// Returns whether an update creates a missing object (upstream's `AllowCreateOnUpdate`).
 pub fn creates_on_update(group: &str, resource: &str) -> bool {
     matches!(
         (group, resource),
@@ -50,7 +51,7 @@ pub fn creates_on_update(group: &str, resource: &str) -> bool {
     )
 }
 
-/// Whether an update may leave out the `resourceVersion`.
+/// Returns whether an update may omit `resourceVersion`.
 pub fn allows_unconditional_update(group: &str, resource: &str) -> bool {
     !matches!(
         (group, resource),
@@ -62,12 +63,12 @@ pub fn allows_unconditional_update(group: &str, resource: &str) -> bool {
     )
 }
 
-/// Whether a deletion without a propagation policy leaves the dependents alone.
+/// Returns whether a delete without a propagation policy orphans the dependents.
 pub fn orphans_by_default(group: &str, resource: &str) -> bool {
     matches!((group, resource), ("", "replicationcontrollers") | ("batch", "jobs"))
 }
 
-/// Why nobody may delete an object by its name.
+/// Returns the error message if the named object is protected from deletion.
 pub fn undeletable(group: &str, resource: &str, name: &str) -> Option<&'static str> {
     match (group, resource, name) {
         ("scheduling.k8s.io", "priorityclasses", "system-cluster-critical" | "system-node-critical") => {
@@ -77,12 +78,12 @@ pub fn undeletable(group: &str, resource: &str, name: &str) -> Option<&'static s
     }
 }
 
-/// Whether garbage collection knows the resource's objects: events are too many to be owners.
+/// Returns whether the resource takes part in garbage collection. Events are too numerous to be owners.
 pub fn collects_garbage(group: &str, resource: &str) -> bool {
     !matches!((group, resource), ("", "events") | ("events.k8s.io", "events"))
 }
 
-/// A warning that every request for the resource is answered with.
+/// Returns the deprecation warning to attach to every request for the resource.
 pub fn deprecation(group: &str, version: &str, resource: &str) -> Option<&'static str> {
     match (group, version, resource) {
         ("", "v1", "endpoints") => Some("v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"),

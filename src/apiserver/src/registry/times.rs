@@ -1,4 +1,4 @@
-//! Since when a state has been what it is: filled in where a client does not say it.
+//! Defaults the status timestamps of PersistentVolumes (`lastPhaseTransitionTime`) and of CSR conditions.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
@@ -6,29 +6,29 @@ use serde_json::{Map, Value};
 use super::meta;
 use crate::resources::Resource;
 
-const SINCE: &str = "lastPhaseTransitionTime";
-const CERTIFICATES: (&str, &str) = ("certificates.k8s.io", "certificatesigningrequests");
+const PHASE_TIME: &str = "lastPhaseTransitionTime";
+const CSRS: (&str, &str) = ("certificates.k8s.io", "certificatesigningrequests");
 
-/// Fills in the times of a new object.
+/// Sets `lastPhaseTransitionTime` on a new PersistentVolume.
 pub fn on_create(resource: &Resource, object: &mut Value, now: Timestamp) {
     if is_volume(resource)
         && let Some(status) = object.get_mut("status").and_then(Value::as_object_mut)
     {
-        status.insert(SINCE.to_owned(), meta::time(now).into());
+        status.insert(PHASE_TIME.to_owned(), meta::time(now).into());
     }
 }
 
-/// Fills in the times of a change.
-pub fn on_update(resource: &Resource, side: Option<&str>, new: &mut Value, old: &Value, now: Timestamp) {
+/// Fills in the timestamps that a `status` or `approval` update omits.
+pub fn on_update(resource: &Resource, subresource: Option<&str>, new: &mut Value, old: &Value, now: Timestamp) {
     let Some(status) = new.get_mut("status").and_then(Value::as_object_mut) else { return };
-    let before = &old["status"];
-    if side == Some("status") && is_volume(resource) {
-        of_phase(status, before, now);
+    let old_status = &old["status"];
+    if subresource == Some("status") && is_volume(resource) {
+        default_phase_time(status, old_status, now);
     }
-    let decides = matches!(side, Some("status" | "approval"));
-    if decides && (resource.group.as_str(), resource.name.as_str()) == CERTIFICATES {
+    let updates_conditions = matches!(subresource, Some("status" | "approval"));
+    if updates_conditions && (resource.group.as_str(), resource.name.as_str()) == CSRS {
         let conditions = status.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten();
-        conditions.for_each(|condition| of_condition(condition, before, now));
+        conditions.for_each(|condition| default_condition_times(condition, old_status, now));
     }
 }
 
@@ -36,30 +36,30 @@ fn is_volume(resource: &Resource) -> bool {
     resource.group.is_empty() && resource.name == "persistentvolumes"
 }
 
-fn of_phase(status: &mut Map<String, Value>, before: &Value, now: Timestamp) {
-    let given = status.get(SINCE).filter(|time| !time.is_null());
-    if status.get("phase") != before.get("phase") {
-        if given.is_none_or(|time| *time == before[SINCE]) {
-            status.insert(SINCE.to_owned(), meta::time(now).into());
+fn default_phase_time(status: &mut Map<String, Value>, old_status: &Value, now: Timestamp) {
+    let provided = status.get(PHASE_TIME).filter(|time| !time.is_null());
+    if status.get("phase") != old_status.get("phase") {
+        if provided.is_none_or(|time| *time == old_status[PHASE_TIME]) {
+            status.insert(PHASE_TIME.to_owned(), meta::time(now).into());
         }
-    } else if given.is_none()
-        && let Some(since) = before.get(SINCE)
+    } else if provided.is_none()
+        && let Some(since) = old_status.get(PHASE_TIME)
     {
-        status.insert(SINCE.to_owned(), since.clone());
+        status.insert(PHASE_TIME.to_owned(), since.clone());
     }
 }
 
-fn of_condition(condition: &mut Value, before: &Value, now: Timestamp) {
+fn default_condition_times(condition: &mut Value, old_status: &Value, now: Timestamp) {
     let Some(condition) = condition.as_object_mut() else { return };
-    let is_open = |condition: &Map<String, Value>, field: &str| condition.get(field).is_none_or(Value::is_null);
+    let is_unset = |condition: &Map<String, Value>, field: &str| condition.get(field).is_none_or(Value::is_null);
     let now = || Value::from(meta::time(now));
-    if is_open(condition, "lastUpdateTime") {
+    if is_unset(condition, "lastUpdateTime") {
         condition.insert("lastUpdateTime".to_owned(), now());
     }
-    if is_open(condition, "lastTransitionTime") {
-        let same = |one: &&Value| ["type", "status"].iter().all(|field| one.get(field) == condition.get(*field));
-        let known = before["conditions"].as_array().into_iter().flatten().filter(same);
-        let since = known.map(|one| &one["lastTransitionTime"]).find(|time| !time.is_null()).cloned();
+    if is_unset(condition, "lastTransitionTime") {
+        let same = |other: &&Value| ["type", "status"].iter().all(|field| other.get(field) == condition.get(*field));
+        let existing = old_status["conditions"].as_array().into_iter().flatten().filter(same);
+        let since = existing.map(|other| &other["lastTransitionTime"]).find(|time| !time.is_null()).cloned();
         condition.insert("lastTransitionTime".to_owned(), since.unwrap_or_else(now));
     }
 }
@@ -74,23 +74,23 @@ mod tests {
     const THEN: &str = "2026-01-01T00:00:00Z";
 
     #[test]
-    fn a_phase_has_lasted_since_it_changed() {
+    fn phase_transition_time_changes_with_phase() {
         let after = |status: Value| {
             let mut status = status.as_object().unwrap().clone();
-            of_phase(&mut status, &json!({"phase": "Available", SINCE: THEN}), NOW.parse().unwrap());
-            status[SINCE].clone()
+            default_phase_time(&mut status, &json!({"phase": "Available", PHASE_TIME: THEN}), NOW.parse().unwrap());
+            status[PHASE_TIME].clone()
         };
         assert_eq!(after(json!({"phase": "Bound"})), NOW);
-        assert_eq!(after(json!({"phase": "Bound", SINCE: THEN})), NOW);
-        assert_eq!(after(json!({"phase": "Bound", SINCE: "2026-01-03T00:00:00Z"})), "2026-01-03T00:00:00Z");
+        assert_eq!(after(json!({"phase": "Bound", PHASE_TIME: THEN})), NOW);
+        assert_eq!(after(json!({"phase": "Bound", PHASE_TIME: "2026-01-03T00:00:00Z"})), "2026-01-03T00:00:00Z");
         assert_eq!(after(json!({"phase": "Available"})), THEN);
     }
 
     #[test]
-    fn a_condition_has_lasted_since_its_state_changed() {
-        let before = json!({"conditions": [{"type": "Approved", "status": "True", "lastTransitionTime": THEN}]});
+    fn condition_transition_time_changes_with_status() {
+        let old_status = json!({"conditions": [{"type": "Approved", "status": "True", "lastTransitionTime": THEN}]});
         let after = |mut condition: Value| {
-            of_condition(&mut condition, &before, NOW.parse().unwrap());
+            default_condition_times(&mut condition, &old_status, NOW.parse().unwrap());
             (condition["lastUpdateTime"].clone(), condition["lastTransitionTime"].clone())
         };
         assert_eq!(after(json!({"type": "Approved", "status": "True"})), (json!(NOW), json!(THEN)));

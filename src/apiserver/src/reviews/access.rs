@@ -1,4 +1,4 @@
-//! Whether somebody may do something: the checks of an access review, and its answer.
+//! Validation and evaluation of SubjectAccessReviews and their local and self variants.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -11,30 +11,32 @@ use serde_json::{Value, json};
 
 use crate::{core::Core, endpoints::Failure, registry::meta};
 
-/// Whose rights a review asks about.
+/// The kind of access review.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Somebody's.
+    /// SubjectAccessReview: any user.
     Subject,
-    /// Somebody's in the namespace of the review.
+    /// LocalSubjectAccessReview: any user, within the review's namespace.
     Local,
-    /// Those of who asks.
-    Own,
+    /// SelfSubjectAccessReview: the requesting user.
+    SelfSubject,
 }
 
-/// The status of the review.
+/// Authorizes `user` for the reviewed attributes and returns the review's `status`.
 ///
 /// # Errors
-/// 422 when the question makes no sense.
-pub fn answer(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Result<Value, Failure> {
+/// Returns 422 for an invalid review.
+pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Result<Value, Failure> {
     let errors = check(review, kind);
     if !errors.is_empty() {
-        // kube-apiserver does not name the kind: the object that it has decoded carries none.
+        // kube-apiserver reports an empty kind, because its decoded object has none.
         return Err(Box::new(Status::invalid(&GroupKind::new("authorization.k8s.io", ""), "", &errors)));
     }
-    let resource = part(review, "resourceAttributes");
-    let asked = resource.or_else(|| part(review, "nonResourceAttributes"));
-    let text = |field: &str| asked.map(|asked| text(asked, field).to_owned()).unwrap_or_default();
+    let resource = spec_field(review, "resourceAttributes");
+    let spec_attributes = resource.or_else(|| spec_field(review, "nonResourceAttributes"));
+    let text = |field: &str| {
+        spec_attributes.map(|spec_attributes| text(spec_attributes, field).to_owned()).unwrap_or_default()
+    };
     let attributes = Attributes {
         user,
         verb: text("verb"),
@@ -66,7 +68,7 @@ pub fn answer(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Result
     Ok(status)
 }
 
-fn part<'v>(review: &'v Value, field: &str) -> Option<&'v Value> {
+fn spec_field<'v>(review: &'v Value, field: &str) -> Option<&'v Value> {
     review.get("spec")?.get(field).filter(|value| !value.is_null())
 }
 
@@ -81,23 +83,27 @@ fn list<'v>(value: &'v Value, field: &str) -> &'v [Value] {
 fn check(review: &Value, kind: Kind) -> ErrorList {
     let mut errors = ErrorList::new();
     let spec = Path::new("spec");
-    let (resource, other) = (part(review, "resourceAttributes"), part(review, "nonResourceAttributes"));
-    // As Go writes the attributes inside the server, where their fields have no names of the API.
-    let shown = other.map_or(Value::Null, |other| json!({"Path": text(other, "path"), "Verb": text(other, "verb")}));
-    let (resource_path, other_path) = (spec.child("resourceAttributes"), spec.child("nonResourceAttributes"));
-    match (resource, other) {
+    let (resource, non_resource) =
+        (spec_field(review, "resourceAttributes"), spec_field(review, "nonResourceAttributes"));
+    // Upstream prints the internal Go struct, which has no JSON field names.
+    let bad_value = non_resource.map_or(
+        Value::Null,
+        |non_resource| json!({"Path": text(non_resource, "path"), "Verb": text(non_resource, "verb")}),
+    );
+    let (resource_path, non_resource_path) = (spec.child("resourceAttributes"), spec.child("nonResourceAttributes"));
+    match (resource, non_resource) {
         (Some(_), Some(_)) => {
-            let why = "cannot be specified in combination with resourceAttributes";
-            errors.push(FieldError::invalid(&other_path, shown.clone(), why));
+            let msg = "cannot be specified in combination with resourceAttributes";
+            errors.push(FieldError::invalid(&non_resource_path, bad_value.clone(), msg));
         }
         (None, None) => {
-            let why = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-            errors.push(FieldError::invalid(&resource_path, Value::Null, why));
+            let msg = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
+            errors.push(FieldError::invalid(&resource_path, Value::Null, msg));
         }
         _ => {}
     }
     let spec_value = review.get("spec").unwrap_or(&Value::Null);
-    if kind != Kind::Own && text(spec_value, "user").is_empty() && list(spec_value, "groups").is_empty() {
+    if kind != Kind::SelfSubject && text(spec_value, "user").is_empty() && list(spec_value, "groups").is_empty() {
         errors.push(FieldError::invalid(&spec.child("user"), "", "at least one of user or group must be specified"));
     }
     if let Some(resource) = resource {
@@ -107,84 +113,84 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
     check_metadata(&mut errors, review, kind);
     if kind == Kind::Local {
         let namespace = resource.map(|resource| text(resource, "namespace"));
-        if let Some(asked) = namespace.filter(|asked| *asked != meta::text(review, "namespace")) {
-            let why = "must match metadata.namespace";
-            errors.push(FieldError::invalid(&resource_path.child("namespace"), asked, why));
+        if let Some(namespace) = namespace.filter(|namespace| *namespace != meta::text(review, "namespace")) {
+            let msg = "must match metadata.namespace";
+            errors.push(FieldError::invalid(&resource_path.child("namespace"), namespace, msg));
         }
-        if other.is_some() {
-            errors.push(FieldError::invalid(&other_path, shown, "disallowed on this kind of request"));
+        if non_resource.is_some() {
+            errors.push(FieldError::invalid(&non_resource_path, bad_value, "disallowed on this kind of request"));
         }
     }
     errors
 }
 
-/// A review is no object that is kept, so it has no metadata; who wrote its fields, the server says itself.
+/// Reviews are not stored, so `metadata` must be empty, apart from the `managedFields` that the server adds.
 fn check_metadata(errors: &mut ErrorList, review: &Value, kind: Kind) {
     let metadata = review.get("metadata").and_then(Value::as_object);
-    let is_free = |field: &str| field == "managedFields" || (kind == Kind::Local && field == "namespace");
-    if metadata.is_some_and(|metadata| metadata.keys().any(|field| !is_free(field))) {
-        let why = if kind == Kind::Local { "must be empty except for namespace" } else { "must be empty" };
-        errors.push(FieldError::invalid(&Path::new("metadata"), review["metadata"].clone(), why));
+    let is_allowed = |field: &str| field == "managedFields" || (kind == Kind::Local && field == "namespace");
+    if metadata.is_some_and(|metadata| metadata.keys().any(|field| !is_allowed(field))) {
+        let msg = if kind == Kind::Local { "must be empty except for namespace" } else { "must be empty" };
+        errors.push(FieldError::invalid(&Path::new("metadata"), review["metadata"].clone(), msg));
     }
 }
 
-fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>, of_labels: bool) {
+fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>, is_label_selector: bool) {
     let Some(selector) = selector.filter(|selector| !selector.is_null()) else { return };
     let (raw, requirements) = (text(selector, "rawSelector"), list(selector, "requirements"));
     if !raw.is_empty() && !requirements.is_empty() {
-        let why = "may not specified at the same time as requirements";
-        errors.push(FieldError::invalid(&path.child("rawSelector"), raw, why));
+        let msg = "may not specified at the same time as requirements";
+        errors.push(FieldError::invalid(&path.child("rawSelector"), raw, msg));
     }
-    let path_of_all = path.child("requirements");
+    let requirements_path = path.child("requirements");
     if raw.is_empty() && requirements.is_empty() {
-        let why = format!("when {path} is specified, requirements or rawSelector is required");
-        errors.push(FieldError::required(&path_of_all, why));
+        let msg = format!("when {path} is specified, requirements or rawSelector is required");
+        errors.push(FieldError::required(&requirements_path, msg));
     }
     for (index, requirement) in requirements.iter().enumerate() {
-        let path = path_of_all.index(index);
+        let path = requirements_path.index(index);
         let key = text(requirement, "key");
-        if !of_labels && key.is_empty() {
+        if !is_label_selector && key.is_empty() {
             errors.push(FieldError::required(&path.child("key"), "must be specified"));
         }
         let values = list(requirement, "values");
-        // An operator that is not known passes: the client may be newer.
+        // Unknown operators are allowed, since the client may be newer than the server.
         match text(requirement, "operator") {
             "In" | "NotIn" if values.is_empty() => {
-                let why = "must be specified when `operator` is 'In' or 'NotIn'";
-                errors.push(FieldError::required(&path.child("values"), why));
+                let msg = "must be specified when `operator` is 'In' or 'NotIn'";
+                errors.push(FieldError::required(&path.child("values"), msg));
             }
             "Exists" | "DoesNotExist" if !values.is_empty() => {
-                let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-                errors.push(FieldError::forbidden(&path.child("values"), why));
+                let msg = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+                errors.push(FieldError::forbidden(&path.child("values"), msg));
             }
             _ => {}
         }
-        if !of_labels {
+        if !is_label_selector {
             continue;
         }
         errors.extend(
-            names::is_qualified_name(key).into_iter().map(|why| FieldError::invalid(&path.child("key"), key, why)),
+            names::is_qualified_name(key).into_iter().map(|msg| FieldError::invalid(&path.child("key"), key, msg)),
         );
         for (index, value) in values.iter().enumerate() {
             let (value, path) = (value.as_str().unwrap_or_default(), path.child("values").index(index));
-            errors.extend(names::is_label_value(value).into_iter().map(|why| FieldError::invalid(&path, value, why)));
+            errors.extend(names::is_label_value(value).into_iter().map(|msg| FieldError::invalid(&path, value, msg)));
         }
     }
 }
 
-/// What the answer leaves out of account because it cannot be read.
+/// Returns an `evaluationError` message for each selector that could not be fully parsed.
 fn ignored_selectors(resource: &Value) -> Vec<String> {
-    let said = |field: &str, unread: usize, all: usize| {
-        let how = if unread < all { "partially ignored" } else { "ignored" };
-        (unread > 0).then(|| format!("spec.resourceAttributes.{field} {how} due to parse error"))
+    let describe = |field: &str, invalid: usize, total: usize| {
+        let how = if invalid < total { "partially ignored" } else { "ignored" };
+        (invalid > 0).then(|| format!("spec.resourceAttributes.{field} {how} due to parse error"))
     };
-    let count = |field: &str, reads: &dyn Fn(&Value) -> bool, parses: &dyn Fn(&str) -> bool| {
+    let count = |field: &str, is_valid: &dyn Fn(&Value) -> bool, parses: &dyn Fn(&str) -> bool| {
         let selector = resource.get(field)?;
         let requirements = list(selector, "requirements");
         if requirements.is_empty() {
-            return said(field, usize::from(!parses(text(selector, "rawSelector"))), 1);
+            return describe(field, usize::from(!parses(text(selector, "rawSelector"))), 1);
         }
-        said(field, requirements.iter().filter(|requirement| !reads(requirement)).count(), requirements.len())
+        describe(field, requirements.iter().filter(|requirement| !is_valid(requirement)).count(), requirements.len())
     };
     let operator = |requirement: &Value| text(requirement, "operator").to_owned();
     let fields = count(
@@ -206,18 +212,18 @@ fn ignored_selectors(resource: &Value) -> Vec<String> {
 mod tests {
     use super::*;
 
-    fn said(review: &Value, kind: Kind) -> Vec<String> {
+    fn errors(review: &Value, kind: Kind) -> Vec<String> {
         check(review, kind).iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn a_question_has_one_object_one_subject_and_no_metadata() {
+    fn review_requires_one_attribute_set_a_subject_and_empty_metadata() {
         let both = json!({
             "metadata": {"name": "x", "managedFields": []},
             "spec": {"resourceAttributes": {}, "nonResourceAttributes": {"verb": "get", "path": "/x"}},
         });
         assert_eq!(
-            said(&both, Kind::Subject),
+            errors(&both, Kind::Subject),
             [
                 r#"spec.nonResourceAttributes: Invalid value: {"Path":"/x","Verb":"get"}: cannot be specified in combination with resourceAttributes"#,
                 r#"spec.user: Invalid value: "": at least one of user or group must be specified"#,
@@ -225,46 +231,48 @@ mod tests {
             ]
         );
         let none = json!({"metadata": {}, "spec": {}});
-        let wanted = "spec.resourceAttributes: Invalid value: null: exactly one of nonResourceAttributes or \
+        let expected = "spec.resourceAttributes: Invalid value: null: exactly one of nonResourceAttributes or \
                       resourceAttributes must be specified";
-        assert_eq!(said(&none, Kind::Own), [wanted]);
+        assert_eq!(errors(&none, Kind::SelfSubject), [expected]);
     }
 
     #[test]
-    fn a_local_question_stays_in_its_namespace() {
-        let elsewhere = json!({
+    fn local_review_is_confined_to_its_namespace() {
+        let other_namespace = json!({
             "metadata": {"namespace": "a"},
             "spec": {"user": "u", "resourceAttributes": {"verb": "get", "namespace": "b"}},
         });
-        let wanted = r#"spec.resourceAttributes.namespace: Invalid value: "b": must match metadata.namespace"#;
-        assert_eq!(said(&elsewhere, Kind::Local), [wanted]);
+        let expected = r#"spec.resourceAttributes.namespace: Invalid value: "b": must match metadata.namespace"#;
+        assert_eq!(errors(&other_namespace, Kind::Local), [expected]);
         let path = json!({"metadata": {"namespace": "a"}, "spec": {"user": "u", "nonResourceAttributes": {}}});
         assert_eq!(
-            said(&path, Kind::Local),
+            errors(&path, Kind::Local),
             [r#"spec.nonResourceAttributes: Invalid value: {"Path":"","Verb":""}: disallowed on this kind of request"#]
         );
     }
 
     #[test]
-    fn selectors_are_given_in_one_way_and_what_cannot_be_read_is_told() {
-        let asked = |selector: Value| json!({"spec": {"user": "u", "resourceAttributes": {"labelSelector": selector}}});
-        let both = asked(json!({"rawSelector": "a=b", "requirements": [{"key": "a", "operator": "In"}]}));
+    fn selectors_are_validated_and_parse_errors_reported() {
+        let review_with =
+            |selector: Value| json!({"spec": {"user": "u", "resourceAttributes": {"labelSelector": selector}}});
+        let both = review_with(json!({"rawSelector": "a=b", "requirements": [{"key": "a", "operator": "In"}]}));
         assert_eq!(
-            said(&both, Kind::Subject),
+            errors(&both, Kind::Subject),
             [
                 r#"spec.resourceAttributes.labelSelector.rawSelector: Invalid value: "a=b": may not specified at the same time as requirements"#,
                 "spec.resourceAttributes.labelSelector.requirements[0].values: Required value: must be specified when \
                  `operator` is 'In' or 'NotIn'",
             ]
         );
-        let unknown =
-            asked(json!({"requirements": [{"key": "a", "operator": "Newer"}, {"key": "b", "operator": "Exists"}]}));
-        assert!(said(&unknown, Kind::Subject).is_empty());
+        let unknown = review_with(
+            json!({"requirements": [{"key": "a", "operator": "Newer"}, {"key": "b", "operator": "Exists"}]}),
+        );
+        assert!(errors(&unknown, Kind::Subject).is_empty());
         assert_eq!(
             ignored_selectors(&unknown["spec"]["resourceAttributes"]),
             ["spec.resourceAttributes.labelSelector partially ignored due to parse error"]
         );
-        let raw = asked(json!({"rawSelector": "a in ("}));
+        let raw = review_with(json!({"rawSelector": "a in ("}));
         assert_eq!(
             ignored_selectors(&raw["spec"]["resourceAttributes"]),
             ["spec.resourceAttributes.labelSelector ignored due to parse error"]

@@ -1,4 +1,4 @@
-//! Questions to the server about identities and rights: created, answered, and never stored.
+//! Virtual resources, which are never stored: token, access and rules reviews, `bindings` and `componentstatuses`.
 
 mod access;
 
@@ -12,28 +12,33 @@ use serde_json::{Value, json};
 use crate::{
     core::Core,
     custom::strings,
-    endpoints::{Answer, Context, Failure, Presenter, body, check_namespace, options::WriteOptions},
+    endpoints::{Context, Failure, HandlerResult, Renderer, body, check_namespace, options::WriteOptions},
     fail, managed_fields,
     registry::meta,
     resources::Resource,
     subresources,
 };
 
-/// Answers a question.
+/// Handles a request for a virtual resource.
 ///
 /// # Errors
-/// 422 when it makes no sense.
-pub async fn route(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>, request: Request<Body>) -> Answer {
+/// Returns 400 or 422 for an invalid review.
+pub async fn route(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
     if resource.name == "componentstatuses" {
-        return components(core, context, resource);
+        return component_statuses(core, context, resource);
     }
     if resource.name == "bindings" {
         return subresources::bind_named(core, context, request).await;
     }
-    let presenter = Presenter::of(core, context, resource)?;
-    let options = WriteOptions::of(&context.uri, "CreateOptions")?;
+    let renderer = Renderer::negotiate(core, context, resource)?;
+    let options = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
-    let target = body::Target::of(resource);
+    let target = body::Target::for_resource(resource);
     let mut review =
         body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
     meta::metadata(&mut review);
@@ -46,25 +51,25 @@ pub async fn route(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>
             meta::set(&mut review, "creationTimestamp", meta::time(core.clock.now()));
             json!({"userInfo": user_body(&context.user)})
         }
-        "subjectaccessreviews" => access::answer(core, &review, access::Kind::Subject, subject(&review))?,
-        "localsubjectaccessreviews" => access::answer(core, &review, access::Kind::Local, subject(&review))?,
-        "selfsubjectaccessreviews" => access::answer(core, &review, access::Kind::Own, context.user.clone())?,
+        "subjectaccessreviews" => access::evaluate(core, &review, access::Kind::Subject, subject(&review))?,
+        "localsubjectaccessreviews" => access::evaluate(core, &review, access::Kind::Local, subject(&review))?,
+        "selfsubjectaccessreviews" => access::evaluate(core, &review, access::Kind::SelfSubject, context.user.clone())?,
         "selfsubjectrulesreviews" => {
             let namespace = review.pointer("/spec/namespace").and_then(Value::as_str).unwrap_or_default().to_owned();
             if namespace.is_empty() {
                 return Err(fail::bad_request("no namespace on request").into());
             }
-            // Kubernetes does not repeat the question.
+            // kube-apiserver does not echo the spec.
             review["spec"] = json!({});
             rules(core, &context.user, &namespace)
         }
         _ => return Err(fail::no_method().into()),
     };
     review["status"] = status;
-    presenter.write(StatusCode::CREATED, &review)
+    renderer.write(StatusCode::CREATED, &review)
 }
 
-/// A user as Kubernetes writes it.
+/// Serializes a user as an `authentication.k8s.io` `UserInfo`.
 pub fn user_body(user: &UserInfo) -> Value {
     let mut body = json!({"username": user.name});
     if !user.uid.is_empty() {
@@ -120,20 +125,20 @@ fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
             path_rules.push(json!({"verbs": rule["verbs"], "nonResourceURLs": rule["nonResourceURLs"]}));
         }
         if rule.get("resources").and_then(Value::as_array).is_some_and(|resources| !resources.is_empty()) {
-            let mut shown =
+            let mut resource_rule =
                 json!({"verbs": rule["verbs"], "apiGroups": rule["apiGroups"], "resources": rule["resources"]});
             if let Some(names) = rule.get("resourceNames") {
-                shown["resourceNames"] = names.clone();
+                resource_rule["resourceNames"] = names.clone();
             }
-            resource_rules.push(shown);
+            resource_rules.push(resource_rule);
         }
     }
     json!({"resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": false})
 }
 
-/// `componentstatuses`: deprecated, and asked for by `kubectl get cs` still.
-fn components(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> Answer {
-    let presenter = Presenter::of(core, context, resource)?;
+/// Serves `componentstatuses`, which is deprecated but still used by `kubectl get cs`.
+fn component_statuses(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> HandlerResult {
+    let renderer = Renderer::negotiate(core, context, resource)?;
     let status = |name: &str| {
         json!({
             "kind": "ComponentStatus", "apiVersion": "v1", "metadata": {"name": name},
@@ -146,8 +151,8 @@ fn components(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> 
         if !names.contains(&name.as_str()) {
             return Err(fail::not_found("", "componentstatuses", name).into());
         }
-        return presenter.object(StatusCode::OK, status(name));
+        return renderer.object(StatusCode::OK, status(name));
     }
     let items: Vec<Value> = names.iter().map(|name| status(name)).collect();
-    presenter.objects(items)
+    renderer.objects(items)
 }

@@ -1,9 +1,9 @@
-//! Claims of devices that are somebody else's.
+//! Admin access in ResourceClaims.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn access_for_administrators_is_claimed_only_where_the_namespace_is_labelled_for_it() {
+async fn admin_access_requires_namespace_label() {
     let cluster = Cluster::start().await;
     let claims = "/apis/resource.k8s.io/v1/namespaces/default/resourceclaims";
     let claim = |admin: bool| {
@@ -13,9 +13,9 @@ async fn access_for_administrators_is_claimed_only_where_the_namespace_is_labell
             "spec": {"devices": {"requests": [request]}},
         })
     };
-    let (status, refused) = cluster.call("POST", claims, Some(claim(true))).await;
-    assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY, "{refused}");
-    let cause = &refused["details"]["causes"][0];
+    let (status, denial) = cluster.call("POST", claims, Some(claim(true))).await;
+    assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY, "{denial}");
+    let cause = &denial["details"]["causes"][0];
     assert_eq!(cause["field"], "spec.devices.requests[0].adminAccess");
     assert_eq!(
         cause["message"],
@@ -25,7 +25,7 @@ async fn access_for_administrators_is_claimed_only_where_the_namespace_is_labell
     assert_eq!(cluster.call("POST", claims, Some(claim(false))).await.0, StatusCode::CREATED);
     let label = json!({"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}});
     assert_eq!(cluster.call("PATCH", "/api/v1/namespaces/default", Some(label)).await.0, StatusCode::OK);
-    let (status, made) = cluster.call("POST", claims, Some(claim(true))).await;
-    assert_eq!(status, StatusCode::CREATED, "{made}");
+    let (status, created) = cluster.call("POST", claims, Some(claim(true))).await;
+    assert_eq!(status, StatusCode::CREATED, "{created}");
     cluster.stop().await;
 }

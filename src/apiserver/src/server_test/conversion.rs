@@ -1,4 +1,4 @@
-//! Objects that are stored in another version than they are asked for in.
+//! Conversion between served and storage versions.
 
 use parking_lot::Mutex;
 
@@ -7,13 +7,13 @@ use super::{
     *,
 };
 
-/// Names of objects and the versions that they were converted to.
+/// The object name and target version of each conversion.
 type Calls = Arc<Mutex<Vec<(String, String)>>>;
 
-/// In `v1` an address is one text, in `v2` a host and a port. What is called `bad` is not converted.
+/// Converts between `address` in v1 and `host` and `port` in v2. Fails for objects named `bad`.
 fn convert(calls: &Calls, review: &Value) -> Value {
-    let asked = &review["request"];
-    let wanted = asked["desiredAPIVersion"].as_str().unwrap();
+    let request = &review["request"];
+    let desired = request["desiredAPIVersion"].as_str().unwrap();
     let mut result = json!({"status": "Success"});
     let convert = |object: &Value| {
         let mut object = object.clone();
@@ -21,26 +21,26 @@ fn convert(calls: &Calls, review: &Value) -> Value {
         if name == "bad" {
             result = json!({"status": "Failure", "message": "not this one"});
         }
-        calls.lock().push((name, wanted.to_owned()));
+        calls.lock().push((name, desired.to_owned()));
         let spec = &object["spec"];
-        object["spec"] = if wanted == "example.test/v2" {
+        object["spec"] = if desired == "example.test/v2" {
             let (host, port) = spec["address"].as_str().unwrap().split_once(':').unwrap();
             json!({"host": host, "port": port.parse::<u16>().unwrap()})
         } else {
             json!({"address": format!("{}:{}", spec["host"].as_str().unwrap(), spec["port"])})
         };
-        object["apiVersion"] = wanted.into();
+        object["apiVersion"] = desired.into();
         object["metadata"]["labels"]["made"] = "yes".into();
-        // Nobody changes this.
+        // The server must discard this change.
         object["metadata"]["generation"] = json!(77);
         object
     };
-    let objects: Vec<Value> = asked["objects"].as_array().unwrap().iter().map(convert).collect();
+    let objects: Vec<Value> = request["objects"].as_array().unwrap().iter().map(convert).collect();
     json!({"kind": "ConversionReview", "apiVersion": "apiextensions.k8s.io/v1",
-        "response": {"uid": asked["uid"], "convertedObjects": objects, "result": result}})
+        "response": {"uid": request["uid"], "convertedObjects": objects, "result": result}})
 }
 
-fn definition(url: &str, bundle: &str, stored: &str) -> Value {
+fn crd(url: &str, bundle: &str, stored: &str) -> Value {
     let version = |name: &str, spec: Value, more: Value| {
         let schema = json!({"type": "object", "properties": {
             "spec": {"type": "object", "properties": spec}, "status": {"type": "object", "x-kubernetes-preserve-unknown-fields": true}}});
@@ -62,18 +62,18 @@ fn definition(url: &str, bundle: &str, stored: &str) -> Value {
     })
 }
 
-fn place(version: &str, name: &str, spec: Value) -> Value {
+fn place_object(version: &str, name: &str, spec: Value) -> Value {
     json!({"apiVersion": format!("example.test/{version}"), "kind": "Place", "metadata": {"name": name}, "spec": spec})
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_webhook_makes_objects_of_one_version_of_those_of_another() {
+async fn conversion_webhook_converts_between_versions() {
     let cluster = Cluster::start().await;
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let calls = Calls::default();
     let seen = calls.clone();
-    let (url, bundle) = serve(folder.path(), move |review| convert(&seen, &review)).await;
-    let (status, created) = cluster.call("POST", DEFINITIONS, Some(definition(&url, &bundle, "v1"))).await;
+    let (url, bundle) = serve(dir.path(), move |review| convert(&seen, &review)).await;
+    let (status, created) = cluster.call("POST", CRDS, Some(crd(&url, &bundle, "v1"))).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
     let [old, new] = ["v1", "v2"].map(|version| format!("/apis/example.test/{version}/namespaces/default/places"));
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
@@ -82,8 +82,8 @@ async fn a_webhook_makes_objects_of_one_version_of_those_of_another() {
         tokio::task::yield_now().await;
     }
 
-    // Written in one version, read in both.
-    let home = place("v2", "home", json!({"host": "a", "port": 1}));
+    // An object written in one version can be read in both.
+    let home = place_object("v2", "home", json!({"host": "a", "port": 1}));
     let (status, created) = cluster.call("POST", &new, Some(home)).await;
     assert_eq!((status, &created["spec"]), (StatusCode::CREATED, &json!({"host": "a", "port": 1})), "{created}");
     assert_eq!(created["apiVersion"], "example.test/v2");
@@ -91,12 +91,12 @@ async fn a_webhook_makes_objects_of_one_version_of_those_of_another() {
     assert_eq!((&read["apiVersion"], &read["spec"]), (&json!("example.test/v1"), &json!({"address": "a:1"})));
     assert_eq!((&read["metadata"]["labels"]["made"], &read["metadata"]["generation"]), (&json!("yes"), &json!(1)));
 
-    // Two watch what is written in the stored version: it is converted once.
+    // Two watchers share a single conversion of an object written in the storage version.
     let watch = format!("{new}?watch=1&fieldSelector=spec.host%3Db");
     let added = |event: &Value| event["type"] == "ADDED" && event["object"]["spec"] == json!({"host": "b", "port": 2});
     let watches = futures::future::join(until(&cluster, &watch, added), until(&cluster, &watch, added));
     let (_, created) = futures::future::join(watches, async {
-        let work = place("v1", "work", json!({"address": "b:2"}));
+        let work = place_object("v1", "work", json!({"address": "b:2"}));
         cluster.call("POST", &old, Some(work)).await
     })
     .await;
@@ -107,13 +107,13 @@ async fn a_webhook_makes_objects_of_one_version_of_those_of_another() {
     let converted = calls.lock().iter().filter(|(name, _)| name == "work").count();
     assert_eq!(converted, 1, "{:?}", calls.lock());
 
-    // Changes are made of what the client sees.
+    // Patches apply to the version of the request.
     let (_, patched) = cluster.call("PATCH", &format!("{new}/work"), Some(json!({"spec": {"port": 3}}))).await;
     assert_eq!((&patched["spec"], &patched["metadata"]["generation"]), (&json!({"host": "b", "port": 3}), &json!(2)));
     let status = json!({"status": {"up": true}});
     let (_, patched) = cluster.call("PATCH", &format!("{new}/work/status"), Some(status)).await;
     assert_eq!(patched["status"]["up"], true, "{patched}");
-    let applied = place("v2", "work", json!({"port": 4})).to_string().into_bytes();
+    let applied = place_object("v2", "work", json!({"port": 4})).to_string().into_bytes();
     let apply = format!("{new}/work?fieldManager=me&force=true");
     let (code, applied) =
         cluster.call_as(&admin(), "PATCH", &apply, "application/apply-patch+yaml", Some(applied)).await;
@@ -122,55 +122,55 @@ async fn a_webhook_makes_objects_of_one_version_of_those_of_another() {
     assert_eq!((&read["spec"], &read["status"]), (&json!({"address": "b:4"}), &json!({"up": true})));
 
     read["metadata"].as_object_mut().unwrap().remove("resourceVersion");
-    let (code, refused) = cluster.call("PUT", &format!("{old}/work"), Some(read)).await;
-    let why = "places.example.test \"work\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update";
-    assert_eq!((code, refused["message"].as_str()), (StatusCode::UNPROCESSABLE_ENTITY, Some(why)));
+    let (code, denial) = cluster.call("PUT", &format!("{old}/work"), Some(read)).await;
+    let msg = "places.example.test \"work\" is invalid: metadata.resourceVersion: Invalid value: 0: must be specified for an update";
+    assert_eq!((code, denial["message"].as_str()), (StatusCode::UNPROCESSABLE_ENTITY, Some(msg)));
 
-    // What the webhook refuses can be read as it is stored.
-    let bad = place("v1", "bad", json!({"address": "c:5"}));
+    // An object that fails conversion is still accessible in its storage version.
+    let bad = place_object("v1", "bad", json!({"address": "c:5"}));
     assert_eq!(cluster.call("POST", &old, Some(bad)).await.0, StatusCode::CREATED);
     for path in [format!("{new}/bad"), new.clone()] {
         let (code, failure) = cluster.call("GET", &path, None).await;
-        let why = "conversion webhook for example.test/v1, Kind=Place failed: not this one";
-        assert_eq!((code, failure["message"].as_str()), (StatusCode::INTERNAL_SERVER_ERROR, Some(why)));
+        let msg = "conversion webhook for example.test/v1, Kind=Place failed: not this one";
+        assert_eq!((code, failure["message"].as_str()), (StatusCode::INTERNAL_SERVER_ERROR, Some(msg)));
     }
     assert_eq!(cluster.call("DELETE", &format!("{old}/bad"), None).await.0, StatusCode::OK);
 
-    // A webhook of admission sees the version that its rules name.
-    let (admits, authority) = serve(folder.path(), admit).await;
+    // An admission webhook receives the version named in its rules.
+    let (admission_url, admission_ca) = serve(dir.path(), admit).await;
     let configuration = json!({"apiVersion": "admissionregistration.k8s.io/v1", "kind": "MutatingWebhookConfiguration",
         "metadata": {"name": "w"}, "webhooks": [{"name": "w.example.test", "admissionReviewVersions": ["v1"], "sideEffects": "None",
-            "clientConfig": {"url": admits, "caBundle": authority},
+            "clientConfig": {"url": admission_url, "caBundle": admission_ca},
             "rules": [{"operations": ["CREATE"], "apiGroups": ["example.test"], "apiVersions": ["v1"], "resources": ["places"]}]}]});
     let configurations = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
     assert_eq!(cluster.call("POST", configurations, Some(configuration)).await.0, StatusCode::CREATED);
-    let shop = place("v2", "shop", json!({"host": "e", "port": 7}));
+    let shop = place_object("v2", "shop", json!({"host": "e", "port": 7}));
     let (code, created) = cluster.call("POST", &new, Some(shop)).await;
     assert_eq!((code, &created["spec"]), (StatusCode::CREATED, &json!({"host": "e", "port": 7})), "{created}");
     assert_eq!(created["metadata"]["labels"]["seen"], "CREATE", "what the webhook changed is converted back");
     cluster.call("DELETE", &format!("{new}/shop"), None).await;
     cluster.call("DELETE", &format!("{configurations}/w"), None).await;
 
-    // Another version is stored from now on; what is there stays as it is.
-    let (_, mut present) = cluster.call("GET", &format!("{DEFINITIONS}/places.example.test"), None).await;
-    present["spec"] = definition(&url, &bundle, "v2")["spec"].clone();
-    let (code, changed) = cluster.call("PUT", &format!("{DEFINITIONS}/places.example.test"), Some(present)).await;
+    // Changing the storage version does not migrate existing objects.
+    let (_, mut current) = cluster.call("GET", &format!("{CRDS}/places.example.test"), None).await;
+    current["spec"] = crd(&url, &bundle, "v2")["spec"].clone();
+    let (code, changed) = cluster.call("PUT", &format!("{CRDS}/places.example.test"), Some(current)).await;
     assert_eq!(code, StatusCode::OK, "{changed}");
     let both = |event: &Value| event["object"]["status"]["storedVersions"] == json!(["v1", "v2"]);
-    until(&cluster, &format!("{DEFINITIONS}?watch=1"), both).await;
-    let cabin = place("v2", "cabin", json!({"host": "d", "port": 6}));
+    until(&cluster, &format!("{CRDS}?watch=1"), both).await;
+    let cabin = place_object("v2", "cabin", json!({"host": "d", "port": 6}));
     assert_eq!(cluster.call("POST", &new, Some(cabin)).await.0, StatusCode::CREATED);
     let (_, list) = cluster.call("GET", &old, None).await;
     let addresses: Vec<&Value> =
         list["items"].as_array().unwrap().iter().map(|item| &item["spec"]["address"]).collect();
     assert_eq!(addresses, ["d:6", "a:1", "b:4"], "{list}");
-    let (_, gone) = cluster.call("DELETE", &format!("{new}/home"), None).await;
-    assert_eq!(gone["status"], "Success", "{gone}");
+    let (_, deleted) = cluster.call("DELETE", &format!("{new}/home"), None).await;
+    assert_eq!(deleted["status"], "Success", "{deleted}");
     cluster.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_autoscaler_changed_in_its_older_version_keeps_what_that_has_no_fields_for() {
+async fn hpa_update_through_v1_preserves_v2_fields() {
     let cluster = Cluster::start().await;
     let [old, new] =
         ["v1", "v2"].map(|version| format!("/apis/autoscaling/{version}/namespaces/default/horizontalpodautoscalers"));
@@ -184,9 +184,9 @@ async fn an_autoscaler_changed_in_its_older_version_keeps_what_that_has_no_field
     let conditions = json!([{"type": "AbleToScale", "status": "True", "reason": "r", "message": "m"}]);
     let status = json!({"status": {"currentReplicas": 1, "desiredReplicas": 1, "conditions": conditions}});
     let (_, before) = cluster.call("PATCH", &format!("{new}/h/status"), Some(status)).await;
-    let (_, mut older) = cluster.call("GET", &format!("{old}/h"), None).await;
-    older["spec"]["maxReplicas"] = json!(4);
-    let (status, changed) = cluster.call("PUT", &format!("{old}/h"), Some(older)).await;
+    let (_, mut v1_object) = cluster.call("GET", &format!("{old}/h"), None).await;
+    v1_object["spec"]["maxReplicas"] = json!(4);
+    let (status, changed) = cluster.call("PUT", &format!("{old}/h"), Some(v1_object)).await;
     assert_eq!(status, StatusCode::OK, "{changed}");
     let (_, mut after) = cluster.call("GET", &format!("{new}/h"), None).await;
     assert_eq!(after["spec"]["maxReplicas"], 4);

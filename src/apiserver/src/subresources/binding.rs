@@ -1,4 +1,4 @@
-//! `pods/binding`: the scheduler's word on where a pod goes.
+//! `pods/binding`, through which the scheduler assigns a Pod to a node.
 
 use std::sync::Arc;
 
@@ -8,63 +8,68 @@ use serde_json::{Value, json};
 
 use crate::{
     core::Core,
-    endpoints::{Answer, Candidate, Context, Failure, body, options::WriteOptions, update_object},
+    endpoints::{Context, Failure, HandlerResult, UpdatedObject, body, options::WriteOptions, update_object},
     fail,
     registry::meta,
     resources::Resource,
     respond,
 };
 
-/// Binds a pod to the node that the body names.
-pub async fn bind(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>, request: Request<Body>) -> Answer {
+/// Binds a Pod to the node named in the body.
+pub async fn bind(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
     let (binding, options) = read(core, context, request).await?;
-    bind_with(core, context, resource, &binding, &options).await
+    apply_binding(core, context, resource, &binding, &options).await
 }
 
-/// The older way, `bindings` of a namespace, where the body also names the pod.
+/// Handles the legacy `bindings` resource, where the body also names the Pod.
 ///
 /// # Errors
-/// As the binding of a pod fails.
-pub async fn bind_named(core: &Arc<Core>, context: &Context, request: Request<Body>) -> Answer {
+/// Fails like a request to `pods/binding`.
+pub async fn bind_named(core: &Arc<Core>, context: &Context, request: Request<Body>) -> HandlerResult {
     let (binding, options) = read(core, context, request).await?;
     let pods = core.table().find("", "v1", "pods").cloned().ok_or_else(|| Box::new(fail::no_resource()))?;
     let mut context = context.clone();
     context.info.resource = "pods".into();
     context.info.subresource = "binding".into();
     context.info.name = meta::text(&binding, "name").to_owned();
-    bind_with(core, &context, &pods, &binding, &options).await
+    apply_binding(core, &context, &pods, &binding, &options).await
 }
 
 async fn read(core: &Arc<Core>, context: &Context, request: Request<Body>) -> Result<(Value, WriteOptions), Failure> {
-    let options = WriteOptions::of(&context.uri, "CreateOptions")?;
+    let options = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
     let target = body::Target { group: String::new(), version: "v1".into(), kind: "Binding".into(), custom: None };
     let binding = body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
     Ok((binding, options))
 }
 
-/// Binds as `binding` says.
-async fn bind_with(
+/// Validates `binding` and applies it to the Pod.
+async fn apply_binding(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
     binding: &Value,
     options: &WriteOptions,
-) -> Answer {
+) -> HandlerResult {
     let name = context.info.name.as_str();
     if meta::text(binding, "name") != name {
         return Err(fail::bad_request("name in URL does not match name in Binding object").into());
     }
     let kind = binding.pointer("/target/kind").and_then(Value::as_str).unwrap_or_default();
     if !matches!(kind, "" | "Node") {
-        let why = format!("target.kind: Unsupported value: {kind:?}: supported values: \"Node\", \"<empty>\"");
-        return Err(fail::unknown(why).into());
+        let msg = format!("target.kind: Unsupported value: {kind:?}: supported values: \"Node\", \"<empty>\"");
+        return Err(fail::unknown(msg).into());
     }
     let node = binding.pointer("/target/name").and_then(Value::as_str).unwrap_or_default().to_owned();
     if node.is_empty() {
         return Err(fail::unknown("target.name: Required value").into());
     }
-    // A pod carries the labels that say where its node is (`PodTopologyLabels`).
+    // Copy the node's topology labels to the Pod (`PodTopologyLabels`).
     let labels = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&node));
     let topology: Vec<(String, Value)> = labels
         .iter()
@@ -73,15 +78,15 @@ async fn bind_with(
         .map(|(key, value)| (key.clone(), Value::from(value.as_str())))
         .collect();
     let now = core.clock.now();
-    let make = |pod: Value| -> Result<Value, Failure> {
-        let conflict = |why: String| -> Failure { Box::new(fail::conflict("", "pods/binding", name, &why)) };
+    let transform = |pod: Value| -> Result<Value, Failure> {
+        let conflict = |msg: String| -> Failure { Box::new(fail::conflict("", "pods/binding", name, &msg)) };
         let uid = meta::text(binding, "uid");
         if !uid.is_empty() && uid != meta::text(&pod, "uid") {
-            let why = format!(
+            let msg = format!(
                 "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
                 meta::text(&pod, "uid")
             );
-            return Err(conflict(why));
+            return Err(conflict(msg));
         }
         if !meta::text(&pod, "deletionTimestamp").is_empty() {
             return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
@@ -98,14 +103,14 @@ async fn bind_with(
         let mut pod = pod;
         pod["spec"]["nodeName"] = node.clone().into();
         if let Some(annotations) = binding.pointer("/metadata/annotations").and_then(Value::as_object) {
-            let own = meta::metadata(&mut pod).entry("annotations").or_insert_with(|| json!({}));
+            let existing = meta::metadata(&mut pod).entry("annotations").or_insert_with(|| json!({}));
             for (key, value) in annotations {
-                own[key.as_str()] = value.clone();
+                existing[key.as_str()] = value.clone();
             }
         }
         for (key, value) in &topology {
-            let own = meta::metadata(&mut pod).entry("labels").or_insert_with(|| json!({}));
-            own[key.as_str()] = value.clone();
+            let existing = meta::metadata(&mut pod).entry("labels").or_insert_with(|| json!({}));
+            existing[key.as_str()] = value.clone();
         }
         if !pod["status"].is_object() {
             pod["status"] = json!({});
@@ -115,9 +120,9 @@ async fn bind_with(
         });
         match pod["status"].get_mut("conditions").and_then(Value::as_array_mut) {
             Some(conditions) => {
-                let before = conditions.iter().position(|condition| condition["type"] == "PodScheduled");
-                match before {
-                    Some(at) => conditions[at] = scheduled,
+                let position = conditions.iter().position(|condition| condition["type"] == "PodScheduled");
+                match position {
+                    Some(index) => conditions[index] = scheduled,
                     None => conditions.push(scheduled),
                 }
             }
@@ -125,7 +130,7 @@ async fn bind_with(
         }
         Ok(pod)
     };
-    update_object(core, context, resource, Some("binding"), Candidate::Made(&make), options).await?;
+    update_object(core, context, resource, Some("binding"), UpdatedObject::Computed(&transform), options).await?;
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(respond::json(StatusCode::CREATED, &status))
 }

@@ -1,4 +1,4 @@
-//! `pods/eviction`: a deletion that respects disruption budgets.
+//! `pods/eviction`: deletes a Pod if its PodDisruptionBudget (PDB) allows it.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::{
     core::Core,
     encoding,
     endpoints::{
-        Answer, Candidate, Context, Failure, body, delete_object,
+        Context, Failure, HandlerResult, UpdatedObject, body, delete_object,
         options::{DeleteOptions, WriteOptions},
         update_object,
     },
@@ -25,14 +25,19 @@ use crate::{
     respond,
 };
 
-/// How often a budget that others change is charged anew.
-const ATTEMPTS: usize = 16;
-/// Evictions that a budget's controller has not confirmed yet, at most.
+/// Maximum attempts when the PDB is concurrently modified.
+const MAX_ATTEMPTS: usize = 16;
+/// Maximum size of `status.disruptedPods`, the evictions that the disruption controller has not yet confirmed.
 const DISRUPTED_MAX: usize = 2000;
 
-/// Evicts a pod.
-pub async fn evict(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>, request: Request<Body>) -> Answer {
-    let write = WriteOptions::of(&context.uri, "CreateOptions")?;
+/// Handles an eviction request.
+pub async fn evict(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
+    let write = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
     let target = body::Target { group: "policy".into(), version: "v1".into(), kind: "Eviction".into(), custom: None };
     let eviction = body::decode(core, &target, &context.headers, &bytes, write.field_validation, &context.warnings)?;
@@ -40,32 +45,36 @@ pub async fn evict(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>
     if meta::text(&eviction, "name") != info.name {
         return Err(fail::bad_request("name in URL does not match name in Eviction object").into());
     }
-    let mut options = DeleteOptions::of(&context.uri, eviction.get("deleteOptions"))?;
+    let mut options = DeleteOptions::parse(&context.uri, eviction.get("deleteOptions"))?;
     options.dry_run |= write.dry_run;
-    core.cacher.fresh().await?;
+    core.cacher.sync().await?;
     let pod = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let pod = pod.ok_or_else(|| Box::new(fail::not_found("", "pods", &info.name)))?;
-    if needs_budget(&pod.object()) {
-        charge_budget(core, &pod, &info.namespace, options.dry_run).await?;
+    if is_subject_to_pdb(&pod.object()) {
+        check_and_decrement(core, &pod, &info.namespace, options.dry_run).await?;
     }
     if !options.dry_run {
-        mark(core, context, resource).await?;
+        add_disruption_condition(core, context, resource).await?;
     }
     delete_object(core, context, resource, &info.name, &options).await?;
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(respond::json(StatusCode::CREATED, &status))
 }
 
-/// A pod that has ended, has not begun or is going already disrupts nothing.
-fn needs_budget(pod: &Value) -> bool {
+/// Terminal, pending and terminating Pods are exempt from PDBs.
+fn is_subject_to_pdb(pod: &Value) -> bool {
     let phase = pod.pointer("/status/phase").and_then(Value::as_str).unwrap_or_default();
     !matches!(phase, "Succeeded" | "Failed" | "Pending") && meta::text(pod, "deletionTimestamp").is_empty()
 }
 
-/// Says in the pod's status why it goes.
-async fn mark(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> Result<(), Failure> {
+/// Adds the `DisruptionTarget` condition to the Pod.
+async fn add_disruption_condition(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+) -> Result<(), Failure> {
     let now = meta::time(core.clock.now());
-    let make = |mut pod: Value| -> Result<Value, Failure> {
+    let transform = |mut pod: Value| -> Result<Value, Failure> {
         let condition = json!({
             "type": "DisruptionTarget", "status": "True", "reason": "EvictionByEvictionAPI",
             "message": "Eviction API: evicting", "lastProbeTime": null, "lastTransitionTime": now,
@@ -84,74 +93,79 @@ async fn mark(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -> 
         Ok(pod)
     };
     let options = WriteOptions::default();
-    update_object(core, context, resource, Some("status"), Candidate::Made(&make), &options).await.map(drop)
+    update_object(core, context, resource, Some("status"), UpdatedObject::Computed(&transform), &options)
+        .await
+        .map(drop)
 }
 
-/// Takes one disruption from the budget that covers the pod, if one does; nobody else can take the same one.
-async fn charge_budget(core: &Core, pod: &Entry, namespace: &str, dry_run: bool) -> Result<(), Failure> {
+/// Decrements `disruptionsAllowed` of the Pod's PDB, if it has one. The write is conditional, so concurrent evictions
+/// cannot share one disruption.
+async fn check_and_decrement(core: &Core, pod: &Entry, namespace: &str, dry_run: bool) -> Result<(), Failure> {
     let Some(cache) = core.cacher.resource("policy", "poddisruptionbudgets") else { return Ok(()) };
-    for _ in 0..ATTEMPTS {
-        core.cacher.fresh().await?;
-        let (budgets, _) = cache.list(&Scope::Namespace(namespace.to_owned()), None, |_| true);
-        let covering: Vec<&Arc<Entry>> = budgets
+    for _ in 0..MAX_ATTEMPTS {
+        core.cacher.sync().await?;
+        let (pdbs, _) = cache.list(&Scope::Namespace(namespace.to_owned()), None, |_| true);
+        let matching: Vec<&Arc<Entry>> = pdbs
             .iter()
-            .filter(|budget| {
-                let selector = budget.object().pointer("/spec/selector").map(LabelSelector::from_value);
+            .filter(|pdb| {
+                let selector = pdb.object().pointer("/spec/selector").map(LabelSelector::from_value);
                 selector.is_some_and(|selector| selector.is_ok_and(|selector| selector.matches(&pod.labels)))
             })
             .collect();
-        let budget = match covering.as_slice() {
+        let pdb = match matching.as_slice() {
             [] => return Ok(()),
-            [budget] => *budget,
+            [pdb] => *pdb,
             _ => {
-                let why =
+                let msg =
                     "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.";
-                return Err(fail::unknown(why).into());
+                return Err(fail::unknown(msg).into());
             }
         };
-        let Some(charged) = charged(&budget.object(), &pod.object(), core.clock.now())? else { return Ok(()) };
+        let Some(updated) = decrement(&pdb.object(), &pod.object(), core.clock.now())? else { return Ok(()) };
         if dry_run {
             return Ok(());
         }
-        let key = keys::full("policy", "poddisruptionbudgets", namespace, budget.name());
+        let key = keys::full("policy", "poddisruptionbudgets", namespace, pdb.name());
         let mut mutation = Mutation::default();
-        mutation.unchanged(key.clone(), budget.revision).put(key, encoding::encode(&charged).stored().clone());
+        mutation.unchanged(key.clone(), pdb.revision).put(key, encoding::encode(&updated).stored().clone());
         let outcome = mutation.commit(&core.store).await.map_err(|error| Box::new(fail::store(&error)))?;
-        if outcome != Outcome::Refused {
+        if outcome != Outcome::Conflict {
             return Ok(());
         }
     }
-    Err(blocked("the disruption budget changed too often; try again", 10))
+    Err(pdb_violation("too many conflicts while updating the PodDisruptionBudget; try again", 10))
 }
 
-/// The budget with one disruption less; `None` when the pod's going costs it nothing.
-fn charged(budget: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Value>, Failure> {
-    let name = meta::text(budget, "name");
-    let number = |field: &str| budget.pointer(&format!("/status/{field}")).and_then(Value::as_i64).unwrap_or(0);
+/// Returns the PDB with one disruption deducted, or `None` if an unready Pod can be evicted without one.
+fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Value>, Failure> {
+    let name = meta::text(pdb, "name");
+    let number = |field: &str| pdb.pointer(&format!("/status/{field}")).and_then(Value::as_i64).unwrap_or(0);
     let conditions = |object: &Value| object.pointer("/status/conditions").and_then(Value::as_array).cloned();
     let is_ready = conditions(pod)
         .into_iter()
         .flatten()
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
     if !is_ready {
-        let always = budget.pointer("/spec/unhealthyPodEvictionPolicy") == Some(&json!("AlwaysAllow"));
+        let always = pdb.pointer("/spec/unhealthyPodEvictionPolicy") == Some(&json!("AlwaysAllow"));
         let healthy = number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
         if always || healthy {
             return Ok(None);
         }
     }
     let allowed = number("disruptionsAllowed");
-    let forbidden = |why: &str| -> Result<Option<Value>, Failure> {
-        Err(fail::forbidden("policy", "poddisruptionbudgets", name, why).into())
+    let forbidden = |msg: &str| -> Result<Option<Value>, Failure> {
+        Err(fail::forbidden("policy", "poddisruptionbudgets", name, msg).into())
     };
-    if number("observedGeneration") < meta::number(budget, "generation").unwrap_or(0) {
-        return Err(blocked(&format!("The disruption budget {name} is still being processed by the server."), 10));
+    if number("observedGeneration") < meta::number(pdb, "generation").unwrap_or(0) {
+        return Err(pdb_violation(
+            &format!("The disruption budget {name} is still being processed by the server."),
+            10,
+        ));
     }
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
     }
-    if budget.pointer("/status/disruptedPods").and_then(Value::as_object).is_some_and(|pods| pods.len() > DISRUPTED_MAX)
-    {
+    if pdb.pointer("/status/disruptedPods").and_then(Value::as_object).is_some_and(|pods| pods.len() > DISRUPTED_MAX) {
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
     if allowed == 0 {
@@ -160,18 +174,19 @@ fn charged(budget: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<V
             number("desiredHealthy"),
             number("currentHealthy")
         );
-        return Err(blocked(&text, 0));
+        return Err(pdb_violation(&text, 0));
     }
-    let mut changed = budget.clone();
+    let mut changed = pdb.clone();
     let status = &mut changed["status"];
     status["disruptionsAllowed"] = (allowed - 1).into();
     if !status["disruptedPods"].is_object() {
         status["disruptedPods"] = json!({});
     }
     status["disruptedPods"][meta::text(pod, "name")] = meta::time(now).into();
-    let used_up = |condition: &&mut Value| condition["type"] == "DisruptionAllowed" && condition["status"] == "True";
+    let is_allowed_condition =
+        |condition: &&mut Value| condition["type"] == "DisruptionAllowed" && condition["status"] == "True";
     let list = status.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten();
-    for condition in list.filter(|_| allowed == 1).filter(used_up) {
+    for condition in list.filter(|_| allowed == 1).filter(is_allowed_condition) {
         condition["status"] = "False".into();
         condition["reason"] = "InsufficientPods".into();
         condition["lastTransitionTime"] = meta::time(now).into();
@@ -179,8 +194,8 @@ fn charged(budget: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<V
     Ok(Some(changed))
 }
 
-fn blocked(why: &str, retry_after_seconds: u32) -> Failure {
-    let mut details = json!({"causes": [{"reason": "DisruptionBudget", "message": why}]});
+fn pdb_violation(msg: &str, retry_after_seconds: u32) -> Failure {
+    let mut details = json!({"causes": [{"reason": "DisruptionBudget", "message": msg}]});
     if retry_after_seconds > 0 {
         details["retryAfterSeconds"] = retry_after_seconds.into();
     }
@@ -193,26 +208,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_is_charged_until_it_is_used_up() {
+    fn eviction_decrements_pdb_until_exhausted() {
         let now = "2026-01-01T00:00:00Z".parse().unwrap();
-        let budget = |allowed: i64, observed: i64| {
+        let pdb = |allowed: i64, observed: i64| {
             json!({"metadata": {"name": "b", "generation": 2}, "status": {"disruptionsAllowed": allowed,
                 "observedGeneration": observed, "desiredHealthy": 2, "currentHealthy": 1}})
         };
         let ready = json!({"metadata": {"name": "p"}, "status": {"conditions": [{"type": "Ready", "status": "True"}]}});
-        let left = charged(&budget(1, 2), &ready, now).unwrap().unwrap();
-        assert_eq!(left["status"]["disruptionsAllowed"], 0);
-        assert_eq!(left["status"]["disruptedPods"], json!({"p": "2026-01-01T00:00:00Z"}));
-        for (budget, cause) in [
-            (budget(0, 2), "The disruption budget b needs 2 healthy pods and has 1 currently"),
-            (budget(1, 1), "The disruption budget b is still being processed by the server."),
+        let updated = decrement(&pdb(1, 2), &ready, now).unwrap().unwrap();
+        assert_eq!(updated["status"]["disruptionsAllowed"], 0);
+        assert_eq!(updated["status"]["disruptedPods"], json!({"p": "2026-01-01T00:00:00Z"}));
+        for (pdb, cause) in [
+            (pdb(0, 2), "The disruption budget b needs 2 healthy pods and has 1 currently"),
+            (pdb(1, 1), "The disruption budget b is still being processed by the server."),
         ] {
-            let failure = charged(&budget, &ready, now).unwrap_err();
+            let failure = decrement(&pdb, &ready, now).unwrap_err();
             assert_eq!(fail::code_of(&failure), 429);
             assert_eq!(failure.details.unwrap().causes[0].message, cause);
         }
-        let mut lenient = budget(0, 2);
+        let mut lenient = pdb(0, 2);
         lenient["spec"] = json!({"unhealthyPodEvictionPolicy": "AlwaysAllow"});
-        assert_eq!(charged(&lenient, &json!({}), now).unwrap(), None);
+        assert_eq!(decrement(&lenient, &json!({}), now).unwrap(), None);
     }
 }

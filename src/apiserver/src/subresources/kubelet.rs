@@ -1,5 +1,5 @@
-//! The way to the kubelets, and by them to pods: HTTPS with a client certificate, one connection a request, upgraded where
-//! the client wants it.
+//! Client for kubelets, and through them for Pods: HTTPS with a client certificate, one connection per request, and
+//! support for upgrades.
 
 use std::{io::ErrorKind, sync::Arc};
 
@@ -19,8 +19,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::{core::Core, fail, keys};
 
-/// The port of a kubelet that does not say.
-const PORT: u16 = 10250;
+/// Default kubelet port, used if the Node does not report one.
+const DEFAULT_PORT: u16 = 10250;
 
 /// Opens connections to kubelets.
 #[derive(Clone)]
@@ -34,42 +34,42 @@ impl std::fmt::Debug for KubeletClient {
     }
 }
 
-/// Where a pod's kubelet listens.
+/// The address of a node's kubelet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Location {
-    /// The node's name.
+    /// Node name, for error messages.
     pub node: String,
-    /// Its address.
+    /// The node's IP or host name.
     pub host: String,
-    /// Its kubelet's port.
+    /// Port of the kubelet API.
     pub port: u16,
 }
 
 impl KubeletClient {
-    /// A client that identifies itself as `tls` says; without one no kubelet is reached.
+    /// Creates a client. Without `tls`, every request fails with 503.
     pub fn new(tls: Option<Arc<rustls::ClientConfig>>) -> Self {
         Self { tls: tls.map(TlsConnector::from) }
     }
 
-    /// Sends `request`, whose URI is a path, and gives back the answer; an upgrade, if the kubelet agrees to it, is left in
-    /// the answer's extensions.
+    /// Sends `request`, whose URI must be a path. If the kubelet accepts an upgrade, it is available in the response's
+    /// extensions.
     ///
     /// # Errors
-    /// 502 and 503 when the kubelet is not reached.
+    /// Returns 502 if the kubelet is unreachable, and 503 if there is no client certificate.
     pub async fn send(
         &self,
         location: &Location,
         mut request: Request<Body>,
     ) -> Result<Response<hyper::body::Incoming>, Box<Status>> {
-        let unreachable = |why: String| -> Box<Status> {
+        let unreachable = |msg: String| -> Box<Status> {
             let message = format!(
-                "error trying to reach the kubelet of node {:?} at {}:{}: {why}",
+                "error trying to reach the kubelet of node {:?} at {}:{}: {msg}",
                 location.node, location.host, location.port
             );
             Box::new(fail::status(502, "BadGateway", message, None))
         };
         let Some(tls) = &self.tls else {
-            return Err(fail::unavailable("this API server has no certificate to show to kubelets").into());
+            return Err(fail::unavailable("this API server has no kubelet client certificate").into());
         };
         let tcp = TcpStream::connect((location.host.as_str(), location.port))
             .await
@@ -81,7 +81,7 @@ impl KubeletClient {
             http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(error.to_string()))?;
         tokio::spawn(async move {
             if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, "a connection to a kubelet ended");
+                tracing::debug!(%error, "kubelet connection failed");
             }
         });
         *request.version_mut() = Version::HTTP_11;
@@ -92,48 +92,48 @@ impl KubeletClient {
     }
 }
 
-/// A connection, to a pod for example, with TLS or without.
+/// A byte stream, with or without TLS.
 pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// Where something is served.
+/// The target of a proxy, webhook or aggregation connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Backend {
-    /// An address or a name.
+    /// IP or host name.
     pub host: String,
-    /// The port.
+    /// TCP port.
     pub port: u16,
-    /// The node that has the pod, where it is one.
+    /// The Pod's node, if the backend is a Pod.
     pub node: Option<String>,
 }
 
-/// Connects to what serves. Pods that have loopback addresses are dialled by their kubelet, since every machine has such
-/// addresses of its own.
+/// Connects to a backend. A loopback Pod IP is only valid on the Pod's own node, so it is tunnelled through that node's
+/// kubelet.
 ///
 /// # Errors
-/// Why it is not reached.
+/// Returns the connection error as a message.
 pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, String> {
     let Backend { host, port, node } = backend;
     let is_loopback = host.parse().is_ok_and(is_cluster_address);
     let Some(node) = node.as_ref().filter(|_| is_loopback) else {
-        let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| unreachable(&error))?;
+        let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| dial_error(&error))?;
         return Ok(Box::new(stream));
     };
     let status = |status: Box<Status>| status.message;
     let location = locate(core, node).map_err(status)?;
     let connect = request(Method::CONNECT, &format!("{host}:{port}")).map_err(status)?;
-    let answer = core.kubelets.send(&location, connect).await.map_err(status)?;
-    if !answer.status().is_success() {
-        let why = answer.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
-        return Err(String::from_utf8_lossy(&why).into_owned());
+    let response = core.kubelets.send(&location, connect).await.map_err(status)?;
+    if !response.status().is_success() {
+        let msg = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
+        return Err(String::from_utf8_lossy(&msg).into_owned());
     }
-    let stream = hyper::upgrade::on(answer).await.map_err(|error| error.to_string())?;
+    let stream = hyper::upgrade::on(response).await.map_err(|error| error.to_string())?;
     Ok(Box::new(TokioIo::new(stream)))
 }
 
-/// Why there is no connection, as Go says it.
-fn unreachable(error: &std::io::Error) -> String {
+/// Formats a connection error like Go's dialer.
+fn dial_error(error: &std::io::Error) -> String {
     match error.kind() {
         ErrorKind::ConnectionRefused => "connect: connection refused".to_owned(),
         ErrorKind::HostUnreachable => "connect: no route to host".to_owned(),
@@ -142,10 +142,10 @@ fn unreachable(error: &std::io::Error) -> String {
     }
 }
 
-/// Where the kubelet of a pod's node listens, as its Node says.
+/// Looks up a kubelet's address in its Node's status.
 ///
 /// # Errors
-/// 404 and 500 when there is no such node or it has no address.
+/// Returns 404 if the Node does not exist, and 500 if it has no address.
 pub fn locate(core: &Core, node: &str) -> Result<Location, Box<Status>> {
     let entry = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&keys::object("", node)));
     let object = entry.ok_or_else(|| Box::new(fail::not_found("", "nodes", node)))?.object();
@@ -162,14 +162,14 @@ pub fn locate(core: &Core, node: &str) -> Result<Location, Box<Status>> {
         Box::new(fail::internal(format!("no preferred addresses found; known addresses of node {node:?}: []")))
     })?;
     let port = object.pointer("/status/daemonEndpoints/kubeletEndpoint/Port").and_then(Value::as_u64);
-    let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(PORT);
+    let port = port.and_then(|port| u16::try_from(port).ok()).filter(|port| *port > 0).unwrap_or(DEFAULT_PORT);
     Ok(Location { node: node.to_owned(), host: host.to_owned(), port })
 }
 
-/// A request to a kubelet for `path_and_query`.
+/// Builds a kubelet request with an empty body.
 ///
 /// # Errors
-/// 400 when the path is none.
+/// Returns 400 if `path_and_query` is not a valid URI.
 pub fn request(method: Method, path_and_query: &str) -> Result<Request<Body>, Box<Status>> {
     let uri: Uri =
         path_and_query.parse().map_err(|error| Box::new(fail::bad_request(format!("invalid path: {error}"))))?;
@@ -179,7 +179,7 @@ pub fn request(method: Method, path_and_query: &str) -> Result<Request<Body>, Bo
     Ok(request)
 }
 
-/// Whether an answer switches protocols.
-pub fn switches(response: &Response<hyper::body::Incoming>) -> bool {
+/// Returns whether the response is `101 Switching Protocols`.
+pub fn is_switching_protocols(response: &Response<hyper::body::Incoming>) -> bool {
     response.status() == StatusCode::SWITCHING_PROTOCOLS
 }

@@ -1,15 +1,15 @@
-//! What lies below an object: other sides of it, and things that can be done with it.
+//! Subresources: views of an object, such as `status` and `scale`, and actions on it, such as `exec` and `eviction`.
 
 mod binding;
 mod eviction;
 mod kubelet;
 mod log;
-pub mod messages;
 mod namespace;
 mod proxy;
 mod scale;
 mod stream;
 mod token;
+pub mod websocket;
 
 use std::sync::Arc;
 
@@ -19,27 +19,32 @@ use http::Request;
 pub use self::{
     binding::bind_named,
     kubelet::{Backend, KubeletClient, dial, locate, request},
-    proxy::{backend, hand_on, send},
+    proxy::{backend, forward, send},
 };
 use crate::{
     core::Core,
-    endpoints::{self, Answer, Context},
+    endpoints::{self, Context, HandlerResult},
     fail,
     resources::Resource,
 };
 
-/// Finds the subresource's endpoint and answers.
+/// Dispatches a subresource request to its handler.
 ///
 /// # Errors
-/// 404 when the resource has no such subresource, 405 when it does not do that, and as the endpoint fails.
-pub async fn route(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>, request: Request<Body>) -> Answer {
+/// Returns 404 for an unknown subresource, 405 for an unsupported verb, or the handler's error.
+pub async fn route(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
     let info = &context.info;
     let sub = resource.subresources.iter().find(|sub| sub.name == info.subresource);
     let sub = sub.ok_or_else(|| Box::new(fail::no_resource()))?;
     if info.name.is_empty() || (resource.namespaced && info.namespace.is_empty()) {
         return Err(fail::no_method().into());
     }
-    // Streams are opened by `get` as well as by `create`; discovery names both.
+    // Streaming subresources list both `get` and `create` as verbs.
     if !sub.verbs.contains(&info.verb) {
         return Err(fail::no_method().into());
     }
@@ -52,6 +57,6 @@ pub async fn route(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>
         ("", "namespaces", "finalize") => namespace::finalize(core, context, resource, request).await,
         (_, _, "scale") => scale::scale(core, context, resource, request).await,
         ("", "nodes" | "pods" | "services", "proxy") => proxy::proxy(core, context, resource, request).await,
-        _ => endpoints::object_side(core, context, resource, request).await,
+        _ => endpoints::handle_object_subresource(core, context, resource, request).await,
     }
 }

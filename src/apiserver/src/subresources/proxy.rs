@@ -1,6 +1,6 @@
-//! `proxy` of nodes, pods and Services: a request to the API server becomes one to what runs in the cluster.
+//! The `proxy` subresource of Nodes, Pods and Services.
 //!
-//! The name may say more than a name: `SCHEME:NAME:PORT`, `NAME:PORT` or `NAME`.
+//! The name in the URL has the form `SCHEME:NAME:PORT`, `NAME:PORT` or `NAME`.
 
 use std::sync::Arc;
 
@@ -21,16 +21,16 @@ use crate::{
     cacher::Scope,
     chain::{self, authorize},
     core::Core,
-    endpoints::{Answer, Context, Failure},
+    endpoints::{Context, Failure, HandlerResult},
     fail, keys,
     resources::Resource,
 };
 
-/// Headers that are about one connection, and those that would tell a stranger who asks.
-const DROPPED: &[&str] =
+/// Hop-by-hop headers, which a proxy must not forward.
+const HOP_BY_HOP: &[&str] =
     &["connection", "keep-alive", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"];
 
-/// What a proxied name says.
+/// A parsed proxy name. Omitted parts are empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Target<'n> {
     scheme: &'n str,
@@ -50,49 +50,49 @@ impl<'n> Target<'n> {
         (matches!(scheme, "" | "http" | "https") && !name.is_empty()).then_some(Self { scheme, name, port })
     }
 
-    /// TLS where it is asked for, whatever the certificate.
+    /// Returns the TLS settings for the `https` scheme. The backend's certificate is not verified.
     fn tls(&self, backend: &Backend) -> Option<(String, Arc<ClientConfig>)> {
         (self.scheme == "https").then(|| (backend.host.clone(), Arc::new(component_base::tls::unverified())))
     }
 }
 
-/// Sends the request on and its answer back.
-pub async fn proxy(core: &Arc<Core>, context: &Context, resource: &Resource, request: Request<Body>) -> Answer {
+/// Handles a proxy request.
+pub async fn proxy(core: &Arc<Core>, context: &Context, resource: &Resource, request: Request<Body>) -> HandlerResult {
     let info = &context.info;
     let target = Target::parse(&info.name)
         .ok_or_else(|| Box::new(fail::bad_request(format!("invalid {} request {:?}", resource.singular, info.name))))?;
-    core.cacher.fresh().await?;
+    core.cacher.sync().await?;
     let uri = path(context)?;
     let upgrade = request.headers().contains_key(header::UPGRADE);
     if upgrade && resource.name == "nodes" {
-        // By a GET for a WebSocket a kubelet runs commands, and who may look is not by that allowed to act.
-        let asked = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
-        authorize::require(core, &asked)?;
+        // A WebSocket GET can run commands on a kubelet, so `get` permission is not enough.
+        let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
+        authorize::require(core, &attributes)?;
     }
     let backend = match resource.name.as_str() {
         "nodes" => {
             let mut location = kubelet::locate(core, target.name)?;
-            let own = location.port.to_string();
-            if target.scheme != "http" && (target.port.is_empty() || target.port == own) {
-                return hand_on(request, uri, |outgoing| core.kubelets.send(&location, outgoing)).await;
+            let kubelet_port = location.port.to_string();
+            if target.scheme != "http" && (target.port.is_empty() || target.port == kubelet_port) {
+                return forward(request, uri, |outgoing| core.kubelets.send(&location, outgoing)).await;
             }
             if !target.port.is_empty() {
-                location.port = number(target.port)?;
+                location.port = parse_port(target.port)?;
             }
             Backend { host: location.host, port: location.port, node: None }
         }
-        "pods" => pod(core, context, &target)?,
+        "pods" => pod_backend(core, context, &target)?,
         _ => backend(core, &context.info.namespace, target.name, target.port)?,
     };
-    hand_on(request, uri, |outgoing| send(core, &backend, target.tls(&backend), outgoing)).await
+    forward(request, uri, |outgoing| send(core, &backend, target.tls(&backend), outgoing)).await
 }
 
-/// Hands a request on for `uri` to whom `send` sends it, and its answer back. Where both sides agree to speak otherwise from
-/// then on, their connections become one.
+/// Forwards a request to `uri` using `send`, and returns the response. If the backend accepts an upgrade, the two
+/// connections are spliced.
 ///
 /// # Errors
-/// As `send` fails.
-pub async fn hand_on<F>(mut request: Request<Body>, uri: Uri, send: impl FnOnce(Request<Body>) -> F) -> Answer
+/// Returns the error of `send`.
+pub async fn forward<F>(mut request: Request<Body>, uri: Uri, send: impl FnOnce(Request<Body>) -> F) -> HandlerResult
 where
     F: Future<Output = Result<Response<Incoming>, Failure>>,
 {
@@ -102,43 +102,43 @@ where
     let mut outgoing = Request::new(body);
     *outgoing.method_mut() = parts.method;
     *outgoing.uri_mut() = uri;
-    *outgoing.headers_mut() = if upgrade { parts.headers } else { forwarded(&parts.headers) };
-    let mut answer = send(outgoing).await?;
-    if let Some(client) = client.filter(|_| kubelet::switches(&answer)) {
-        stream::join(client, hyper::upgrade::on(&mut answer));
-        let (parts, _) = answer.into_parts();
+    *outgoing.headers_mut() = if upgrade { parts.headers } else { without_hop_by_hop(&parts.headers) };
+    let mut response = send(outgoing).await?;
+    if let Some(client) = client.filter(|_| kubelet::is_switching_protocols(&response)) {
+        stream::splice(client, hyper::upgrade::on(&mut response));
+        let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, Body::empty()));
     }
-    let (mut parts, body) = answer.into_parts();
-    for name in DROPPED {
+    let (mut parts, body) = response.into_parts();
+    for name in HOP_BY_HOP {
         parts.headers.remove(*name);
     }
     Ok(Response::from_parts(parts, Body::new(body)))
 }
 
-/// What follows `proxy` in the path, with the query.
+/// Returns the path after `/proxy`, with the query.
 fn path(context: &Context) -> Result<Uri, Failure> {
-    let whole = context.uri.path();
-    let rest = whole.split_once("/proxy").map_or("", |(_, rest)| rest);
+    let full_path = context.uri.path();
+    let rest = full_path.split_once("/proxy").map_or("", |(_, rest)| rest);
     let rest = if rest.is_empty() { "/" } else { rest };
     let text = context.uri.query().map_or_else(|| rest.to_owned(), |query| format!("{rest}?{query}"));
     let path = PathAndQuery::try_from(text).map_err(|error| Box::new(fail::bad_request(error.to_string())))?;
     Ok(Uri::from(path))
 }
 
-fn forwarded(headers: &HeaderMap) -> HeaderMap {
+fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     let mut headers = headers.clone();
-    for name in DROPPED {
+    for name in HOP_BY_HOP {
         headers.remove(*name);
     }
     headers
 }
 
-fn number(port: &str) -> Result<u16, Failure> {
+fn parse_port(port: &str) -> Result<u16, Failure> {
     port.parse().map_err(|_| Box::new(fail::bad_request(format!("invalid port {port:?}"))))
 }
 
-fn pod(core: &Core, context: &Context, target: &Target<'_>) -> Result<Backend, Failure> {
+fn pod_backend(core: &Core, context: &Context, target: &Target<'_>) -> Result<Backend, Failure> {
     let pods = core.cacher.resource("", "pods");
     let entry = pods.and_then(|pods| pods.get(&keys::object(&context.info.namespace, target.name)));
     let pod = entry.ok_or_else(|| Box::new(fail::not_found("", "pods", target.name)))?.object();
@@ -153,29 +153,29 @@ fn pod(core: &Core, context: &Context, target: &Target<'_>) -> Result<Backend, F
         "" => ports().find_map(|port| port["containerPort"].as_u64()).and_then(|port| u16::try_from(port).ok()),
         text => match named(text) {
             Some(port) => u16::try_from(port).ok(),
-            None => Some(number(text)?),
+            None => Some(parse_port(text)?),
         },
     };
     let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).map(str::to_owned);
     Ok(Backend { host: address.to_owned(), port: port.unwrap_or(80), node })
 }
 
-/// A ready endpoint of a Service's port (by name or number, or the only one), chosen at random.
+/// Picks a random ready endpoint of a Service. `service_port` is a port name or number, or empty if the Service has one port.
 ///
 /// # Errors
-/// 404 and 503 when there is no such Service, port or endpoint.
-pub fn backend(core: &Core, namespace: &str, name: &str, wanted: &str) -> Result<Backend, Failure> {
+/// Returns 404 if the Service does not exist, and 503 if it has no such port or no ready endpoint.
+pub fn backend(core: &Core, namespace: &str, name: &str, service_port: &str) -> Result<Backend, Failure> {
     let services = core.cacher.resource("", "services");
     let entry = services.and_then(|services| services.get(&keys::object(namespace, name)));
     let service = entry.ok_or_else(|| Box::new(fail::not_found("", "services", name)))?.object();
     let ports: Vec<&Value> = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten().collect();
-    let is_it = |port: &&&Value| match wanted {
+    let is_match = |port: &&&Value| match service_port {
         "" => ports.len() == 1,
         text => port["name"] == text || port["port"].as_u64().is_some_and(|number| number.to_string() == text),
     };
-    let port = ports.iter().find(is_it).ok_or_else(|| {
-        let why = format!("no service port {:?} found for service {:?}", wanted, name);
-        Box::new(fail::unavailable(why))
+    let port = ports.iter().find(is_match).ok_or_else(|| {
+        let msg = format!("no service port {:?} found for service {:?}", service_port, name);
+        Box::new(fail::unavailable(msg))
     })?;
     let port_name = port["name"].as_str().unwrap_or_default();
     let slices = core.cacher.resource("discovery.k8s.io", "endpointslices");
@@ -205,10 +205,10 @@ pub fn backend(core: &Core, namespace: &str, name: &str, wanted: &str) -> Result
     chosen.ok_or_else(|| Box::new(fail::unavailable(format!("no endpoints available for service {:?}", name))))
 }
 
-/// Sends a request over a connection of its own; over TLS where it is said whom the certificate is for, and how it is checked.
+/// Sends a request on a new connection. `tls` holds the server name and client configuration, if TLS is to be used.
 ///
 /// # Errors
-/// 503 when it is not reached.
+/// Returns 503 if the backend is unreachable.
 pub async fn send(
     core: &Core,
     backend: &Backend,
@@ -216,8 +216,8 @@ pub async fn send(
     mut request: Request<Body>,
 ) -> Result<Response<Incoming>, Failure> {
     let Backend { host, port, .. } = backend;
-    let unreachable = |why: String| -> Failure {
-        Box::new(fail::unavailable(format!("error trying to reach service: dial tcp {host}:{port}: {why}")))
+    let unreachable = |msg: String| -> Failure {
+        Box::new(fail::unavailable(format!("error trying to reach service: dial tcp {host}:{port}: {msg}")))
     };
     let tcp = kubelet::dial(core, backend).await.map_err(unreachable)?;
     let stream: Box<dyn Stream> = match tls {
@@ -232,7 +232,7 @@ pub async fn send(
         http1::handshake(TokioIo::new(stream)).await.map_err(|error| unreachable(error.to_string()))?;
     tokio::spawn(async move {
         if let Err(error) = connection.with_upgrades().await {
-            tracing::debug!(%error, "a proxied connection ended");
+            tracing::debug!(%error, "proxied connection failed");
         }
     });
     if let Ok(host) = format!("{host}:{port}").parse() {
@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_proxied_name_may_carry_a_scheme_and_a_port() {
+    fn parses_scheme_name_and_port() {
         let target = |scheme, name, port| Some(Target { scheme, name, port });
         for (text, want) in [
             ("web", target("", "web", "")),

@@ -1,4 +1,4 @@
-//! `scale`: how many replicas a workload wants and has, in one form for all kinds of workloads.
+//! The `scale` subresource: a uniform view of the desired and actual replicas of any workload.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::{
     convert,
     core::Core,
     endpoints::{
-        Answer, Candidate, Context, Failure, Presenter, apply, body, check_name, negotiate,
+        Context, Failure, HandlerResult, Renderer, UpdatedObject, apply, body, check_name, negotiate,
         options::{FieldValidation, WriteOptions},
         patch::{self, APPLY_YAML, apply_patch},
         update_object,
@@ -20,38 +20,44 @@ use crate::{
     resources::Resource,
 };
 
-/// Stands for a number that is not there, so that a patch can be seen to leave it out.
-const NONE: i64 = -2_147_483_648;
+/// Sentinel for unset replicas, used to detect a patch that does not set them.
+const UNSET_REPLICAS: i64 = -2_147_483_648;
 
-/// Answers with the scale, changed if asked to.
-pub async fn scale(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>, request: Request<Body>) -> Answer {
-    let presenter = Presenter::of(core, context, resource)?;
+/// Handles get, update and patch of the `Scale`.
+pub async fn scale(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
+    let renderer = Renderer::negotiate(core, context, resource)?;
     let info = &context.info;
-    core.cacher.fresh().await?;
+    core.cacher.sync().await?;
     let cache = resource.cache(&core.cacher);
     let entry = cache.get(&keys::object(resource.namespace_of(info), &info.name));
     let missing = || Box::new(fail::not_found(&resource.group, &resource.name, &info.name));
     let entry = entry.ok_or_else(missing)?;
     if info.verb == "get" {
         let object = convert::read(core, resource, &entry).await?;
-        if let Some(place) = missing_replicas(resource, &object) {
-            return Err(fail::internal(format!("the spec replicas field {place:?} does not exist")).into());
+        if let Some(path) = missing_replicas(resource, &object) {
+            return Err(fail::internal(format!("the spec replicas field {path:?} does not exist")).into());
         }
-        return presenter.write(StatusCode::OK, &of(resource, &object));
+        return renderer.write(StatusCode::OK, &to_scale(resource, &object));
     }
     let kind = if info.verb == "patch" { "PatchOptions" } else { "UpdateOptions" };
-    let options = WriteOptions::of(&context.uri, kind)?;
+    let options = WriteOptions::parse(&context.uri, kind)?;
     let media = negotiate::content_type(&context.headers).to_owned();
     if info.verb == "patch" {
         patch::check_options(&options, &media)?;
     }
     let bytes = body::read(request).await?;
     let target = body::Target { group: "autoscaling".into(), version: "v1".into(), kind: "Scale".into(), custom: None };
-    let given = if info.verb == "update" {
-        let given = body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
-        check_name(&given, &info.name)?;
-        check(resource, &given, &info.name)?;
-        Some(given)
+    let provided = if info.verb == "update" {
+        let provided =
+            body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
+        check_name(&provided, &info.name)?;
+        check(resource, &provided, &info.name)?;
+        Some(provided)
     } else {
         None
     };
@@ -59,38 +65,41 @@ pub async fn scale(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>
         let scale = apply::read(&target, &bytes)?;
         check(resource, &scale, &info.name)?;
         let (code, object) =
-            apply::apply(core, context, resource, Some("scale"), &config_of(resource, &scale), options).await?;
-        return presenter.write(code, &of(resource, &object));
+            apply::apply(core, context, resource, Some("scale"), &workload_config(resource, &scale), options).await?;
+        return renderer.write(code, &to_scale(resource, &object));
     }
-    let make = |object: Value| -> Result<Value, Failure> {
-        let wanted = match &given {
-            Some(given) => given.clone(),
+    let transform = |object: Value| -> Result<Value, Failure> {
+        let desired = match &provided {
+            Some(provided) => provided.clone(),
             None => {
-                let mut present = of(resource, &object);
+                let mut current = to_scale(resource, &object);
                 let missing = missing_replicas(resource, &object);
                 if missing.is_some() {
-                    present["spec"]["replicas"] = NONE.into();
+                    current["spec"]["replicas"] = UNSET_REPLICAS.into();
                 }
                 let patched =
-                    apply_patch(&target, &media, &bytes, &present, FieldValidation::Ignore, &context.warnings)?;
-                if let Some(place) = missing.filter(|_| patched.pointer("/spec/replicas") == Some(&NONE.into())) {
-                    return Err(fail::bad_request(format!("the spec replicas field {place:?} cannot be empty")).into());
+                    apply_patch(&target, &media, &bytes, &current, FieldValidation::Ignore, &context.warnings)?;
+                if let Some(path) =
+                    missing.filter(|_| patched.pointer("/spec/replicas") == Some(&UNSET_REPLICAS.into()))
+                {
+                    return Err(fail::bad_request(format!("the spec replicas field {path:?} cannot be empty")).into());
                 }
                 check(resource, &patched, &info.name)?;
                 patched
             }
         };
         let mut changed = object;
-        let version = meta::text(&wanted, "resourceVersion").to_owned();
+        let version = meta::text(&desired, "resourceVersion").to_owned();
         if !version.is_empty() {
             meta::set(&mut changed, "resourceVersion", version);
         }
-        let replicas = wanted.pointer("/spec/replicas").cloned().unwrap_or_else(|| json!(0));
+        let replicas = desired.pointer("/spec/replicas").cloned().unwrap_or_else(|| json!(0));
         set_replicas(resource, &mut changed, replicas);
         Ok(changed)
     };
-    let object = update_object(core, context, resource, Some("scale"), Candidate::Made(&make), &options).await?;
-    presenter.write(StatusCode::OK, &of(resource, &object))
+    let object =
+        update_object(core, context, resource, Some("scale"), UpdatedObject::Computed(&transform), &options).await?;
+    renderer.write(StatusCode::OK, &to_scale(resource, &object))
 }
 
 fn set_replicas(resource: &Resource, object: &mut Value, replicas: Value) {
@@ -100,8 +109,8 @@ fn set_replicas(resource: &Resource, object: &mut Value, replicas: Value) {
     }
 }
 
-/// What who applies a scale applies to the workload: how many replicas it wants, and nothing else.
-fn config_of(resource: &Resource, scale: &Value) -> Value {
+/// Translates an applied `Scale` to an apply configuration for the workload that sets only its replicas.
+fn workload_config(resource: &Resource, scale: &Value) -> Value {
     let mut config = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": meta::text(scale, "name")}});
     if let Some(replicas) = scale.pointer("/spec/replicas") {
         set_replicas(resource, &mut config, replicas.clone());
@@ -109,13 +118,13 @@ fn config_of(resource: &Resource, scale: &Value) -> Value {
     config
 }
 
-/// Where a custom resource should say how many replicas it wants, and does not.
+/// Returns a custom resource's `specReplicasPath` if the object has no value there.
 fn missing_replicas<'r>(resource: &'r Resource, object: &Value) -> Option<&'r str> {
-    let place = &resource.custom.as_ref()?.scale.as_ref()?.spec;
-    place.first(object).is_none().then(|| place.as_str())
+    let path = &resource.custom.as_ref()?.scale.as_ref()?.spec;
+    path.first(object).is_none().then(|| path.as_str())
 }
 
-/// What is wrong with a custom resource's number is said of the resource itself.
+/// Validates a `Scale`. Custom resources are skipped, because their errors are reported on the resource itself.
 fn check(resource: &Resource, scale: &Value, name: &str) -> Result<(), Failure> {
     if resource.custom.is_some() {
         return Ok(());
@@ -130,8 +139,8 @@ fn check(resource: &Resource, scale: &Value, name: &str) -> Result<(), Failure> 
     Ok(())
 }
 
-/// The scale of a workload.
-fn of(resource: &Resource, object: &Value) -> Value {
+/// Builds the `Scale` of a workload.
+fn to_scale(resource: &Resource, object: &Value) -> Value {
     if let Some(scale) = resource.custom.as_ref().and_then(|custom| custom.scale_of(object)) {
         return scale;
     }
@@ -154,7 +163,7 @@ fn of(resource: &Resource, object: &Value) -> Value {
     json!({"kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status})
 }
 
-/// A selector as text, in the order in which Kubernetes writes it.
+/// Serializes a label selector, sorted by key like upstream.
 fn selector_text(selector: &Value) -> String {
     let labels = selector.get("matchLabels").and_then(Value::as_object);
     let expressions = selector.get("matchExpressions").and_then(Value::as_array);
@@ -194,7 +203,7 @@ mod tests {
     use crate::resources::Table;
 
     #[test]
-    fn a_scale_says_what_is_wanted_and_what_is() {
+    fn scale_reports_desired_and_actual_replicas() {
         let object = json!({
             "metadata": {"name": "d", "namespace": "a", "uid": "u", "labels": {"x": "y"}},
             "spec": {"replicas": 3, "selector": {"matchLabels": {"b": "2", "a": "1"}, "matchExpressions": [{"key": "c", "operator": "In", "values": ["z", "y"]}]}},
@@ -202,16 +211,18 @@ mod tests {
         });
         let table = Table::builtin();
         let resource = table.find("apps", "v1", "deployments").unwrap();
-        let scale = of(resource, &object);
+        let scale = to_scale(resource, &object);
         assert_eq!(scale["spec"], json!({"replicas": 3}));
         assert_eq!(scale["status"], json!({"replicas": 2, "selector": "a=1,b=2,c in (y,z)"}));
         assert!(scale["metadata"].get("labels").is_none());
-        let config =
-            config_of(resource, &json!({"metadata": {"name": "d", "labels": {"x": "y"}}, "spec": {"replicas": 5}}));
-        let wanted =
+        let config = workload_config(
+            resource,
+            &json!({"metadata": {"name": "d", "labels": {"x": "y"}}, "spec": {"replicas": 5}}),
+        );
+        let expected =
             json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {"replicas": 5}});
-        assert_eq!(config, wanted);
+        assert_eq!(config, expected);
         let plain = json!({"metadata": {}, "spec": {"selector": {"app": "x"}}});
-        assert_eq!(of(resource, &plain)["status"]["selector"], "app=x");
+        assert_eq!(to_scale(resource, &plain)["status"]["selector"], "app=x");
     }
 }

@@ -1,8 +1,8 @@
-//! `pods/exec`, `attach` and `portforward`: streams between a client and a container, through the kubelet of its node.
+//! `pods/exec`, `pods/attach` and `pods/portforward`, proxied to the Pod's kubelet.
 //!
-//! The client's upgrade request is sent on to the kubelet; when the kubelet agrees, its answer goes back and from then on
-//! bytes are copied both ways. What protocol they are in (WebSocket, SPDY) is between the two ends. What the kubelet refuses
-//! goes back in its own words.
+//! The client's upgrade request is forwarded to the kubelet. If the kubelet accepts it, bytes are copied in both
+//! directions, so the stream protocol (WebSocket or SPDY) is opaque to the API server. Kubelet errors are passed
+//! through unchanged.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::{kubelet, log};
 use crate::{
     chain::{self, authorize},
     core::Core,
-    endpoints::{Answer, Context, Failure},
+    endpoints::{Context, Failure, HandlerResult},
     fail, keys,
     query::{self, Query},
     resources::Resource,
@@ -27,18 +27,18 @@ use crate::{
 /// The header in which SPDY clients offer stream protocols.
 const STREAM_PROTOCOL: HeaderName = HeaderName::from_static("x-stream-protocol-version");
 
-/// Connects a client with a container.
+/// Handles an exec, attach or port-forward request.
 pub async fn stream(
     core: &Arc<Core>,
     context: &Context,
     resource: &Arc<Resource>,
     mut request: Request<Body>,
-) -> Answer {
+) -> HandlerResult {
     let info = &context.info;
-    core.cacher.fresh().await?;
-    // WebSocket connections begin with a GET, and who may look is not by that allowed to act.
-    let asked = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
-    authorize::require(core, &asked)?;
+    core.cacher.sync().await?;
+    // A WebSocket handshake is a GET, but `get` permission must not allow running commands.
+    let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
+    authorize::require(core, &attributes)?;
     let entry = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let pod = entry.ok_or_else(|| Box::new(fail::not_found("", "pods", &info.name)))?.object();
     let path = path(context, &pod)?;
@@ -51,10 +51,10 @@ pub async fn stream(
     }
     let location = kubelet::locate(core, node)?;
     let mut outgoing = kubelet::request(request.method().clone(), &path)?;
-    *outgoing.headers_mut() = about_upgrade(request.headers());
-    let mut answer = core.kubelets.send(&location, outgoing).await?;
-    if !kubelet::switches(&answer) {
-        let (parts, body) = answer.into_parts();
+    *outgoing.headers_mut() = upgrade_headers(request.headers());
+    let mut upstream = core.kubelets.send(&location, outgoing).await?;
+    if !kubelet::is_switching_protocols(&upstream) {
+        let (parts, body) = upstream.into_parts();
         let mut response = Response::new(Body::new(body));
         *response.status_mut() = parts.status;
         if let Some(kind) = parts.headers.get(header::CONTENT_TYPE) {
@@ -62,44 +62,44 @@ pub async fn stream(
         }
         return Ok(response);
     }
-    join(hyper::upgrade::on(&mut request), hyper::upgrade::on(&mut answer));
+    splice(hyper::upgrade::on(&mut request), hyper::upgrade::on(&mut upstream));
     let mut response = Response::new(Body::empty());
-    *response.status_mut() = answer.status();
-    *response.headers_mut() = about_upgrade(answer.headers());
+    *response.status_mut() = upstream.status();
+    *response.headers_mut() = upgrade_headers(upstream.headers());
     Ok(response)
 }
 
-/// Copies both ways between two connections once both are upgraded.
-pub fn join(client: OnUpgrade, server: OnUpgrade) {
+/// Spawns a task that relays between two connections once both are upgraded.
+pub fn splice(client: OnUpgrade, server: OnUpgrade) {
     tokio::spawn(async move {
         let (client, server) = match tokio::try_join!(client, server) {
             Ok(both) => both,
             Err(error) => {
-                tracing::debug!(%error, "a stream was not upgraded");
+                tracing::debug!(%error, "failed to upgrade stream");
                 return;
             }
         };
         if let Err(error) = relay(TokioIo::new(client), TokioIo::new(server)).await {
-            tracing::debug!(%error, "a stream ended");
+            tracing::debug!(%error, "stream relay failed");
         }
     });
 }
 
-/// The headers that the two ends have to see of each other.
-fn about_upgrade(headers: &HeaderMap) -> HeaderMap {
-    let own = |name: &HeaderName| {
+/// Selects the headers that are needed for the upgrade handshake.
+fn upgrade_headers(headers: &HeaderMap) -> HeaderMap {
+    let is_forwarded = |name: &HeaderName| {
         [header::CONNECTION, header::UPGRADE, header::USER_AGENT, header::ORIGIN, STREAM_PROTOCOL].contains(name)
             || name.as_str().starts_with("sec-websocket-")
     };
-    headers.iter().filter(|(name, _)| own(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
+    headers.iter().filter(|(name, _)| is_forwarded(name)).map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
-/// Where the kubelet serves it.
+/// Builds the kubelet path and query for the request.
 fn path(context: &Context, pod: &Value) -> Result<String, Failure> {
     let info = &context.info;
-    let query = Query::of(&context.uri);
+    let query = Query::from_uri(&context.uri);
     let mut parameters: Vec<(&str, &str)> = Vec::new();
-    let place = match info.subresource.as_str() {
+    let base = match info.subresource.as_str() {
         "portforward" => {
             parameters.extend(query.all("ports").into_iter().map(|port| ("port", port)));
             format!("/portForward/{}/{}", info.namespace, info.name)
@@ -111,11 +111,11 @@ fn path(context: &Context, pod: &Value) -> Result<String, Failure> {
                     parameters.push((parameter, "1"));
                 }
             }
-            parameters.extend(query.all("command").into_iter().map(|word| ("command", word)));
+            parameters.extend(query.all("command").into_iter().map(|argument| ("command", argument)));
             format!("/{kind}/{}/{}/{container}", info.namespace, info.name)
         }
     };
     let parameters: Vec<String> =
         parameters.iter().map(|(name, value)| format!("{name}={}", query::encode(value))).collect();
-    Ok(if parameters.is_empty() { place } else { format!("{place}?{}", parameters.join("&")) })
+    Ok(if parameters.is_empty() { base } else { format!("{base}?{}", parameters.join("&")) })
 }

@@ -1,4 +1,4 @@
-//! `serviceaccounts/token`: a token for a service account, bound to what it is for and to when it ends.
+//! `serviceaccounts/token` (TokenRequest): issues an expiring, audience-bound JWT for a ServiceAccount.
 
 use std::sync::Arc;
 
@@ -9,23 +9,28 @@ use serde_json::{Value, json};
 use crate::{
     core::Core,
     custom::strings,
-    endpoints::{Answer, Context, Failure, Presenter, body, check_namespace, options::WriteOptions},
+    endpoints::{Context, Failure, HandlerResult, Renderer, body, check_namespace, options::WriteOptions},
     fail, keys, managed_fields,
     registry::meta,
     resources::Resource,
 };
 
-/// Seconds that a token lasts at least.
-const SECONDS_MIN: i64 = 600;
-/// Seconds that a token lasts at most.
-const SECONDS_MAX: i64 = 1 << 32;
-/// Seconds that a token lasts when nothing is said.
-const SECONDS: i64 = 3600;
+/// Minimum token lifetime.
+const MIN_EXPIRATION_SECONDS: i64 = 600;
+/// Maximum token lifetime.
+const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
+/// Default token lifetime.
+const DEFAULT_EXPIRATION_SECONDS: i64 = 3600;
 
-/// Answers with a token.
-pub async fn request(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>, request: Request<Body>) -> Answer {
-    let presenter = Presenter::of(core, context, resource)?;
-    let options = WriteOptions::of(&context.uri, "CreateOptions")?;
+/// Handles a TokenRequest.
+pub async fn request(
+    core: &Arc<Core>,
+    context: &Context,
+    resource: &Arc<Resource>,
+    request: Request<Body>,
+) -> HandlerResult {
+    let renderer = Renderer::negotiate(core, context, resource)?;
+    let options = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
     let target = body::Target {
         group: "authentication.k8s.io".into(),
@@ -34,22 +39,24 @@ pub async fn request(core: &Arc<Core>, context: &Context, resource: &Arc<Resourc
         custom: None,
     };
     let info = &context.info;
-    let mut given = body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
-    check_namespace(resource, &mut given, &info.namespace)?;
-    check_name(&given, &info.name)?;
+    let mut token_request =
+        body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
+    check_namespace(resource, &mut token_request, &info.namespace)?;
+    check_name(&token_request, &info.name)?;
     let review =
         Resource { group: target.group, version: target.version, kind: target.kind, ..Resource::clone(resource) };
     let manager = context.field_manager(options.field_manager.as_deref());
-    managed_fields::on_create(&review, &mut given, &manager, core.clock.now());
-    core.cacher.fresh().await?;
+    managed_fields::on_create(&review, &mut token_request, &manager, core.clock.now());
+    core.cacher.sync().await?;
     let account = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let account = account.ok_or_else(|| Box::new(fail::not_found("", "serviceaccounts", &info.name)))?.object();
-    check_account(&given, &account)?;
-    let seconds = given.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(SECONDS);
-    check_seconds(seconds)?;
-    let asked = strings(&given, "/spec/audiences");
-    let audiences = if asked.is_empty() { vec![core.config.issuer.clone()] } else { asked };
-    let bound = given.pointer("/spec/boundObjectRef").filter(|reference| !reference.is_null()).cloned();
+    check_uid(&token_request, &account)?;
+    let seconds =
+        token_request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
+    check_expiration(seconds)?;
+    let requested = strings(&token_request, "/spec/audiences");
+    let audiences = if requested.is_empty() { vec![core.config.issuer.clone()] } else { requested };
+    let bound = token_request.pointer("/spec/boundObjectRef").filter(|reference| !reference.is_null()).cloned();
     let bound_to = match &bound {
         Some(reference) => Some(bound_object(core, &account, reference, &info.namespace)?),
         None => None,
@@ -65,53 +72,57 @@ pub async fn request(core: &Arc<Core>, context: &Context, resource: &Arc<Resourc
         .sign(&account_ref, bound_to.as_ref(), &audiences, seconds, now)
         .map_err(|error| Box::new(fail::internal(error)))?;
     let expires = now.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(now);
-    // The request comes back as it was sent, as one of the account.
+    // The response echoes the request's metadata, with the ServiceAccount's name and UID.
     for (field, value) in [("name", &info.name), ("uid", &account_ref.uid), ("creationTimestamp", &meta::time(now))] {
-        meta::set(&mut given, field, value.as_str());
+        meta::set(&mut token_request, field, value.as_str());
     }
-    for entry in given.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut).into_iter().flatten() {
+    for entry in
+        token_request.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut).into_iter().flatten()
+    {
         entry["subresource"] = "token".into();
     }
-    let answer = json!({
+    let response = json!({
         "kind": "TokenRequest",
         "apiVersion": "authentication.k8s.io/v1",
-        "metadata": given["metadata"].take(),
+        "metadata": token_request["metadata"].take(),
         "spec": {"audiences": audiences, "expirationSeconds": seconds, "boundObjectRef": bound.unwrap_or(Value::Null)},
         "status": {"token": issued, "expirationTimestamp": meta::time(expires)},
     });
-    presenter.write(StatusCode::CREATED, &answer)
+    renderer.write(StatusCode::CREATED, &response)
 }
 
-/// A name in the request must be the account's.
-fn check_name(given: &Value, name: &str) -> Result<(), Failure> {
-    let own = meta::text(given, "name");
-    if own.is_empty() || own == name {
+/// A name in the request must match the ServiceAccount.
+fn check_name(token_request: &Value, name: &str) -> Result<(), Failure> {
+    let requested_name = meta::text(token_request, "name");
+    if requested_name.is_empty() || requested_name == name {
         return Ok(());
     }
-    let why = format!("Invalid value: {own:?}: must match the service account name if specified");
+    let msg = format!("Invalid value: {requested_name:?}: must match the service account name if specified");
     let kind = ("authentication.k8s.io", "TokenRequest");
-    Err(fail::invalid_one(kind.0, kind.1, name, "metadata.name", "FieldValueInvalid", &why).into())
+    Err(fail::invalid_one(kind.0, kind.1, name, "metadata.name", "FieldValueInvalid", &msg).into())
 }
 
-/// A uid in the request must be the account's, which may have been created anew.
-fn check_account(given: &Value, account: &Value) -> Result<(), Failure> {
-    let (asked, own) = (meta::text(given, "uid"), meta::text(account, "uid"));
-    if asked.is_empty() || asked == own {
+/// A UID in the request must match the ServiceAccount, which may have been re-created.
+fn check_uid(token_request: &Value, account: &Value) -> Result<(), Failure> {
+    let (requested, actual_uid) = (meta::text(token_request, "uid"), meta::text(account, "uid"));
+    if requested.is_empty() || requested == actual_uid {
         return Ok(());
     }
-    let why = format!("the UID in the token request ({asked}) does not match the UID of the service account ({own})");
-    Err(fail::conflict("authentication.k8s.io", "TokenRequest", meta::text(account, "name"), &why).into())
+    let msg = format!(
+        "the UID in the token request ({requested}) does not match the UID of the service account ({actual_uid})"
+    );
+    Err(fail::conflict("authentication.k8s.io", "TokenRequest", meta::text(account, "name"), &msg).into())
 }
 
-fn check_seconds(seconds: i64) -> Result<(), Failure> {
-    let why = if seconds < SECONDS_MIN {
+fn check_expiration(seconds: i64) -> Result<(), Failure> {
+    let msg = if seconds < MIN_EXPIRATION_SECONDS {
         "may not specify a duration less than 10 minutes"
-    } else if seconds > SECONDS_MAX {
+    } else if seconds > MAX_EXPIRATION_SECONDS {
         "may not specify a duration larger than 2^32 seconds"
     } else {
         return Ok(());
     };
-    let message = format!("Invalid value: {seconds}: {why}");
+    let message = format!("Invalid value: {seconds}: {msg}");
     Err(fail::invalid_one(
         "authentication.k8s.io",
         "TokenRequest",
@@ -123,7 +134,7 @@ fn check_seconds(seconds: i64) -> Result<(), Failure> {
     .into())
 }
 
-/// The object that the token lives and dies with.
+/// Resolves `boundObjectRef`. The token is valid only while this object exists.
 fn bound_object(
     core: &Core,
     account: &Value,
@@ -132,37 +143,37 @@ fn bound_object(
 ) -> Result<auth::tokens::BoundObject, Failure> {
     let text = |field: &str| reference.get(field).and_then(Value::as_str).unwrap_or_default();
     let (kind, name, uid) = (text("kind"), text("name"), text("uid"));
-    let place = match (text("apiVersion"), kind) {
+    let location = match (text("apiVersion"), kind) {
         ("v1", "Pod") => ("pods", namespace),
         ("v1", "Secret") => ("secrets", namespace),
         ("v1", "Node") => ("nodes", ""),
         (version, kind) => {
             let version = if version.contains('/') { version.to_owned() } else { format!("/{version}") };
-            let why = format!("cannot bind token to object of type {version}, Kind={kind}");
-            return Err(fail::bad_request(why).into());
+            let msg = format!("cannot bind token to object of type {version}, Kind={kind}");
+            return Err(fail::bad_request(msg).into());
         }
     };
-    let (resource, namespace) = place;
-    let found = core.cacher.resource("", resource).and_then(|cache| cache.get(&keys::object(namespace, name)));
-    let found = found.ok_or_else(|| Box::new(fail::not_found("", resource, name)))?.object();
+    let (resource, namespace) = location;
+    let object = core.cacher.resource("", resource).and_then(|cache| cache.get(&keys::object(namespace, name)));
+    let object = object.ok_or_else(|| Box::new(fail::not_found("", resource, name)))?.object();
     if kind == "Pod" {
-        let used = found.pointer("/spec/serviceAccountName").and_then(Value::as_str).unwrap_or("default");
+        let used = object.pointer("/spec/serviceAccountName").and_then(Value::as_str).unwrap_or("default");
         if used != meta::text(account, "name") {
-            let why = format!(
+            let msg = format!(
                 "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
                 meta::text(account, "name")
             );
-            return Err(fail::bad_request(why).into());
+            return Err(fail::bad_request(msg).into());
         }
     }
-    let own = meta::text(&found, "uid");
-    if !uid.is_empty() && uid != own {
-        let why = format!(
+    let actual_uid = meta::text(&object, "uid");
+    if !uid.is_empty() && uid != actual_uid {
+        let msg = format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"
         );
-        return Err(fail::conflict("", kind, name, &why).into());
+        return Err(fail::conflict("", kind, name, &msg).into());
     }
-    let node = found.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
+    let node = object.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
     let node_uid = core
         .cacher
         .resource("", "nodes")
@@ -171,7 +182,7 @@ fn bound_object(
     Ok(auth::tokens::BoundObject {
         kind: kind.to_owned(),
         name: name.to_owned(),
-        uid: own.to_owned(),
+        uid: actual_uid.to_owned(),
         node: (kind == "Pod" && !node.is_empty()).then(|| (node.to_owned(), node_uid.unwrap_or_default())),
     })
 }

@@ -1,4 +1,4 @@
-//! Asking a webhook: HTTPS to a URL or to a Service, with the authority that its configuration names.
+//! HTTPS client for admission and conversion webhooks, addressed by URL or Service and verified against `caBundle`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,14 +21,14 @@ use crate::{
     subresources::{Backend, backend, dial},
 };
 
-/// Where a webhook is.
+/// A resolved `clientConfig`.
 #[derive(Debug, PartialEq, Eq)]
-struct Place {
-    /// Whom its certificate is for.
+struct Endpoint {
+    /// Server name for TLS verification.
     name: String,
     backend: Backend,
     path: String,
-    /// How messages name it.
+    /// URL for error messages.
     url: String,
 }
 
@@ -36,13 +36,13 @@ fn text<'v>(value: &'v Value, pointer: &str) -> &'v str {
     value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-fn locate(core: &Core, config: &Value, seconds: u64) -> Result<Place, String> {
+fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String> {
     let url = text(config, "/url");
     if !url.is_empty() {
         let uri: http::Uri = url.parse().map_err(|error| format!("invalid url {url:?}: {error}"))?;
-        let host = uri.host().ok_or_else(|| format!("url {url:?} names no host"))?;
+        let host = uri.host().ok_or_else(|| format!("url {url:?} has no host"))?;
         let path = uri.path_and_query().map_or("/", |path| path.as_str());
-        return Ok(Place {
+        return Ok(Endpoint {
             name: host.to_owned(),
             backend: Backend { host: host.to_owned(), port: uri.port_u16().unwrap_or(443), node: None },
             path: path.to_owned(),
@@ -53,21 +53,21 @@ fn locate(core: &Core, config: &Value, seconds: u64) -> Result<Place, String> {
     let port = config.pointer("/service/port").and_then(Value::as_u64).unwrap_or(443);
     let path = match text(config, "/service/path") {
         "" => "/",
-        given => given,
+        explicit => explicit,
     };
     let dns = format!("{name}.{namespace}.svc");
     let url = format!("https://{dns}:{port}{path}");
     let backend = backend(core, namespace, name, &port.to_string()).map_err(|status| {
-        let why = if status.reason == "NotFound" { format!("service {name:?} not found") } else { status.message };
-        format!("Post \"{url}?timeout={seconds}s\": {why}")
+        let msg = if status.reason == "NotFound" { format!("service {name:?} not found") } else { status.message };
+        format!("Post \"{url}?timeout={seconds}s\": {msg}")
     })?;
-    Ok(Place { name: dns, backend, path: path.to_owned(), url })
+    Ok(Endpoint { name: dns, backend, path: path.to_owned(), url })
 }
 
-/// The authorities that a configuration trusts: its own `caBundle` and no other, so without one nobody is believed.
+/// Parses `caBundle`. No system roots are added, so an empty bundle trusts no server.
 ///
 /// # Errors
-/// When the bundle holds something else than certificates.
+/// Fails if the bundle is not base64-encoded PEM certificates.
 pub fn roots(config: &Value) -> Result<RootCertStore, String> {
     let bundle = text(config, "/caBundle");
     let pem = base64::engine::general_purpose::STANDARD.decode(bundle).map_err(|error| format!("caBundle: {error}"))?;
@@ -79,7 +79,7 @@ pub fn roots(config: &Value) -> Result<RootCertStore, String> {
     Ok(roots)
 }
 
-fn trusted(config: &Value) -> Result<ClientConfig, String> {
+fn tls_config(config: &Value) -> Result<ClientConfig, String> {
     let roots = roots(config)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
@@ -88,22 +88,22 @@ fn trusted(config: &Value) -> Result<ClientConfig, String> {
     Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
-/// What the webhook that `config` (a `clientConfig`) says how to reach answers to `review` within some seconds.
+/// Posts `review` to the webhook described by `config`, a `clientConfig`, with a timeout of `seconds`.
 ///
 /// # Errors
-/// Why there is no answer.
+/// Returns connection, TLS, HTTP and JSON errors, formatted like Go's HTTP client.
 pub async fn call(core: &Core, config: &Value, seconds: u64, review: &Value) -> Result<Value, String> {
-    let place = locate(core, config, seconds)?;
-    let failed = |why: String| format!("Post \"{}?timeout={seconds}s\": {why}", place.url);
-    let answer = tokio::time::timeout(Duration::from_secs(seconds), post(core, &place, config, seconds, review));
-    match answer.await {
-        Ok(answer) => answer.map_err(failed),
+    let endpoint = resolve(core, config, seconds)?;
+    let failed = |msg: String| format!("Post \"{}?timeout={seconds}s\": {msg}", endpoint.url);
+    let result = tokio::time::timeout(Duration::from_secs(seconds), post(core, &endpoint, config, seconds, review));
+    match result.await {
+        Ok(result) => result.map_err(failed),
         Err(_) => Err(failed("context deadline exceeded".to_owned())),
     }
 }
 
-/// Why the webhook's certificate is not believed, in Go's words where people know them.
-fn distrust(error: &std::io::Error) -> String {
+/// Formats a TLS handshake error, using Go's well-known message for an unknown CA.
+fn tls_error(error: &std::io::Error) -> String {
     let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
     match cause {
         Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
@@ -113,31 +113,31 @@ fn distrust(error: &std::io::Error) -> String {
     }
 }
 
-async fn post(core: &Core, place: &Place, config: &Value, seconds: u64, review: &Value) -> Result<Value, String> {
-    let tls = TlsConnector::from(Arc::new(trusted(config)?));
-    let Backend { host, port, .. } = &place.backend;
-    let tcp = dial(core, &place.backend).await.map_err(|error| format!("dial tcp {host}:{port}: {error}"))?;
-    let name = ServerName::try_from(place.name.clone()).map_err(|error| error.to_string())?;
-    let stream = tls.connect(name, tcp).await.map_err(|error| distrust(&error))?;
+async fn post(core: &Core, endpoint: &Endpoint, config: &Value, seconds: u64, review: &Value) -> Result<Value, String> {
+    let tls = TlsConnector::from(Arc::new(tls_config(config)?));
+    let Backend { host, port, .. } = &endpoint.backend;
+    let tcp = dial(core, &endpoint.backend).await.map_err(|error| format!("dial tcp {host}:{port}: {error}"))?;
+    let name = ServerName::try_from(endpoint.name.clone()).map_err(|error| error.to_string())?;
+    let stream = tls.connect(name, tcp).await.map_err(|error| tls_error(&error))?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            tracing::debug!(%error, "a connection to a webhook ended");
+            tracing::debug!(%error, "webhook connection failed");
         }
     });
-    let separator = if place.path.contains('?') { '&' } else { '?' };
-    let request = Request::post(format!("{}{separator}timeout={seconds}s", place.path))
-        .header(header::HOST, &place.name)
+    let separator = if endpoint.path.contains('?') { '&' } else { '?' };
+    let request = Request::post(format!("{}{separator}timeout={seconds}s", endpoint.path))
+        .header(header::HOST, &endpoint.name)
         .header(header::CONTENT_TYPE, "application/json")
         .header(header::ACCEPT, "application/json")
         .header(header::USER_AGENT, "kube-apiserver-admission")
         .body(Body::from(review.to_string()))
         .map_err(|error| error.to_string())?;
-    let answer = sender.send_request(request).await.map_err(|error| error.to_string())?;
-    let status = answer.status();
-    let body = Limited::new(answer.into_body(), LIMIT).collect().await.map_err(|error| error.to_string())?.to_bytes();
+    let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
+    let status = response.status();
+    let body = Limited::new(response.into_body(), LIMIT).collect().await.map_err(|error| error.to_string())?.to_bytes();
     if !status.is_success() {
-        return Err(format!("the server answered {status}: {}", String::from_utf8_lossy(&body).trim()));
+        return Err(format!("webhook returned {status}: {}", String::from_utf8_lossy(&body).trim()));
     }
-    serde_json::from_slice(&body).map_err(|error| format!("its answer is no JSON: {error}"))
+    serde_json::from_slice(&body).map_err(|error| format!("failed to parse response as JSON: {error}"))
 }

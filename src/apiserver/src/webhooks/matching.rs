@@ -1,9 +1,9 @@
-//! Which requests a webhook wants to see.
+//! Matches requests against the rules and selectors of webhooks and admission policies.
 
 use apimachinery::selectors::LabelSelector;
 use serde_json::Value;
 
-/// A request, as rules look at it.
+/// The request attributes that rules match on.
 #[derive(Debug, Clone, Copy)]
 pub struct Subject<'a> {
     /// `CREATE`, `UPDATE` or `DELETE`.
@@ -24,40 +24,41 @@ fn strings<'v>(rule: &'v Value, field: &str) -> impl Iterator<Item = &'v str> {
     rule.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
 }
 
-/// Whether one of the webhook's rules is about the request.
-pub fn by_rules(webhook: &Value, subject: &Subject<'_>) -> bool {
-    webhook.get("rules").is_some_and(|rules| any_rule(rules, subject, ""))
+/// Returns whether any of the webhook's rules matches the request.
+pub fn matches_rules(webhook: &Value, subject: &Subject<'_>) -> bool {
+    webhook.get("rules").is_some_and(|rules| matches_any_rule(rules, subject, ""))
 }
 
-/// Whether one of several rules is about the request; rules may name the objects that they are about.
-pub fn any_rule(rules: &Value, subject: &Subject<'_>, name: &str) -> bool {
-    rules.as_array().into_iter().flatten().any(|rule| one_rule(rule, subject, name))
+/// Returns whether any of `rules` matches the request. `name` is compared with `resourceNames`.
+pub fn matches_any_rule(rules: &Value, subject: &Subject<'_>, name: &str) -> bool {
+    rules.as_array().into_iter().flatten().any(|rule| matches_rule(rule, subject, name))
 }
 
-/// Whether a rule is about the request.
-pub fn one_rule(rule: &Value, subject: &Subject<'_>, name: &str) -> bool {
-    let has = |field, wanted: &str| strings(rule, field).any(|given| given == "*" || given == wanted);
+/// Returns whether `rule` matches the request.
+pub fn matches_rule(rule: &Value, subject: &Subject<'_>, name: &str) -> bool {
+    let has = |field, value: &str| strings(rule, field).any(|pattern| pattern == "*" || pattern == value);
     let scope = match rule.get("scope").and_then(Value::as_str) {
         Some("Cluster") => subject.namespace.is_empty(),
         Some("Namespaced") => !subject.namespace.is_empty(),
         _ => true,
     };
     let mut names = strings(rule, "resourceNames").peekable();
-    let named = names.peek().is_none() || names.any(|given| given == name);
+    let named = names.peek().is_none() || names.any(|pattern| pattern == name);
     scope
         && named
         && has("operations", subject.operation)
         && has("apiGroups", subject.group)
         && has("apiVersions", subject.version)
-        && strings(rule, "resources").any(|given| {
-            let (resource, part) = given.split_once('/').unwrap_or((given, ""));
-            let same_part = part == subject.subresource || part == "*";
-            (resource == "*" || resource == subject.resource) && same_part
+        && strings(rule, "resources").any(|pattern| {
+            let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
+            let subresource_matches = subresource == subject.subresource || subresource == "*";
+            (resource == "*" || resource == subject.resource) && subresource_matches
         })
 }
 
-/// Whether a selector of the webhook selects these labels; one that is missing or empty selects all.
-pub fn by_labels(webhook: &Value, field: &str, objects: &[&Value]) -> bool {
+/// Returns whether the label selector in `field` matches any of `objects`. A missing or empty selector matches
+/// everything.
+pub fn matches_selector(webhook: &Value, field: &str, objects: &[&Value]) -> bool {
     let Some(selector) = webhook.get(field).filter(|selector| selector.is_object()) else { return true };
     let Ok(selector) = LabelSelector::from_value(selector) else { return false };
     selector.is_empty() || objects.iter().any(|object| selector.matches_object(object))
@@ -70,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_name_resources_and_their_parts() {
+    fn rules_match_resources_subresources_and_scope() {
         let webhook = |resources: Value, scope: &str| json!({"rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": resources, "scope": scope}]});
         let pods = Subject {
             operation: "CREATE",
@@ -81,7 +82,7 @@ mod tests {
             namespace: "n",
         };
         let status = Subject { subresource: "status", ..pods };
-        for (resources, scope, of_pods, of_status) in [
+        for (resources, scope, matches_pods, matches_status) in [
             (json!(["pods"]), "*", true, false),
             (json!(["pods/*"]), "*", true, true),
             (json!(["*"]), "*", true, false),
@@ -91,13 +92,17 @@ mod tests {
             (json!(["services"]), "*", false, false),
         ] {
             let webhook = webhook(resources, scope);
-            assert_eq!((by_rules(&webhook, &pods), by_rules(&webhook, &status)), (of_pods, of_status), "{webhook}");
+            assert_eq!(
+                (matches_rules(&webhook, &pods), matches_rules(&webhook, &status)),
+                (matches_pods, matches_status),
+                "{webhook}"
+            );
         }
-        assert!(!by_rules(&webhook(json!(["pods"]), "*"), &Subject { operation: "DELETE", ..pods }));
+        assert!(!matches_rules(&webhook(json!(["pods"]), "*"), &Subject { operation: "DELETE", ..pods }));
     }
 
     #[test]
-    fn an_empty_selector_selects_all() {
+    fn empty_selector_matches_everything() {
         let labelled = json!({"metadata": {"labels": {"a": "b"}}});
         let none = json!({});
         for (webhook, want) in [
@@ -106,7 +111,7 @@ mod tests {
             (json!({"s": {"matchLabels": {"a": "b"}}}), true),
             (json!({"s": {"matchLabels": {"a": "c"}}}), false),
         ] {
-            assert_eq!(by_labels(&webhook, "s", &[&none, &labelled]), want, "{webhook}");
+            assert_eq!(matches_selector(&webhook, "s", &[&none, &labelled]), want, "{webhook}");
         }
     }
 }

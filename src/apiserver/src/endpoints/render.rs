@@ -1,7 +1,7 @@
-//! Objects in the form that the client accepts.
+//! Renders objects in the negotiated response format.
 //!
-//! The common case, JSON of the version in which the object is stored, is a copy of bytes. Everything else (tables, metadata
-//! alone, YAML, another version) is decoded, changed and encoded.
+//! The common case, JSON in the storage version, only copies bytes. Tables, partial metadata, YAML and other versions
+//! are decoded, transformed and re-encoded.
 
 use std::sync::Arc;
 
@@ -12,13 +12,13 @@ use jiff::Timestamp;
 use serde_json::{Value, json};
 
 use super::{
-    Answer, Context, Failure,
+    Context, Failure, HandlerResult,
     list::Page,
-    negotiate::{self, Accepted, Form},
+    negotiate::{self, Representation, ResponseFormat},
 };
 use crate::{cacher::Entry, convert, core::Core, fail, query::Query, resources::Resource, respond};
 
-/// What a table's rows carry of their objects.
+/// The `includeObject` option of a `Table` request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Include {
     None,
@@ -26,77 +26,77 @@ enum Include {
     Object,
 }
 
-/// Presents the objects of one resource; its entries come from [`crate::custom::convert_entries`].
+/// Renders the objects of one resource. Cache entries must have gone through [`crate::custom::convert_entries`].
 #[derive(Debug, Clone)]
-pub struct Presenter {
+pub struct Renderer {
     resource: Arc<Resource>,
-    accepted: Accepted,
+    format: ResponseFormat,
     include: Include,
     now: Timestamp,
 }
 
-impl Presenter {
-    /// Presents as the request asks.
+impl Renderer {
+    /// Negotiates the response format of a request.
     ///
     /// # Errors
-    /// 406 when there is no such form.
-    pub fn of(core: &Core, context: &Context, resource: &Arc<Resource>) -> Result<Self, Failure> {
-        let accepted = negotiate::accept(&context.headers).ok_or_else(|| Box::new(fail::not_acceptable()))?;
-        if accepted.form == Form::Discovery {
+    /// Returns 406 if no accepted format is supported, and 400 for an invalid `includeObject`.
+    pub fn negotiate(core: &Core, context: &Context, resource: &Arc<Resource>) -> Result<Self, Failure> {
+        let format = negotiate::accept(&context.headers).ok_or_else(|| Box::new(fail::not_acceptable()))?;
+        if format.representation == Representation::Discovery {
             return Err(fail::not_acceptable().into());
         }
-        let include = match Query::of(&context.uri).text("includeObject") {
-            _ if accepted.form != Form::Table => Include::Metadata,
+        let include = match Query::from_uri(&context.uri).text("includeObject") {
+            _ if format.representation != Representation::Table => Include::Metadata,
             None | Some("Metadata") => Include::Metadata,
             Some("None") => Include::None,
             Some("Object") => Include::Object,
             Some(other) => {
-                let why = format!(
+                let msg = format!(
                     "Unable to convert to Table as requested: includeObject: Invalid value: {other:?}: must be \
                      'Metadata', 'Object', 'None', or empty"
                 );
-                return Err(fail::bad_request(why).into());
+                return Err(fail::bad_request(msg).into());
             }
         };
-        Ok(Self { resource: resource.clone(), accepted, include, now: core.clock.now() })
+        Ok(Self { resource: resource.clone(), format, include, now: core.clock.now() })
     }
 
-    /// An object from the cache.
+    /// Renders a watch cache entry.
     ///
     /// # Errors
-    /// 500 when it cannot be converted.
-    pub fn entry(&self, entry: &Entry) -> Answer {
-        if self.is_plain(entry) && !self.accepted.yaml {
+    /// See [`Self::write`].
+    pub fn entry(&self, entry: &Entry) -> HandlerResult {
+        if self.can_copy_bytes(entry) && !self.format.yaml {
             let api_version = self.resource.api_version();
             let mut bytes = entry.encoded.object(&api_version, &self.resource.kind, entry.revision);
             bytes.push(b'\n');
             return Ok(respond::json_bytes(StatusCode::OK, bytes));
         }
-        self.object(StatusCode::OK, self.served(entry))
+        self.object(StatusCode::OK, self.decode(entry))
     }
 
-    /// An object in the resource's own version.
+    /// Renders an object that is already in the resource's version.
     ///
     /// # Errors
-    /// None at present; a form may fail to be written.
-    pub fn object(&self, code: StatusCode, object: Value) -> Answer {
-        let shown = match self.accepted.form {
-            Form::Object | Form::Discovery => object,
-            Form::Metadata | Form::MetadataList => metadata_of(object),
-            Form::Table => {
+    /// See [`Self::write`].
+    pub fn object(&self, code: StatusCode, object: Value) -> HandlerResult {
+        let rendered = match self.format.representation {
+            Representation::Object | Representation::Discovery => object,
+            Representation::Metadata | Representation::MetadataList => partial_metadata(object),
+            Representation::Table => {
                 let metadata = json!({"resourceVersion": object.pointer("/metadata/resourceVersion")});
                 self.table(vec![object], metadata, true)
             }
         };
-        self.write(code, &shown)
+        self.write(code, &rendered)
     }
 
-    /// A value as it is, in JSON or YAML.
+    /// Serializes a value as JSON or YAML without transforming it.
     ///
     /// # Errors
-    /// 500 when it cannot be written.
-    pub fn write(&self, code: StatusCode, value: &Value) -> Answer {
-        if !self.accepted.yaml {
+    /// Returns 500 if YAML serialization fails.
+    pub fn write(&self, code: StatusCode, value: &Value) -> HandlerResult {
+        if !self.format.yaml {
             return Ok(respond::json(code, value));
         }
         let text = serde_yaml_ng::to_string(value).map_err(|error| Box::new(fail::internal(error)))?;
@@ -106,15 +106,15 @@ impl Presenter {
         Ok(response)
     }
 
-    /// A list of objects that are not stored.
+    /// Renders a list of objects that are not stored, such as metrics.
     ///
     /// # Errors
-    /// As [`Self::write`].
-    pub fn objects(&self, items: Vec<Value>) -> Answer {
-        let list = match self.accepted.form {
-            Form::Table => self.table(items, json!({}), true),
-            Form::Metadata | Form::MetadataList => metadata_list(items, json!({})),
-            Form::Object | Form::Discovery => json!({
+    /// See [`Self::write`].
+    pub fn objects(&self, items: Vec<Value>) -> HandlerResult {
+        let list = match self.format.representation {
+            Representation::Table => self.table(items, json!({}), true),
+            Representation::Metadata | Representation::MetadataList => metadata_list(items, json!({})),
+            Representation::Object | Representation::Discovery => json!({
                 "kind": self.resource.list_kind(), "apiVersion": self.resource.api_version(), "metadata": {},
                 "items": items.into_iter().map(without_kind).collect::<Vec<_>>(),
             }),
@@ -122,34 +122,35 @@ impl Presenter {
         self.write(StatusCode::OK, &list)
     }
 
-    /// A page of a list.
+    /// Renders one page of a list.
     ///
     /// # Errors
-    /// As [`Self::write`].
-    pub fn list(&self, page: &Page) -> Answer {
+    /// See [`Self::write`].
+    pub fn list(&self, page: &Page) -> HandlerResult {
         let mut metadata = json!({"resourceVersion": page.revision.to_string()});
-        // Objects of no built-in type carry their kind with them, and a list of them says even that nothing follows.
-        let is_custom = self.resource.custom.is_some() && matches!(self.accepted.form, Form::Object | Form::Discovery);
+        // As upstream, custom resource items keep their `kind`, and their lists always have a `continue` field.
+        let is_custom = self.resource.custom.is_some()
+            && matches!(self.format.representation, Representation::Object | Representation::Discovery);
         if !page.continue_token.is_empty() || is_custom {
             metadata["continue"] = page.continue_token.clone().into();
         }
         if let Some(remaining) = page.remaining {
             metadata["remainingItemCount"] = remaining.into();
         }
-        match self.accepted.form {
-            Form::Table => {
-                let objects = page.entries.iter().map(|entry| self.served(entry)).collect();
+        match self.format.representation {
+            Representation::Table => {
+                let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
                 self.write(StatusCode::OK, &self.table(objects, metadata, true))
             }
-            Form::Metadata | Form::MetadataList => {
-                let objects = page.entries.iter().map(|entry| self.served(entry)).collect();
+            Representation::Metadata | Representation::MetadataList => {
+                let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
                 self.write(StatusCode::OK, &metadata_list(objects, metadata))
             }
-            Form::Object | Form::Discovery
-                if self.accepted.yaml || !page.entries.iter().all(|entry| self.is_plain(entry)) =>
+            Representation::Object | Representation::Discovery
+                if self.format.yaml || !page.entries.iter().all(|entry| self.can_copy_bytes(entry)) =>
             {
                 let item = |entry: &Arc<Entry>| {
-                    let object = self.served(entry);
+                    let object = self.decode(entry);
                     if is_custom { object } else { without_kind(object) }
                 };
                 let items: Vec<Value> = page.entries.iter().map(item).collect();
@@ -159,7 +160,7 @@ impl Presenter {
                 });
                 self.write(StatusCode::OK, &list)
             }
-            Form::Object | Form::Discovery => {
+            Representation::Object | Representation::Discovery => {
                 let size: usize = page.entries.iter().map(|entry| entry.encoded.stored().len() + 32).sum();
                 let mut out = Vec::with_capacity(size + 256);
                 let api_version = self.resource.api_version();
@@ -184,56 +185,60 @@ impl Presenter {
         }
     }
 
-    /// One event of a watch; the first event of a table brings the columns.
+    /// Renders a watch event. For a `Table`, only the `first` event has column definitions.
     pub fn event(&self, kind: &str, entry: &Entry, first: bool) -> Vec<u8> {
         let mut out = Vec::with_capacity(entry.encoded.stored().len() + 96);
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"object\":");
-        if self.is_plain(entry) {
+        if self.can_copy_bytes(entry) {
             entry.encoded.write_object(&mut out, &self.resource.api_version(), &self.resource.kind, entry.revision);
         } else {
-            let object = self.served(entry);
-            let shown = match self.accepted.form {
-                Form::Table => {
+            let object = self.decode(entry);
+            let rendered = match self.format.representation {
+                Representation::Table => {
                     let metadata = json!({"resourceVersion": entry.revision.to_string()});
                     self.table(vec![object], metadata, first)
                 }
-                Form::Metadata | Form::MetadataList => metadata_of(object),
-                Form::Object | Form::Discovery => object,
+                Representation::Metadata | Representation::MetadataList => partial_metadata(object),
+                Representation::Object | Representation::Discovery => object,
             };
-            out.extend_from_slice(shown.to_string().as_bytes());
+            out.extend_from_slice(rendered.to_string().as_bytes());
         }
         out.extend_from_slice(b"}\n");
         out
     }
 
-    /// A bookmark: a revision up to which the watch is complete.
+    /// Renders a `BOOKMARK` event: all events up to `revision` have been sent.
     pub fn bookmark(&self, revision: u64, initial_events_end: bool) -> Vec<u8> {
-        let (kind, api_version) = match self.accepted.form {
-            Form::Table => ("Table".to_owned(), "meta.k8s.io/v1".to_owned()),
-            Form::Metadata | Form::MetadataList => ("PartialObjectMetadata".to_owned(), "meta.k8s.io/v1".to_owned()),
-            Form::Object | Form::Discovery => (self.resource.kind.clone(), self.resource.api_version()),
+        let (kind, api_version) = match self.format.representation {
+            Representation::Table => ("Table".to_owned(), "meta.k8s.io/v1".to_owned()),
+            Representation::Metadata | Representation::MetadataList => {
+                ("PartialObjectMetadata".to_owned(), "meta.k8s.io/v1".to_owned())
+            }
+            Representation::Object | Representation::Discovery => {
+                (self.resource.kind.clone(), self.resource.api_version())
+            }
         };
         let mut object =
             json!({"kind": kind, "apiVersion": api_version, "metadata": {"resourceVersion": revision.to_string()}});
         if initial_events_end {
             object["metadata"]["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
-        if self.accepted.form == Form::Table {
+        if self.format.representation == Representation::Table {
             object["columnDefinitions"] = Value::Null;
-            object["rows"] = json!([{"cells": [], "object": metadata_of(object.clone())}]);
+            object["rows"] = json!([{"cells": [], "object": partial_metadata(object.clone())}]);
         }
         format!("{}\n", json!({"type": "BOOKMARK", "object": object})).into_bytes()
     }
 
-    /// Whether stored bytes are what is asked for.
-    fn is_plain(&self, entry: &Entry) -> bool {
-        self.accepted.form == Form::Object && convert::is_shown_as_stored(&self.resource, entry)
+    /// Returns whether the stored bytes can be sent without decoding.
+    fn can_copy_bytes(&self, entry: &Entry) -> bool {
+        self.format.representation == Representation::Object && convert::is_served_as_stored(&self.resource, entry)
     }
 
-    fn served(&self, entry: &Entry) -> Value {
-        convert::shown(&self.resource, entry)
+    fn decode(&self, entry: &Entry) -> Value {
+        convert::decode_converted(&self.resource, entry)
     }
 
     fn table(&self, objects: Vec<Value>, metadata: Value, columns: bool) -> Value {
@@ -246,7 +251,7 @@ impl Presenter {
             for (row, object) in rows.iter_mut().zip(objects) {
                 row["object"] = match self.include {
                     Include::None => Value::Null,
-                    Include::Metadata => metadata_of(object),
+                    Include::Metadata => partial_metadata(object),
                     Include::Object => object,
                 };
             }
@@ -259,14 +264,14 @@ impl Presenter {
     }
 }
 
-/// An object's metadata alone.
-fn metadata_of(mut object: Value) -> Value {
+/// Converts an object to `PartialObjectMetadata`.
+fn partial_metadata(mut object: Value) -> Value {
     let metadata = object.get_mut("metadata").map(Value::take).unwrap_or_default();
     json!({"kind": "PartialObjectMetadata", "apiVersion": "meta.k8s.io/v1", "metadata": metadata})
 }
 
 fn metadata_list(objects: Vec<Value>, metadata: Value) -> Value {
-    let items: Vec<Value> = objects.into_iter().map(metadata_of).collect();
+    let items: Vec<Value> = objects.into_iter().map(partial_metadata).collect();
     json!({"kind": "PartialObjectMetadataList", "apiVersion": "meta.k8s.io/v1", "metadata": metadata, "items": items})
 }
 

@@ -1,4 +1,4 @@
-//! What keeps the store from growing for ever: events go after an hour. Old versions the store forgets by itself.
+//! Deletes Events after one hour, like kube-apiserver's `--event-ttl`. The store compacts old revisions by itself.
 
 use std::sync::Arc;
 
@@ -12,18 +12,18 @@ use crate::{
     registry::commit::Mutation,
 };
 
-/// How long an event is kept after it was last seen.
-const EVENT_AGE: SignedDuration = SignedDuration::from_hours(1);
-/// Events deleted in one transaction.
-const BATCH: usize = 256;
+/// Time to live of an Event, counted from its last occurrence.
+const EVENT_TTL: SignedDuration = SignedDuration::from_hours(1);
+/// Maximum Events deleted per transaction.
+const BATCH_SIZE: usize = 256;
 
-/// When an event was last seen.
+/// Returns the latest timestamp in an Event.
 fn last_seen(event: &Value) -> Option<Timestamp> {
-    let texts = ["/lastTimestamp", "/series/lastObservedTime", "/eventTime", "/metadata/creationTimestamp"];
-    texts.iter().filter_map(|pointer| event.pointer(pointer)?.as_str()?.parse().ok()).max()
+    let pointers = ["/lastTimestamp", "/series/lastObservedTime", "/eventTime", "/metadata/creationTimestamp"];
+    pointers.iter().filter_map(|pointer| event.pointer(pointer)?.as_str()?.parse().ok()).max()
 }
 
-/// Deletes events when their time is over, for as long as the server runs. It sleeps until then, and while there is none.
+/// Deletes expired Events forever. Sleeps until the next expiry or, if there are no Events, until one is created.
 pub async fn expire_events(core: Arc<Core>) {
     let Some(cache) = core.cacher.resource("", "events") else { return };
     let mut changes = cache.snapshot(&Scope::All).1;
@@ -34,29 +34,29 @@ pub async fn expire_events(core: Arc<Core>) {
             .0
             .into_iter()
             .map(|entry| {
-                // Decoded for this once: thousands of events need not stay decoded.
+                // `decode` does not cache, so thousands of Events do not stay decoded in memory.
                 let seen = last_seen(&entry.decode()).unwrap_or(now);
-                (entry, seen.saturating_add(EVENT_AGE).unwrap_or(Timestamp::MAX))
+                (entry, seen.saturating_add(EVENT_TTL).unwrap_or(Timestamp::MAX))
             })
             .collect();
-        let (over, kept): (Vec<_>, Vec<_>) = events.into_iter().partition(|(_, until)| *until <= now);
-        for batch in over.chunks(BATCH) {
+        let (expired, live): (Vec<_>, Vec<_>) = events.into_iter().partition(|(_, expiry)| *expiry <= now);
+        for batch in expired.chunks(BATCH_SIZE) {
             let mut mutation = Mutation::default();
             for (entry, _) in batch {
                 mutation.delete(keys::full("", "events", entry.namespace(), entry.name()));
             }
             if let Err(error) = mutation.commit(&core.store).await {
-                tracing::warn!(%error, "events that are over could not be deleted");
+                tracing::warn!(%error, "failed to delete expired events");
             }
         }
-        let next = kept.iter().map(|(_, until)| *until).min();
-        drop(kept);
+        let next = live.iter().map(|(_, expiry)| *expiry).min();
+        drop(live);
         match next {
             Some(next) => {
                 let wait = next.duration_since(core.clock.now()).max(SignedDuration::from_secs(1));
                 tokio::time::sleep(wait.unsigned_abs()).await;
             }
-            None => changes.woken().await,
+            None => changes.changed().await,
         }
     }
 }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_event_is_as_old_as_its_last_sight() {
+    fn last_seen_is_latest_timestamp() {
         let event = json!({"metadata": {"creationTimestamp": "2026-01-01T00:00:00Z"}, "lastTimestamp": "2026-01-01T02:00:00Z",
             "eventTime": null, "series": {"lastObservedTime": "2026-01-01T01:00:00.000000Z"}});
         assert_eq!(last_seen(&event), Some("2026-01-01T02:00:00Z".parse().unwrap()));

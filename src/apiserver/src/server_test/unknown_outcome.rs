@@ -1,4 +1,4 @@
-//! A write whose answer is lost is told as that, whether it was done or not; it is never made again.
+//! A write with an unknown outcome is reported as a timeout and never retried.
 
 use async_trait::async_trait;
 use storage::{
@@ -7,14 +7,14 @@ use storage::{
 
 use super::*;
 
-/// Does what it is told, and loses the answer.
-struct Silent(SharedStore);
+/// Commits every transaction, but reports its outcome as unknown.
+struct LossyStore(SharedStore);
 
 #[async_trait]
-impl Store for Silent {
+impl Store for LossyStore {
     async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
         self.0.txn(txn).await?;
-        Err(StoreError::UnknownOutcome("nobody answers".to_owned()))
+        Err(StoreError::UnknownOutcome("response lost".to_owned()))
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError> {
@@ -63,18 +63,18 @@ impl Store for Silent {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_change_that_was_made_is_not_called_a_conflict_with_itself() {
+async fn committed_write_with_lost_response_is_timeout_not_conflict() {
     let mut cluster = Cluster::start().await;
     let (_, mut object) = cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
     let path = format!("{CONFIG_MAPS}/a");
-    let whole = cluster.server.clone();
-    cluster.server = whole.writing_to(Arc::new(Silent(Arc::new(cluster.store.clone()))));
+    let original = cluster.server.clone();
+    cluster.server = original.with_store(Arc::new(LossyStore(Arc::new(cluster.store.clone()))));
     object["data"]["k"] = "w".into();
-    let (status, answer) = cluster.call("PUT", &path, Some(object)).await;
-    assert_eq!((status, answer["reason"].as_str()), (StatusCode::GATEWAY_TIMEOUT, Some("Timeout")), "{answer}");
-    let (status, answer) = cluster.call("POST", CONFIG_MAPS, Some(config_map("b"))).await;
-    assert_eq!((status, answer["reason"].as_str()), (StatusCode::GATEWAY_TIMEOUT, Some("Timeout")), "{answer}");
-    cluster.server = whole;
+    let (status, reply) = cluster.call("PUT", &path, Some(object)).await;
+    assert_eq!((status, reply["reason"].as_str()), (StatusCode::GATEWAY_TIMEOUT, Some("Timeout")), "{reply}");
+    let (status, reply) = cluster.call("POST", CONFIG_MAPS, Some(config_map("b"))).await;
+    assert_eq!((status, reply["reason"].as_str()), (StatusCode::GATEWAY_TIMEOUT, Some("Timeout")), "{reply}");
+    cluster.server = original;
     assert_eq!(cluster.call("GET", &path, None).await.1["data"]["k"], "w");
     assert_eq!(cluster.call("GET", &format!("{CONFIG_MAPS}/b"), None).await.0, StatusCode::OK);
     cluster.stop().await;
