@@ -1,4 +1,4 @@
-//! The API: creates, gets and lists a second, over TLS as every client has it.
+//! `bench api`: create, get and list throughput of the API server over TLS.
 
 use std::time::{Duration, Instant};
 
@@ -28,7 +28,7 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
     };
     let started = Instant::now();
     let times: Vec<Duration> = stream::iter(0..OBJECTS).map(create).buffer_unordered(CONCURRENCY).try_collect().await?;
-    report.one("API creates", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
+    report.record("API creates", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
     report.times("an API create, 64 at once", &times);
     let get = |number: usize| {
         let api = api.clone();
@@ -36,12 +36,12 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
     };
     let started = Instant::now();
     stream::iter(0..OBJECTS).map(get).buffer_unordered(CONCURRENCY).try_collect::<Vec<()>>().await?;
-    report.one("API gets", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
+    report.record("API gets", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
     let started = Instant::now();
     for _ in 0..LISTS {
         api.list(&ListParams::default()).await?;
     }
-    report.one(format!("API lists of {OBJECTS} objects"), "1/s", LISTS as f64 / started.elapsed().as_secs_f64());
+    report.record(format!("API lists of {OBJECTS} objects"), "1/s", LISTS as f64 / started.elapsed().as_secs_f64());
     let single: Vec<Duration> = stream::iter(OBJECTS..OBJECTS + 200).then(create).try_collect().await?;
     report.times("an API create, one at a time", &single);
     Ok(())

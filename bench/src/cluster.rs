@@ -1,4 +1,4 @@
-//! The cluster that is measured: a client, a namespace of its own, and what is put into it.
+//! The cluster under test: a client, a dedicated namespace, and helpers that deploy workloads into it.
 
 use std::{
     net::{SocketAddr, TcpListener},
@@ -19,43 +19,46 @@ use serde_json::{Value, json};
 
 use crate::{Arguments, error::BenchError};
 
-/// Nothing here takes this long unless it hangs.
+/// Generous timeout for any single step; reaching it means that something hangs.
 pub const DEADLINE: Duration = Duration::from_secs(300);
 const NAMESPACE: &str = "bench";
 
-/// A cluster.
+/// A connection to the cluster under test.
 pub struct Cluster {
-    /// How it is spoken to.
+    /// API client from the kubeconfig.
     pub client: Client,
-    /// A node's address, where node ports are served.
+    /// The IP of one node, for reaching node ports.
     pub node: std::net::IpAddr,
 }
 
-/// `future`, or an error that names what did not happen.
-pub async fn in_time<T>(what: &str, future: impl Future<Output = Result<T, BenchError>>) -> Result<T, BenchError> {
-    let late = |_| BenchError::Late(what.to_owned(), DEADLINE.as_secs());
-    tokio::time::timeout(DEADLINE, future).await.map_err(late)?
+/// Awaits `future` for at most [`DEADLINE`]. `what` names the awaited event in the timeout error.
+pub async fn with_deadline<T>(
+    what: &str,
+    future: impl Future<Output = Result<T, BenchError>>,
+) -> Result<T, BenchError> {
+    let timed_out = |_| BenchError::Timeout(what.to_owned(), DEADLINE.as_secs());
+    tokio::time::timeout(DEADLINE, future).await.map_err(timed_out)?
 }
 
-/// The client that a kubeconfig describes.
+/// Builds a client from a kubeconfig.
 pub async fn client(kubeconfig: Result<Kubeconfig, KubeconfigError>) -> Result<Client, BenchError> {
-    let no = |error: KubeconfigError| BenchError::Kubeconfig(error.to_string());
+    let invalid = |error: KubeconfigError| BenchError::Kubeconfig(error.to_string());
     let options = KubeConfigOptions::default();
-    let config = Config::from_custom_kubeconfig(kubeconfig.map_err(no)?, &options).await.map_err(no)?;
+    let config = Config::from_custom_kubeconfig(kubeconfig.map_err(invalid)?, &options).await.map_err(invalid)?;
     Ok(Client::try_from(config)?)
 }
 
-/// An address of this machine whose port is free now.
+/// Returns a loopback address whose port is currently free.
 pub fn free_address() -> Result<SocketAddr, BenchError> {
     TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).map_err(BenchError::file("127.0.0.1:0"))
 }
 
-fn typed<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, BenchError> {
+fn from_json<T: serde::de::DeserializeOwned>(value: Value) -> Result<T, BenchError> {
     serde_json::from_value(value).map_err(|error| BenchError::Other(error.to_string()))
 }
 
 impl Cluster {
-    /// Connects, and makes a fresh namespace.
+    /// Connects and re-creates the benchmark namespace.
     pub async fn connect(arguments: &Arguments) -> Result<Self, BenchError> {
         let kubeconfig = match &arguments.kubeconfig {
             Some(path) => Kubeconfig::read_from(path),
@@ -68,16 +71,16 @@ impl Cluster {
             .flatten()
             .find(|address| address.type_ == "InternalIP")
             .and_then(|address| address.address.parse().ok())
-            .ok_or_else(|| BenchError::Other("no node of the cluster has an InternalIP".to_owned()))?;
+            .ok_or_else(|| BenchError::Other("failed to find a node with an InternalIP".to_owned()))?;
         let cluster = Self { client, node };
         cluster.clean_up().await?;
-        let namespace = typed(json!({"metadata": {"name": NAMESPACE}}))?;
+        let namespace = from_json(json!({"metadata": {"name": NAMESPACE}}))?;
         Api::<Namespace>::all(cluster.client.clone()).create(&PostParams::default(), &namespace).await?;
         cluster.wait_for_service_account().await?;
         Ok(cluster)
     }
 
-    /// A handle on the objects of a kind in the namespace.
+    /// Returns an API handle scoped to the benchmark namespace.
     pub fn api<K>(&self) -> Api<K>
     where
         K: kube::Resource<Scope = k8s_openapi::NamespaceResourceScope>,
@@ -86,10 +89,10 @@ impl Cluster {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
 
-    /// Pods may be made once the namespace has its default service account.
+    /// Waits for the default ServiceAccount, without which Pods are not admitted.
     async fn wait_for_service_account(&self) -> Result<(), BenchError> {
         let api: Api<k8s_openapi::api::core::v1::ServiceAccount> = self.api();
-        let there = async {
+        let created = async {
             let events = api.watch(&WatchParams::default().fields("metadata.name=default"), "0").await?;
             futures::pin_mut!(events);
             while let Some(event) = events.try_next().await? {
@@ -97,31 +100,31 @@ impl Cluster {
                     return Ok(());
                 }
             }
-            Err(BenchError::Other("the watch ended".to_owned()))
+            Err(BenchError::Other("the ServiceAccount watch ended unexpectedly".to_owned()))
         };
-        in_time("the default service account", there).await
+        with_deadline("the default ServiceAccount", created).await
     }
 
-    /// Deletes the namespace, and waits until it is gone.
+    /// Deletes the benchmark namespace and waits for its removal.
     pub async fn clean_up(&self) -> Result<(), BenchError> {
         let namespaces = Api::<Namespace>::all(self.client.clone());
         if namespaces.get_opt(NAMESPACE).await?.is_none() {
             return Ok(());
         }
-        let gone =
+        let deleted =
             kube::runtime::wait::await_condition(namespaces.clone(), NAMESPACE, |namespace: Option<&Namespace>| {
                 namespace.is_none()
             });
         namespaces.delete(NAMESPACE, &DeleteParams::default()).await?;
-        let gone = async { gone.await.map_err(|error| BenchError::Other(error.to_string())) };
-        in_time("the end of the namespace", gone).await?;
+        let deleted = async { deleted.await.map_err(|error| BenchError::Other(error.to_string())) };
+        with_deadline("namespace deletion", deleted).await?;
         Ok(())
     }
 
-    /// Creates a Deployment of the HTTP guest.
+    /// Creates a Deployment that runs an HTTP server image.
     pub async fn deploy(&self, name: &str, image: &str, port: u16, replicas: usize) -> Result<(), BenchError> {
         let labels = json!({"app": name});
-        let deployment: Deployment = typed(json!({
+        let deployment: Deployment = from_json(json!({
             "metadata": {"name": name},
             "spec": {
                 "replicas": replicas,
@@ -142,20 +145,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// Creates a NodePort Service in front of it; where it answers.
+    /// Creates a NodePort Service for the Deployment `name` and returns its address.
     pub async fn expose(&self, name: &str, port: u16) -> Result<SocketAddr, BenchError> {
-        let service: Service = typed(json!({
+        let service: Service = from_json(json!({
             "metadata": {"name": name},
             "spec": {"type": "NodePort", "selector": {"app": name}, "ports": [{"port": port}]},
         }))?;
-        let made = self.api::<Service>().create(&PostParams::default(), &service).await?;
-        let ports = made.spec.and_then(|spec| spec.ports).unwrap_or_default();
+        let created = self.api::<Service>().create(&PostParams::default(), &service).await?;
+        let ports = created.spec.and_then(|spec| spec.ports).unwrap_or_default();
         let port = ports.first().and_then(|port| port.node_port).and_then(|port| u16::try_from(port).ok());
         let port = port.ok_or_else(|| BenchError::Other("the Service has no node port".to_owned()))?;
         Ok(SocketAddr::new(self.node, port))
     }
 
-    /// Waits until `count` pods of `app` are Ready.
+    /// Waits until `count` Pods labelled with `app` are Ready.
     pub async fn ready(&self, app: &str, count: usize) -> Result<(), BenchError> {
         let pods: Api<Pod> = self.api();
         let selector = WatchParams::default().labels(&format!("app={app}")).timeout(294);
@@ -174,7 +177,7 @@ impl Cluster {
             }
             Err(BenchError::Other(format!("the watch ended with {} of {count} pods Ready", ready.len())))
         };
-        in_time(&format!("{count} Ready pods"), all_ready).await
+        with_deadline(&format!("{count} Ready pods"), all_ready).await
     }
 }
 

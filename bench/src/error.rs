@@ -1,31 +1,31 @@
-//! Why something could not be measured.
+//! The error type of all benchmarks.
 
 use std::{io, path::PathBuf};
 
-/// Why something could not be measured.
+/// Error that aborts a benchmark run.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
-    /// The cluster's answer.
-    #[error("the cluster: {0}")]
+    /// A Kubernetes API request failed.
+    #[error("failed to call the Kubernetes API: {0}")]
     Cluster(#[from] kube::Error),
-    /// No cluster.
-    #[error("no cluster: {0}; name its kubeconfig with --kubeconfig")]
+    /// The kubeconfig is missing or invalid.
+    #[error("failed to load kubeconfig: {0}; pass one with --kubeconfig")]
     Kubeconfig(String),
-    /// The container runtime's answer.
-    #[error("the runtime: {0}")]
+    /// A CRI call failed.
+    #[error("failed to call the container runtime: {0}")]
     Runtime(Box<tonic::Status>),
-    /// A file or program.
-    #[error("{}: {source}", path.display())]
+    /// An I/O operation failed.
+    #[error("failed to access {}: {source}", path.display())]
     File {
-        /// Which.
+        /// The file, binary or address involved.
         path: PathBuf,
-        /// The system's answer.
+        /// The OS error.
         source: io::Error,
     },
-    /// Something did not happen in time.
-    #[error("{0} did not happen within {1} s")]
-    Late(String, u64),
-    /// Something else.
+    /// A step timed out; holds what was awaited and the timeout in seconds.
+    #[error("timed out after {1} s waiting for {0}")]
+    Timeout(String, u64),
+    /// Any other failure.
     #[error("{0}")]
     Other(String),
 }
@@ -37,7 +37,7 @@ impl From<tonic::Status> for BenchError {
 }
 
 impl BenchError {
-    /// About a file.
+    /// Returns a `map_err` adapter that attaches `path` to an I/O error.
     pub fn file(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }

@@ -1,7 +1,7 @@
-//! From the loss of the leading server to the next acknowledged write: three servers of one cluster on this machine, of which the
-//! one that leads is killed, round after round, while a client writes through another.
+//! `bench failover`: time from losing the Raft leader to the next acknowledged write. Three servers run on this host,
+//! and each round kills the leader while a client writes through a follower.
 //!
-//! What was acknowledged is counted at the end: nothing may be missing.
+//! At the end, the benchmark counts acknowledged writes that are missing, which must be zero.
 
 use std::{collections::BTreeSet, path::Path, time::Instant};
 
@@ -16,36 +16,36 @@ use tokio::process::{Child, Command};
 
 use crate::{
     Arguments,
-    cluster::{client, free_address, in_time},
+    cluster::{client, free_address, with_deadline},
     error::BenchError,
     report::Report,
-    start::serving,
+    start::spawn_server,
 };
 
 const SERVERS: usize = 3;
-/// Writes before each loss.
+/// Writes per round before the leader is killed.
 const WRITES: usize = 20;
 
 struct Servers<'a> {
     arguments: &'a Arguments,
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     addresses: Vec<String>,
     processes: Vec<Option<Child>>,
 }
 
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let mut servers = in_time("three servers", Servers::form(arguments)).await?;
+    let mut servers = with_deadline("three servers to form a cluster", Servers::start_cluster(arguments)).await?;
     let (mut times, mut acknowledged) = (Vec::new(), Vec::new());
     for round in 0..arguments.rounds {
-        let lost = servers.lose_the_leader(round, &mut acknowledged);
-        times.push(in_time("the next write", lost).await?);
+        let failover = servers.kill_leader(round, &mut acknowledged);
+        times.push(with_deadline("the next write", failover).await?);
     }
-    let all = configmaps(servers.client(0).await?).list(&ListParams::default()).await?;
-    let there: BTreeSet<String> = all.items.into_iter().filter_map(|map| map.metadata.name).collect();
-    let missing = acknowledged.iter().filter(|name| !there.contains(*name)).count();
+    let list = configmaps(servers.client(0).await?).list(&ListParams::default()).await?;
+    let stored: BTreeSet<String> = list.items.into_iter().filter_map(|map| map.metadata.name).collect();
+    let missing = acknowledged.iter().filter(|name| !stored.contains(*name)).count();
     report.times("loss of the leader to the next acknowledged write", &times);
-    report.one("acknowledged writes", "", acknowledged.len() as f64);
-    report.one("acknowledged writes that were lost", "", missing as f64);
+    report.record("acknowledged writes", "", acknowledged.len() as f64);
+    report.record("acknowledged writes that were lost", "", missing as f64);
     Ok(())
 }
 
@@ -54,28 +54,28 @@ fn configmaps(client: Client) -> Api<ConfigMap> {
 }
 
 impl<'a> Servers<'a> {
-    async fn form(arguments: &'a Arguments) -> Result<Self, BenchError> {
-        let folder = tempfile::tempdir().map_err(BenchError::file("a folder"))?;
+    async fn start_cluster(arguments: &'a Arguments) -> Result<Self, BenchError> {
+        let dir = tempfile::tempdir().map_err(BenchError::file("temporary directory"))?;
         let addresses =
             (0..SERVERS).map(|_| Ok(free_address()?.to_string())).collect::<Result<Vec<_>, BenchError>>()?;
-        let mut servers = Self { arguments, folder, addresses, processes: Vec::new() };
+        let mut servers = Self { arguments, dir, addresses, processes: Vec::new() };
         let first = servers.start(0, None).await?;
         servers.processes.push(Some(first));
-        let token = servers.folder.path().join("token");
-        let mut make = Command::new(&arguments.coracle);
-        make.args(["token", "create", "--role", "server", "--data-dir"]).arg(servers.data(0));
-        let made = make.output().await.map_err(BenchError::file(&arguments.coracle))?;
-        std::fs::write(&token, made.stdout).map_err(BenchError::file(&token))?;
+        let token = servers.dir.path().join("token");
+        let mut create_token = Command::new(&arguments.coracle);
+        create_token.args(["token", "create", "--role", "server", "--data-dir"]).arg(servers.data_dir(0));
+        let output = create_token.output().await.map_err(BenchError::file(&arguments.coracle))?;
+        std::fs::write(&token, output.stdout).map_err(BenchError::file(&token))?;
         for server in 1..SERVERS {
             let process = servers.start(server, Some(&token)).await?;
             servers.processes.push(Some(process));
         }
-        servers.all_vote(0).await?;
+        servers.wait_for_voters(0).await?;
         Ok(servers)
     }
 
-    fn data(&self, server: usize) -> std::path::PathBuf {
-        self.folder.path().join(server.to_string())
+    fn data_dir(&self, server: usize) -> std::path::PathBuf {
+        self.dir.path().join(server.to_string())
     }
 
     async fn start(&self, server: usize, token: Option<&Path>) -> Result<Child, BenchError> {
@@ -88,15 +88,15 @@ impl<'a> Servers<'a> {
             &self.addresses[server],
             "--data-dir",
         ]);
-        command.arg(self.data(server));
+        command.arg(self.data_dir(server));
         if let Some(token) = token {
             command.args(["--join", &format!("https://{}", self.addresses[0])]).arg("--token-file").arg(token);
         }
-        serving(command, &self.arguments.coracle).await
+        spawn_server(command, &self.arguments.coracle).await
     }
 
     async fn client(&self, server: usize) -> Result<Client, BenchError> {
-        client(Kubeconfig::read_from(self.data(server).join("admin.kubeconfig"))).await
+        client(Kubeconfig::read_from(self.data_dir(server).join("admin.kubeconfig"))).await
     }
 
     async fn members(&self, server: usize) -> Result<Vec<Value>, BenchError> {
@@ -106,7 +106,7 @@ impl<'a> Servers<'a> {
         Ok(list["members"].as_array().cloned().unwrap_or_default())
     }
 
-    async fn all_vote(&self, server: usize) -> Result<(), BenchError> {
+    async fn wait_for_voters(&self, server: usize) -> Result<(), BenchError> {
         while self.members(server).await?.iter().filter(|member| member["voter"] == true).count() < SERVERS {}
         Ok(())
     }
@@ -122,8 +122,8 @@ impl<'a> Servers<'a> {
         }
     }
 
-    /// One round: how long no write was acknowledged.
-    async fn lose_the_leader(
+    /// Runs one round and returns the time for which writes were unavailable.
+    async fn kill_leader(
         &mut self,
         round: usize,
         acknowledged: &mut Vec<String>,
@@ -144,17 +144,17 @@ impl<'a> Servers<'a> {
         if let Some(mut process) = self.processes[leader].take() {
             process.kill().await.map_err(BenchError::file("coracle"))?;
         }
-        let lost = Instant::now();
+        let killed_at = Instant::now();
         let mut number = WRITES;
-        let took = loop {
+        let elapsed = loop {
             if let Some(name) = write(number).await {
                 acknowledged.push(name);
-                break lost.elapsed();
+                break killed_at.elapsed();
             }
             number += 1;
         };
         self.processes[leader] = Some(self.start(leader, None).await?);
-        self.all_vote(leader).await?;
-        Ok(took)
+        self.wait_for_voters(leader).await?;
+        Ok(elapsed)
     }
 }

@@ -1,13 +1,13 @@
-//! From a manifest to an answer: what a user waits for.
+//! `bench first-answer`: time from applying a Deployment and a Service to the first successful response.
 
 use std::time::Instant;
 
 use crate::{Arguments, cluster::Cluster, error::BenchError, load, report::Report};
 
-/// A new Deployment and a new Service each round; the image is there already, as on the second deployment of anything.
+/// Creates a new Deployment and Service in each round. The image is already cached, as in any redeployment.
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     let mut times = Vec::new();
-    // The first round warms the connection and the image, and is not counted.
+    // The first round warms up the connection and the image cache, and is not counted.
     for round in 0..=arguments.rounds {
         let name = format!("first-{round}");
         let started = Instant::now();

@@ -1,4 +1,4 @@
-//! HTTP requests: one at a time until the answer is good, or many at once for as long as it takes.
+//! HTTP load generation: polling until a server responds, and sustained concurrent requests.
 
 use std::{
     io,
@@ -11,7 +11,7 @@ use hyper::{Request, body::Bytes, client::conn::http1};
 use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 
-use crate::{cluster::in_time, error::BenchError};
+use crate::{cluster::with_deadline, error::BenchError};
 
 type Connection = http1::SendRequest<Empty<Bytes>>;
 
@@ -23,20 +23,20 @@ async fn connect(address: SocketAddr) -> io::Result<Connection> {
     Ok(sender)
 }
 
-async fn ask(connection: &mut Connection, address: SocketAddr, path: &str) -> io::Result<u16> {
+async fn send(connection: &mut Connection, address: SocketAddr, path: &str) -> io::Result<u16> {
     let request = Request::get(path).header("host", address.to_string()).body(Empty::new());
-    let answer = connection.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
-    let code = answer.status().as_u16();
-    answer.into_body().collect().await.map_err(io::Error::other)?;
+    let response = connection.send_request(request.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
+    let code = response.status().as_u16();
+    response.into_body().collect().await.map_err(io::Error::other)?;
     Ok(code)
 }
 
-/// One request on a connection of its own; the status code.
+/// Sends one GET on a new connection and returns the status code.
 pub async fn get(address: SocketAddr, path: &str) -> io::Result<u16> {
-    ask(&mut connect(address).await?, address, path).await
+    send(&mut connect(address).await?, address, path).await
 }
 
-/// Asks until the answer is 200.
+/// Retries a GET until it returns 200.
 pub async fn until_ok(address: SocketAddr, path: &str) -> Result<(), BenchError> {
     let ok = async {
         while !matches!(get(address, path).await, Ok(200)) {
@@ -44,19 +44,19 @@ pub async fn until_ok(address: SocketAddr, path: &str) -> Result<(), BenchError>
         }
         Ok(())
     };
-    in_time(&format!("a 200 of {address}{path}"), ok).await
+    with_deadline(&format!("a 200 from {address}{path}"), ok).await
 }
 
-/// What a server did under load.
-pub struct Load {
-    /// Requests a second that were answered 200.
+/// The result of a load run.
+pub struct LoadResult {
+    /// Successful requests per second.
     pub per_second: f64,
-    /// How long each took.
+    /// Latency of each request.
     pub times: Vec<Duration>,
 }
 
-/// `connections` kept connections ask one request after the other for `duration`.
-pub async fn run(address: SocketAddr, connections: usize, duration: Duration) -> Result<Load, BenchError> {
+/// Sends requests back to back on `connections` keep-alive connections for `duration`.
+pub async fn run(address: SocketAddr, connections: usize, duration: Duration) -> Result<LoadResult, BenchError> {
     let started = Instant::now();
     let clients = (0..connections).map(|_| {
         tokio::spawn(async move {
@@ -64,9 +64,9 @@ pub async fn run(address: SocketAddr, connections: usize, duration: Duration) ->
             let mut times = Vec::new();
             while started.elapsed() < duration {
                 let before = Instant::now();
-                let code = ask(&mut connection, address, "/").await?;
+                let code = send(&mut connection, address, "/").await?;
                 if code != 200 {
-                    return Err(io::Error::other(format!("answered {code}")));
+                    return Err(io::Error::other(format!("unexpected status {code}")));
                 }
                 times.push(before.elapsed());
             }
@@ -78,5 +78,5 @@ pub async fn run(address: SocketAddr, connections: usize, duration: Duration) ->
         let client = client.map_err(|error| BenchError::Other(error.to_string()))?;
         times.extend(client.map_err(BenchError::file(address.to_string()))?);
     }
-    Ok(Load { per_second: times.len() as f64 / started.elapsed().as_secs_f64(), times })
+    Ok(LoadResult { per_second: times.len() as f64 / started.elapsed().as_secs_f64(), times })
 }

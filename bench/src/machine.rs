@@ -1,10 +1,10 @@
-//! The machine that a figure belongs to.
+//! Describes the host, for the result file.
 
 use std::fs;
 
 use serde_json::{Value, json};
 
-/// Processor, memory, kernel.
+/// Returns the CPU model, core count, memory, kernel version and current time.
 pub fn describe() -> Value {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {

@@ -1,4 +1,4 @@
-//! Benchmarks of a cluster that people would feel: how long until something answers, how much fits, how fast it serves.
+//! End-to-end benchmarks of a cluster: latency, density and throughput as a client sees them.
 //!
 //! ```text
 //! bench first-answer crash pods requests api idle --kubeconfig data/admin.kubeconfig
@@ -7,8 +7,8 @@
 //! bench containers --coracle PATH                          # as root
 //! ```
 //!
-//! Everything above the last three lines works on any cluster that the kubeconfig reaches; what is measured is what a client sees. Each run
-//! prints a table and is kept as a file with the machine's description, since a figure without its machine says nothing.
+//! The benchmarks in the first line work against any cluster with a kubeconfig. Each run prints a table and saves a
+//! JSON file that includes a description of the host, since results are not comparable without it.
 
 mod api;
 mod cluster;
@@ -33,90 +33,90 @@ use clap::{Parser, ValueEnum};
 
 use crate::{cluster::Cluster, error::BenchError, report::Report};
 
-/// What can be measured.
+/// A benchmark. The variant names are the command-line values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Measure {
-    /// From the apply of a Deployment and a Service to the first 200 through the Service
+enum Benchmark {
+    /// Time from applying a Deployment and a Service to the first 200 through the Service
     FirstAnswer,
-    /// From a guest's crash to its next 200
+    /// Time from a Wasm guest's crash to its next 200
     Crash,
-    /// Many pods to Ready, and the memory that each costs
+    /// Time for many Pods to become Ready, and memory per Pod
     Pods,
-    /// Requests a second through a Service, beside `wasmtime serve` with the same guest
+    /// Requests per second through a Service, compared with `wasmtime serve`
     Requests,
-    /// Creates, gets and lists a second
+    /// API creates, gets and lists per second
     Api,
-    /// Memory and processor time of the whole cluster with nothing to do
+    /// Memory and CPU usage of an idle cluster
     Idle,
-    /// From the start of `coracle up` on an empty folder to a Ready node
+    /// Time from `coracle up` on an empty data directory to a Ready node
     Start,
-    /// From the loss of the leading of three servers to the next acknowledged write
+    /// Time from killing the leader of three servers to the next acknowledged write
     Failover,
-    /// The store alone, by etcd's API, beside a real etcd: see `docs/performance.md` for how
+    /// The store through its etcd API, compared with etcd (see `docs/performance.md`)
     Store,
-    /// Linux containers by CRI, beside containerd's and crun's: see `docs/performance.md` for how
+    /// Linux containers through CRI, compared with containerd and crun (see `docs/performance.md`)
     Containers,
-    /// What `store` measures of ours, in a process of its own: the store and its door
-    #[value(hide = true)]
-    StoreDoor,
+    /// Internal: runs the store and its etcd endpoint as the child process of `store`
+    #[value(name = "store-door", hide = true)]
+    StoreServer,
 }
 
-/// Measures a cluster.
+/// Benchmark a Kubernetes cluster
 #[derive(Debug, Parser)]
 #[command(name = "bench", version)]
 struct Arguments {
-    /// What to measure, in this order
+    /// Benchmarks to run, in order
     #[arg(required = true)]
-    measures: Vec<Measure>,
-    /// How the cluster is reached
+    measures: Vec<Benchmark>,
+    /// Kubeconfig of the cluster under test
     #[arg(long, env = "KUBECONFIG", value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// A `wasi:http` guest's image, which the cluster can have
+    /// Image of a `wasi:http` guest that is available to the cluster
     #[arg(long, default_value = "coracle.local/hello-http:v1", value_name = "REFERENCE")]
     image: String,
-    /// A `wasi:http` guest's image that ends its instance when it is asked for /trap
+    /// Image of a `wasi:http` guest that traps on a request for /trap
     #[arg(long, default_value = "coracle.local/probe-http:v1", value_name = "REFERENCE")]
     crashing_image: String,
     /// Image of a Wasm command that serves HTTP and traps on a request for /trap
     #[arg(long, default_value = "coracle.local/probe-server:v1", value_name = "REFERENCE")]
     crashing_command_image: String,
-    /// The port that both listen on
+    /// Port that the guests listen on
     #[arg(long, default_value_t = 8080, value_name = "PORT")]
     port: u16,
-    /// The command name of the cluster's processes, for memory and processor time
+    /// Process name of the cluster's processes, for measuring memory and CPU
     #[arg(long, default_value = "coracle", value_name = "NAME")]
     process: String,
-    /// How often a latency is measured
+    /// Number of samples per latency measurement
     #[arg(long, default_value_t = 20, value_name = "COUNT")]
     rounds: usize,
-    /// How many pods `pods` brings up
+    /// Number of Pods that `pods` starts
     #[arg(long, default_value_t = 1000, value_name = "COUNT")]
     pods: usize,
-    /// How many pods `containers` brings up
+    /// Number of Pods that `containers` starts
     #[arg(long, default_value_t = 200, value_name = "COUNT")]
     containers: usize,
-    /// The guest's file, for `requests` to give to `wasmtime serve`
+    /// Wasm component that `requests` runs in `wasmtime serve`
     #[arg(long, default_value = "wasm-examples/target/guests/hello-http.wasm", value_name = "FILE")]
     guest: PathBuf,
-    /// `wasmtime`, for `requests`
+    /// Path to `wasmtime`, for `requests`
     #[arg(long, default_value = "wasmtime", value_name = "FILE")]
     wasmtime: PathBuf,
-    /// `coracle`, for `start`, `failover`, `containers`, and `store` with several members
+    /// Path to `coracle`, for `start`, `failover`, `containers`, and `store` with several members
     #[arg(long, default_value = "coracle", value_name = "FILE")]
     coracle: PathBuf,
-    /// `etcd`, for `store`
+    /// Path to `etcd`, for `store`
     #[arg(long, default_value = ".tools/bin/etcd", value_name = "FILE")]
     etcd_binary: PathBuf,
-    /// On which disk `store` and `containers` let all keep their data
-    #[arg(long, default_value = ".", value_name = "DIR")]
-    store_folder: PathBuf,
-    /// How many members each cluster of `store` has
+    /// Directory for the temporary data of `store` and `containers`; selects the disk under test
+    #[arg(long = "store-folder", id = "store_folder", default_value = ".", value_name = "DIR")]
+    store_dir: PathBuf,
+    /// Number of members in each cluster that `store` starts
     #[arg(long, default_value_t = 1, value_name = "COUNT", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..=7))]
     members: usize,
-    /// How long `store` measures each load, seconds
+    /// Duration of each `store` workload, in seconds
     #[arg(long, default_value_t = 10, value_name = "SECONDS")]
     store_seconds: u64,
-    /// Where results are kept
+    /// Directory for result files
     #[arg(long, default_value = "bench/results", value_name = "DIR")]
     results: PathBuf,
 }
@@ -124,12 +124,12 @@ struct Arguments {
 #[tokio::main]
 async fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    // Fails only if there is one already.
+    // Fails only if a provider is already installed.
     let _ = rustls::crypto::ring::default_provider().install_default();
     match run(&arguments).await {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            report::complain(&error);
+            report::print_error(&error);
             ExitCode::FAILURE
         }
     }
@@ -139,37 +139,41 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
     let mut report = Report::new(machine::describe());
     for measure in &arguments.measures {
         match measure {
-            Measure::Start => {
+            Benchmark::Start => {
                 start::measure(arguments, &mut report).await?;
                 continue;
             }
-            Measure::Failover => {
+            Benchmark::Failover => {
                 failover::measure(arguments, &mut report).await?;
                 continue;
             }
-            Measure::Store => {
+            Benchmark::Store => {
                 store::measure(arguments, &mut report).await?;
                 continue;
             }
-            Measure::Containers => {
+            Benchmark::Containers => {
                 containers::measure(arguments, &mut report)?;
                 continue;
             }
-            Measure::StoreDoor => return store::serve(&arguments.store_folder).await,
+            Benchmark::StoreServer => return store::serve(&arguments.store_dir).await,
             _ => {}
         }
         let cluster = Cluster::connect(arguments).await?;
         match measure {
-            Measure::FirstAnswer => first_answer::measure(arguments, &cluster, &mut report).await?,
-            Measure::Crash => crash::measure(arguments, &cluster, &mut report).await?,
-            Measure::Pods => pods::measure(arguments, &cluster, &mut report).await?,
-            Measure::Requests => requests::measure(arguments, &cluster, &mut report).await?,
-            Measure::Api => api::measure(arguments, &cluster, &mut report).await?,
-            Measure::Idle => idle::measure(arguments, &mut report).await?,
-            Measure::Start | Measure::Failover | Measure::Store | Measure::Containers | Measure::StoreDoor => {}
+            Benchmark::FirstAnswer => first_answer::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Crash => crash::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Pods => pods::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Requests => requests::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Api => api::measure(arguments, &cluster, &mut report).await?,
+            Benchmark::Idle => idle::measure(arguments, &mut report).await?,
+            Benchmark::Start
+            | Benchmark::Failover
+            | Benchmark::Store
+            | Benchmark::Containers
+            | Benchmark::StoreServer => {}
         }
         cluster.clean_up().await?;
     }
     report.print();
-    report.keep(&arguments.results)
+    report.save(&arguments.results)
 }

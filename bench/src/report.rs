@@ -1,4 +1,4 @@
-//! Figures: a table to read, a file to keep.
+//! Benchmark results, printed as a table and saved as JSON.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -7,49 +7,49 @@ use serde_json::{Value, json};
 
 use crate::error::BenchError;
 
-/// One figure.
+/// One result. The field names are the keys in the result files.
 #[derive(Debug, Serialize)]
-struct Figure {
+struct Measurement {
     what: String,
     unit: &'static str,
-    /// The median where several were taken.
+    /// The median, if there are several samples.
     value: f64,
     #[serde(skip_serializing_if = "Option::is_none")]
     p99: Option<f64>,
     samples: usize,
 }
 
-/// The figures of one run.
+/// The results of one run.
 #[derive(Debug)]
 pub struct Report {
     machine: Value,
-    figures: Vec<Figure>,
+    figures: Vec<Measurement>,
 }
 
-/// The `part` quantile of sorted samples.
-fn quantile(sorted: &[f64], part: f64) -> f64 {
+/// Returns the quantile `q` (0 to 1) of sorted samples.
+fn quantile(sorted: &[f64], q: f64) -> f64 {
     let last = sorted.len().saturating_sub(1);
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "an index below the length")]
-    let index = (last as f64 * part).round() as usize;
+    let index = (last as f64 * q).round() as usize;
     sorted.get(index).copied().unwrap_or(f64::NAN)
 }
 
 impl Report {
-    /// Without figures yet.
+    /// Creates an empty report for the host described by `machine`.
     pub fn new(machine: Value) -> Self {
         Self { machine, figures: Vec::new() }
     }
 
-    /// A figure that was taken once.
-    pub fn one(&mut self, what: impl Into<String>, unit: &'static str, value: f64) {
-        self.figures.push(Figure { what: what.into(), unit, value, p99: None, samples: 1 });
+    /// Records a single value.
+    pub fn record(&mut self, what: impl Into<String>, unit: &'static str, value: f64) {
+        self.figures.push(Measurement { what: what.into(), unit, value, p99: None, samples: 1 });
     }
 
-    /// Times that were taken several times.
+    /// Records the median and p99 of latency samples, in milliseconds.
     pub fn times(&mut self, what: impl Into<String>, times: &[Duration]) {
         let mut sorted: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e3).collect();
         sorted.sort_by(f64::total_cmp);
-        let figure = Figure {
+        let figure = Measurement {
             what: what.into(),
             unit: "ms",
             value: quantile(&sorted, 0.5),
@@ -60,35 +60,35 @@ impl Report {
     }
 
     /// Prints the table.
-    #[expect(clippy::print_stdout, reason = "it is what the program is for")]
+    #[expect(clippy::print_stdout, reason = "the table is the command's output")]
     pub fn print(&self) {
         let width = self.figures.iter().map(|figure| figure.what.len()).max().unwrap_or_default();
         println!("{:width$}  {:>12}  {:>10}  {:10}  samples", "figure", "median", "p99", "unit");
-        for Figure { what, unit, value, p99, samples } in &self.figures {
+        for Measurement { what, unit, value, p99, samples } in &self.figures {
             let p99 = p99.map(|p99| format!("{p99:.2}")).unwrap_or_default();
             println!("{what:width$}  {value:>12.2}  {p99:>10}  {unit:10}  {samples}");
         }
     }
 
-    /// Keeps the run as a file in `folder`.
-    pub fn keep(&self, folder: &Path) -> Result<(), BenchError> {
-        fs::create_dir_all(folder).map_err(BenchError::file(folder))?;
+    /// Saves the report in `dir`, named by the time of the run.
+    pub fn save(&self, dir: &Path) -> Result<(), BenchError> {
+        fs::create_dir_all(dir).map_err(BenchError::file(dir))?;
         let time = self.machine["time"].as_str().unwrap_or("unknown").replace(':', "-");
-        let path = folder.join(format!("{time}.json"));
-        let kept = json!({"machine": self.machine, "figures": self.figures});
-        fs::write(&path, format!("{kept:#}\n")).map_err(BenchError::file(&path))
+        let path = dir.join(format!("{time}.json"));
+        let document = json!({"machine": self.machine, "figures": self.figures});
+        fs::write(&path, format!("{document:#}\n")).map_err(BenchError::file(&path))
     }
 }
 
-/// Says on standard error what is going on.
-#[expect(clippy::print_stderr, reason = "it is what the program is for")]
-pub fn say(text: &str) {
+/// Prints a progress message to stderr.
+#[expect(clippy::print_stderr, reason = "progress is shown to the user")]
+pub fn progress(text: &str) {
     eprintln!("{text}");
 }
 
-/// Says why nothing more is measured.
-pub fn complain(error: &BenchError) {
-    say(&format!("bench: {error}"));
+/// Prints the error that aborted the run.
+pub fn print_error(error: &BenchError) {
+    progress(&format!("bench: {error}"));
 }
 
 #[cfg(test)]
@@ -96,11 +96,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_median_and_the_worst_of_a_hundred_are_told() {
+    fn times_reports_median_and_p99() {
         let times: Vec<Duration> = (1..=101).map(Duration::from_millis).collect();
         let mut report = Report::new(Value::Null);
         report.times("t", &times);
         assert!((report.figures[0].value - 51.0).abs() < 1e-6);
-        assert!((report.figures[0].p99.expect("times have one") - 100.0).abs() < 1e-6);
+        assert!((report.figures[0].p99.expect("latencies have a p99") - 100.0).abs() < 1e-6);
     }
 }

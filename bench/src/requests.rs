@@ -1,4 +1,4 @@
-//! Requests a second through a Service, and by the same guest in `wasmtime serve`, in turn in the same run.
+//! `bench requests`: throughput through a Service, alternating with the same guest in `wasmtime serve`.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -17,12 +17,12 @@ const CONNECTIONS: usize = 32;
 const DURATION: Duration = Duration::from_secs(5);
 const ROUNDS: usize = 3;
 
-/// A peer that ends with the measurement.
-struct Peer(Child);
+/// The `wasmtime serve` process, killed on drop.
+struct Baseline(Child);
 
-impl Drop for Peer {
+impl Drop for Baseline {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
@@ -30,29 +30,29 @@ impl Drop for Peer {
 
 pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Report) -> Result<(), BenchError> {
     cluster.deploy("load", &arguments.image, arguments.port, 1).await?;
-    let ours = cluster.expose("load", arguments.port).await?;
-    load::until_ok(ours, "/").await?;
-    let theirs = free_address()?;
-    let peer = Command::new(&arguments.wasmtime)
-        .args(["serve", "-Scli", "--addr", &theirs.to_string()])
+    let service = cluster.expose("load", arguments.port).await?;
+    load::until_ok(service, "/").await?;
+    let wasmtime = free_address()?;
+    let baseline = Command::new(&arguments.wasmtime)
+        .args(["serve", "-Scli", "--addr", &wasmtime.to_string()])
         .arg(&arguments.guest)
         .stdout(Stdio::null())
         .stderr(Stdio::null())
         .spawn();
-    let _peer = Peer(peer.map_err(BenchError::file(&arguments.wasmtime))?);
-    load::until_ok(theirs, "/").await?;
-    let (mut own, mut other, mut times) = (Vec::new(), Vec::new(), Vec::new());
+    let _baseline = Baseline(baseline.map_err(BenchError::file(&arguments.wasmtime))?);
+    load::until_ok(wasmtime, "/").await?;
+    let (mut service_rates, mut wasmtime_rates, mut times) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
-        let run = load::run(ours, CONNECTIONS, DURATION).await?;
-        own.push(run.per_second);
+        let run = load::run(service, CONNECTIONS, DURATION).await?;
+        service_rates.push(run.per_second);
         times.extend(run.times);
-        other.push(load::run(theirs, CONNECTIONS, DURATION).await?.per_second);
+        wasmtime_rates.push(load::run(wasmtime, CONNECTIONS, DURATION).await?.per_second);
     }
-    own.sort_by(f64::total_cmp);
-    other.sort_by(f64::total_cmp);
-    report.one("requests through a Service", "1/s", own[ROUNDS / 2]);
-    report.one("the same guest in wasmtime serve", "1/s", other[ROUNDS / 2]);
-    report.one("ratio", "", own[ROUNDS / 2] / other[ROUNDS / 2]);
+    service_rates.sort_by(f64::total_cmp);
+    wasmtime_rates.sort_by(f64::total_cmp);
+    report.record("requests through a Service", "1/s", service_rates[ROUNDS / 2]);
+    report.record("the same guest in wasmtime serve", "1/s", wasmtime_rates[ROUNDS / 2]);
+    report.record("ratio", "", service_rates[ROUNDS / 2] / wasmtime_rates[ROUNDS / 2]);
     report.times("a request through a Service under load", &times);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! From nothing to a Ready node.
+//! `bench start`: time from an empty data directory to a Ready node.
 
 use std::{path::Path, process::Stdio, time::Instant};
 
@@ -16,7 +16,7 @@ use tokio::{
 
 use crate::{
     Arguments,
-    cluster::{client, free_address, in_time},
+    cluster::{client, free_address, with_deadline},
     error::BenchError,
     report::Report,
 };
@@ -26,24 +26,24 @@ const ROUNDS: usize = 5;
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     let mut times = Vec::new();
     for _ in 0..ROUNDS {
-        times.push(in_time("the start of a cluster", once(arguments)).await?);
+        times.push(with_deadline("the cluster to start", start_once(arguments)).await?);
     }
     report.times("start on an empty folder to a Ready node", &times);
     Ok(())
 }
 
-async fn once(arguments: &Arguments) -> Result<std::time::Duration, BenchError> {
-    let folder = tempfile::tempdir().map_err(BenchError::file("a folder"))?;
+async fn start_once(arguments: &Arguments) -> Result<std::time::Duration, BenchError> {
+    let dir = tempfile::tempdir().map_err(BenchError::file("temporary directory"))?;
     let mut command = Command::new(&arguments.coracle);
     command
         .args(["up", "--node-name", "node", "--data-dir"])
-        .arg(folder.path())
+        .arg(dir.path())
         .args(["--listen", &free_address()?.to_string()])
         .args(["--kubelet-listen", &free_address()?.to_string()])
         .args(["--cluster-cidr", "127.120.0.0/16", "--service-cidr", "127.121.0.0/16"]);
     let started = Instant::now();
-    let mut child = serving(command, &arguments.coracle).await?;
-    let path = folder.path().join("admin.kubeconfig");
+    let mut child = spawn_server(command, &arguments.coracle).await?;
+    let path = dir.path().join("admin.kubeconfig");
     let client = client(Kubeconfig::read_from(&path)).await?;
     let mut events = Api::<Node>::all(client).watch(&WatchParams::default(), "0").await?.boxed();
     while let Some(event) = events.try_next().await? {
@@ -51,30 +51,31 @@ async fn once(arguments: &Arguments) -> Result<std::time::Duration, BenchError> 
             && let Some(conditions) = node.status.and_then(|status| status.conditions)
             && conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
         {
-            let took = started.elapsed();
-            end(&mut child).await?;
-            return Ok(took);
+            let elapsed = started.elapsed();
+            terminate(&mut child).await?;
+            return Ok(elapsed);
         }
     }
-    Err(BenchError::Other("the watch of nodes ended".to_owned()))
+    Err(BenchError::Other("the Node watch ended unexpectedly".to_owned()))
 }
 
-/// Starts a command that ends with this program, and returns when it says where its kubeconfig is.
-pub async fn serving(mut command: Command, program: &Path) -> Result<Child, BenchError> {
+/// Spawns a server, which is killed on drop, and waits until it prints its kubeconfig path.
+pub async fn spawn_server(mut command: Command, binary: &Path) -> Result<Child, BenchError> {
     command.stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(BenchError::file(program))?;
-    let output = child.stdout.take().ok_or_else(|| BenchError::Other("no output".to_owned()))?;
+    let mut child = command.spawn().map_err(BenchError::file(binary))?;
+    let output =
+        child.stdout.take().ok_or_else(|| BenchError::Other("failed to capture the server's stdout".to_owned()))?;
     let mut lines = BufReader::new(output).lines();
-    while let Some(line) = lines.next_line().await.map_err(BenchError::file(program))? {
+    while let Some(line) = lines.next_line().await.map_err(BenchError::file(binary))? {
         if line.starts_with("export KUBECONFIG") {
             return Ok(child);
         }
     }
-    Err(BenchError::Other(format!("{} ended without serving", program.display())))
+    Err(BenchError::Other(format!("failed to start {}: it exited before serving", binary.display())))
 }
 
-/// Ends it as a user would, so that its runtime ends too.
-async fn end(child: &mut Child) -> Result<(), BenchError> {
+/// Sends SIGTERM and waits, so that the server also stops its container runtime.
+async fn terminate(child: &mut Child) -> Result<(), BenchError> {
     let pid = child.id().and_then(|pid| rustix::process::Pid::from_raw(i32::try_from(pid).ok()?));
     if let Some(pid) = pid {
         rustix::process::kill_process(pid, rustix::process::Signal::TERM)

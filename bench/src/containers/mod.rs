@@ -1,8 +1,8 @@
-//! Linux containers beside containerd's, with runc and with crun, and beside crun alone.
+//! `bench containers`: Coracle's Linux runtime compared with containerd (runc and crun) and with bare crun.
 //!
-//! How it is measured stands beside the figures, in `docs/performance.md`.
+//! The methodology is described in `docs/performance.md`.
 
-mod alone;
+mod bare_crun;
 mod images;
 mod pod;
 mod runtime;
@@ -22,52 +22,53 @@ use tokio::runtime::Handle;
 use self::{images::Registry, pod::Pod, runtime::Runtime};
 use crate::{
     Arguments,
-    cluster::in_time,
+    cluster::with_deadline,
     error::BenchError,
     processes,
-    report::{Report, say},
+    report::{Report, progress},
 };
 
-/// So many pods are being made at a time.
-const AT_ONCE: usize = 16;
+/// Number of Pods created or deleted concurrently.
+const CONCURRENCY: usize = 16;
 const PULLS: usize = 3;
 
-/// Measures all of them.
+/// Benchmarks every runtime.
 pub fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
     let runtime = Handle::current();
     let work = || {
-        // What a thread starts sees what is mounted as the thread does.
-        hide_second_cgroups().map_err(|errno| BenchError::file("/proc/self/ns/mnt")(errno.into()))?;
-        runtime.block_on(all(arguments, report))
+        // Child processes inherit the mount namespace of the thread that spawns them.
+        hide_unified_cgroups().map_err(|errno| BenchError::file("/proc/self/ns/mnt")(errno.into()))?;
+        runtime.block_on(measure_all(arguments, report))
     };
     tokio::task::block_in_place(|| thread::scope(|scope| scope.spawn(work).join()))
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
-fn hide_second_cgroups() -> rustix::io::Result<()> {
-    // SAFETY: only what is mounted becomes this thread's own, not its files.
+/// Unmounts the cgroup v2 hierarchy of a hybrid host, in a new mount namespace.
+fn hide_unified_cgroups() -> rustix::io::Result<()> {
+    // SAFETY: only the mount namespace is unshared, not the file descriptor table.
     unsafe { unshare_unsafe(UnshareFlags::NEWNS) }?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
-    // It may not be there.
+    // Not mounted unless the host is in hybrid mode.
     let _ = unmount("/sys/fs/cgroup/unified", UnmountFlags::DETACH);
     Ok(())
 }
 
-async fn all(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let folder = tempfile::tempdir_in(&arguments.store_folder).map_err(BenchError::file(&arguments.store_folder))?;
-    say("containers: preparing images");
+async fn measure_all(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
+    let dir = tempfile::tempdir_in(&arguments.store_dir).map_err(BenchError::file(&arguments.store_dir))?;
+    progress("containers: preparing images");
     let registry = Registry::start().await?;
     for name in ["coracle", "containerd with runc", "containerd with crun"] {
-        let runtime = in_time(name, Runtime::start(name, arguments, folder.path(), &registry)).await?;
-        let outcome = one(&runtime, arguments, &registry, report).await;
-        // Also after a failure: what runs would go on.
-        runtime.end().await?;
+        let runtime = with_deadline(name, Runtime::start(name, arguments, dir.path(), &registry)).await?;
+        let outcome = measure_runtime(&runtime, arguments, &registry, report).await;
+        // Shut down after a failure too, or the containers would keep running.
+        runtime.shut_down().await?;
         outcome?;
     }
-    alone::measure(arguments.rounds, folder.path(), &registry, report).await
+    bare_crun::measure(arguments.rounds, dir.path(), &registry, report).await
 }
 
-async fn one(
+async fn measure_runtime(
     runtime: &Runtime,
     arguments: &Arguments,
     registry: &Registry,
@@ -75,37 +76,37 @@ async fn one(
 ) -> Result<(), BenchError> {
     let name = runtime.name;
     runtime.pull(&registry.busybox()).await?;
-    // The first one finds nothing in memory.
+    // Warm up, since the first Pod starts with cold caches.
     Pod::start(runtime, registry).await?.delete(runtime).await?;
 
-    say(&format!("{name}: one pod after the other"));
-    let (mut starts, mut commands, mut ends) = (Vec::new(), Vec::new(), Vec::new());
+    progress(&format!("{name}: sequential pods"));
+    let (mut starts, mut execs, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..arguments.rounds {
-        let (pod, took) = timed(Pod::start(runtime, registry)).await?;
-        starts.push(took);
-        commands.push(timed(pod.exec(runtime)).await?.1);
-        ends.push(timed(pod.delete(runtime)).await?.1);
+        let (pod, elapsed) = timed(Pod::start(runtime, registry)).await?;
+        starts.push(elapsed);
+        execs.push(timed(pod.exec(runtime)).await?.1);
+        deletes.push(timed(pod.delete(runtime)).await?.1);
     }
     report.times(format!("{name}: creation to running"), &starts);
-    report.times(format!("{name}: exec"), &commands);
-    report.times(format!("{name}: deletion"), &ends);
+    report.times(format!("{name}: exec"), &execs);
+    report.times(format!("{name}: deletion"), &deletes);
 
     let count = arguments.containers;
-    say(&format!("{name}: {count} pods"));
+    progress(&format!("{name}: {count} pods"));
     let before = processes::usage_of_all();
-    let many = stream::iter(0..count).map(|_| Pod::start(runtime, registry)).buffer_unordered(AT_ONCE);
-    let (pods, took) = timed(many.try_collect::<Vec<_>>()).await?;
-    report.one(format!("{name}: {count} pods to running"), "s", took.as_secs_f64());
+    let starting = stream::iter(0..count).map(|_| Pod::start(runtime, registry)).buffer_unordered(CONCURRENCY);
+    let (pods, elapsed) = timed(starting.try_collect::<Vec<_>>()).await?;
+    report.record(format!("{name}: {count} pods to running"), "s", elapsed.as_secs_f64());
     let grown = processes::usage_of_all().memory.saturating_sub(before.memory) as f64;
-    report.one(format!("{name}: memory a pod"), "kB", grown / 1e3 / count as f64);
-    let watching = processes::usage(runtime.watcher);
-    let each = watching.memory as f64 / 1e3 / watching.processes.max(1) as f64;
-    report.one(format!("{name}: of that {}", runtime.watcher), "kB", each);
-    let ends = stream::iter(pods).map(|pod| pod.delete(runtime)).buffer_unordered(AT_ONCE);
-    let ((), took) = timed(ends.try_collect()).await?;
-    report.one(format!("{name}: {count} pods to nothing"), "s", took.as_secs_f64());
+    report.record(format!("{name}: memory a pod"), "kB", grown / 1e3 / count as f64);
+    let shims = processes::usage(runtime.shim);
+    let per_shim = shims.memory as f64 / 1e3 / shims.processes.max(1) as f64;
+    report.record(format!("{name}: of that {}", runtime.shim), "kB", per_shim);
+    let deletions = stream::iter(pods).map(|pod| pod.delete(runtime)).buffer_unordered(CONCURRENCY);
+    let ((), elapsed) = timed(deletions.try_collect()).await?;
+    report.record(format!("{name}: {count} pods to nothing"), "s", elapsed.as_secs_f64());
 
-    say(&format!("{name}: pulling"));
+    progress(&format!("{name}: pulling"));
     let mut times = Vec::new();
     for _ in 0..PULLS {
         times.push(timed(runtime.pull(&registry.large())).await?.1);
@@ -113,12 +114,12 @@ async fn one(
     }
     times.sort_unstable();
     let rate = registry.large_bytes as f64 / 1e6 / times[PULLS / 2].as_secs_f64();
-    report.one(format!("{name}: pull and unpack"), "MB/s", rate);
+    report.record(format!("{name}: pull and unpack"), "MB/s", rate);
     Ok(())
 }
 
 async fn timed<T>(work: impl Future<Output = Result<T, BenchError>>) -> Result<(T, Duration), BenchError> {
-    let begun = Instant::now();
-    let done = in_time("what a runtime was asked for", work).await?;
-    Ok((done, begun.elapsed()))
+    let started = Instant::now();
+    let output = with_deadline("a runtime operation", work).await?;
+    Ok((output, started.elapsed()))
 }

@@ -1,4 +1,4 @@
-//! An authority, and what it signed: both servers and the client show the same kind.
+//! A throwaway CA and certificate, so that both stores and the client use the same TLS setup.
 
 use std::{fs, path::Path};
 
@@ -10,54 +10,54 @@ use rustls::{
 
 use crate::error::BenchError;
 
-/// All PEM.
+/// A CA certificate, and a certificate and key signed by it, in PEM.
 pub struct Certificates {
-    authority: String,
+    ca: String,
     certificate: String,
     key: String,
 }
 
-fn failed(error: impl std::fmt::Display) -> BenchError {
-    BenchError::Other(format!("certificates: {error}"))
+fn tls_error(error: impl std::fmt::Display) -> BenchError {
+    BenchError::Other(format!("failed to set up TLS certificates: {error}"))
 }
 
 impl Certificates {
-    /// New ones. One certificate serves the server and the client.
+    /// Generates a CA and one certificate that is used by both server and client.
     pub fn new() -> Result<Self, BenchError> {
-        let mut params = CertificateParams::new(Vec::new()).map_err(failed)?;
+        let mut params = CertificateParams::new(Vec::new()).map_err(tls_error)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let key = KeyPair::generate().map_err(failed)?;
-        let authority = params.self_signed(&key).map_err(failed)?.pem();
+        let key = KeyPair::generate().map_err(tls_error)?;
+        let ca = params.self_signed(&key).map_err(tls_error)?.pem();
         let issuer = Issuer::new(params, key);
-        let key = KeyPair::generate().map_err(failed)?;
-        let params = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]).map_err(failed)?;
-        let certificate = params.signed_by(&key, &issuer).map_err(failed)?.pem();
-        Ok(Self { authority, certificate, key: key.serialize_pem() })
+        let key = KeyPair::generate().map_err(tls_error)?;
+        let params = CertificateParams::new(vec!["localhost".to_owned(), "127.0.0.1".to_owned()]).map_err(tls_error)?;
+        let certificate = params.signed_by(&key, &issuer).map_err(tls_error)?.pem();
+        Ok(Self { ca, certificate, key: key.serialize_pem() })
     }
 
-    /// Writes them where the servers read them.
-    pub fn write(&self, folder: &Path) -> Result<(), BenchError> {
-        for (name, text) in [("ca", &self.authority), ("cert", &self.certificate), ("key", &self.key)] {
-            let path = folder.join(name);
+    /// Writes the files `ca`, `cert` and `key` to `dir`.
+    pub fn write(&self, dir: &Path) -> Result<(), BenchError> {
+        for (name, text) in [("ca", &self.ca), ("cert", &self.certificate), ("key", &self.key)] {
+            let path = dir.join(name);
             fs::write(&path, text).map_err(BenchError::file(&path))?;
         }
         Ok(())
     }
 
-    /// How the client shows them.
+    /// Returns a client configuration for these certificates.
     pub fn client(&self) -> Result<ClientConfig, BenchError> {
-        client(&self.authority, &self.certificate, &self.key)
+        client(&self.ca, &self.certificate, &self.key)
     }
 }
 
-/// A client that shows this certificate to servers of this authority.
-pub fn client(authority: &str, certificate: &str, key: &str) -> Result<ClientConfig, BenchError> {
+/// Builds a mutual TLS client configuration for gRPC from PEM strings.
+pub fn client(ca: &str, certificate: &str, key: &str) -> Result<ClientConfig, BenchError> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.as_bytes()).map_err(failed)?).map_err(failed)?;
-    let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(failed)?];
-    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(failed)?;
+    roots.add(CertificateDer::from_pem_slice(ca.as_bytes()).map_err(tls_error)?).map_err(tls_error)?;
+    let chain = vec![CertificateDer::from_pem_slice(certificate.as_bytes()).map_err(tls_error)?];
+    let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(tls_error)?;
     let builder = ClientConfig::builder().with_root_certificates(roots);
-    let mut config = builder.with_client_auth_cert(chain, key).map_err(failed)?;
+    let mut config = builder.with_client_auth_cert(chain, key).map_err(tls_error)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(config)
 }

@@ -1,4 +1,4 @@
-//! The client that asks both.
+//! The etcd v3 client that generates load for both stores.
 
 use std::{
     sync::{
@@ -33,45 +33,45 @@ use tonic::{
 use tower::service_fn;
 
 use super::members::Members;
-use crate::{cluster::in_time, error::BenchError};
+use crate::{cluster::with_deadline, error::BenchError};
 
 const CONNECTIONS: usize = 8;
 const VALUE_BYTES: usize = 1 << 10;
-/// The keys that are read.
-const READ: usize = 1000;
-const LISTED: i64 = 100;
+/// Number of keys preloaded for the read workloads.
+const READ_KEYS: usize = 1000;
+const LIST_LIMIT: i64 = 100;
 
-/// The members of a cluster, and connections to them.
-pub struct Servant {
+/// A pool of gRPC connections to the members of a cluster.
+pub struct StoreClient {
     channels: Vec<Channel>,
 }
 
-/// What every client does again and again.
+/// The request that each client sends in a loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Load {
+pub enum Workload {
     /// Writes a new key.
     Put,
     /// Reads one key.
     Get,
     /// Reads a hundred keys.
     List,
-    /// Creates a key if it is not there.
+    /// Creates a key in a transaction that requires it to be absent.
     Create,
 }
 
-/// What came of a load.
-pub struct Done {
-    /// How long it lasted.
-    pub took: Duration,
-    /// How long each request took.
+/// The result of running a workload.
+pub struct WorkloadResult {
+    /// Wall time of the run.
+    pub elapsed: Duration,
+    /// Latency of each request.
     pub times: Vec<Duration>,
 }
 
-fn failed(status: Status) -> BenchError {
-    BenchError::Other(format!("{:?}: {}", status.code(), status.message()))
+fn rpc_error(status: Status) -> BenchError {
+    BenchError::Other(format!("failed to call the etcd API: {:?}: {}", status.code(), status.message()))
 }
 
-/// Connects to the member that serves at `port`, as soon as it does.
+/// Connects to the member on `port`, retrying until it listens.
 async fn connect(client: &ClientConfig, port: u16) -> Channel {
     let connector = TlsConnector::from(Arc::new(client.clone()));
     let connect = service_fn(move |_| {
@@ -80,51 +80,51 @@ async fn connect(client: &ClientConfig, port: u16) -> Channel {
             let stream = TcpStream::connect(("127.0.0.1", port)).await?;
             stream.set_nodelay(true)?;
             let name = ServerName::try_from("localhost").map_err(std::io::Error::other)?;
-            // As etcd's own client gathers what it sends.
+            // Coalesce writes, as etcd's own client does.
             connector.connect(name, stream).await.map(Gather::new).map(TokioIo::new)
         }
     });
     loop {
         match Endpoint::from_static("http://localhost").connect_with_connector(connect.clone()).await {
             Ok(channel) => return channel,
-            // It has just been started.
+            // The member is still starting.
             Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
         }
     }
 }
 
-impl Servant {
-    /// Connects to all members alike, and writes what will be read.
+impl StoreClient {
+    /// Spreads the connections evenly over all members, and preloads the keys to read.
     pub async fn connect(members: &Members) -> Result<Self, BenchError> {
         let ports = members.ports.iter().cycle().take(CONNECTIONS);
-        let servant = Self { channels: join_all(ports.map(|port| connect(&members.client, *port))).await };
-        servant.all_vote(members.ports.len()).await;
-        let mut kv = servant.kv(0);
-        for number in 0..READ {
+        let store = Self { channels: join_all(ports.map(|port| connect(&members.client, *port))).await };
+        store.wait_for_voters(members.ports.len()).await;
+        let mut kv = store.kv(0);
+        for number in 0..READ_KEYS {
             let put = put(format!("read/{number:08}"));
-            // A server that listens may still have to elect itself.
+            // A server that already listens may not have won its election yet.
             while kv.put(put.clone()).await.is_err() {
                 tokio::task::yield_now().await;
             }
         }
-        Ok(servant)
+        Ok(store)
     }
 
-    /// Connects to the member that leads alone.
+    /// Opens all connections to the leader.
     pub async fn connect_to_leader(members: &Members) -> Result<Self, BenchError> {
         for port in &members.ports {
             let mut member = MaintenanceClient::new(connect(&members.client, *port).await);
-            let status = member.status(StatusRequest {}).await.map_err(failed)?.into_inner();
+            let status = member.status(StatusRequest {}).await.map_err(rpc_error)?.into_inner();
             if status.header.is_some_and(|header| header.member_id == status.leader) {
                 let channels = (0..CONNECTIONS).map(|_| connect(&members.client, *port));
                 return Ok(Self { channels: join_all(channels).await });
             }
         }
-        Err(BenchError::Other("no member says that it leads".to_owned()))
+        Err(BenchError::Other("failed to find the leader".to_owned()))
     }
 
-    /// Returns when so many members belong to the cluster and vote.
-    async fn all_vote(&self, count: usize) {
+    /// Waits until the cluster has `count` voting members.
+    async fn wait_for_voters(&self, count: usize) {
         let mut cluster = ClusterClient::new(self.channels[0].clone());
         loop {
             let listed = cluster.member_list(MemberListRequest { linearizable: true }).await;
@@ -140,34 +140,35 @@ impl Servant {
         KvClient::new(self.channels[client % CONNECTIONS].clone()).max_decoding_message_size(usize::MAX)
     }
 
-    /// `clients` do it one request after the other for `duration`.
-    pub async fn load(&self, load: Load, clients: usize, duration: Duration) -> Result<Done, BenchError> {
-        static LOADS: AtomicUsize = AtomicUsize::new(0);
-        let own = LOADS.fetch_add(1, Ordering::Relaxed);
-        let begun = Instant::now();
+    /// Runs `load` on `clients` concurrent clients, each sending requests back to back for `duration`.
+    pub async fn load(&self, load: Workload, clients: usize, duration: Duration) -> Result<WorkloadResult, BenchError> {
+        static RUNS: AtomicUsize = AtomicUsize::new(0);
+        let run_id = RUNS.fetch_add(1, Ordering::Relaxed);
+        let started = Instant::now();
         let runs = (0..clients).map(|client| {
             let mut kv = self.kv(client);
             tokio::spawn(async move {
                 let mut times = Vec::new();
-                while begun.elapsed() < duration {
+                while started.elapsed() < duration {
                     let number = times.len();
                     let before = Instant::now();
-                    once(&mut kv, load, own, client, number).await?;
+                    send_request(&mut kv, load, run_id, client, number).await?;
                     times.push(before.elapsed());
                 }
                 Ok::<_, Status>(times)
             })
         });
         let runs = try_join_all(runs).await.map_err(|error| BenchError::Other(error.to_string()))?;
-        let took = begun.elapsed();
-        let times: Vec<_> = runs.into_iter().collect::<Result<Vec<_>, _>>().map_err(failed)?;
-        Ok(Done { took, times: times.into_iter().flatten().collect() })
+        let elapsed = started.elapsed();
+        let times: Vec<_> = runs.into_iter().collect::<Result<Vec<_>, _>>().map_err(rpc_error)?;
+        Ok(WorkloadResult { elapsed, times: times.into_iter().flatten().collect() })
     }
 
-    /// `watchers` watch one key; how long after each of `rounds` puts the last of them has heard of it.
+    /// Opens `watchers` watches on one key. For each of `rounds` puts, returns the time until the last watcher has the
+    /// event.
     pub async fn watch(&self, watchers: usize, rounds: usize) -> Result<Vec<Duration>, BenchError> {
-        let (heard, mut hearing) = mpsc::unbounded_channel();
-        let mut asking = Vec::new();
+        let (event_tx, mut event_rx) = mpsc::unbounded_channel();
+        let mut request_senders = Vec::new();
         for (index, channel) in self.channels.iter().enumerate() {
             let count = (index..watchers).step_by(CONNECTIONS).count();
             let (requests, stream) = mpsc::channel(count.max(1));
@@ -177,13 +178,13 @@ impl Servant {
                 requests.try_send(request).map_err(|error| BenchError::Other(error.to_string()))?;
             }
             let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
-            let mut answers = WatchClient::new(channel.clone()).watch(stream).await.map_err(failed)?.into_inner();
-            asking.push(requests);
-            let heard = heard.clone();
+            let mut responses = WatchClient::new(channel.clone()).watch(stream).await.map_err(rpc_error)?.into_inner();
+            request_senders.push(requests);
+            let event_tx = event_tx.clone();
             tokio::spawn(async move {
-                while let Ok(Some(answer)) = answers.message().await {
-                    let count = if answer.created { 1 } else { answer.events.len() };
-                    if heard.send(count).is_err() {
+                while let Ok(Some(response)) = responses.message().await {
+                    let count = if response.created { 1 } else { response.events.len() };
+                    if event_tx.send(count).is_err() {
                         break;
                     }
                 }
@@ -193,18 +194,18 @@ impl Servant {
             let all = async {
                 let mut count = 0;
                 while count < watchers {
-                    count += hearing.recv().await.unwrap_or(watchers);
+                    count += event_rx.recv().await.unwrap_or(watchers);
                 }
                 Ok(())
             };
-            in_time("what all watchers wait for", all).await
+            with_deadline("all watchers to receive the event", all).await
         };
         wait().await?;
         let mut kv = self.kv(0);
         let mut times = Vec::new();
         for _ in 0..rounds {
             let before = Instant::now();
-            kv.put(put("watched".to_owned())).await.map_err(failed)?;
+            kv.put(put("watched".to_owned())).await.map_err(rpc_error)?;
             wait().await?;
             times.push(before.elapsed());
         }
@@ -218,18 +219,28 @@ fn put(key: String) -> PutRequest {
     PutRequest { key: key.into(), value: VALUE.as_slice().into(), ..PutRequest::default() }
 }
 
-/// One request of `client`; keys that are written are those of its load alone, which is the `own`-th.
-async fn once(kv: &mut KvClient<Channel>, load: Load, own: usize, client: usize, number: usize) -> Result<(), Status> {
-    let read = format!("read/{:08}", (client * 7919 + number * 104_729) % READ);
+/// Sends one request. `run_id` identifies the run, so that puts never reuse the keys of an earlier run.
+async fn send_request(
+    kv: &mut KvClient<Channel>,
+    load: Workload,
+    run_id: usize,
+    client: usize,
+    number: usize,
+) -> Result<(), Status> {
+    let read = format!("read/{:08}", (client * 7919 + number * 104_729) % READ_KEYS);
     match load {
-        Load::Put => kv.put(put(format!("put/{own}/{client}/{number:08}"))).await.map(|_| ()),
-        Load::Get => kv.range(RangeRequest { key: read.into(), ..RangeRequest::default() }).await.map(|_| ()),
-        Load::List => {
-            let range =
-                RangeRequest { key: read.into(), range_end: "read0".into(), limit: LISTED, ..RangeRequest::default() };
+        Workload::Put => kv.put(put(format!("put/{run_id}/{client}/{number:08}"))).await.map(|_| ()),
+        Workload::Get => kv.range(RangeRequest { key: read.into(), ..RangeRequest::default() }).await.map(|_| ()),
+        Workload::List => {
+            let range = RangeRequest {
+                key: read.into(),
+                range_end: "read0".into(),
+                limit: LIST_LIMIT,
+                ..RangeRequest::default()
+            };
             kv.range(range).await.map(|_| ())
         }
-        Load::Create => {
+        Workload::Create => {
             let key = format!("created/{client}/{number:08}");
             let absent = Compare {
                 target: CompareTarget::Mod.into(),

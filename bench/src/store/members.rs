@@ -1,4 +1,4 @@
-//! The processes that are measured: one member or several, ours or etcd's.
+//! Starts the Coracle or etcd members under test.
 
 use std::{
     fs, io,
@@ -18,122 +18,126 @@ use crate::{
     cluster::free_address,
     error::BenchError,
     processes::{self, Usage},
-    start::serving,
+    start::spawn_server,
 };
 
-/// Running members of one cluster; they end with this.
+/// The running members of one cluster, killed on drop.
 pub struct Members {
     processes: Vec<Child>,
-    /// Where etcd's API is served, by each.
+    /// The etcd client port of each member.
     pub ports: Vec<u16>,
-    /// How clients show themselves.
+    /// TLS configuration for clients.
     pub client: ClientConfig,
 }
 
 impl Members {
-    /// Starts those of `name`, which is `ours` or `etcd`.
+    /// Starts a cluster of `name`, which is `ours` or `etcd`.
     pub async fn start(
         name: &str,
         arguments: &Arguments,
-        folder: &Path,
-        own: &Certificates,
+        dir: &Path,
+        certs: &Certificates,
     ) -> Result<Self, BenchError> {
         match (name, arguments.members) {
             ("ours", 1) => {
-                let (process, port) = start_door(folder).await?;
-                Ok(Self { processes: vec![process], ports: vec![port], client: own.client()? })
+                let (process, port) = start_standalone(dir).await?;
+                Ok(Self { processes: vec![process], ports: vec![port], client: certs.client()? })
             }
-            ("ours", count) => start_servers(arguments, folder, count).await,
-            (_, count) => start_etcd(arguments, folder, count, own),
+            ("ours", count) => start_servers(arguments, dir, count).await,
+            (_, count) => start_etcd(arguments, dir, count, certs),
         }
     }
 
-    /// Memory, processor time and what was written so far, of all together.
+    /// Sums the memory, CPU time and disk writes of all members.
     pub fn usage(&self) -> Usage {
-        let mut all = Usage::default();
+        let mut total = Usage::default();
         for process in self.processes.iter().filter_map(Child::id) {
-            let one = processes::usage_of(process);
-            all.memory += one.memory;
-            all.ticks += one.ticks;
-            all.written += one.written;
+            let usage = processes::usage_of(process);
+            total.memory += usage.memory;
+            total.ticks += usage.ticks;
+            total.written += usage.written;
         }
-        all
+        total
     }
 }
 
-/// This program as the store and its door; it says on which port it serves.
-async fn start_door(folder: &Path) -> Result<(Child, u16), BenchError> {
-    let program = std::env::current_exe().map_err(BenchError::file("this program"))?;
-    let mut command = Command::new(&program);
-    command.arg("store-door").arg("--store-folder").arg(folder).stdout(Stdio::piped()).kill_on_drop(true);
-    let mut child = command.spawn().map_err(BenchError::file(&program))?;
-    let output = child.stdout.take().ok_or_else(|| BenchError::Other("no output".to_owned()))?;
-    let line = BufReader::new(output).lines().next_line().await.map_err(BenchError::file(&program))?;
+/// Re-executes this binary as a standalone store, and reads the port that it prints.
+async fn start_standalone(dir: &Path) -> Result<(Child, u16), BenchError> {
+    let binary = std::env::current_exe().map_err(BenchError::file("current executable"))?;
+    let mut command = Command::new(&binary);
+    command.arg("store-door").arg("--store-folder").arg(dir).stdout(Stdio::piped()).kill_on_drop(true);
+    let mut child = command.spawn().map_err(BenchError::file(&binary))?;
+    let output =
+        child.stdout.take().ok_or_else(|| BenchError::Other("failed to capture the store's stdout".to_owned()))?;
+    let line = BufReader::new(output).lines().next_line().await.map_err(BenchError::file(&binary))?;
     let port = line.and_then(|line| line.parse().ok());
-    Ok((child, port.ok_or_else(|| BenchError::Other("the store's door does not serve".to_owned()))?))
+    Ok((child, port.ok_or_else(|| BenchError::Other("failed to start the store: it printed no port".to_owned()))?))
 }
 
-/// Whole servers, as a user starts them: one, and the others with a token.
-async fn start_servers(arguments: &Arguments, folder: &Path, count: usize) -> Result<Members, BenchError> {
-    let data = |server: usize| folder.join(format!("ours-{server}"));
-    let token = folder.join("token");
+/// Starts full Coracle servers: the first creates the cluster and the others join with a token.
+async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Result<Members, BenchError> {
+    let data_dir = |server: usize| dir.join(format!("ours-{server}"));
+    let token = dir.join("token");
     let (mut processes, mut ports, mut first) = (Vec::new(), Vec::new(), String::new());
     for server in 0..count {
-        let (api, door) = (free_address()?, free_address()?);
+        let (api, etcd_address) = (free_address()?, free_address()?);
         let mut command = Command::new(&arguments.coracle);
         command.args(["server", "--server-name", &format!("ours-{server}"), "--listen", &api.to_string()]);
-        command.args(["--etcd-listen", &door.to_string(), "--data-dir"]).arg(data(server));
+        command.args(["--etcd-listen", &etcd_address.to_string(), "--data-dir"]).arg(data_dir(server));
         if server == 0 {
             first = format!("https://{api}");
         } else {
             command.args(["--join", &first]).arg("--token-file").arg(&token);
         }
-        processes.push(serving(command, &arguments.coracle).await?);
-        ports.push(door.port());
+        processes.push(spawn_server(command, &arguments.coracle).await?);
+        ports.push(etcd_address.port());
         if server == 0 {
             let mut create = Command::new(&arguments.coracle);
-            create.args(["token", "create", "--role", "server", "--data-dir"]).arg(data(0));
+            create.args(["token", "create", "--role", "server", "--data-dir"]).arg(data_dir(0));
             let created = create.output().await.map_err(BenchError::file(&arguments.coracle))?;
             if !created.status.success() {
-                return Err(BenchError::Other(format!("no token: {}", String::from_utf8_lossy(&created.stderr))));
+                return Err(BenchError::Other(format!(
+                    "failed to create a join token: {}",
+                    String::from_utf8_lossy(&created.stderr)
+                )));
             }
             fs::write(&token, created.stdout).map_err(BenchError::file(&token))?;
         }
     }
-    let own = |name: &str| -> Result<String, BenchError> {
-        let path: PathBuf = data(0).join("etcd").join(name);
+    let read = |name: &str| -> Result<String, BenchError> {
+        let path: PathBuf = data_dir(0).join("etcd").join(name);
         fs::read_to_string(&path).map_err(BenchError::file(path))
     };
-    let client = certificates::client(&own("ca.crt")?, &own("client.crt")?, &own("client.key")?)?;
+    let client = certificates::client(&read("ca.crt")?, &read("client.crt")?, &read("client.key")?)?;
     Ok(Members { processes, ports, client })
 }
 
-/// etcd with its defaults.
-fn start_etcd(arguments: &Arguments, folder: &Path, count: usize, own: &Certificates) -> Result<Members, BenchError> {
+/// Starts etcd with its default settings.
+fn start_etcd(arguments: &Arguments, dir: &Path, count: usize, certs: &Certificates) -> Result<Members, BenchError> {
     let addresses =
         (0..count).map(|_| Ok((free_address()?, free_address()?))).collect::<Result<Vec<_>, BenchError>>()?;
-    let all: Vec<String> =
+    let initial_cluster: Vec<String> =
         addresses.iter().enumerate().map(|(member, (_, peer))| format!("etcd-{member}=https://{peer}")).collect();
     let start = |member: usize| -> io::Result<Child> {
         let (client, peer) = addresses[member];
         let (client, peer) = (format!("https://{client}"), format!("https://{peer}"));
         let mut command = Command::new(&arguments.etcd_binary);
         command.args(["--name", &format!("etcd-{member}"), "--log-level=error", "--data-dir"]);
-        command.arg(folder.join(format!("etcd-{member}")));
-        for (of, auth) in [("", "--client-cert-auth"), ("peer-", "--peer-client-cert-auth")] {
-            command.arg(auth).arg(format!("--{of}trusted-ca-file")).arg(folder.join("ca"));
-            command.arg(format!("--{of}cert-file")).arg(folder.join("cert"));
-            command.arg(format!("--{of}key-file")).arg(folder.join("key"));
+        command.arg(dir.join(format!("etcd-{member}")));
+        for (prefix, auth) in [("", "--client-cert-auth"), ("peer-", "--peer-client-cert-auth")] {
+            command.arg(auth).arg(format!("--{prefix}trusted-ca-file")).arg(dir.join("ca"));
+            command.arg(format!("--{prefix}cert-file")).arg(dir.join("cert"));
+            command.arg(format!("--{prefix}key-file")).arg(dir.join("key"));
         }
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer, "--initial-advertise-peer-urls", &peer]);
-        command.args(["--initial-cluster", &all.join(",")]);
+        command.args(["--initial-cluster", &initial_cluster.join(",")]);
         command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true).spawn()
     };
     let processes = (0..count).map(start).collect::<io::Result<_>>();
     Ok(Members {
         processes: processes.map_err(BenchError::file(&arguments.etcd_binary))?,
         ports: addresses.iter().map(|(client, _)| client.port()).collect(),
-        client: own.client()?,
+        client: certs.client()?,
     })
 }

@@ -1,88 +1,88 @@
-//! The store beside etcd.
+//! `bench store`: Coracle's store compared with etcd.
 //!
-//! How it is measured stands beside the figures, in `docs/performance.md`.
+//! The methodology is described in `docs/performance.md`.
 
 mod certificates;
 mod client;
-mod door;
 mod members;
+mod server;
 
 use std::time::Duration;
 
-pub use self::door::serve;
+pub use self::server::serve;
 use self::{
     certificates::Certificates,
-    client::{Done, Load, Servant},
+    client::{StoreClient, Workload, WorkloadResult},
     members::Members,
 };
 use crate::{
     Arguments,
-    cluster::in_time,
+    cluster::with_deadline,
     error::BenchError,
     processes::TICKS_PER_SECOND,
-    report::{Report, say},
+    report::{Report, progress},
 };
 
 const WATCHERS: usize = 1000;
 
-/// Measures ours, then etcd.
+/// Benchmarks Coracle's store, then etcd.
 pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), BenchError> {
-    let folder = tempfile::tempdir_in(&arguments.store_folder).map_err(BenchError::file(&arguments.store_folder))?;
+    let dir = tempfile::tempdir_in(&arguments.store_dir).map_err(BenchError::file(&arguments.store_dir))?;
     let certificates = Certificates::new()?;
-    certificates.write(folder.path())?;
+    certificates.write(dir.path())?;
     for name in ["ours", "etcd"] {
-        let starting = Members::start(name, arguments, folder.path(), &certificates);
-        let members = in_time(&format!("the start of {name}"), starting).await?;
-        let servant = in_time(&format!("an answer of {name}"), Servant::connect(&members)).await?;
+        let starting = Members::start(name, arguments, dir.path(), &certificates);
+        let members = with_deadline(&format!("{name} to start"), starting).await?;
+        let store = with_deadline(&format!("a response from {name}"), StoreClient::connect(&members)).await?;
         let name =
             if arguments.members == 1 { name.to_owned() } else { format!("{name}, {} members", arguments.members) };
-        one(&name, &members, &servant, Duration::from_secs(arguments.store_seconds), report).await?;
+        measure_store(&name, &members, &store, Duration::from_secs(arguments.store_seconds), report).await?;
     }
     Ok(())
 }
 
-async fn one(
+async fn measure_store(
     name: &str,
     members: &Members,
-    servant: &Servant,
+    store: &StoreClient,
     duration: Duration,
     report: &mut Report,
 ) -> Result<(), BenchError> {
-    report.one(format!("{name}: memory when idle and empty"), "MiB", mebibytes(members.usage().memory));
+    report.record(format!("{name}: memory when idle and empty"), "MiB", mebibytes(members.usage().memory));
     for clients in [1, 32, 256] {
-        say(&format!("{name}: puts of {clients} clients"));
+        progress(&format!("{name}: puts from {clients} clients"));
         let before = members.usage();
-        let done = servant.load(Load::Put, clients, duration).await?;
+        let result = store.load(Workload::Put, clients, duration).await?;
         let after = members.usage();
-        tell(report, name, "put", clients, &done);
-        let busy = (after.ticks - before.ticks) as f64 / TICKS_PER_SECOND / done.times.len() as f64;
-        report.one(format!("{name}: processor time for a put, {clients} clients"), "µs", busy * 1e6);
+        record_result(report, name, "put", clients, &result);
+        let busy = (after.ticks - before.ticks) as f64 / TICKS_PER_SECOND / result.times.len() as f64;
+        report.record(format!("{name}: processor time for a put, {clients} clients"), "µs", busy * 1e6);
         if clients == 32 {
-            let written = (after.written - before.written) as f64 / done.times.len() as f64;
-            report.one(format!("{name}: written for a put of 1 KiB"), "bytes", written);
+            let written = (after.written - before.written) as f64 / result.times.len() as f64;
+            report.record(format!("{name}: written for a put of 1 KiB"), "bytes", written);
         }
     }
     if members.ports.len() > 1 {
-        say(&format!("{name}: puts of 256 clients at the leader"));
-        let leader = Servant::connect_to_leader(members).await?;
-        tell(report, name, "put at the leader", 256, &leader.load(Load::Put, 256, duration).await?);
+        progress(&format!("{name}: puts from 256 clients to the leader"));
+        let leader = StoreClient::connect_to_leader(members).await?;
+        record_result(report, name, "put at the leader", 256, &leader.load(Workload::Put, 256, duration).await?);
     }
     for (load, what, clients) in
-        [(Load::Get, "get", 32), (Load::List, "list of 100", 32), (Load::Create, "create transaction", 32)]
+        [(Workload::Get, "get", 32), (Workload::List, "list of 100", 32), (Workload::Create, "create transaction", 32)]
     {
-        say(&format!("{name}: {what}"));
-        tell(report, name, what, clients, &servant.load(load, clients, duration).await?);
+        progress(&format!("{name}: {what}"));
+        record_result(report, name, what, clients, &store.load(load, clients, duration).await?);
     }
-    say(&format!("{name}: watchers"));
-    report.times(format!("{name}: put to the last of {WATCHERS} watchers"), &servant.watch(WATCHERS, 50).await?);
-    report.one(format!("{name}: memory after all"), "MiB", mebibytes(members.usage().memory));
+    progress(&format!("{name}: watchers"));
+    report.times(format!("{name}: put to the last of {WATCHERS} watchers"), &store.watch(WATCHERS, 50).await?);
+    report.record(format!("{name}: memory after all"), "MiB", mebibytes(members.usage().memory));
     Ok(())
 }
 
-fn tell(report: &mut Report, name: &str, what: &str, clients: usize, done: &Done) {
-    let rate = done.times.len() as f64 / done.took.as_secs_f64();
-    report.one(format!("{name}: {what}, {clients} clients"), "1/s", rate);
-    report.times(format!("{name}: a {what}, {clients} clients"), &done.times);
+fn record_result(report: &mut Report, name: &str, what: &str, clients: usize, result: &WorkloadResult) {
+    let rate = result.times.len() as f64 / result.elapsed.as_secs_f64();
+    report.record(format!("{name}: {what}, {clients} clients"), "1/s", rate);
+    report.times(format!("{name}: a {what}, {clients} clients"), &result.times);
 }
 
 fn mebibytes(bytes: u64) -> f64 {

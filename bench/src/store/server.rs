@@ -1,4 +1,4 @@
-//! Ours, alone: the store and its etcd door.
+//! A standalone Coracle store behind its etcd endpoint, without the rest of the server.
 
 use std::{fs, path::Path, sync::Arc};
 
@@ -9,11 +9,11 @@ use tokio::net::TcpListener;
 
 use crate::error::BenchError;
 
-/// Serves the store in `folder` until the process is ended, with the certificates that lie there. Prints the port.
-#[expect(clippy::print_stdout, reason = "it is how the port is told")]
-pub async fn serve(folder: &Path) -> Result<(), BenchError> {
+/// Serves the store in `dir`, using the certificates there, until the process is killed. Prints the port on stdout.
+#[expect(clippy::print_stdout, reason = "the parent process reads the port from stdout")]
+pub async fn serve(dir: &Path) -> Result<(), BenchError> {
     let other = |error: &dyn std::error::Error| BenchError::Other(error.to_string());
-    let read = |name: &str| fs::read_to_string(folder.join(name)).map_err(BenchError::file(folder.join(name)));
+    let read = |name: &str| fs::read_to_string(dir.join(name)).map_err(BenchError::file(dir.join(name)));
     let tls = etcd::server_config(&read("cert")?, &read("key")?, &read("ca")?).map_err(|error| other(&error))?;
     let server = Server { name: "ours".to_owned(), ..Server::default() };
     let options = Options {
@@ -24,7 +24,7 @@ pub async fn serve(folder: &Path) -> Result<(), BenchError> {
         begin: true,
         guard: Guard::default(),
     };
-    let store = RaftStore::open(&folder.join("ours"), options).await.map_err(|error| other(&error))?;
+    let store = RaftStore::open(&dir.join("ours"), options).await.map_err(|error| other(&error))?;
     let listener = TcpListener::bind("127.0.0.1:0").await.map_err(BenchError::file("127.0.0.1"))?;
     let port = listener.local_addr().map_err(BenchError::file("127.0.0.1"))?.port();
     let standing = {
@@ -37,8 +37,8 @@ pub async fn serve(folder: &Path) -> Result<(), BenchError> {
     };
     let members = Arc::new(Alone::new("ours", &format!("https://127.0.0.1:{port}"), standing));
     let (keyspace, tasks) = (store.keyspace().clone(), Tasks::new());
-    let door = Door::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), None, tasks.clone());
+    let service = Door::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), None, tasks.clone());
     println!("{port}");
-    etcd::serve(listener, tls, door, tasks).await;
+    etcd::serve(listener, tls, service, tasks).await;
     Ok(())
 }
