@@ -32,19 +32,24 @@
 //!
 //! One server alone has no timers: it leads at once, sends no heartbeats, and an idle store writes nothing.
 
+#[path = "outage_log.rs"]
 mod absences;
+#[path = "coalesce.rs"]
 mod batch;
 mod disk;
+#[path = "leader_tasks.rs"]
 mod duties;
 mod entry;
 mod error;
 mod fence;
 mod forward;
 mod guard;
+#[path = "snapshot.rs"]
 mod image;
 mod leader;
 mod lease;
 mod log;
+#[path = "state_machine.rs"]
 mod machine;
 mod member;
 mod membership;
@@ -52,6 +57,7 @@ mod network;
 mod progress;
 mod proposals;
 mod records;
+#[path = "availability.rs"]
 mod serving;
 mod store;
 mod survivor;

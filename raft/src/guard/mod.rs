@@ -20,9 +20,11 @@
 
 mod compare;
 mod digests;
+#[path = "stale_alarms.rs"]
 mod gone;
 mod repair;
 mod scrub;
+#[path = "metrics.rs"]
 mod seen;
 mod service;
 mod space;

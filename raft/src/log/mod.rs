@@ -11,6 +11,7 @@
 
 mod disk;
 mod reader;
+#[path = "cache.rs"]
 mod recent;
 mod writer;
 

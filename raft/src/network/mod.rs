@@ -22,14 +22,18 @@
 mod client;
 mod connect;
 mod frame;
+#[path = "handshake.rs"]
 mod hello;
+#[path = "connection.rs"]
 mod link;
 mod message;
 mod peer;
 mod pipeline;
+#[path = "snapshot_receiver.rs"]
 mod receive;
 mod server;
 mod snapshot;
+#[path = "snapshot_cache.rs"]
 mod unsent;
 
 pub(crate) use self::{

@@ -28,6 +28,7 @@ mod net;
 mod observer;
 mod plan;
 mod random;
+#[path = "scenarios.rs"]
 mod scenes;
 mod seeds;
 mod world;

@@ -1,8 +1,10 @@
 //! The store as a whole: openraft's own suite, random histories, crashes, damage, leases.
 
+#[path = "connection_failures.rs"]
 mod broken;
 mod cluster;
 mod crash;
+#[path = "corruption.rs"]
 mod damage;
 mod guard;
 mod histories;
@@ -13,6 +15,7 @@ mod memory;
 mod servers;
 mod snapshots;
 mod speed;
+#[path = "handshake.rs"]
 mod strangers;
 mod suite;
 

@@ -25,13 +25,16 @@
 mod auth;
 mod cluster;
 mod convert;
+#[path = "server.rs"]
 mod door;
+#[path = "error.rs"]
 mod fail;
 mod kv;
 mod lease;
 mod maintenance;
 mod members;
 pub mod pb;
+#[path = "listener.rs"]
 mod serve;
 pub mod snapshot;
 mod watch;

@@ -26,6 +26,7 @@ mod database;
 mod error;
 pub mod keyspace;
 mod store;
+#[path = "wal.rs"]
 mod tail;
 mod types;
 mod watch;

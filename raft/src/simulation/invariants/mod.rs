@@ -5,11 +5,14 @@
 
 mod applied_in_order;
 mod bounds;
+#[path = "committed_durability.rs"]
 mod committed_stays;
 mod leader_completeness;
 mod log_matching;
+#[path = "monotonic_revisions.rs"]
 mod revisions_only_rise;
 mod state_machine_safety;
+#[path = "monotonic_votes.rs"]
 mod votes_only_rise;
 
 use super::{

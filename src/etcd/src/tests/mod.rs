@@ -1,7 +1,9 @@
 //! The whole crate over a real store: by etcd's own command line, and beside a real etcd.
 
 mod etcdctl;
+#[path = "rejections.rs"]
 mod refused;
+#[path = "differential.rs"]
 mod same;
 mod snapshots;
 mod watches;

@@ -17,16 +17,19 @@ mod digest;
 mod dump;
 mod filter;
 mod history;
+#[path = "snapshot.rs"]
 mod image;
 mod install;
 mod layout;
 mod leases;
 mod scrub;
 mod session;
+#[path = "checksums.rs"]
 mod sums;
 mod view;
 
 #[cfg(test)]
+#[path = "integrity_test.rs"]
 mod guard_test;
 #[cfg(test)]
 mod memory_test;
