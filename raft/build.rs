@@ -1,4 +1,5 @@
-//! The simulation of the tests answers in place of the system when randomness is asked for, see
+//! Exports the `getrandom` symbol. The test simulation overrides it (see `src/simulation/random.rs`), and some crates
+//! resolve it at run time, which only finds exported symbols.
 //! `src/simulation/random.rs`; some crates look that function up at run time, and find only what is exported.
 
 fn main() {

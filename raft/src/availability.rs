@@ -1,7 +1,7 @@
-//! Whether this server serves clients: its copy of the store is right, and it belongs to a quorum, as far as it knows.
+//! Whether this member is available to clients: its replica is intact and it is in contact with a quorum.
 //!
-//! One that does not refuses them and ends their watches, so that they turn to another server instead of waiting for news that
-//! it does not get.
+//! An unavailable member rejects requests and ends watches, so that clients reconnect to another member instead of
+//! waiting for events that this one does not receive.
 
 use std::sync::Arc;
 
@@ -9,22 +9,22 @@ use parking_lot::Mutex;
 use storage::StoreError;
 use tokio_util::sync::CancellationToken;
 
-use crate::{RaftStore, leader::CUT_OFF};
+use crate::{RaftStore, leader::CONTACT_TIMEOUT};
 
-/// What those who watch hold; clones share it.
+/// A shared handle to the token that watchers hold.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Serving(Arc<Mutex<CancellationToken>>);
+pub(crate) struct Availability(Arc<Mutex<CancellationToken>>);
 
-impl Serving {
-    /// Cancelled as soon as this server does not serve.
+impl Availability {
+    /// Returns a token that is cancelled when this member becomes unavailable.
     pub(crate) fn token(&self) -> CancellationToken {
         self.0.lock().clone()
     }
 
-    /// Whether it serves from now on.
-    fn set(&self, serves: bool) {
+    /// Cancels the token, or replaces a cancelled one.
+    fn set(&self, available: bool) {
         let mut token = self.0.lock();
-        if !serves {
+        if !available {
             token.cancel();
         } else if token.is_cancelled() {
             *token = CancellationToken::new();
@@ -32,27 +32,27 @@ impl Serving {
     }
 }
 
-/// Keeps to it until the store closes.
+/// Keeps the token up to date until the store closes.
 pub(crate) async fn run(store: RaftStore) {
-    let (mut service, mut cut_off) = (store.local.service.changes(), store.leadership.cut_off.subscribe());
+    let (mut service, mut quorum_lost) = (store.local.service.changes(), store.leadership.quorum_lost.subscribe());
     loop {
-        let serves = service.borrow_and_update().is_none() && !*cut_off.borrow_and_update();
-        store.serving.set(serves);
+        let available = service.borrow_and_update().is_none() && !*quorum_lost.borrow_and_update();
+        store.availability.set(available);
         tokio::select! {
             _ = service.changed() => {}
-            _ = cut_off.changed() => {}
-            () = store.local.closing.cancelled() => return store.serving.set(false),
+            _ = quorum_lost.changed() => {}
+            () = store.local.closing.cancelled() => return store.availability.set(false),
         }
     }
 }
 
 impl RaftStore {
-    /// Fails while this server does not serve.
-    pub(crate) fn check_serving(&self) -> Result<(), StoreError> {
+    /// Fails while this member is unavailable.
+    pub(crate) fn check_available(&self) -> Result<(), StoreError> {
         self.local.service.check()?;
-        if *self.leadership.cut_off.borrow() {
-            let text = format!("this server has not heard from a leader for {} s", CUT_OFF.as_secs());
-            return Err(StoreError::Unavailable(text));
+        if *self.leadership.quorum_lost.borrow() {
+            let message = format!("this server has had no contact with a leader for {} s", CONTACT_TIMEOUT.as_secs());
+            return Err(StoreError::Unavailable(message));
         }
         Ok(())
     }

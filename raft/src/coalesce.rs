@@ -1,4 +1,4 @@
-//! One question for all who ask it at the same time.
+//! Request coalescing: concurrent callers share one query.
 
 use std::sync::Arc;
 
@@ -6,80 +6,80 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::task::TaskTracker;
 
-/// Answers whoever asks with one answer for many: an answer holds for everybody who asked before its question was put. While
-/// a question is under way, the next askers wait, and share the one after.
-pub(crate) struct Batch<T>(Mutex<State<T>>);
+/// Shares the result of one query among all callers that arrived before the query started. Callers that arrive while a
+/// query is in flight wait and share the next one.
+pub(crate) struct Coalescer<T>(Mutex<State<T>>);
 
 struct State<T> {
-    asking: bool,
+    in_flight: bool,
     waiting: Vec<oneshot::Sender<T>>,
 }
 
-impl<T> Default for Batch<T> {
+impl<T> Default for Coalescer<T> {
     fn default() -> Self {
-        Self(Mutex::new(State { asking: false, waiting: Vec::new() }))
+        Self(Mutex::new(State { in_flight: false, waiting: Vec::new() }))
     }
 }
 
-impl<T: Clone + Send + 'static> Batch<T> {
-    /// Asks, in a task of `tasks`; `None` when the question was broken off.
-    pub(crate) async fn ask<F>(
+impl<T: Clone + Send + 'static> Coalescer<T> {
+    /// Joins the next query, which runs in a task on `tasks`. Returns `None` if that task is aborted.
+    pub(crate) async fn call<F>(
         self: &Arc<Self>,
         tasks: &TaskTracker,
-        question: impl Fn() -> F + Send + 'static,
+        query: impl Fn() -> F + Send + 'static,
     ) -> Option<T>
     where
         F: Future<Output = T> + Send + 'static,
     {
-        let (to, answer) = oneshot::channel();
-        let puts = {
+        let (sender, result) = oneshot::channel();
+        let start_worker = {
             let mut state = self.0.lock();
-            state.waiting.push(to);
-            !std::mem::replace(&mut state.asking, true)
+            state.waiting.push(sender);
+            !std::mem::replace(&mut state.in_flight, true)
         };
-        if puts {
-            // A task of its own: whoever asks may give up, but not for the others.
-            tasks.spawn(Asking { batch: self.clone(), ended: false }.put(question));
+        if start_worker {
+            // Use a separate task, so that cancelling this caller does not cancel the query for the others.
+            tasks.spawn(Worker { coalescer: self.clone(), finished: false }.run(query));
         }
-        answer.await.ok()
+        result.await.ok()
     }
 }
 
-/// Puts questions until nobody waits; however it ends, the next asker begins anew.
-struct Asking<T> {
-    batch: Arc<Batch<T>>,
-    ended: bool,
+/// Runs queries until no caller is waiting. However it ends, the next caller starts a new worker.
+struct Worker<T> {
+    coalescer: Arc<Coalescer<T>>,
+    finished: bool,
 }
 
-impl<T: Clone + Send + 'static> Asking<T> {
-    async fn put<F>(mut self, question: impl Fn() -> F + Send + 'static)
+impl<T: Clone + Send + 'static> Worker<T> {
+    async fn run<F>(mut self, query: impl Fn() -> F + Send + 'static)
     where
         F: Future<Output = T> + Send + 'static,
     {
         loop {
             let waiting = {
-                let mut state = self.batch.0.lock();
+                let mut state = self.coalescer.0.lock();
                 if state.waiting.is_empty() {
-                    state.asking = false;
-                    self.ended = true;
+                    state.in_flight = false;
+                    self.finished = true;
                     return;
                 }
                 std::mem::take(&mut state.waiting)
             };
-            let answer = question().await;
-            for asker in waiting {
-                // It may have given up.
-                let _ = asker.send(answer.clone());
+            let result = query().await;
+            for waiter in waiting {
+                // The caller may have been cancelled.
+                let _ = waiter.send(result.clone());
             }
         }
     }
 }
 
-impl<T> Drop for Asking<T> {
+impl<T> Drop for Worker<T> {
     fn drop(&mut self) {
-        if !self.ended {
-            // Whoever waits is told by this that there is no answer.
-            *self.batch.0.lock() = State { asking: false, waiting: Vec::new() };
+        if !self.finished {
+            // Dropping the senders wakes the waiting callers with `None`.
+            *self.coalescer.0.lock() = State { in_flight: false, waiting: Vec::new() };
         }
     }
 }
@@ -94,17 +94,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn who_asks_while_a_question_is_under_way_shares_the_next() {
-        let (batch, gate) = (Arc::new(Batch::default()), Arc::new(Semaphore::new(0)));
-        let asked = Arc::new(AtomicU64::new(0));
-        let ask = || {
-            let (batch, gate, asked) = (batch.clone(), gate.clone(), asked.clone());
+    async fn callers_during_a_query_share_the_next_one() {
+        let (coalescer, gate) = (Arc::new(Coalescer::default()), Arc::new(Semaphore::new(0)));
+        let queries = Arc::new(AtomicU64::new(0));
+        let call = || {
+            let (coalescer, gate, queries) = (coalescer.clone(), gate.clone(), queries.clone());
             async move {
-                batch
-                    .ask(&TaskTracker::new(), move || {
-                        let (gate, asked) = (gate.clone(), asked.clone());
+                coalescer
+                    .call(&TaskTracker::new(), move || {
+                        let (gate, queries) = (gate.clone(), queries.clone());
                         async move {
-                            let number = asked.fetch_add(1, Ordering::SeqCst) + 1;
+                            let number = queries.fetch_add(1, Ordering::SeqCst) + 1;
                             gate.acquire().await.unwrap().forget();
                             number
                         }
@@ -112,19 +112,19 @@ mod tests {
                     .await
             }
         };
-        let first = tokio::spawn(ask());
-        while asked.load(Ordering::SeqCst) == 0 {
+        let first = tokio::spawn(call());
+        while queries.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
-        let later: Vec<_> = (0..10).map(|_| tokio::spawn(ask())).collect();
+        let later: Vec<_> = (0..10).map(|_| tokio::spawn(call())).collect();
         tokio::task::yield_now().await;
         gate.add_permits(2);
         assert_eq!(first.await.unwrap(), Some(1));
-        for answer in join_all(later).await {
-            assert_eq!(answer.unwrap(), Some(2));
+        for result in join_all(later).await {
+            assert_eq!(result.unwrap(), Some(2));
         }
-        assert_eq!(asked.load(Ordering::SeqCst), 2);
+        assert_eq!(queries.load(Ordering::SeqCst), 2);
         gate.add_permits(1);
-        assert_eq!(ask().await, Some(3));
+        assert_eq!(call().await, Some(3));
     }
 }

@@ -1,4 +1,4 @@
-//! Who waits for the disk.
+//! Runs blocking disk I/O without stalling the async runtime.
 
 use storage::Database;
 use tokio::{
@@ -6,8 +6,8 @@ use tokio::{
     task::{JoinError, block_in_place, spawn_blocking},
 };
 
-/// How work is done that may wait for the disk: by threads that may wait; in a simulation, which has one thread and a clock
-/// of its own, at once.
+/// Where blocking work runs: on blocking threads for a real disk, or inline in a simulation, which has a single thread
+/// and a virtual clock.
 #[derive(Clone, Default)]
 pub(crate) enum Disk {
     #[default]
@@ -27,23 +27,23 @@ impl std::fmt::Debug for Disk {
 }
 
 impl Disk {
-    /// Whether who waits for it may wait.
+    /// Whether blocking the thread is allowed.
     pub(crate) fn is_real(&self) -> bool {
         matches!(self, Self::Real)
     }
 
-    /// The database above this disk.
-    pub(crate) fn carry(&self, database: Database) -> Database {
+    /// Attaches the simulated disk, if there is one, to `database`.
+    pub(crate) fn attach(&self, database: Database) -> Database {
         match self {
             Self::Real => database,
             #[cfg(test)]
-            Self::Simulated(disk) => database.above(disk.clone()),
+            Self::Simulated(disk) => database.with_simulated_disk(disk.clone()),
         }
     }
 
-    /// Does `work`, which seldom waits for long, without changing threads where that is possible: to wake another one, and to
-    /// be woken by it, takes longer than writing to memory.
-    pub(crate) async fn run_here<T: Send + 'static>(
+    /// Runs `work`, which rarely blocks for long, on the current thread if possible. Handing it to another thread and
+    /// back takes longer than a memtable write.
+    pub(crate) async fn run_in_place<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
@@ -53,7 +53,7 @@ impl Disk {
         }
     }
 
-    /// Does `work` where it may wait.
+    /// Runs `work` on a blocking thread.
     pub(crate) async fn run<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,

@@ -1,10 +1,10 @@
-//! The binary form of a log entry.
+//! Binary encoding of Raft log entries.
 //!
 //! ```text
-//! version 1 │ term u64 │ node u64 │ kind u8 │ blank: nothing; command: as storage encodes it; membership: JSON
+//! version 1 │ term u64 │ node u64 │ kind u8 │ payload (blank: empty; command: storage's encoding; membership: JSON)
 //! ```
 //!
-//! The index is the key that the entry lies under.
+//! The log index is not included: it is the entry's RocksDB key.
 
 use bytes::{Buf, BufMut};
 use openraft::{EntryPayload, vote::leader_id_adv::LeaderId};
@@ -17,32 +17,32 @@ const BLANK: u8 = 0;
 const COMMAND: u8 = 1;
 const MEMBERSHIP: u8 = 2;
 
-const HEAD: usize = 18;
-/// How much a small command takes besides its keys and values.
-pub(crate) const ROOM: usize = 96;
+const HEADER: usize = 18;
+/// Estimated encoding overhead of a small command, beyond its keys and values.
+pub(crate) const OVERHEAD_BYTES: usize = 96;
 
-/// Why the bytes of an entry are none.
+/// An error decoding a log entry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
-    #[error("it has {0} bytes, its head alone has {HEAD}")]
-    Short(usize),
-    #[error("it has version {0}, this server reads {VERSION}")]
+    #[error("entry has {0} bytes, but the header needs {HEADER}")]
+    Truncated(usize),
+    #[error("unsupported entry version {0}, expected {VERSION}")]
     Version(u8),
-    #[error("it has the unknown kind {0}")]
+    #[error("unknown entry kind {0}")]
     Kind(u8),
-    #[error("its command cannot be read: {0}")]
+    #[error("failed to decode command: {0}")]
     Command(#[from] CodecError),
-    #[error("its membership cannot be read: {0}")]
+    #[error("failed to decode membership: {0}")]
     Membership(#[from] serde_json::Error),
 }
 
 pub(crate) fn encode(entry: &Entry) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(size(entry) + ROOM);
+    let mut bytes = Vec::with_capacity(size(entry) + OVERHEAD_BYTES);
     encode_into(entry, &mut bytes);
     bytes
 }
 
-/// Appends the binary form to `bytes`.
+/// Appends the encoded entry to `bytes`.
 pub(crate) fn encode_into(entry: &Entry, bytes: &mut Vec<u8>) {
     let kind = match &entry.payload {
         EntryPayload::Blank => BLANK,
@@ -57,32 +57,32 @@ pub(crate) fn encode_into(entry: &Entry, bytes: &mut Vec<u8>) {
         EntryPayload::Blank => {}
         EntryPayload::Normal(command) => command.encode_into(bytes),
         EntryPayload::Membership(membership) => {
-            serde_json::to_writer(bytes, membership).expect("numbers and names have a JSON form")
+            serde_json::to_writer(bytes, membership).expect("serializing to JSON cannot fail")
         }
     }
 }
 
-/// About how many bytes an entry has.
+/// Estimates the encoded size of an entry.
 pub(crate) fn size(entry: &Entry) -> usize {
-    fn of(txn: &Txn) -> usize {
+    fn txn_size(txn: &Txn) -> usize {
         let ops = txn.success.iter().chain(&txn.failure);
         ops.map(|op| match op {
             Op::Put { key, value, .. } => key.len() + value.len(),
             Op::Update { key, value, .. } => key.len() + value.as_ref().map_or(0, |value| value.len()),
-            Op::Txn(inner) => of(inner),
+            Op::Txn(inner) => txn_size(inner),
             Op::DeleteRange { .. } | Op::Range(_) => 0,
         })
         .sum()
     }
     match &entry.payload {
-        EntryPayload::Normal(Command::Txn(txn)) => HEAD + of(txn),
-        _ => HEAD,
+        EntryPayload::Normal(Command::Txn(txn)) => HEADER + txn_size(txn),
+        _ => HEADER,
     }
 }
 
 pub(crate) fn decode(index: u64, mut bytes: &[u8]) -> Result<Entry, EntryError> {
-    if bytes.len() < HEAD {
-        return Err(EntryError::Short(bytes.len()));
+    if bytes.len() < HEADER {
+        return Err(EntryError::Truncated(bytes.len()));
     }
     match bytes.get_u8() {
         VERSION => {}
@@ -112,11 +112,11 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_comes_back_as_it_was_and_a_cut_one_is_an_error() {
+    fn entry_round_trips_and_truncated_entry_is_rejected() {
         let membership = Membership::new_with_defaults(vec![BTreeSet::from([1, 2])], []);
-        // What the first version wrote of a server.
-        let first = crate::Server { level: 0, ..crate::Server::default() };
-        assert_eq!(serde_json::from_str::<crate::Server>(r#"{"addr":""}"#).unwrap(), first);
+        // The first release stored a server in this form.
+        let legacy = crate::Server { level: 0, ..crate::Server::default() };
+        assert_eq!(serde_json::from_str::<crate::Server>(r#"{"addr":""}"#).unwrap(), legacy);
         for payload in [
             EntryPayload::Blank,
             EntryPayload::Normal(Command::Compact { revision: 7 }),
@@ -133,9 +133,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_decoder_panic(bytes: Vec<u8>, head in any::<[u8; 16]>(), kind in 0..4u8) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>, header in any::<[u8; 16]>(), kind in 0..4u8) {
             let _ = decode(1, &bytes);
-            let _ = decode(1, &[&[VERSION], &head[..], &[kind], &bytes[..]].concat());
+            let _ = decode(1, &[&[VERSION], &header[..], &[kind], &bytes[..]].concat());
         }
     }
 }

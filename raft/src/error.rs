@@ -1,4 +1,4 @@
-//! The first failure of the disk, kept for all who ask later.
+//! Latches the first fatal storage error.
 
 use std::{
     io,
@@ -8,41 +8,41 @@ use std::{
 use storage::StoreError;
 use tokio_util::sync::CancellationToken;
 
-/// Why the store stopped, if it did. openraft hands on a storage error only as text; this keeps the error itself, so
-/// that every later request is told which file is broken.
+/// The error that stopped the store, if any. openraft passes storage errors on only as strings. This keeps the typed
+/// error, so that every later request can report the affected file.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Failure {
     first: Arc<OnceLock<StoreError>>,
-    noted: CancellationToken,
+    failed: CancellationToken,
 }
 
 impl Failure {
-    /// Keeps `error` if it is the first, and wraps it for openraft.
-    pub(crate) fn note(&self, error: StoreError) -> io::Error {
+    /// Logs `error`, stores it if it is the first, and wraps the stored error for openraft.
+    pub(crate) fn record(&self, error: StoreError) -> io::Error {
         tracing::error!(%error, "the store failed");
-        let kept = self.first.get_or_init(|| error);
-        self.noted.cancel();
-        io::Error::other(kept.clone())
+        let first = self.first.get_or_init(|| error);
+        self.failed.cancel();
+        io::Error::other(first.clone())
     }
 
-    /// The failure, if there was one.
+    /// Returns the stored error, if any.
     pub(crate) fn get(&self) -> Option<StoreError> {
         self.first.get().cloned()
     }
 
-    /// Waits until there is a failure.
-    pub(crate) async fn noted(&self) -> StoreError {
-        self.noted.cancelled().await;
-        self.get().expect("it is kept before it is noted")
+    /// Waits for a failure.
+    pub(crate) async fn wait(&self) -> StoreError {
+        self.failed.cancelled().await;
+        self.get().expect("the error is stored before the token is cancelled")
     }
 
-    /// Fails when there was a failure before.
+    /// Returns the stored error, if any, as an `io::Error`.
     pub(crate) fn check(&self) -> io::Result<()> {
         self.get().map_or(Ok(()), |error| Err(io::Error::other(error)))
     }
 
-    /// The failure, or else what openraft says.
+    /// Returns the stored error, or else wraps openraft's error.
     pub(crate) fn or(&self, stopped: &dyn std::error::Error) -> StoreError {
-        self.get().unwrap_or_else(|| StoreError::Unavailable(format!("it has stopped: {stopped}")))
+        self.get().unwrap_or_else(|| StoreError::Unavailable(format!("Raft has stopped: {stopped}")))
     }
 }

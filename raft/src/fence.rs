@@ -1,4 +1,4 @@
-//! A store for whoever acts because this server leads.
+//! A fenced store, which accepts writes only while this member is the leader in a given term.
 
 use std::time::Duration;
 
@@ -11,37 +11,37 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     RaftStore,
-    forward::NotDone,
+    forward::ProposeError,
     store::{unexpected, whole_seconds},
     types::LeaderId,
 };
 
-/// The store of [`RaftStore::fenced`].
-pub(crate) struct Fenced {
+/// The store that [`RaftStore::fenced`] returns.
+pub(crate) struct FencedStore {
     pub(crate) store: RaftStore,
     pub(crate) term: u64,
 }
 
-impl Fenced {
+impl FencedStore {
     async fn propose(&self, command: Command) -> Result<Outcome, StoreError> {
         command.check()?;
         self.store.local.service.check()?;
-        self.store.keyspace.admits(&command)?;
-        self.store.all_understand(&command)?;
+        self.store.keyspace.check_alarms(&command)?;
+        self.store.check_feature_level(&command)?;
         let leader = LeaderId { term: self.term, node_id: self.store.id() };
-        match self.store.propose_here(command, Some(leader)).await {
-            Ok(Outcome::Refused(refusal)) => Err(refusal.into()),
+        match self.store.propose_local(command, Some(leader)).await {
+            Ok(Outcome::Rejected(rejection)) => Err(rejection.into()),
             Ok(outcome) => Ok(outcome),
-            Err(NotDone::Failed(error)) => Err(error),
-            Err(NotDone::Elsewhere(_)) => {
-                Err(StoreError::Unavailable(format!("this server does not lead in term {} any more", self.term)))
+            Err(ProposeError::Failed(error)) => Err(error),
+            Err(ProposeError::NotLeader(_)) => {
+                Err(StoreError::Unavailable(format!("this server is no longer the leader in term {}", self.term)))
             }
         }
     }
 }
 
 #[async_trait]
-impl Store for Fenced {
+impl Store for FencedStore {
     async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
         if txn.is_read_only() {
             return self.store.txn(txn).await;
@@ -60,8 +60,8 @@ impl Store for Fenced {
         self.store.watch(request)
     }
 
-    fn serves(&self) -> Result<(), StoreError> {
-        self.store.serves()
+    fn check_serving(&self) -> Result<(), StoreError> {
+        self.store.check_serving()
     }
 
     fn serving(&self) -> CancellationToken {
@@ -85,10 +85,10 @@ impl Store for Fenced {
     }
 
     async fn lease_grant(&self, ttl: Duration) -> Result<i64, StoreError> {
-        self.lease_grant_as(0, ttl).await.map(|lease| lease.id)
+        self.lease_grant_with_id(0, ttl).await.map(|lease| lease.id)
     }
 
-    async fn lease_grant_as(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
+    async fn lease_grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
         match self.propose(Command::LeaseGrant { id, ttl_seconds: whole_seconds(ttl) }).await? {
             Outcome::Granted(lease) => Ok(lease),
             other => Err(unexpected(&other)),

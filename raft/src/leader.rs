@@ -1,8 +1,8 @@
-//! Who leads, for whoever asks.
+//! Publishes the current leader, this member's leadership and its quorum status.
 //!
-//! Raft says who leads as soon as it knows. Whether this server may act as the leader is more: it has applied everything
-//! that was committed before its term, and a quorum still hears it. And whether it belongs to a quorum at all is something
-//! that Raft does not say: a server that was cut off still names the leader that it heard last.
+//! Raft reports a leader as soon as it knows one. To act as the leader, this member must also have applied everything
+//! committed before its term, and a quorum must still acknowledge it. Raft does not report quorum loss either: a
+//! partitioned member keeps naming the last leader it knew.
 
 use std::time::Duration;
 
@@ -14,31 +14,31 @@ use tokio::{
 
 use crate::{
     Member,
-    absences::Absences,
     member::{member, members},
+    outage_log::OutageLog,
     types::{DataMetrics, LeaderId, ServerMetrics},
 };
 
-/// For how long a leader may not have heard from a quorum until it does not call itself one any more: by then the others
-/// may have elected another.
-pub(crate) const DEAF: Duration = Duration::from_millis(700);
-/// How often it looks.
-const LOOK: Duration = Duration::from_millis(100);
-/// After how long without a word from the leader a server counts as cut off, and one that the leader does not hear as silent:
-/// a leader that is lost is replaced by then.
-pub(crate) const CUT_OFF: Duration = Duration::from_secs(2);
+/// A leader stops acting as one after this long without an acknowledgement from a quorum, because the others may have
+/// elected a new leader by then.
+pub(crate) const QUORUM_ACK_TIMEOUT: Duration = Duration::from_millis(700);
+/// How often the leader checks its followers' acknowledgements.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// After this long without contact, a follower considers the quorum lost, and the leader marks a member unreachable. A
+/// failed leader has been replaced by then.
+pub(crate) const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What is told.
+/// Watch channels with this member's view of the cluster.
 #[derive(Clone)]
 pub(crate) struct Leadership {
-    /// Who leads, as far as this server knows.
+    /// The current leader, if known.
     pub(crate) leader: watch::Sender<Option<Member>>,
-    /// The term in which this server leads and may act.
+    /// The term, while this member may act as the leader.
     pub(crate) own: watch::Sender<Option<u64>>,
-    /// Who belongs to the cluster, as far as this server knows.
+    /// The current members.
     pub(crate) members: watch::Sender<Vec<Member>>,
-    /// Whether this server belongs to no quorum, as far as it knows.
-    pub(crate) cut_off: watch::Sender<bool>,
+    /// Whether this member has lost contact with the quorum.
+    pub(crate) quorum_lost: watch::Sender<bool>,
 }
 
 impl Leadership {
@@ -47,57 +47,58 @@ impl Leadership {
             leader: watch::Sender::new(None),
             own: watch::Sender::new(None),
             members: watch::Sender::default(),
-            cut_off: watch::Sender::new(false),
+            quorum_lost: watch::Sender::new(false),
         }
     }
 }
 
-/// Tells until Raft ends; `heard` is when this server heard the leader last.
-pub(crate) async fn tell(
+/// Updates the channels in `to` until Raft shuts down. `leader_contact` is the time of the last append from the leader.
+pub(crate) async fn publish(
     id: u64,
     mut server: ServerMetrics,
     mut data: DataMetrics,
-    mut heard: watch::Receiver<Instant>,
+    mut leader_contact: watch::Receiver<Instant>,
     to: Leadership,
 ) {
-    // When this server last belonged to a quorum.
-    let mut in_touch = Instant::now();
-    let mut absences = Absences::default();
+    // The last time that this member was in contact with a quorum.
+    let mut last_contact = Instant::now();
+    let mut outage_log = OutageLog::default();
     loop {
-        let (leads, alone, leader, mut all) = {
+        let (leader_id, alone, leader, mut all) = {
             let server = server.borrow_and_update();
-            let leads = (server.state == ServerState::Leader && server.vote.committed).then_some(server.vote.leader_id);
+            let leader_id =
+                (server.state == ServerState::Leader && server.vote.committed).then_some(server.vote.leader_id);
             let membership = &server.membership_config;
             let leader = server.current_leader.and_then(|leader| member(membership, leader, Some(leader)));
             let all = members(membership, server.current_leader);
-            (leads.filter(|leads| leads.node_id == id), membership.voter_ids().eq([id]), leader, all)
+            (leader_id.filter(|leader_id| leader_id.node_id == id), membership.voter_ids().eq([id]), leader, all)
         };
-        // Who only learns is listened for too.
-        let listens = leads.is_some() && (!alone || all.len() > 1);
-        let deaf = leads.is_some() && !alone && is_deaf(&data);
-        let ready = leads.filter(|leads| !deaf && has_applied(&data, *leads));
-        if leads.is_some() && !deaf {
-            in_touch = Instant::now();
+        // Learners are monitored too.
+        let monitors_peers = leader_id.is_some() && (!alone || all.len() > 1);
+        let quorum_lapsed = leader_id.is_some() && !alone && has_quorum_lapsed(&data);
+        let ready = leader_id.filter(|leader_id| !quorum_lapsed && has_applied(&data, *leader_id));
+        if leader_id.is_some() && !quorum_lapsed {
+            last_contact = Instant::now();
         }
-        in_touch = in_touch.max(*heard.borrow_and_update());
-        let cut_off = !alone && in_touch.elapsed() >= CUT_OFF;
-        if leads.is_some() {
-            mark_silent(id, &data, &mut all);
+        last_contact = last_contact.max(*leader_contact.borrow_and_update());
+        let quorum_lost = !alone && last_contact.elapsed() >= CONTACT_TIMEOUT;
+        if leader_id.is_some() {
+            mark_unreachable(id, &data, &mut all);
         }
-        absences.of_servers(if leads.is_some() { &all } else { &[] });
-        absences.of_quorum(cut_off);
-        // First: who acts as the new leader must not send clients to the one that was lost.
+        outage_log.observe_members(if leader_id.is_some() { &all } else { &[] });
+        outage_log.observe_quorum(quorum_lost);
+        // Publish the members first, so that the new leader's components do not send clients to the failed one.
         set(&to.members, all);
-        set(&to.own, ready.map(|leads| leads.term));
-        set(&to.leader, leader.filter(|_| !deaf));
-        set(&to.cut_off, cut_off);
-        let waits = leads.is_some() && ready.is_none() && !deaf;
+        set(&to.own, ready.map(|leader_id| leader_id.term));
+        set(&to.leader, leader.filter(|_| !quorum_lapsed));
+        set(&to.quorum_lost, quorum_lost);
+        let awaits_apply = leader_id.is_some() && ready.is_none() && !quorum_lapsed;
         tokio::select! {
             changed = server.changed() => if changed.is_err() { break },
-            changed = data.changed(), if waits => if changed.is_err() { break },
-            () = sleep(LOOK), if listens => {}
-            () = sleep_until(in_touch + CUT_OFF), if leads.is_none() && !alone && !cut_off => {}
-            changed = heard.changed(), if cut_off => if changed.is_err() { break },
+            changed = data.changed(), if awaits_apply => if changed.is_err() { break },
+            () = sleep(CHECK_INTERVAL), if monitors_peers => {}
+            () = sleep_until(last_contact + CONTACT_TIMEOUT), if leader_id.is_none() && !alone && !quorum_lost => {}
+            changed = leader_contact.changed(), if quorum_lost => if changed.is_err() { break },
         }
     }
     set(&to.own, None);
@@ -114,23 +115,23 @@ fn set<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
     });
 }
 
-/// Whether a quorum has not been heard for too long, or not yet: a server that led when it ended begins as a leader, and
-/// learns then whether another leads.
-fn is_deaf(data: &DataMetrics) -> bool {
-    data.borrow_watched().last_quorum_acked.is_none_or(|heard| heard.into_inner().elapsed() > DEAF)
+/// Whether no quorum has acknowledged this leader recently, or at all. A member that stopped as the leader may start as
+/// one, and only then learns of its successor.
+fn has_quorum_lapsed(data: &DataMetrics) -> bool {
+    data.borrow_watched().last_quorum_acked.is_none_or(|acked| acked.into_inner().elapsed() > QUORUM_ACK_TIMEOUT)
 }
 
-/// Marks those that the leader, which this server is, has not heard for a while, or not yet.
-fn mark_silent(id: u64, data: &DataMetrics, members: &mut [Member]) {
+/// On the leader, marks the members that have not acknowledged a heartbeat recently, or at all.
+fn mark_unreachable(id: u64, data: &DataMetrics, members: &mut [Member]) {
     let data = data.borrow_watched();
     let Some(heartbeat) = &data.heartbeat else { return };
     for member in members.iter_mut().filter(|member| member.id != id) {
-        let heard = heartbeat.get(&member.id).copied().flatten();
-        member.silent = heard.is_none_or(|at| at.into_inner().elapsed() >= CUT_OFF);
+        let acked = heartbeat.get(&member.id).copied().flatten();
+        member.silent = acked.is_none_or(|at| at.into_inner().elapsed() >= CONTACT_TIMEOUT);
     }
 }
 
-/// Whether the first entry of this leadership is applied, and so all before it.
-fn has_applied(data: &DataMetrics, leads: LeaderId) -> bool {
-    data.borrow_watched().last_applied.is_some_and(|last| last.leader_id == leads)
+/// Whether an entry of this leadership has been applied, and therefore all earlier entries.
+fn has_applied(data: &DataMetrics, leader_id: LeaderId) -> bool {
+    data.borrow_watched().last_applied.is_some_and(|last| last.leader_id == leader_id)
 }

@@ -1,10 +1,10 @@
-//! What the server does by its role: the leader ends leases whose time is over, forgets history that is old or long
-//! and lets learners vote; a server with peers keeps Raft's timers.
+//! Role-dependent background work. The leader expires leases, compacts history by age and length, and promotes
+//! learners. Every member with peers runs Raft's timers.
 //!
-//! The time of a lease is measured by the leader's monotonic clock alone, and its end is a command in the log, so that
-//! all servers see it alike. Who becomes leader gives every lease its full time again: a lease may live longer than it
-//! was granted for, never shorter. Also whoever becomes leader again: another may have led meanwhile, and kept leases alive.
-//! A lease whose end may be in the log is not kept alive: that entry can still be decided.
+//! Only the leader's monotonic clock measures lease TTLs. Expiry is a command in the log, so all members see it at the
+//! same point. A new leader resets every lease to its full TTL, so a lease may outlive its TTL but never expires early.
+//! This includes a re-elected leader, because another member may have renewed leases in between. A lease whose
+//! revocation may be in the log cannot be renewed, because that entry can still commit.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -13,7 +13,7 @@ use std::{
 
 use futures::{FutureExt, StreamExt, future::join_all};
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
-use storage::{Alarm, Command, Keyspace, Lease, Outcome, Refusal};
+use storage::{Alarm, Command, Keyspace, Lease, Outcome, Rejection};
 use tokio::{
     sync::mpsc,
     time::{Instant, MissedTickBehavior, interval, interval_at},
@@ -22,39 +22,39 @@ use tokio_util::time::{DelayQueue, delay_queue};
 
 use crate::{
     Limits, RaftStore,
-    forward::NotDone,
-    lease::{Ask, Question, Wish},
-    machine::LeaseChange,
-    network::Answer,
+    forward::ProposeError,
+    lease::{LeaseCall, LeaseOp, LeaseRequest},
+    network::Response,
+    state_machine::LeaseChange,
     types::{LeaderId, Raft},
 };
 
-/// Leases by when they end.
+/// Lease expiry timers.
 #[derive(Default)]
-struct Deadlines {
+struct LeaseTimers {
     queue: DelayQueue<i64>,
     keys: HashMap<i64, delay_queue::Key>,
-    /// Those whose end was proposed, and nobody knows yet what came of it.
-    ending: HashSet<i64>,
+    /// Leases whose revocation was proposed with an unknown outcome.
+    revoking: HashSet<i64>,
 }
 
-/// A lease that is over but was not seen to end.
-struct NotEnded {
+/// An expired lease whose revocation was not confirmed.
+struct FailedRevoke {
     id: i64,
-    /// Whether its end may be in the log.
+    /// Whether the revocation may be in the log.
     in_doubt: bool,
 }
 
-impl Deadlines {
-    fn begin(&mut self, lease: Lease) {
-        self.end(lease.id);
-        // The keyspace takes no lease that is longer than the queue can measure.
+impl LeaseTimers {
+    fn start(&mut self, lease: Lease) {
+        self.cancel(lease.id);
+        // The keyspace's TTL limit is within the range of `DelayQueue`.
         let key = self.queue.insert(lease.id, Duration::from_secs(lease.ttl_seconds));
         self.keys.insert(lease.id, key);
     }
 
-    fn end(&mut self, id: i64) {
-        self.ending.remove(&id);
+    fn cancel(&mut self, id: i64) {
+        self.revoking.remove(&id);
         if let Some(key) = self.keys.remove(&id) {
             self.queue.remove(&key);
         }
@@ -65,142 +65,146 @@ impl Deadlines {
         Some(self.queue.deadline(key).saturating_duration_since(Instant::now()))
     }
 
-    /// To end it is tried again soon.
-    fn again(&mut self, NotEnded { id, in_doubt }: NotEnded) {
+    /// Schedules another attempt to revoke the lease.
+    fn retry(&mut self, FailedRevoke { id, in_doubt }: FailedRevoke) {
         if in_doubt {
-            self.ending.insert(id);
+            self.revoking.insert(id);
         }
-        let key = self.queue.insert(id, AGAIN);
+        let key = self.queue.insert(id, REVOKE_RETRY_DELAY);
         self.keys.insert(id, key);
     }
 
-    /// Does what is wished.
-    fn answer(&mut self, keyspace: &Keyspace, Question { id, wish }: Question) -> Result<Option<Duration>, Answer> {
+    /// Handles a keep-alive or TTL request. Returns `None` if the lease does not exist.
+    fn handle(
+        &mut self,
+        keyspace: &Keyspace,
+        LeaseRequest { id, op }: LeaseRequest,
+    ) -> Result<Option<Duration>, Response> {
         let lease = keyspace.lease(id).unwrap_or_else(|error| {
-            tracing::error!(%error, "a lease cannot be read");
+            tracing::error!(%error, "failed to read lease");
             None
         });
         let Some(lease) = lease else { return Ok(None) };
-        if self.ending.contains(&id) {
-            return Err(Answer::Unavailable(format!("lease {id} is over, and its end is being decided")));
+        if self.revoking.contains(&id) {
+            return Err(Response::Unavailable(format!("lease {id} has expired and is being revoked")));
         }
-        // One that was granted a moment ago may be news yet.
-        if wish == Wish::KeepAlive || !self.keys.contains_key(&id) {
-            self.begin(lease);
+        // A lease that was just granted may not have a timer yet.
+        if op == LeaseOp::KeepAlive || !self.keys.contains_key(&id) {
+            self.start(lease);
         }
-        // The queue measures in whole milliseconds.
+        // `DelayQueue` rounds up to whole milliseconds.
         Ok(self.remaining(id).map(|remaining| remaining.min(Duration::from_secs(lease.ttl_seconds))))
     }
 
     fn clear(&mut self) {
         self.queue.clear();
         self.keys.clear();
-        self.ending.clear();
+        self.revoking.clear();
     }
 
-    /// All leases that are over; waits until there is one.
-    async fn over(&mut self) -> Option<Vec<i64>> {
-        let mut over = vec![self.queue.next().await?.into_inner()];
+    /// Waits until a lease expires, then returns all expired leases.
+    async fn expired(&mut self) -> Option<Vec<i64>> {
+        let mut expired = vec![self.queue.next().await?.into_inner()];
         while let Some(Some(more)) = self.queue.next().now_or_never() {
-            over.push(more.into_inner());
+            expired.push(more.into_inner());
         }
-        for id in &over {
+        for id in &expired {
             self.keys.remove(id);
         }
-        Some(over)
+        Some(expired)
     }
 }
 
-/// When to try again to end a lease.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How often the leader looks whether learners are ready, while there are any.
-const LOOK: Duration = Duration::from_millis(100);
-/// After how many looks a change of the members that stands still was left half done.
-const PATIENCE: u32 = 10;
+/// Delay before a failed lease revocation is retried.
+const REVOKE_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How often the leader checks learners and joint configurations, while there are any.
+const MEMBERSHIP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of checks after which a joint configuration counts as abandoned.
+const JOINT_CONFIG_CHECKS: u32 = 10;
 
-/// Runs until Raft ends. `limits` say how much of the past is kept.
+/// Runs until Raft shuts down. `limits` sets how much history is retained.
 pub(crate) async fn run(
     store: RaftStore,
     mut changes: mpsc::UnboundedReceiver<LeaseChange>,
-    mut asks: mpsc::UnboundedReceiver<Ask>,
+    mut lease_calls: mpsc::UnboundedReceiver<LeaseCall>,
     limits: Limits,
 ) {
     let (raft, keyspace) = (&store.raft, &store.keyspace);
-    let mut ages = interval_at(Instant::now() + limits.history, limits.history);
-    ages.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut old_enough, mut size) = (0, keyspace.bytes());
-    // Not a pause from whatever came last: where leases come and go all the time there is none.
-    let mut look = interval(LOOK);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut compaction_timer = interval_at(Instant::now() + limits.history, limits.history);
+    compaction_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut compactable_revision, mut size) = (0, keyspace.size_changes());
+    // An interval rather than a sleep: steady lease traffic would keep resetting a sleep.
+    let mut membership_timer = interval(MEMBERSHIP_CHECK_INTERVAL);
+    membership_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut server = raft.server_metrics();
-    let mut deadlines = Deadlines::default();
-    // As what it leads: a term of its own each time.
-    let mut leads: Option<LeaderId> = None;
+    let mut timers = LeaseTimers::default();
+    // This member's leader ID while it is the leader. Each leadership has a different one.
+    let mut leader_id: Option<LeaderId> = None;
     loop {
-        let led = leads;
+        let previous_leader_id = leader_id;
         let (learners, joint);
         {
             let server = server.borrow_watched();
             let membership = server.membership_config.membership();
-            leads = (server.state == ServerState::Leader).then_some(server.vote.leader_id);
+            leader_id = (server.state == ServerState::Leader).then_some(server.vote.leader_id);
             learners = membership.learner_ids().next().is_some();
             joint = membership.get_joint_config().len() > 1;
-            // Elections and heartbeats are for servers that have somebody to miss, or are the last one left.
-            let left = leads.is_none() && membership.voter_ids().any(|voter| voter == store.id());
-            raft.runtime_config().tick(left || membership.nodes().count() > 1);
+            // Elections and heartbeats are needed only with peers, or by a sole voter that is not yet the leader.
+            let needs_election = leader_id.is_none() && membership.voter_ids().any(|voter| voter == store.id());
+            raft.runtime_config().tick(needs_election || membership.nodes().count() > 1);
         }
-        if leads != led {
-            deadlines.clear();
-            match leads.map_or(Ok(Vec::new()), |_| keyspace.leases()) {
-                Ok(leases) => leases.into_iter().for_each(|lease| deadlines.begin(lease)),
-                Err(error) => tracing::error!(%error, "leases cannot be read, those granted before will not end"),
+        if leader_id != previous_leader_id {
+            timers.clear();
+            match leader_id.map_or(Ok(Vec::new()), |_| keyspace.leases()) {
+                Ok(leases) => leases.into_iter().for_each(|lease| timers.start(lease)),
+                Err(error) => tracing::error!(%error, "failed to read leases; existing leases will not expire"),
             }
         }
-        let mut looks = 0;
+        let mut checks = 0;
         loop {
             tokio::select! {
-                // In this order: what was measured in an earlier term is over, and so that no lease ends that was to be kept
-                // alive while there was something else to do.
+                // The order matters: a leadership change invalidates all timers, and keep-alives that queued up during
+                // other work must be handled before expiry.
                 biased;
                 changed = server.changed() => match changed {
                     Ok(()) => break,
                     Err(_) => return,
                 },
                 Some(change) = changes.recv() => match change {
-                    LeaseChange::Granted(lease) if leads.is_some() => deadlines.begin(lease),
+                    LeaseChange::Granted(lease) if leader_id.is_some() => timers.start(lease),
                     LeaseChange::Granted(_) => {}
-                    LeaseChange::Ended(id) => deadlines.end(id),
+                    LeaseChange::Revoked(id) => timers.cancel(id),
                 },
-                Some(Ask { question, answer }) = asks.recv() => if leads.is_some() {
-                    // Whoever asked may have gone.
-                    let _ = answer.send(deadlines.answer(keyspace, question));
+                Some(LeaseCall { request, reply }) = lease_calls.recv() => if leader_id.is_some() {
+                    // The caller may have been cancelled.
+                    let _ = reply.send(timers.handle(keyspace, request));
                 },
-                Some(over) = deadlines.over() => if keyspace.is_alarmed(Alarm::DISPUTED) {
-                    // Nothing is written now, nor do they end: they begin anew.
-                    let leases = over.into_iter().filter_map(|id| keyspace.lease(id).ok().flatten());
-                    leases.for_each(|lease| deadlines.begin(lease));
-                } else if let Some(leader) = leads {
-                    for lease in end_leases(&store, leader, over).await {
-                        deadlines.again(lease);
+                Some(expired) = timers.expired() => if keyspace.is_alarmed(Alarm::CLUSTER_CORRUPT) {
+                    // Writes are blocked, so the leases cannot be revoked. Restart their timers.
+                    let leases = expired.into_iter().filter_map(|id| keyspace.lease(id).ok().flatten());
+                    leases.for_each(|lease| timers.start(lease));
+                } else if let Some(leader) = leader_id {
+                    for lease in revoke_leases(&store, leader, expired).await {
+                        timers.retry(lease);
                     }
                 },
-                _ = ages.tick(), if leads.is_some() => {
-                    forget(raft, keyspace, old_enough).await;
-                    old_enough = keyspace.revision();
+                _ = compaction_timer.tick(), if leader_id.is_some() => {
+                    compact(raft, keyspace, compactable_revision).await;
+                    compactable_revision = keyspace.revision();
                 }
-                _ = look.tick(), if leads.is_some() && (learners || joint) => {
-                    looks += 1;
+                _ = membership_timer.tick(), if leader_id.is_some() && (learners || joint) => {
+                    checks += 1;
                     if !joint {
                         store.promote_ready().await;
-                    } else if looks >= PATIENCE {
-                        looks = 0;
+                    } else if checks >= JOINT_CONFIG_CHECKS {
+                        checks = 0;
                         store.finish_change().await;
                     }
                 }
-                Ok(()) = size.changed(), if leads.is_some() => {
+                Ok(()) = size.changed(), if leader_id.is_some() => {
                     let surplus = keyspace.revision().saturating_sub(limits.revisions);
                     if surplus.saturating_sub(keyspace.compacted_revision()) >= limits.revisions {
-                        forget(raft, keyspace, surplus).await;
+                        compact(raft, keyspace, surplus).await;
                     }
                 }
             }
@@ -208,28 +212,29 @@ pub(crate) async fn run(
     }
 }
 
-/// Forgets history up to `revision`; where nothing happened there is nothing to forget, and nothing is written.
-async fn forget(raft: &Raft, keyspace: &Keyspace, revision: u64) {
+/// Compacts up to `revision`. Writes nothing if there is no new history.
+async fn compact(raft: &Raft, keyspace: &Keyspace, revision: u64) {
     let command = Command::Compact { revision };
     if revision > keyspace.compacted_revision()
-        && keyspace.admits(&command).is_ok()
+        && keyspace.check_alarms(&command).is_ok()
         && let Err(error) = raft.client_write(command).await
     {
-        tracing::warn!(revision, %error, "old history cannot be forgotten now");
+        tracing::warn!(revision, %error, "failed to compact history");
     }
 }
 
-/// Ends leases while this server leads as it did when their time was measured; returns those that could not be ended.
-async fn end_leases(store: &RaftStore, leader: LeaderId, ids: Vec<i64>) -> Vec<NotEnded> {
-    let ends = ids.into_iter().map(|id| async move {
-        match store.propose_here(Command::LeaseRevoke { id }, Some(leader)).await {
-            Ok(Outcome::Refused(Refusal::Disputed)) => Some(NotEnded { id, in_doubt: false }),
+/// Revokes expired leases, provided that `leader`, the leadership that timed them, is still current. Returns the
+/// failures.
+async fn revoke_leases(store: &RaftStore, leader: LeaderId, ids: Vec<i64>) -> Vec<FailedRevoke> {
+    let revocations = ids.into_iter().map(|id| async move {
+        match store.propose_local(Command::LeaseRevoke { id }, Some(leader)).await {
+            Ok(Outcome::Rejected(Rejection::ClusterCorrupt)) => Some(FailedRevoke { id, in_doubt: false }),
             Ok(_) => None,
             Err(error) => {
-                tracing::warn!(lease = id, ?error, "a lease is over but cannot be ended yet");
-                Some(NotEnded { id, in_doubt: matches!(error, NotDone::Failed(_)) })
+                tracing::warn!(lease = id, ?error, "failed to revoke expired lease");
+                Some(FailedRevoke { id, in_doubt: matches!(error, ProposeError::Failed(_)) })
             }
         }
     });
-    join_all(ends).await.into_iter().flatten().collect()
+    join_all(revocations).await.into_iter().flatten().collect()
 }

@@ -1,5 +1,4 @@
-//! What only the one who measures time can say of leases: the leader. Keeping a lease alive is nothing that the log has to
-//! know.
+//! Lease keep-alive and TTL requests. Only the leader tracks lease expiry, so they go to it and bypass the Raft log.
 
 use std::time::Duration;
 
@@ -10,40 +9,41 @@ use tokio::sync::oneshot;
 
 use crate::{
     RaftStore,
-    forward::{Again, Request},
-    network::{Answer, Lane, json, kind},
+    forward::{Request, Retry},
+    network::{Channel, Response, json, kind},
     store::{unexpected, whole_seconds},
 };
 
-/// How long the leader may take to answer.
-const PATIENCE: Duration = Duration::from_secs(1);
+/// Timeout of a request to the leader.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What is asked of the one who measures leases.
+/// An operation on a lease's timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Wish {
-    /// That the lease's time begins anew.
+pub(crate) enum LeaseOp {
+    /// Resets the lease to its full TTL.
     KeepAlive,
-    /// How long it lives yet.
+    /// Returns the remaining TTL.
     Remaining,
 }
 
-/// A wish about a lease.
+/// A lease request, as sent to the leader.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
-pub(crate) struct Question {
+pub(crate) struct LeaseRequest {
     pub(crate) id: i64,
-    pub(crate) wish: Wish,
+    #[serde(rename = "wish")]
+    pub(crate) op: LeaseOp,
 }
 
-/// A wish, and who waits for its answer: how long the lease lives, that there is none, or why neither can be said. It is
-/// dropped unanswered when another server measures leases.
+/// A request for the task that owns the lease timers. The reply is the remaining TTL, `None` if the lease does not
+/// exist, or an error. The sender is dropped without a reply if this member is not the leader.
 #[derive(Debug)]
-pub(crate) struct Ask {
-    pub(crate) question: Question,
-    pub(crate) answer: oneshot::Sender<Result<Option<Duration>, Answer>>,
+pub(crate) struct LeaseCall {
+    pub(crate) request: LeaseRequest,
+    pub(crate) reply: oneshot::Sender<Result<Option<Duration>, Response>>,
 }
 
 impl RaftStore {
-    /// Grants a lease under a number, or under the next free one when that is 0.
+    /// Grants a lease with the given ID, or with the next free one if `id` is 0.
     pub(crate) async fn grant(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
         match self.propose(Command::LeaseGrant { id, ttl_seconds: whole_seconds(ttl) }).await? {
             Outcome::Granted(lease) => Ok(lease),
@@ -51,38 +51,40 @@ impl RaftStore {
         }
     }
 
-    /// Asks whoever measures leases.
-    pub(crate) async fn wish(&self, id: i64, wish: Wish) -> Result<Duration, StoreError> {
-        let question = Question { id, wish };
+    /// Runs a lease operation on the leader, and returns the remaining TTL.
+    pub(crate) async fn lease_op(&self, id: i64, op: LeaseOp) -> Result<Duration, StoreError> {
+        let lease_request = LeaseRequest { id, op };
         let request = Request {
-            lane: Lane::Quick,
+            channel: Channel::Control,
             kind: kind::LEASE,
-            body: || json(&question),
-            answer: |body: Bytes| {
+            body: || json(&lease_request),
+            decode: |body: Bytes| {
                 serde_json::from_slice(&body)
-                    .map_err(|error| StoreError::Unavailable(format!("an answer about a lease: {error}")))
+                    .map_err(|error| StoreError::Unavailable(format!("failed to decode lease response: {error}")))
             },
-            patience: PATIENCE,
-            // That a lease lives longer than was known harms nobody.
-            again: Again::Always,
+            timeout: REQUEST_TIMEOUT,
+            // Repeating a keep-alive only extends the lease, which is harmless.
+            retry: Retry::Always,
         };
-        let lives: Option<Duration> = self.at_leader(|| self.wish_here(question), request).await?;
-        lives.ok_or(StoreError::LeaseNotFound(id))
+        let ttl: Option<Duration> = self.at_leader(|| self.lease_op_local(lease_request), request).await?;
+        ttl.ok_or(StoreError::LeaseNotFound(id))
     }
 
-    async fn wish_here(&self, question: Question) -> Result<Option<Duration>, Answer> {
-        // A leader that hears no quorum may have a successor that has ended the lease.
-        self.catch_up_here().await?;
-        let (answer, lives) = oneshot::channel();
-        self.asks.send(Ask { question, answer }).map_err(|_| Answer::Unavailable("the store closes".to_owned()))?;
-        lives.await.map_err(|_| Answer::Elsewhere(None))?
+    async fn lease_op_local(&self, request: LeaseRequest) -> Result<Option<Duration>, Response> {
+        // Confirm leadership first: a partitioned leader may have a successor that has revoked the lease.
+        self.leader_read_barrier().await?;
+        let (reply, ttl) = oneshot::channel();
+        self.lease_calls
+            .send(LeaseCall { request, reply })
+            .map_err(|_| Response::Unavailable("the store is shutting down".to_owned()))?;
+        ttl.await.map_err(|_| Response::NotLeader(None))?
     }
 
-    /// Answers another server.
-    pub(crate) async fn wish_for_peer(&self, question: Question) -> Answer {
-        match self.wish_here(question).await {
-            Ok(lives) => Answer::json(&lives),
-            Err(answer) => answer,
+    /// Handles a peer's lease request.
+    pub(crate) async fn lease_op_for_peer(&self, request: LeaseRequest) -> Response {
+        match self.lease_op_local(request).await {
+            Ok(ttl) => Response::json(&ttl),
+            Err(response) => response,
         }
     }
 }

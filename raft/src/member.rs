@@ -1,4 +1,4 @@
-//! Who belongs to the cluster.
+//! Cluster members and their metadata.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -7,56 +7,56 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::StoredMembership;
 
-/// What this version understands: grows with every command, and every question between servers, that an older version would
-/// not. Versions may be mixed while a cluster is upgraded: what is new is done as soon as all servers know it.
+/// The feature level of this build. It increases with every command or peer request that older versions do not support.
+/// Versions may be mixed during an upgrade; a new feature is used once all members support it.
 ///
-/// | level | since then |
+/// | level | adds |
 /// |---|---|
-/// | 1 | alarms in the log; copies are compared; a snapshot goes on from where it broke off |
+/// | 1 | alarms in the log; digest comparisons; resumable snapshot transfers |
 pub const LEVEL: u32 = 1;
 
-/// One server as membership knows it.
+/// A server's metadata, as stored in the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Server {
-    /// Its name, for people.
+    /// A human-readable name.
     pub name: String,
-    /// Where other servers reach it: `host:port`.
+    /// The `host:port` for Raft peers.
     pub peer_address: String,
-    /// Where clients reach its API: `host:port`.
+    /// The `host:port` for API clients.
     pub api_address: String,
-    /// What it understands, see [`LEVEL`]; versions from before there were levels say nothing of it.
+    /// The server's feature level, see [`LEVEL`]. Versions that predate levels omit it, which reads as 0.
     #[serde(default = "u32::default")]
     pub level: u32,
 }
 
 impl Default for Server {
-    /// A server of this version.
+    /// Returns empty metadata with this build's feature level.
     fn default() -> Self {
         Self { name: String::new(), peer_address: String::new(), api_address: String::new(), level: LEVEL }
     }
 }
 
-/// A server, and what it is in the cluster.
+/// A cluster member and its status.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its number: never given twice, not even after it was removed.
+    /// The member ID. It is never reused, even after removal.
     pub id: u64,
-    /// How it is reached.
+    /// The member's name and addresses.
     pub server: Server,
-    /// Whether its copy counts for a quorum; who does not vote only learns.
+    /// Whether the member counts towards the quorum. Otherwise it is a learner.
     pub voter: bool,
-    /// Whether it leads.
+    /// Whether the member is the leader.
     pub leader: bool,
-    /// Whether it is out of service, because its copy turned out to be wrong.
+    /// Whether the member is out of service because its replica is corrupt.
     #[serde(default)]
     pub corrupt: bool,
-    /// Whether it does not answer. A store knows that only while it leads.
+    /// Whether the member is unreachable. Only the leader tracks this.
     #[serde(default)]
     pub silent: bool,
 }
 
-/// All members of `membership`, by number.
+/// Returns all members, ordered by ID.
 pub(crate) fn members(membership: &StoredMembership, leader: Option<u64>) -> Vec<Member> {
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     let nodes = membership.nodes();
@@ -72,18 +72,18 @@ pub(crate) fn members(membership: &StoredMembership, leader: Option<u64>) -> Vec
         .collect()
 }
 
-/// The member with number `id`.
+/// Looks up a member by ID.
 pub(crate) fn member(membership: &StoredMembership, id: u64, leader: Option<u64>) -> Option<Member> {
     let server = membership.get_node(&id)?.clone();
     let voter = membership.voter_ids().any(|voter| voter == id);
     Some(Member { id, server, voter, leader: leader == Some(id), corrupt: false, silent: false })
 }
 
-/// The numbers of all servers that were ever removed: none of them comes back. Part of the replicated state.
+/// The IDs of all members that were ever removed, which may never rejoin. Part of the replicated state.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Removed(Arc<Mutex<BTreeSet<u64>>>);
+pub(crate) struct RemovedIds(Arc<Mutex<BTreeSet<u64>>>);
 
-impl Removed {
+impl RemovedIds {
     pub(crate) fn contains(&self, id: u64) -> bool {
         self.0.lock().contains(&id)
     }
@@ -97,7 +97,7 @@ impl Removed {
     }
 }
 
-/// Who is in `before` but not in `after`.
-pub(crate) fn gone(before: &StoredMembership, after: &StoredMembership) -> BTreeSet<u64> {
+/// Returns the members that are in `before` but not in `after`.
+pub(crate) fn removed_members(before: &StoredMembership, after: &StoredMembership) -> BTreeSet<u64> {
     before.nodes().map(|(id, _)| *id).filter(|id| after.get_node(id).is_none()).collect()
 }

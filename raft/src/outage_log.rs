@@ -1,5 +1,5 @@
-//! Tells the log when a server or the quorum goes, and when it is back: once each, however long it is away. On a machine that
-//! nobody watches, that is all there is to read afterwards.
+//! Logs once when a member or the quorum is lost, and once when it is back. On an unattended host, these lines are the
+//! only record of an outage.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,46 +7,47 @@ use tokio::time::Instant;
 
 use crate::Member;
 
-/// For how long a server is silent before it is missed: so is one that a new leader, or its new cluster, has not heard yet.
+/// How long a member must be marked unreachable before that is logged. A new leader, or a cluster that the member has
+/// just joined, also marks it unreachable until the first contact.
 const GRACE: Duration = Duration::from_secs(1);
 
-/// What is away, and what of it has been told.
+/// The ongoing outages, and whether each has been logged.
 #[derive(Default)]
-pub(crate) struct Absences {
-    servers: BTreeMap<u64, Absence>,
-    cut_off: bool,
+pub(crate) struct OutageLog {
+    servers: BTreeMap<u64, Outage>,
+    quorum_lost: bool,
 }
 
-struct Absence {
+struct Outage {
     since: Instant,
-    told: bool,
+    logged: bool,
 }
 
-impl Absences {
-    /// Takes the members as the leader hears them now; none where this server does not lead, and so cannot know.
-    pub(crate) fn of_servers(&mut self, members: &[Member]) {
+impl OutageLog {
+    /// Records the leader's view of the members. Pass an empty slice on a follower, which has no such view.
+    pub(crate) fn observe_members(&mut self, members: &[Member]) {
         self.servers.retain(|id, _| members.iter().any(|member| member.id == *id));
         for Member { id, server, silent, .. } in members {
             let (name, address) = (&server.name, &server.peer_address);
             if *silent {
-                let absence = self.servers.entry(*id).or_insert_with(|| Absence { since: Instant::now(), told: false });
-                if !absence.told && absence.since.elapsed() >= GRACE {
-                    absence.told = true;
-                    tracing::warn!(name, address, "server {id} does not answer");
+                let outage = self.servers.entry(*id).or_insert_with(|| Outage { since: Instant::now(), logged: false });
+                if !outage.logged && outage.since.elapsed() >= GRACE {
+                    outage.logged = true;
+                    tracing::warn!(name, address, "server {id} is unreachable");
                 }
-            } else if self.servers.remove(id).is_some_and(|absence| absence.told) {
-                tracing::warn!(name, address, "server {id} answers again");
+            } else if self.servers.remove(id).is_some_and(|outage| outage.logged) {
+                tracing::warn!(name, address, "server {id} is reachable again");
             }
         }
     }
 
-    /// Takes whether this server belongs to no quorum now.
-    pub(crate) fn of_quorum(&mut self, cut_off: bool) {
-        match (std::mem::replace(&mut self.cut_off, cut_off), cut_off) {
+    /// Records whether this member has lost the quorum.
+    pub(crate) fn observe_quorum(&mut self, quorum_lost: bool) {
+        match (std::mem::replace(&mut self.quorum_lost, quorum_lost), quorum_lost) {
             (false, true) => tracing::error!(
-                "this server has no quorum, and serves nothing until it reaches a majority of the servers that vote"
+                "this server has lost quorum and rejects requests until it reaches a majority of the voters"
             ),
-            (true, false) => tracing::warn!("this server has a quorum again"),
+            (true, false) => tracing::warn!("this server has regained quorum"),
             _ => {}
         }
     }

@@ -1,28 +1,28 @@
-//! How far a server is.
+//! This member's Raft progress.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
 use crate::RaftStore;
 
-/// How far a server is in the log.
+/// A member's term and log positions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Progress {
-    /// The term it is in.
+    /// The current term.
     pub term: u64,
-    /// The last entry that it knows to be committed; 0 is none.
+    /// The last index known to be committed, or 0.
     pub committed: u64,
-    /// The last entry that it has applied.
+    /// The last applied index.
     pub applied: u64,
 }
 
 impl RaftStore {
-    /// How far this server is.
+    /// Returns this member's current progress.
     pub fn progress(&self) -> Progress {
         let (server, data) = (self.raft.server_metrics(), self.raft.data_metrics());
         let term = server.borrow_watched().vote.leader_id.term;
         let data = data.borrow_watched();
         let applied = data.last_applied.map_or(0, |last| last.index);
-        // What is applied is committed, whatever is known of it otherwise.
+        // An applied entry is committed, even if the commit index has not caught up.
         Progress { term, committed: data.local_committed.map_or(0, |last| last.index).max(applied), applied }
     }
 }

@@ -1,8 +1,8 @@
-//! Group commit: proposals that come while others are being decided go to Raft together.
+//! Group commit: proposals that arrive while others are in flight are submitted to Raft together.
 //!
-//! Raft begins a round for whatever it is given, and on every server a round costs a sync, two writes and several changes of thread,
-//! whether it carries one entry or a hundred. So one group is under way, and the next gathers meanwhile, as small segments do in TCP
-//! (Nagle, RFC 896). Who writes alone never waits.
+//! Raft starts a replication round for each submission. On every member, a round costs a sync, two writes and several
+//! context switches, whether it carries one entry or a hundred. So one group is in flight while the next accumulates,
+//! as in Nagle's algorithm (RFC 896). A lone writer never waits.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -18,25 +18,25 @@ use crate::{
     types::{LeaderId, Raft},
 };
 
-/// How many proposals wait at most, and so make a group.
-pub(crate) const WAITING: usize = 1024;
-/// How long a group waits for the one before at most: between servers that are far apart several are under way.
-const HELD: Duration = Duration::from_millis(20);
+/// Capacity of the proposal queue, and so the maximum group size.
+pub(crate) const QUEUE_CAPACITY: usize = 1024;
+/// Maximum time that a group waits for the previous one. On high-latency links, several groups are therefore in flight.
+const MAX_GROUP_DELAY: Duration = Duration::from_millis(20);
 
-/// A command on its way to Raft.
+/// A command waiting to be submitted to Raft.
 pub(crate) struct Proposal {
     pub(crate) command: Command,
-    /// As what this server has to lead for it, if that matters.
+    /// If set, the proposal is valid only under this leadership.
     pub(crate) leader: Option<LeaderId>,
     pub(crate) responder: ProgressResponder<TypeConfig, ClientWriteResult<TypeConfig>>,
 }
 
-/// Closed when whoever proposed has the answer, or has given up.
-pub(crate) type Awaited = oneshot::Receiver<Infallible>;
+/// Closed when the proposer has its response or has given up.
+pub(crate) type Completion = oneshot::Receiver<Infallible>;
 
-/// Hands proposals to Raft, in their order, until it ends.
-pub(crate) async fn run(raft: Raft, waiting: mpsc::Receiver<(Proposal, Awaited)>) {
-    let mut groups = Groups { waiting, under_way: None };
+/// Submits proposals to Raft in order, until Raft shuts down.
+pub(crate) async fn run(raft: Raft, queue: mpsc::Receiver<(Proposal, Completion)>) {
+    let mut groups = Groups { queue, in_flight: None };
     while let Some(group) = groups.next().await {
         for Proposal { command, leader, responder } in group {
             let mut write = raft.write(command).responder(responder);
@@ -51,22 +51,22 @@ pub(crate) async fn run(raft: Raft, waiting: mpsc::Receiver<(Proposal, Awaited)>
 }
 
 struct Groups<T> {
-    waiting: mpsc::Receiver<(T, Awaited)>,
-    /// The last of the group before: entries are decided in their order.
-    under_way: Option<Awaited>,
+    queue: mpsc::Receiver<(T, Completion)>,
+    /// The last proposal of the previous group. Entries commit in order, so it completes last.
+    in_flight: Option<Completion>,
 }
 
 impl<T> Groups<T> {
-    /// All that waits when it is its turn; `None` when nothing can come any more.
+    /// Waits for the previous group, then returns all queued proposals. Returns `None` once the queue is closed.
     async fn next(&mut self) -> Option<Vec<T>> {
-        if let Some(before) = self.under_way.take() {
-            // Decided or late: either ends the wait.
-            let _ = timeout(HELD, before).await;
+        if let Some(previous) = self.in_flight.take() {
+            // Proceed on completion or on timeout.
+            let _ = timeout(MAX_GROUP_DELAY, previous).await;
         }
         let mut all = Vec::new();
-        self.waiting.recv_many(&mut all, WAITING).await;
-        let (group, mut awaited): (Vec<T>, Vec<Awaited>) = all.into_iter().unzip();
-        self.under_way = Some(awaited.pop()?);
+        self.queue.recv_many(&mut all, QUEUE_CAPACITY).await;
+        let (group, mut completion): (Vec<T>, Vec<Completion>) = all.into_iter().unzip();
+        self.in_flight = Some(completion.pop()?);
         Some(group)
     }
 }
@@ -78,27 +78,27 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_comes_while_a_group_is_decided_goes_together_and_waits_for_a_bounded_time() {
-        let (to, waiting) = mpsc::channel(WAITING);
-        let mut groups = Groups { waiting, under_way: None };
+    async fn proposals_are_grouped_with_bounded_delay() {
+        let (to, queue) = mpsc::channel(QUEUE_CAPACITY);
+        let mut groups = Groups { queue, in_flight: None };
         let propose = |number: u8| {
-            let (awaiting, awaited) = oneshot::channel();
-            to.try_send((number, awaited)).unwrap();
+            let (awaiting, completion) = oneshot::channel();
+            to.try_send((number, completion)).unwrap();
             awaiting
         };
-        let (begun, first) = (Instant::now(), propose(1));
-        assert_eq!((groups.next().await, begun.elapsed()), (Some(vec![1]), Duration::ZERO));
+        let (started, first) = (Instant::now(), propose(1));
+        assert_eq!((groups.next().await, started.elapsed()), (Some(vec![1]), Duration::ZERO));
 
         let _second = propose(2);
         let meanwhile = async {
-            sleep(HELD / 2).await;
+            sleep(MAX_GROUP_DELAY / 2).await;
             (propose(3), drop(first))
         };
         let (group, _undecided) = tokio::join!(groups.next(), meanwhile);
-        assert_eq!((group, begun.elapsed()), (Some(vec![2, 3]), HELD / 2));
+        assert_eq!((group, started.elapsed()), (Some(vec![2, 3]), MAX_GROUP_DELAY / 2));
 
-        let (begun, _fourth) = (Instant::now(), propose(4));
-        assert_eq!((groups.next().await, begun.elapsed()), (Some(vec![4]), HELD));
+        let (started, _fourth) = (Instant::now(), propose(4));
+        assert_eq!((groups.next().await, started.elapsed()), (Some(vec![4]), MAX_GROUP_DELAY));
         drop(to);
         assert_eq!(groups.next().await, None);
     }

@@ -1,4 +1,4 @@
-//! The few records beside log and keyspace: small, and JSON so that people can read them.
+//! Raft's metadata records. They are small, and stored as JSON so that operators can read them.
 
 use rocksdb::WriteBatch;
 use serde::{Serialize, de::DeserializeOwned};
@@ -7,19 +7,19 @@ use storage::{Database, StoreError};
 /// The column family of the records.
 pub(crate) const RAFT: &str = "raft";
 
-/// The vote that this server gave last.
+/// This member's last vote.
 pub(crate) const VOTE: &str = "vote";
 /// The last entry that was purged from the log.
 pub(crate) const PURGED: &str = "purged";
-/// The last entry that the keyspace holds.
+/// The last entry applied to the keyspace.
 pub(crate) const APPLIED: &str = "applied";
-/// The last entry that a snapshot from another server stands for: the log may begin behind it.
+/// The last entry covered by a snapshot from a peer. The log may start after it.
 pub(crate) const INSTALLED: &str = "installed";
-/// Which server of which cluster this is.
+/// The cluster ID and member ID of this store.
 pub(crate) const IDENTITY: &str = "identity";
-/// Why this server's keyspace is wrong, while it is out of service.
-pub(crate) const DAMAGED: &str = "damaged";
-/// The numbers of the servers that were ever removed.
+/// The reason why this member is out of service. Present only while its replica is corrupt.
+pub(crate) const CORRUPT_REASON: &str = "damaged";
+/// The IDs of all members that were ever removed.
 pub(crate) const REMOVED: &str = "removed";
 /// The last membership that was applied.
 pub(crate) const MEMBERSHIP: &str = "membership";
@@ -27,12 +27,12 @@ pub(crate) const MEMBERSHIP: &str = "membership";
 pub(crate) fn read<T: DeserializeOwned>(database: &Database, name: &str) -> Result<Option<T>, StoreError> {
     let Some(bytes) = database.get(RAFT, name.as_bytes())? else { return Ok(None) };
     serde_json::from_slice(&bytes).map(Some).map_err(|error| StoreError::Corrupt {
-        file: format!("the record {name:?} of Raft in {}", database.path().display()),
+        file: format!("the Raft record {name:?} in {}", database.path().display()),
         message: error.to_string(),
     })
 }
 
 pub(crate) fn put(database: &Database, batch: &mut WriteBatch, name: &str, value: &impl Serialize) {
-    let bytes = serde_json::to_vec(value).expect("numbers and names have a JSON form");
+    let bytes = serde_json::to_vec(value).expect("serializing to JSON cannot fail");
     batch.put_cf(database.family(RAFT), name.as_bytes(), bytes);
 }

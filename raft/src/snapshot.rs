@@ -1,8 +1,8 @@
-//! The keyspace as a snapshot of Raft.
+//! Raft snapshots of the keyspace.
 //!
-//! The keyspace is durable by itself, so a snapshot is not needed to restart, only to bring a peer up to date and to say
-//! what the log need not hold any more. For both it is enough to pin the keyspace: nothing is written, nobody waits. Its
-//! bytes, with a checksum at the end, come about when a peer reads them.
+//! The keyspace is persistent, so a restart needs no snapshot. Snapshots only catch up peers and allow the log to be
+//! purged. Pinning the keyspace is enough for both, and neither writes nor blocks. The byte stream, which ends in a
+//! checksum, is produced when a peer reads it.
 
 use std::{
     fs::File,
@@ -11,53 +11,53 @@ use std::{
     thread,
 };
 
-use storage::keyspace::{ImageError, PinnedImage};
+use storage::keyspace::{PinnedSnapshot, SnapshotError};
 
-/// A snapshot: the keyspace as it was after a certain log entry.
+/// The data of a Raft snapshot: the keyspace at a given log index.
 #[derive(Debug)]
-pub enum Image {
-    /// This server's own keyspace.
-    Pinned(Arc<PinnedImage>),
-    /// What another server sent.
+pub enum SnapshotData {
+    /// A pinned view of the local keyspace.
+    Pinned(Arc<PinnedSnapshot>),
+    /// A file received from a peer.
     Received(File),
 }
 
-impl Image {
-    /// Another hold on the own keyspace, if it is that.
-    pub(crate) fn pinned(&self) -> Option<Arc<PinnedImage>> {
+impl SnapshotData {
+    /// Returns another reference to the pinned keyspace, if this is a local snapshot.
+    pub(crate) fn pinned(&self) -> Option<Arc<PinnedSnapshot>> {
         match self {
             Self::Pinned(pinned) => Some(pinned.clone()),
             Self::Received(_) => None,
         }
     }
 
-    /// Writes the bytes of the image out.
+    /// Serializes the snapshot to `to`.
     ///
     /// # Errors
-    /// When they cannot be read or the other side does not take them.
+    /// Fails if the snapshot cannot be read or the writer fails.
     pub fn write_to(self, to: &mut impl Write) -> io::Result<()> {
         match self {
             Self::Received(mut file) => io::copy(&mut file, to).map(drop),
             Self::Pinned(pinned) => pinned.write_to(to).map_err(|error| match error {
-                ImageError::Transfer(error) => error,
+                SnapshotError::Transfer(error) => error,
                 other => io::Error::other(other.to_string()),
             }),
         }
     }
 
-    /// The bytes of the image.
+    /// Returns a reader of the serialized snapshot.
     ///
     /// # Errors
-    /// When the system has no pipe or thread to spare.
+    /// Fails if a pipe or thread cannot be created.
     pub(crate) fn into_reader(self) -> io::Result<Box<dyn Read + Send>> {
         match self {
             Self::Received(file) => Ok(Box::new(io::BufReader::new(file))),
             pinned @ Self::Pinned(_) => {
                 let (reader, writer) = io::pipe()?;
                 thread::Builder::new().name("raft-image".to_owned()).spawn(move || {
-                    // The reader sees an image that ends too early, which its checksum tells apart from a whole one.
+                    // On failure, the reader sees a truncated stream, which fails verification.
                     if let Err(error) = pinned.write_to(&mut io::BufWriter::new(writer)) {
-                        tracing::warn!(%error, "an image of the keyspace was not written to its end");
+                        tracing::warn!(%error, "failed to serialize snapshot");
                     }
                 })?;
                 Ok(Box::new(io::BufReader::new(reader)))

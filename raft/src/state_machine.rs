@@ -1,7 +1,7 @@
-//! Applying the log to the keyspace.
+//! The Raft state machine, which applies the log to the keyspace.
 //!
-//! Every batch holds the changes of some entries and the index of the last one, so that no entry is applied twice. The
-//! batch is not synced: after a power cut the keyspace is where it was a little earlier, and the log brings it forward.
+//! Each write batch contains the changes of several entries and the last applied index, so no entry is applied twice.
+//! The batch is not synced: after a power loss the keyspace is slightly behind, and replaying the log catches it up.
 
 use std::{collections::BTreeSet, io, sync::Arc};
 
@@ -13,79 +13,79 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 use storage::{
     Command, Keyspace, Lease, Outcome, StoreError,
-    keyspace::{Digest, ImageError},
+    keyspace::{Digest, SnapshotError},
 };
 use tokio::{sync::mpsc, task::JoinError};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::{
-    Image, TypeConfig,
+    SnapshotData, TypeConfig,
     disk::Disk,
     entry,
     error::Failure,
-    guard::{Digests, Service},
-    member::{self, Removed},
-    network::{Reach, Unsent},
-    records::{self, APPLIED, DAMAGED, INSTALLED, MEMBERSHIP, RAFT, REMOVED},
+    guard::{Digests, ServiceState},
+    member::{self, RemovedIds},
+    network::{LogEnd, SnapshotCache},
+    records::{self, APPLIED, CORRUPT_REASON, INSTALLED, MEMBERSHIP, RAFT, REMOVED},
     types::{Entry, LogId, Snapshot, SnapshotMeta, StoredMembership},
 };
 
-/// How many entries go into one batch at most.
-const ENTRIES_AT_ONCE: usize = 256;
-/// How many bytes a batch has when nothing more goes into it: it is in memory several times while it is written.
-const BYTES_AT_ONCE: usize = 4 << 20;
+/// Maximum number of entries per write batch.
+const MAX_BATCH_ENTRIES: usize = 256;
+/// Size at which a write batch is closed. Several copies of it are in memory while it is written.
+const MAX_BATCH_BYTES: usize = 4 << 20;
 
-/// What was applied to leases, for whoever measures their time.
+/// An applied lease change, sent to the task that owns the lease timers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseChange {
     Granted(Lease),
-    Ended(i64),
+    Revoked(i64),
 }
 
-/// The state machine of this server; openraft owns it.
+/// This member's state machine. openraft owns it.
 pub(crate) struct StateMachine {
     keyspace: Keyspace,
-    applied: Applied,
-    /// How many bytes of entries were applied since the log could last be purged.
-    logged: u64,
+    applied: AppliedState,
+    /// Bytes of entries applied since the last snapshot, which allowed a purge.
+    bytes_since_snapshot: u64,
     leases: mpsc::UnboundedSender<LeaseChange>,
     disk: Disk,
     failure: Failure,
-    /// What others may know of what is applied.
-    published: Published,
-    // Dropped last: then this does not hold the database open any more.
+    /// State shared with the rest of the store.
+    published: SharedState,
+    // Must be dropped last: releasing it signals that the database handle is gone.
     open: TaskTrackerToken,
 }
 
-/// Up to where the log is applied.
+/// The applied state that Raft needs besides the keyspace.
 #[derive(Debug, Clone, Default)]
-struct Applied {
+struct AppliedState {
     last: Option<LogId>,
     membership: StoredMembership,
-    /// Who was ever removed.
+    /// The IDs of all members that were ever removed.
     removed: BTreeSet<u64>,
 }
 
-/// What an image says of itself.
+/// The metadata embedded in a snapshot stream.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct ImageMeta {
+pub(crate) struct SnapshotHeader {
     pub(crate) raft: SnapshotMeta,
     pub(crate) removed: BTreeSet<u64>,
 }
 
-/// What the rest of the store sees of the state machine.
+/// Handles that the state machine shares with the rest of the store.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Published {
-    pub(crate) removed: Removed,
-    pub(crate) reach: Reach,
-    pub(crate) service: Service,
+pub(crate) struct SharedState {
+    pub(crate) removed: RemovedIds,
+    pub(crate) log_end: LogEnd,
+    pub(crate) service: ServiceState,
     pub(crate) digests: Digests,
-    pub(crate) unsent: Unsent,
+    pub(crate) snapshot_cache: SnapshotCache,
 }
 
-impl Published {
-    fn tell(&self, applied: &Applied) {
-        self.reach.raise(applied.last.map(|last| last.index));
+impl SharedState {
+    fn publish(&self, applied: &AppliedState) {
+        self.log_end.raise(applied.last.map(|last| last.index));
         self.removed.set(applied.removed.clone());
     }
 }
@@ -94,55 +94,55 @@ impl StateMachine {
     /// Opens the state machine over the keyspace.
     ///
     /// # Errors
-    /// When its records cannot be read.
+    /// Fails if its records cannot be read.
     pub(crate) fn open(
         keyspace: Keyspace,
         leases: mpsc::UnboundedSender<LeaseChange>,
         disk: Disk,
         failure: Failure,
-        published: Published,
+        published: SharedState,
         open: TaskTrackerToken,
     ) -> Result<Self, StoreError> {
-        let applied = Applied::read(&keyspace)?;
+        let applied = AppliedState::read(&keyspace)?;
         #[cfg(test)]
-        crate::simulation::began(keyspace.database().path(), applied.last);
-        published.tell(&applied);
-        published.digests.restart(applied.index(), keyspace.digest());
-        Ok(Self { keyspace, applied, logged: 0, leases, disk, failure, published, open })
+        crate::simulation::started(keyspace.database().path(), applied.last);
+        published.publish(&applied);
+        published.digests.reset(applied.index(), keyspace.digest());
+        Ok(Self { keyspace, applied, bytes_since_snapshot: 0, leases, disk, failure, published, open })
     }
 
-    /// The last entry that was applied.
+    /// Returns the last applied entry.
     pub(crate) fn applied(&self) -> Option<LogId> {
         self.applied.last
     }
 
-    /// Runs `work` where it may wait for the disk; what fails in it is noted there.
+    /// Runs `work` on a blocking thread. `work` must record its own errors in the [`Failure`].
     async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Failure) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
         let failure = self.failure.clone();
-        self.done(self.disk.run(move || work(&failure)).await)
+        self.unwrap_join(self.disk.run(move || work(&failure)).await)
     }
 
-    /// What came of work on the disk.
-    fn done<T>(&self, done: Result<io::Result<T>, JoinError>) -> io::Result<T> {
-        done.unwrap_or_else(|error| {
-            Err(self.failure.note(StoreError::Unavailable(format!("applying the log was broken off: {error}"))))
+    /// Unwraps the result of a blocking task, and records a panic or abort as a fatal failure.
+    fn unwrap_join<T>(&self, joined: Result<io::Result<T>, JoinError>) -> io::Result<T> {
+        joined.unwrap_or_else(|error| {
+            Err(self.failure.record(StoreError::Unavailable(format!("state machine task failed: {error}"))))
         })
     }
 
-    /// The keyspace as it is now. Nothing is being applied: openraft asks for one thing at a time.
+    /// Pins the current keyspace. No apply is in progress, because openraft calls the state machine sequentially.
     fn snapshot(&self) -> Snapshot {
-        let Applied { last, membership, removed } = self.applied.clone();
-        let meta = ImageMeta { raft: SnapshotMeta { last_log_id: last, last_membership: membership }, removed };
-        let bytes = serde_json::to_vec(&meta).expect("numbers and names have a JSON form");
-        Snapshot { meta: meta.raft, snapshot: Image::Pinned(Arc::new(self.keyspace.pin(bytes))) }
+        let AppliedState { last, membership, removed } = self.applied.clone();
+        let meta = SnapshotHeader { raft: SnapshotMeta { last_log_id: last, last_membership: membership }, removed };
+        let bytes = serde_json::to_vec(&meta).expect("serializing to JSON cannot fail");
+        Snapshot { meta: meta.raft, snapshot: SnapshotData::Pinned(Arc::new(self.keyspace.pin(bytes))) }
     }
 }
 
-impl Applied {
-    /// The last entry; 0 is none.
+impl AppliedState {
+    /// Returns the last applied index, or 0.
     fn index(&self) -> u64 {
         self.last.map_or(0, |last| last.index)
     }
@@ -154,81 +154,81 @@ impl Applied {
         Ok(Self { last: records::read(database, APPLIED)?, membership, removed })
     }
 
-    /// Applies entries in one batch, lets readers see it, and answers those who wait.
+    /// Applies entries in one batch, publishes the result and responds to the proposers.
     fn apply(
         mut self,
         keyspace: &Keyspace,
         leases: &mpsc::UnboundedSender<LeaseChange>,
-        published: &Published,
+        published: &SharedState,
         failure: &Failure,
         entries: Vec<EntryResponder<TypeConfig>>,
     ) -> io::Result<Self> {
         let (entries, responders): (Vec<Entry>, Vec<_>) = entries.into_iter().unzip();
-        // Noted before those who wait are let go of: they then ask why.
-        let decided = self.decide(keyspace, entries).map_err(|error| failure.note(error))?;
-        published.digests.add(&decided.digests);
-        // Before whoever removed a server is told that it is removed.
-        if decided.membership_changed {
-            published.tell(&self);
+        // Record a failure before the responders are dropped, because the proposers then look it up.
+        let batch_result = self.write_entries(keyspace, entries).map_err(|error| failure.record(error))?;
+        published.digests.add(&batch_result.digests);
+        // Publish a removal before its proposer gets the response.
+        if batch_result.membership_changed {
+            published.publish(&self);
         }
-        for (responder, outcome) in responders.into_iter().zip(decided.outcomes) {
+        for (responder, outcome) in responders.into_iter().zip(batch_result.outcomes) {
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
         }
-        for change in decided.changes {
-            // Nobody listens while the store closes.
+        for change in batch_result.changes {
+            // The receiver is gone while the store shuts down.
             let _ = leases.send(change);
         }
         Ok(self)
     }
 
-    /// What entries come to, in one batch that is written.
-    fn decide(&mut self, keyspace: &Keyspace, entries: Vec<Entry>) -> Result<Decided, StoreError> {
+    /// Applies entries in one session and commits it.
+    fn write_entries(&mut self, keyspace: &Keyspace, entries: Vec<Entry>) -> Result<BatchResult, StoreError> {
         let database = keyspace.database();
         let mut session = keyspace.session();
-        let mut decided = Decided::default();
+        let mut batch_result = BatchResult::default();
         #[cfg(test)]
-        let seen = entries.clone();
+        let applied_entries = entries.clone();
         for entry in entries {
             let outcome = match entry.payload {
                 EntryPayload::Blank => Outcome::Done { revision: session.revision() },
                 EntryPayload::Normal(command) => {
                     let outcome = session.apply(&command)?;
-                    decided.changes.extend(lease_change(&command, &outcome));
+                    batch_result.changes.extend(lease_change(&command, &outcome));
                     outcome
                 }
                 EntryPayload::Membership(membership) => {
                     let membership = StoredMembership::new(Some(entry.log_id), membership);
-                    self.removed.extend(member::gone(&self.membership, &membership));
+                    self.removed.extend(member::removed_members(&self.membership, &membership));
                     self.membership = membership;
-                    decided.membership_changed = true;
+                    batch_result.membership_changed = true;
                     records::put(database, session.batch(), MEMBERSHIP, &self.membership);
                     records::put(database, session.batch(), REMOVED, &self.removed);
                     Outcome::Done { revision: session.revision() }
                 }
             };
             self.last = Some(entry.log_id);
-            decided.digests.push((entry.log_id.index, session.digest()));
-            decided.outcomes.push(outcome);
+            batch_result.digests.push((entry.log_id.index, session.digest()));
+            batch_result.outcomes.push(outcome);
         }
         records::put(database, session.batch(), APPLIED, &self.last);
         session.commit()?;
         #[cfg(test)]
-        for (entry, outcome) in seen.iter().zip(&decided.outcomes) {
+        for (entry, outcome) in applied_entries.iter().zip(&batch_result.outcomes) {
             crate::simulation::applied(database.path(), entry, outcome);
         }
-        Ok(decided)
+        Ok(batch_result)
     }
 }
 
-/// What a batch of entries came to.
+/// The result of applying a batch of entries.
 #[derive(Default)]
-struct Decided {
-    /// One for each entry.
+struct BatchResult {
+    /// One outcome per entry.
     outcomes: Vec<Outcome>,
     changes: Vec<LeaseChange>,
-    /// What the keyspace was after each entry.
+    /// The keyspace digest after each entry.
     digests: Vec<(u64, Digest)>,
     membership_changed: bool,
 }
@@ -236,14 +236,14 @@ struct Decided {
 fn lease_change(command: &Command, outcome: &Outcome) -> Option<LeaseChange> {
     match (command, outcome) {
         (_, Outcome::Granted(lease)) => Some(LeaseChange::Granted(*lease)),
-        (Command::LeaseRevoke { id }, Outcome::Done { .. }) => Some(LeaseChange::Ended(*id)),
+        (Command::LeaseRevoke { id }, Outcome::Done { .. }) => Some(LeaseChange::Revoked(*id)),
         _ => None,
     }
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
-    type SnapshotData = Image;
-    type SnapshotBuilder = Built;
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
         Ok((self.applied.last, self.applied.membership.clone()))
@@ -255,8 +255,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     {
         loop {
             let (mut batch, mut bytes) = (Vec::new(), 0);
-            while batch.len() < ENTRIES_AT_ONCE
-                && bytes < BYTES_AT_ONCE
+            while batch.len() < MAX_BATCH_ENTRIES
+                && bytes < MAX_BATCH_BYTES
                 && let Some((entry, responder)) = entries.try_next().await?
             {
                 bytes += entry::size(&entry);
@@ -265,42 +265,46 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if batch.is_empty() {
                 return Ok(());
             }
-            self.logged += bytes as u64;
+            self.bytes_since_snapshot += bytes as u64;
             let (keyspace, leases, applied) = (self.keyspace.clone(), self.leases.clone(), self.applied.clone());
             let (published, failure) = (self.published.clone(), self.failure.clone());
             let applied = move || applied.apply(&keyspace, &leases, &published, &failure, batch);
-            self.applied = self.done(self.disk.run_here(applied).await)?;
+            self.applied = self.unwrap_join(self.disk.run_in_place(applied).await)?;
         }
     }
 
-    /// Each snapshot purges the log, also of the entries that a server needs behind the one which it is taking: under steady
-    /// writes it would take one after the other for ever. So none is made meanwhile, until these entries weigh more than another
-    /// snapshot would.
-    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Built> {
-        if !force && self.published.unsent.is_under_way() && self.logged < *self.keyspace.bytes().borrow() {
+    /// Each snapshot purges the log, including entries that a follower needs after the snapshot that it is receiving.
+    /// Under steady writes, that follower would need one snapshot after another forever. So snapshots are postponed
+    /// during a transfer, until the retained entries are larger than another snapshot would be.
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        if !force
+            && self.published.snapshot_cache.has_transfer()
+            && self.bytes_since_snapshot < *self.keyspace.size_changes().borrow()
+        {
             return None;
         }
-        self.logged = 0;
+        self.bytes_since_snapshot = 0;
         Some(self.get_snapshot_builder().await)
     }
 
-    async fn get_snapshot_builder(&mut self) -> Built {
-        Built { snapshot: Some(self.snapshot()), _open: self.open.clone() }
+    async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
+        SnapshotBuilder { snapshot: Some(self.snapshot()), _open: self.open.clone() }
     }
 
-    async fn install_snapshot(&mut self, meta: &SnapshotMeta, image: Image) -> io::Result<()> {
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, data: SnapshotData) -> io::Result<()> {
         let (keyspace, meta) = (self.keyspace.clone(), meta.clone());
-        self.applied =
-            self.blocking(move |failure| install(&keyspace, &meta, image).map_err(|error| failure.note(error))).await?;
-        self.published.tell(&self.applied);
-        self.published.digests.restart(self.applied.index(), self.keyspace.digest());
-        // It shows what was replaced, perhaps because it was wrong.
-        self.published.unsent.forget();
-        if self.published.service.out().is_some() {
-            // What was told before may have been wrong.
+        self.applied = self
+            .blocking(move |failure| install(&keyspace, &meta, data).map_err(|error| failure.record(error)))
+            .await?;
+        self.published.publish(&self.applied);
+        self.published.digests.reset(self.applied.index(), self.keyspace.digest());
+        // The cached snapshot shows the replaced keyspace, which may have been corrupt.
+        self.published.snapshot_cache.clear();
+        if self.published.service.out_of_service().is_some() {
+            // Watches may have received incorrect events from the corrupt replica.
             self.keyspace.expire_watches();
             self.published.service.enter();
-            tracing::warn!(index = self.applied.index(), "the copy of another server is installed: in service again");
+            tracing::warn!(index = self.applied.index(), "installed a snapshot from another server; back in service");
         }
         Ok(())
     }
@@ -309,33 +313,33 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if self.applied.last.is_none() {
             return Ok(None);
         }
-        // One that somebody is just being sent, or was in vain, will do for others too, if the log goes on from there.
-        if let Some(held) = self.published.unsent.held(self.applied.index()) {
-            return Ok(Some(held));
+        // Reuse the snapshot of a running or interrupted transfer, if the log still continues from it.
+        if let Some(cached) = self.published.snapshot_cache.get(self.applied.index()) {
+            return Ok(Some(cached));
         }
         let snapshot = self.snapshot();
-        self.published.unsent.remember(&snapshot);
+        self.published.snapshot_cache.insert(&snapshot);
         Ok(Some(snapshot))
     }
 }
 
-/// Replaces the keyspace by an image, and says in the same batch up to where the log is applied now.
-fn install(keyspace: &Keyspace, meta: &SnapshotMeta, image: Image) -> Result<Applied, StoreError> {
+/// Replaces the keyspace with a snapshot, and records the new applied index in the same batch.
+fn install(keyspace: &Keyspace, meta: &SnapshotMeta, data: SnapshotData) -> Result<AppliedState, StoreError> {
     let database = keyspace.database();
     let mut removed = BTreeSet::new();
-    let reader = image.into_reader().map_err(|error| StoreError::Io(error.to_string()))?;
-    let restored = keyspace.restore(reader, |of_image, batch| {
-        let of_image: ImageMeta = serde_json::from_slice(of_image).map_err(|error| damaged(&error))?;
-        if &of_image.raft != meta {
-            return Err(damaged(&format!("it was taken at {}, not at {meta}", of_image.raft)));
+    let reader = data.into_reader().map_err(|error| StoreError::Io(error.to_string()))?;
+    let restored = keyspace.restore(reader, |header, batch| {
+        let header: SnapshotHeader = serde_json::from_slice(header).map_err(|error| corrupt_snapshot(&error))?;
+        if &header.raft != meta {
+            return Err(corrupt_snapshot(&format!("snapshot was taken at {}, expected {meta}", header.raft)));
         }
-        removed = of_image.removed;
+        removed = header.removed;
         records::put(database, batch, APPLIED, &meta.last_log_id);
         records::put(database, batch, INSTALLED, &meta.last_log_id);
         records::put(database, batch, MEMBERSHIP, &meta.last_membership);
         records::put(database, batch, REMOVED, &removed);
-        // It is that of a server that is in service.
-        batch.delete_cf(database.family(RAFT), DAMAGED);
+        // The snapshot comes from a member that is in service, so this replica is no longer corrupt.
+        batch.delete_cf(database.family(RAFT), CORRUPT_REASON);
         Ok(())
     });
     #[cfg(test)]
@@ -343,28 +347,28 @@ fn install(keyspace: &Keyspace, meta: &SnapshotMeta, image: Image) -> Result<App
         crate::simulation::installed(database.path(), meta.last_log_id);
     }
     match restored {
-        Ok(()) => Ok(Applied { last: meta.last_log_id, membership: meta.last_membership.clone(), removed }),
-        Err(ImageError::Store(error)) => Err(error),
-        Err(error @ ImageError::Transfer(_)) => Err(StoreError::Io(error.to_string())),
-        Err(ImageError::Damaged(why)) => Err(damaged(&why)),
+        Ok(()) => Ok(AppliedState { last: meta.last_log_id, membership: meta.last_membership.clone(), removed }),
+        Err(SnapshotError::Store(error)) => Err(error),
+        Err(error @ SnapshotError::Transfer(_)) => Err(StoreError::Io(error.to_string())),
+        Err(SnapshotError::Corrupt(reason)) => Err(corrupt_snapshot(&reason)),
     }
 }
 
-fn damaged(why: &dyn std::fmt::Display) -> StoreError {
-    StoreError::Corrupt { file: "the snapshot that the leader sent".to_owned(), message: why.to_string() }
+fn corrupt_snapshot(reason: &dyn std::fmt::Display) -> StoreError {
+    StoreError::Corrupt { file: "the snapshot from the leader".to_owned(), message: reason.to_string() }
 }
 
-/// A snapshot that is built already: it was pinned when openraft asked for its builder.
-pub(crate) struct Built {
+/// A snapshot builder whose snapshot was already pinned when openraft requested the builder.
+pub(crate) struct SnapshotBuilder {
     snapshot: Option<Snapshot>,
-    // Dropped last. openraft has this in a task that it does not wait for.
+    // Must be dropped last. openraft holds the builder in a task that it does not join.
     _open: TaskTrackerToken,
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Built {
-    type SnapshotData = Image;
+impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
+    type SnapshotData = SnapshotData;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        self.snapshot.take().ok_or_else(|| io::Error::other("a builder builds one snapshot"))
+        self.snapshot.take().ok_or_else(|| io::Error::other("the snapshot builder was already used"))
     }
 }

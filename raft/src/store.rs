@@ -1,4 +1,4 @@
-//! The store that the API server sees.
+//! [`RaftStore`]: startup, shutdown and the [`Store`] implementation.
 
 use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
@@ -17,88 +17,93 @@ use tokio::{
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use crate::{
-    Connect, Guard, Member, PeerError, PeerStream, Server,
+    Connect, GuardOptions, Member, PeerError, PeerStream, Server,
+    availability::{self, Availability},
     disk::Disk,
-    duties,
     error::Failure,
-    fence::Fenced,
-    forward::Reads,
+    fence::FencedStore,
+    forward::ReadIndexQueues,
     guard,
     leader::{self, Leadership},
-    lease::{Ask, Wish},
+    leader_tasks,
+    lease::{LeaseCall, LeaseOp},
     log::{LOG, LogStore},
-    machine::{Published, StateMachine},
-    network::{self, Arriving, Identity, Local, Network, Peers},
-    proposals::{self, Awaited, Proposal},
-    records::{self, DAMAGED, IDENTITY, INSTALLED, MEMBERSHIP, RAFT, VOTE},
-    serving::{self, Serving},
+    network::{self, Identity, LocalNode, Network, Peers, SnapshotReceiver},
+    proposals::{self, Completion, Proposal},
+    records::{self, CORRUPT_REASON, IDENTITY, INSTALLED, MEMBERSHIP, RAFT, VOTE},
+    state_machine::{SharedState, StateMachine},
     types::{LogId, Raft, StoredMembership, Vote},
 };
 
-/// The number of the server that began a cluster before servers had numbers on the disk.
+/// The member ID of a store from a version that did not persist IDs.
 const FIRST_SERVER: u64 = 1;
-/// What is kept. The history is kube-apiserver's: clients resume watches and page through lists for that long. Twice
-/// as many revisions as stand here, of objects of 4 kB, just fit into the usual quota.
-const LIMITS: Limits = Limits { per_snapshot: 5000, kept: 5000, history: Duration::from_secs(300), revisions: 250_000 };
-/// How many forgotten versions are taken off the disk in one step.
-const RECLAIM_AT_ONCE: usize = 4096;
-/// How long the requests of other servers may take when the store closes.
-const LAST_ANSWERS: Duration = Duration::from_secs(2);
-/// How often the leader is heard, in milliseconds.
-const HEARTBEAT: u64 = 100;
-/// For how long nobody else is elected after the leader was heard is the greater of these; then each server waits between
-/// the two, so that a lost leader is replaced within 700 ms and the time for votes.
-const ELECTION: (u64, u64) = (200, 350);
+/// The default retention. The history duration matches kube-apiserver's, and is how long clients can resume watches and
+/// paginate. With 4 kB objects, twice this many revisions just fit into the default quota.
+const DEFAULT_LIMITS: Limits = Limits {
+    entries_per_snapshot: 5000,
+    retained_entries: 5000,
+    history: Duration::from_secs(300),
+    revisions: 250_000,
+};
+/// Number of compacted versions deleted per batch.
+const RECLAIM_BATCH: usize = 4096;
+/// How long shutdown waits for peer requests in progress.
+const PEER_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+/// The heartbeat interval in milliseconds.
+const HEARTBEAT_MS: u64 = 100;
+/// The election timeout range in milliseconds. After a heartbeat, no election can succeed for the maximum; each member
+/// then waits a random time in the range. A failed leader is thus replaced within 700 ms plus the time to vote.
+const ELECTION_TIMEOUT_MS: (u64, u64) = (200, 350);
 
-/// What bounds the log, and so what a start has to read; and how long the past stays readable.
+/// Retention of the Raft log, which bounds the work at startup, and of the MVCC history.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// After how many entries a snapshot is taken and the log purged. A snapshot costs nothing.
-    pub per_snapshot: u64,
-    /// How many entries stay in the log for peers that are a little behind.
-    pub kept: u64,
-    /// How long a version stays readable at least after it was replaced, unless `revisions` says otherwise.
+    /// Number of entries after which a snapshot is taken and the log is purged. Taking a snapshot is free.
+    pub entries_per_snapshot: u64,
+    /// Number of entries retained after a purge, for slightly lagging followers.
+    pub retained_entries: u64,
+    /// Minimum time that an overwritten version stays readable, unless `revisions` compacts it earlier.
     pub history: Duration,
-    /// How many revisions are left of a history that has grown to twice as many, however young it is.
+    /// Once the history has twice this many revisions, it is compacted to this many, regardless of age.
     pub revisions: u64,
 }
 
-/// Which server of which cluster a store is, and how it reaches the others.
+/// The identity, transport and settings of a member.
 #[derive(Clone)]
 pub struct Options {
-    /// The number of this server, given by the cluster and never given again.
+    /// The member ID, assigned by the cluster and never reused.
     pub id: u64,
-    /// Which cluster: made at random by whoever begins it.
+    /// The cluster ID, generated randomly at bootstrap.
     pub cluster: String,
-    /// How others reach this server.
+    /// This member's name and addresses.
     pub server: Server,
-    /// How this server reaches others.
+    /// The transport for connections to peers.
     pub connect: Arc<dyn Connect>,
-    /// Whether an empty store begins a cluster of one; else it waits to be added to one.
-    pub begin: bool,
-    /// How it guards itself.
-    pub guard: Guard,
+    /// Whether an empty store bootstraps a single-member cluster. Otherwise it waits to be added to one.
+    pub bootstrap: bool,
+    /// Settings for the quota and corruption checks.
+    pub guard: GuardOptions,
 }
 
-/// The replicated store of this server; clones share it.
+/// A shared handle to this member's replicated store.
 #[derive(Clone)]
 pub struct RaftStore {
     pub(crate) raft: Raft,
     pub(crate) keyspace: Keyspace,
     pub(crate) failure: Failure,
-    pub(crate) local: Arc<Local>,
+    pub(crate) local: Arc<LocalNode>,
     pub(crate) peers: Arc<Peers>,
     pub(crate) leadership: Leadership,
-    pub(crate) serving: Serving,
-    /// Held while the leader changes the membership.
+    pub(crate) availability: Availability,
+    /// Serializes membership changes on the leader.
     pub(crate) changing: Arc<tokio::sync::Mutex<()>>,
-    /// To whoever measures leases.
-    pub(crate) asks: mpsc::UnboundedSender<Ask>,
-    /// To whoever hands them to Raft.
-    pub(crate) proposals: mpsc::Sender<(Proposal, Awaited)>,
-    pub(crate) reads: Reads,
+    /// The channel to the task that owns the lease timers.
+    pub(crate) lease_calls: mpsc::UnboundedSender<LeaseCall>,
+    /// The channel to the group commit task.
+    pub(crate) proposals: mpsc::Sender<(Proposal, Completion)>,
+    pub(crate) reads: ReadIndexQueues,
     tasks: Tasks,
-    /// Who uses the database: openraft for as long as it holds log or state machine, reads under way, and peers.
+    /// Tracks the users of the database: openraft's log store and state machine, running reads, and peer connections.
     pub(crate) open: TaskTracker,
 }
 
@@ -109,33 +114,34 @@ impl std::fmt::Debug for RaftStore {
 }
 
 impl RaftStore {
-    /// Opens the store in the folder `path`. An empty one begins a cluster of one server or waits to be added to one, as
-    /// the options say. A server that alone votes returns when everything that was ever acknowledged can be read; one with
-    /// peers returns at once, and reads and writes wait for a leader.
+    /// Opens the store in the directory `path`. An empty store bootstraps a cluster or waits to be added to one,
+    /// depending on `options`. On a sole voter, this returns once all acknowledged writes are readable. With peers it
+    /// returns immediately, and requests wait for a leader.
     ///
     /// # Errors
-    /// When the disk refuses, what is on it is damaged (then the error names the file or record), or it is the store of
-    /// another server or cluster.
-    // Boxed, as all that does much here: an `async fn` is compiled anew in every crate that awaits it, and with it Raft.
+    /// Fails on an I/O error, on corruption (the error names the file or record), or if the store belongs to another
+    /// member or cluster.
+    // Boxed, like all large futures here: an `async fn` is compiled again, with all of openraft, in every crate that
+    // awaits it.
     pub fn open(path: &Path, options: Options) -> BoxFuture<'_, Result<Self, StoreError>> {
-        Self::open_limited(path, options, LIMITS)
+        Self::open_with_limits(path, options, DEFAULT_LIMITS)
     }
 
-    /// Opens it as [`RaftStore::open`] does, with other limits than a server's.
+    /// Like [`RaftStore::open`], but with custom retention limits.
     ///
     /// # Errors
-    /// As there.
-    pub fn open_limited(path: &Path, options: Options, limits: Limits) -> BoxFuture<'_, Result<Self, StoreError>> {
-        Self::open_above(path, options, limits, Disk::Real).boxed()
+    /// See [`RaftStore::open`].
+    pub fn open_with_limits(path: &Path, options: Options, limits: Limits) -> BoxFuture<'_, Result<Self, StoreError>> {
+        Self::open_with_disk(path, options, limits, Disk::Real).boxed()
     }
 
-    pub(crate) async fn open_above(
+    pub(crate) async fn open_with_disk(
         path: &Path,
         options: Options,
         limits: Limits,
         disk: Disk,
     ) -> Result<Self, StoreError> {
-        let (failure, open, published) = (Failure::default(), TaskTracker::new(), Published::default());
+        let (failure, open, published) = (Failure::default(), TaskTracker::new(), SharedState::default());
         let (leases, lease_changes) = mpsc::unbounded_channel();
         let identity = Identity { cluster: options.cluster, id: options.id };
         let incoming = path.join("incoming");
@@ -143,49 +149,49 @@ impl RaftStore {
             let (path, identity, incoming) = (path.to_owned(), identity.clone(), incoming.clone());
             let (failure, open, published, disk) = (failure.clone(), open.clone(), published.clone(), disk.clone());
             move || {
-                let ballast = Ballast::hold(&path, options.guard.ballast_bytes)?;
-                let database = disk.carry(open_database(&path, &[LOG, RAFT])?).with_ballast(ballast);
-                identify(&database, &identity)?;
+                let ballast = Ballast::reserve(&path, options.guard.ballast_bytes)?;
+                let database = disk.attach(open_database(&path, &[LOG, RAFT])?).with_ballast(ballast);
+                check_identity(&database, &identity)?;
                 step_down(&database, identity.id)?;
-                if let Some(why) = records::read::<String>(&database, DAMAGED)? {
-                    tracing::error!("still out of service: {why}");
-                    published.service.leave(&why);
+                if let Some(reason) = records::read::<String>(&database, CORRUPT_REASON)? {
+                    tracing::error!("still out of service: {reason}");
+                    published.service.leave(&reason);
                 }
-                network::clear(&incoming)
+                network::clear_incoming_dir(&incoming)
                     .map_err(|error| StoreError::Io(format!("{}: {error}", incoming.display())))?;
                 let keyspace = Keyspace::open(database.clone())?;
                 let log =
-                    LogStore::open(database, disk.clone(), failure.clone(), published.reach.clone(), open.token())?;
+                    LogStore::open(database, disk.clone(), failure.clone(), published.log_end.clone(), open.token())?;
                 let machine = StateMachine::open(keyspace.clone(), leases, disk, failure, published, open.token())?;
-                same_length(&path, &keyspace, &log, &machine)?;
+                check_log_covers_applied(&path, &keyspace, &log, &machine)?;
                 Ok::<_, StoreError>((keyspace, log, machine))
             }
         };
         let (keyspace, log, machine) = disk
             .run(opening)
             .await
-            .map_err(|error| StoreError::Unavailable(format!("opening it was broken off: {error}")))??;
-        published.unsent.keep(limits.kept / 2);
-        let local = Arc::new(Local {
+            .map_err(|error| StoreError::Unavailable(format!("store open task failed: {error}")))??;
+        published.snapshot_cache.set_max_lag(limits.retained_entries / 2);
+        let local = Arc::new(LocalNode {
             identity,
             connect: options.connect,
             removed: published.removed,
-            reach: published.reach,
+            log_end: published.log_end,
             service: published.service,
             digests: published.digests,
-            unsent: published.unsent,
-            arriving: Arriving::default(),
+            snapshot_cache: published.snapshot_cache,
+            snapshot_receiver: SnapshotReceiver::default(),
             snapshot_rate: options.guard.snapshot_bytes_per_second,
-            ailing: watch::Sender::default(),
-            doubted: Notify::new(),
+            corrupt_peers: watch::Sender::default(),
+            compare_now: Notify::new(),
             leaving: TaskTracker::new(),
-            seen: guard::Seen::default(),
-            heard: watch::Sender::new(Instant::now()),
+            stats: guard::GuardStats::default(),
+            leader_contact: watch::Sender::new(Instant::now()),
             disk,
             closing: CancellationToken::new(),
             open: open.clone(),
-            answering: TaskTracker::new(),
-            serving: TaskTracker::new(),
+            peer_requests: TaskTracker::new(),
+            inbound_connections: TaskTracker::new(),
             incoming,
             metrics: watch::Sender::new(None),
         });
@@ -193,8 +199,8 @@ impl RaftStore {
         let network = Network { peers: peers.clone() };
         let raft = Raft::new(options.id, Arc::new(config(limits)), network, log, machine).await;
         let raft = raft.map_err(|error| failure.or(&error))?;
-        let (asks, asked) = mpsc::unbounded_channel();
-        let (proposals, proposed) = mpsc::channel(proposals::WAITING);
+        let (lease_calls, lease_queue) = mpsc::unbounded_channel();
+        let (proposals, proposal_queue) = mpsc::channel(proposals::QUEUE_CAPACITY);
         let (leadership, changing, tasks) = (Leadership::new(), Arc::default(), Tasks::new());
         let store = Self {
             raft,
@@ -203,46 +209,47 @@ impl RaftStore {
             local,
             peers,
             leadership,
-            serving: Serving::default(),
+            availability: Availability::default(),
             changing,
-            asks,
+            lease_calls,
             proposals,
-            reads: Reads::default(),
+            reads: ReadIndexQueues::default(),
             tasks,
             open,
         };
         let (server, data) = (store.raft.server_metrics(), store.raft.data_metrics());
-        let heard = store.local.heard.subscribe();
-        store.raft.runtime_config().elect(store.local.service.out().is_none());
-        let telling = leader::tell(options.id, server, data, heard, store.leadership.clone());
-        let (closing, ended) = (store.local.closing.clone(), store.failure.clone());
+        let leader_contact = store.local.leader_contact.subscribe();
+        store.raft.runtime_config().elect(store.local.service.out_of_service().is_none());
+        let publisher = leader::publish(options.id, server, data, leader_contact, store.leadership.clone());
+        let (closing, store_failure) = (store.local.closing.clone(), store.failure.clone());
         store.tasks.spawn("raft-leader", async move {
-            telling.await;
+            publisher.await;
             if !closing.is_cancelled() {
-                // It has panicked. Whoever runs this server has to know: without Raft it would stand there and do nothing.
-                drop(ended.note(StoreError::Unavailable("Raft has ended by itself".to_owned())));
+                // Raft has panicked. Report it, or the server would keep running without a working store.
+                drop(store_failure.record(StoreError::Unavailable("Raft stopped unexpectedly".to_owned())));
             }
         });
-        if let Err(error) = store.begin(options.begin.then_some(&options.server), limits).await {
+        if let Err(error) = store.start(options.bootstrap.then_some(&options.server), limits).await {
             store.close().await;
             return Err(error);
         }
-        store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposed));
-        store.tasks.spawn("raft-duties", duties::run(store.clone(), lease_changes, asked, limits));
+        store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
+        store.tasks.spawn("raft-duties", leader_tasks::run(store.clone(), lease_changes, lease_queue, limits));
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
-        guard::begin(&store, options.guard);
-        store.tasks.spawn("raft-serving", serving::run(store.clone()));
-        store.tasks.spawn("raft-introduction", store.clone().introduce(options.server));
+        guard::spawn(&store, options.guard);
+        store.tasks.spawn("raft-serving", availability::run(store.clone()));
+        store.tasks.spawn("raft-introduction", store.clone().advertise(options.server));
         Ok(store)
     }
 
-    /// Makes a new server a cluster, and a server alone its leader, without waiting for a timer.
-    async fn begin(&self, first: Option<&Server>, limits: Limits) -> Result<(), StoreError> {
+    /// Bootstraps a new cluster if `first` is set, and makes a sole voter the leader without waiting for an election
+    /// timeout.
+    async fn start(&self, first: Option<&Server>, limits: Limits) -> Result<(), StoreError> {
         let stopped = |error: &dyn std::error::Error| self.failure.or(error);
-        let begun = self.raft.is_initialized().await.map_err(|error| stopped(&error))?;
-        // Raft runs and has told what it found.
+        let initialized = self.raft.is_initialized().await.map_err(|error| stopped(&error))?;
+        // Raft has now started and published its initial metrics.
         self.local.metrics.send_replace(Some((self.raft.server_metrics(), self.raft.data_metrics())));
-        if let Some(first) = first.filter(|_| !begun) {
+        if let Some(first) = first.filter(|_| !initialized) {
             let members = BTreeMap::from([(self.id(), first.clone())]);
             self.raft.initialize(members).await.map_err(|error| stopped(&error))?;
         }
@@ -251,110 +258,111 @@ impl RaftStore {
             let voters: Vec<u64> = state.membership_state.effective().voter_ids().collect();
             (voters == [id], state.server_state == ServerState::Leader)
         });
-        let (alone, leads) = alone.await.map_err(|error| stopped(&error))?;
+        let (alone, is_leader) = alone.await.map_err(|error| stopped(&error))?;
         if !alone {
             return Ok(());
         }
-        if !leads {
+        if !is_leader {
             self.raft.trigger().elect(false).await.map_err(|error| stopped(&error))?;
         }
         let recovered = self.raft.wait_for_recovery(None).await.map_err(|error| stopped(&error))?;
-        // Snapshots count from the start, so a server that restarts often has to look at what it had before.
+        // openraft counts entries towards a snapshot from process start, so a frequently restarted server must purge
+        // here.
         let applied = recovered.last_applied.map_or(0, |last| last.index);
         let purged = recovered.purged.map_or(0, |last| last.index);
-        if applied.saturating_sub(purged) > limits.per_snapshot + limits.kept {
-            self.raft.trigger().purge_log(applied - limits.kept).await.map_err(|error| stopped(&error))?;
+        if applied.saturating_sub(purged) > limits.entries_per_snapshot + limits.retained_entries {
+            self.raft.trigger().purge_log(applied - limits.retained_entries).await.map_err(|error| stopped(&error))?;
         }
         Ok(())
     }
 
-    /// The number of this server.
+    /// Returns this member's ID.
     pub fn id(&self) -> u64 {
         self.local.identity.id
     }
 
-    /// The keyspace of this server as it is: what was acknowledged elsewhere may not have come here yet.
+    /// Returns the local keyspace. Reads from it are not linearizable: writes acknowledged elsewhere may be missing.
     pub fn keyspace(&self) -> &Keyspace {
         &self.keyspace
     }
 
-    /// Who leads, as far as this server knows.
+    /// Subscribes to the current leader, as known to this member.
     pub fn leader(&self) -> watch::Receiver<Option<Member>> {
         self.leadership.leader.subscribe()
     }
 
-    /// The term in which this server leads: from when it has applied everything that was committed before that term, until
-    /// it has not heard from a quorum for so long that another may lead.
+    /// Subscribes to the term in which this member is the leader. It is set once all entries of earlier terms are
+    /// applied, and cleared once the quorum has been unresponsive long enough for another leader to be elected.
     pub fn leadership(&self) -> watch::Receiver<Option<u64>> {
         self.leadership.own.subscribe()
     }
 
-    /// Who belongs to the cluster, as far as this server knows.
+    /// Subscribes to this member's view of the membership.
     pub fn membership(&self) -> watch::Receiver<Vec<Member>> {
         self.leadership.members.subscribe()
     }
 
-    /// This store for whoever acts because this server leads in `term`: it writes only while that is so, and is refused
-    /// after.
+    /// Returns a store for components that run only on the leader. It rejects writes once this member is no longer the
+    /// leader in `term`.
     pub fn fenced(&self, term: u64) -> SharedStore {
-        Arc::new(Fenced { store: self.clone(), term })
+        Arc::new(FencedStore { store: self.clone(), term })
     }
 
-    /// Serves one connection of server `from`, who was authenticated as that, until it ends.
+    /// Serves a connection from a peer that was authenticated as member `from`, until it closes.
     ///
     /// # Errors
-    /// When the two do not belong together, the other side does not speak as a server does, or the connection breaks.
+    /// Fails if the handshake is rejected, the peer violates the protocol, or the connection fails.
     pub async fn serve_peer(&self, stream: impl PeerStream + 'static, from: u64) -> Result<(), PeerError> {
         let serving = self.serve_boxed(Box::new(stream), from);
-        self.open.track_future(self.local.serving.track_future(serving)).await
+        self.open.track_future(self.local.inbound_connections.track_future(serving)).await
     }
 
     fn serve_boxed(&self, stream: Box<dyn PeerStream>, from: u64) -> BoxFuture<'static, Result<(), PeerError>> {
         network::serve(self.clone(), stream, from).boxed()
     }
 
-    /// Returns when the store has failed for good, with the reason: writes are refused from then on.
+    /// Waits for a fatal error and returns it. All writes are rejected from then on.
     pub async fn failed(&self) -> StoreError {
-        self.failure.noted().await
+        self.failure.wait().await
     }
 
-    /// Hands the lead over where there still is one to hand, ends watches, then Raft; returns when everything is on the disk.
-    /// Requests after it fail.
+    /// Transfers leadership if possible, ends watches and stops Raft. Returns once everything is written to disk. Later
+    /// requests fail.
     pub fn close(&self) -> BoxFuture<'_, ()> {
-        self.end().boxed()
+        self.shutdown().boxed()
     }
 
-    async fn end(&self) {
+    async fn shutdown(&self) {
         self.resign().await;
-        // Nothing more is begun for other servers. What they have asked for is decided while Raft still hears of it: else
-        // they would not know what came of it.
-        self.local.answering.close();
-        if timeout(LAST_ANSWERS, self.local.answering.wait()).await.is_err() {
-            tracing::warn!("requests of other servers are left undecided");
+        // Stop accepting peer requests, and let those in progress commit while Raft is still running. Otherwise their
+        // outcome would be unknown to the peers.
+        self.local.peer_requests.close();
+        if timeout(PEER_DRAIN_TIMEOUT, self.local.peer_requests.wait()).await.is_err() {
+            tracing::warn!("shutting down with peer requests still in progress");
         }
         self.local.closing.cancel();
-        self.local.serving.close();
-        self.local.serving.wait().await;
+        self.local.inbound_connections.close();
+        self.local.inbound_connections.wait().await;
         self.keyspace.close();
         self.tasks.drain().await;
         if let Err(error) = self.raft.shutdown().await {
-            tracing::error!(%error, "raft ended with a panic");
+            tracing::error!(%error, "Raft panicked");
         }
         self.open.close();
         self.open.wait().await;
     }
 
-    /// Reads where it may wait for the disk.
-    async fn reading<T: Send + 'static>(
+    /// Runs a linearizable read on a blocking thread.
+    async fn linearizable_read<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Keyspace) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
-        self.catch_up().await?;
+        self.read_barrier().await?;
         let keyspace = self.keyspace.clone();
         self.blocking(move || read(&keyspace)).await
     }
 
-    /// Works where it may wait for the disk; the store does not close before.
+    /// Runs `work` on a blocking thread. The store does not close until it has finished.
     pub(crate) async fn blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, StoreError> + Send + 'static,
@@ -365,20 +373,20 @@ impl RaftStore {
             work()
         };
         let done = self.local.disk.run(work).await;
-        done.map_err(|error| StoreError::Unavailable(format!("work on the disk was broken off: {error}")))?
+        done.map_err(|error| StoreError::Unavailable(format!("blocking store task failed: {error}")))?
     }
 
-    /// What runs for as long as the store is open.
+    /// Returns the background tasks, which run until the store closes.
     pub(crate) fn tasks(&self) -> &Tasks {
         &self.tasks
     }
 }
 
 pub(crate) fn unexpected(outcome: &Outcome) -> StoreError {
-    StoreError::Unavailable(format!("a request came to {outcome}"))
+    StoreError::Unavailable(format!("unexpected outcome: {outcome}"))
 }
 
-/// Never shorter than asked for.
+/// Rounds a TTL up to whole seconds.
 pub(crate) fn whole_seconds(ttl: Duration) -> u64 {
     ttl.as_secs() + u64::from(ttl.subsec_nanos() > 0)
 }
@@ -386,34 +394,38 @@ pub(crate) fn whole_seconds(ttl: Duration) -> u64 {
 fn config(limits: Limits) -> Config {
     Config {
         cluster_name: "coracle".to_owned(),
-        heartbeat_interval: HEARTBEAT,
-        election_timeout_min: ELECTION.0,
-        election_timeout_max: ELECTION.1,
-        snapshot_policy: SnapshotPolicy::LogsSinceLast(limits.per_snapshot),
-        max_in_snapshot_log_to_keep: limits.kept,
+        heartbeat_interval: HEARTBEAT_MS,
+        election_timeout_min: ELECTION_TIMEOUT_MS.0,
+        election_timeout_max: ELECTION_TIMEOUT_MS.1,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(limits.entries_per_snapshot),
+        max_in_snapshot_log_to_keep: limits.retained_entries,
         enable_pre_vote: Some(true),
-        // Switched on when there are peers, see `duties`.
+        // `leader_tasks` enables ticks once there are peers.
         enable_tick: false,
         ..Config::default()
     }
 }
 
-/// Keeps in the store whose it is, and refuses that of another.
-fn identify(database: &Database, own: &Identity) -> Result<(), StoreError> {
-    let of = |identity: &Identity| format!("server {} of cluster {:?}", identity.id, identity.cluster);
+/// Persists the store's identity, and rejects a store that belongs to another member or cluster.
+fn check_identity(database: &Database, own: &Identity) -> Result<(), StoreError> {
+    let describe = |identity: &Identity| format!("server {} of cluster {:?}", identity.id, identity.cluster);
     let found = match records::read(database, IDENTITY)? {
         Some(found) => Some(found),
         None => {
             let membership: Option<StoredMembership> = records::read(database, MEMBERSHIP)?;
             let vote: Option<Vote> = records::read(database, VOTE)?;
-            // Before servers had numbers on the disk there was one.
+            // Versions that did not persist the identity only supported a single server.
             (membership.is_some() || vote.is_some()).then(|| Identity { id: FIRST_SERVER, ..own.clone() })
         }
     };
     match found {
         Some(found) if found != *own => {
             let path = database.path().display();
-            Err(StoreError::Invalid(format!("the store in {path} is that of {}, this is {}", of(&found), of(own))))
+            Err(StoreError::Invalid(format!(
+                "the store in {path} belongs to {}, but this is {}",
+                describe(&found),
+                describe(own)
+            )))
         }
         _ => {
             let mut batch = rocksdb::WriteBatch::default();
@@ -423,19 +435,25 @@ fn identify(database: &Database, own: &Identity) -> Result<(), StoreError> {
     }
 }
 
-/// Who led when it ended does not lead on: what it sent to others may have been lost here before it was durable, and it would
-/// give its place in the log to something else. It votes for itself in the next term, in which it has promised nothing yet.
+/// Prevents a member that stopped as the leader from resuming that term. It may have replicated entries that it lost
+/// locally before they were synced, and would reuse their log IDs for different entries. It votes for itself in the
+/// next term instead, in which it has not voted yet.
 fn step_down(database: &Database, id: u64) -> Result<(), StoreError> {
     let vote: Option<Vote> = records::read(database, VOTE)?;
-    let Some(led) = vote.filter(|vote| vote.committed && vote.leader_id.node_id == id) else { return Ok(()) };
+    let Some(leader_vote) = vote.filter(|vote| vote.committed && vote.leader_id.node_id == id) else { return Ok(()) };
     let mut batch = rocksdb::WriteBatch::default();
-    records::put(database, &mut batch, VOTE, &Vote::new(led.leader_id.term + 1, id));
+    records::put(database, &mut batch, VOTE, &Vote::new(leader_vote.leader_id.term + 1, id));
     database.write_synced(batch)
 }
 
-/// What is applied was in the log once: the log reaches at least as far as the keyspace, or the keyspace came from another
-/// server and the log begins behind it.
-fn same_length(path: &Path, keyspace: &Keyspace, log: &LogStore, machine: &StateMachine) -> Result<(), StoreError> {
+/// Checks that every applied entry was in the log: the log must reach at least as far as the keyspace, unless the
+/// keyspace came from a peer's snapshot.
+fn check_log_covers_applied(
+    path: &Path,
+    keyspace: &Keyspace,
+    log: &LogStore,
+    machine: &StateMachine,
+) -> Result<(), StoreError> {
     let applied = machine.applied();
     let installed: Option<LogId> = records::read(keyspace.database(), INSTALLED)?.flatten();
     if applied <= log.last().max(installed) {
@@ -444,22 +462,22 @@ fn same_length(path: &Path, keyspace: &Keyspace, log: &LogStore, machine: &State
     let end = |id: Option<LogId>| id.map_or_else(|| "nothing".to_owned(), |id| id.to_string());
     Err(StoreError::Corrupt {
         file: format!("the Raft log in {}", path.display()),
-        message: format!("it ends at {}, but {} is applied", end(log.last()), end(applied)),
+        message: format!("the log ends at {}, but {} has been applied", end(log.last()), end(applied)),
     })
 }
 
-/// Takes forgotten versions off the disk: those of the last run, then whenever history is compacted.
+/// Deletes compacted versions from disk: first those left by the previous run, then after every compaction.
 async fn reclaim(store: RaftStore) {
     let mut compactions = store.keyspace.compactions();
     loop {
         compactions.mark_unchanged();
         loop {
             let keyspace = store.keyspace.clone();
-            match store.blocking(move || keyspace.reclaim(RECLAIM_AT_ONCE)).await {
+            match store.blocking(move || keyspace.reclaim(RECLAIM_BATCH)).await {
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(error) => {
-                    tracing::error!(%error, "forgotten versions cannot be deleted");
+                    tracing::error!(%error, "failed to delete compacted versions");
                     break;
                 }
             }
@@ -474,7 +492,7 @@ async fn reclaim(store: RaftStore) {
 impl Store for RaftStore {
     async fn txn(&self, txn: Txn) -> Result<TxnResponse, StoreError> {
         if txn.is_read_only() {
-            return self.reading(move |keyspace| keyspace.read_txn(&txn)).await;
+            return self.linearizable_read(move |keyspace| keyspace.read_txn(&txn)).await;
         }
         match self.propose(Command::Txn(txn)).await? {
             Outcome::Txn(response) => Ok(response),
@@ -483,7 +501,7 @@ impl Store for RaftStore {
     }
 
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError> {
-        self.reading(move |keyspace| keyspace.range(&request)).await
+        self.linearizable_read(move |keyspace| keyspace.range(&request)).await
     }
 
     fn watch(&self, request: WatchRequest) -> Result<WatchStream, StoreError> {
@@ -491,12 +509,12 @@ impl Store for RaftStore {
         self.keyspace.watch(request)
     }
 
-    fn serves(&self) -> Result<(), StoreError> {
-        self.check_serving()
+    fn check_serving(&self) -> Result<(), StoreError> {
+        self.check_available()
     }
 
     fn serving(&self) -> CancellationToken {
-        self.serving.token()
+        self.availability.token()
     }
 
     async fn compact(&self, revision: u64) -> Result<(), StoreError> {
@@ -508,7 +526,7 @@ impl Store for RaftStore {
     }
 
     async fn current_revision(&self) -> Result<u64, StoreError> {
-        self.catch_up().await?;
+        self.read_barrier().await?;
         Ok(self.keyspace.revision())
     }
 
@@ -520,16 +538,16 @@ impl Store for RaftStore {
         self.grant(0, ttl).await.map(|lease| lease.id)
     }
 
-    async fn lease_grant_as(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
+    async fn lease_grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
         self.grant(id, ttl).await
     }
 
     async fn lease_keep_alive(&self, id: i64) -> Result<Duration, StoreError> {
-        self.wish(id, Wish::KeepAlive).await
+        self.lease_op(id, LeaseOp::KeepAlive).await
     }
 
     async fn lease_remaining(&self, id: i64) -> Result<Duration, StoreError> {
-        self.wish(id, Wish::Remaining).await
+        self.lease_op(id, LeaseOp::Remaining).await
     }
 
     async fn lease_revoke(&self, id: i64) -> Result<(), StoreError> {
@@ -539,6 +557,6 @@ impl Store for RaftStore {
     async fn set_alarm(&self, alarm: Alarm, raised: bool) -> Result<(), StoreError> {
         self.propose(Command::Alarm { alarm, raised }).await?;
         // Whoever asks here next has to see it.
-        self.catch_up().await
+        self.read_barrier().await
     }
 }

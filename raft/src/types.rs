@@ -1,4 +1,4 @@
-//! What Raft is made of here.
+//! The openraft type configuration, and aliases for it.
 
 use openraft::{
     metrics::{RaftDataMetrics, RaftServerMetrics},
@@ -11,7 +11,7 @@ use storage::{Command, Outcome};
 use crate::Server;
 
 openraft::declare_raft_types!(
-    /// Commands to the keyspace go in, what they came to comes out.
+    /// The application types: requests are keyspace commands, and responses are their outcomes.
     pub TypeConfig:
         D = Command,
         R = Outcome,
@@ -21,13 +21,13 @@ openraft::declare_raft_types!(
 pub(crate) type Entry = alias::EntryOf<TypeConfig>;
 pub(crate) type LogId = alias::LogIdOf<TypeConfig>;
 pub(crate) type Vote = alias::VoteOf<TypeConfig>;
-/// A term and the server that led in it: terms alone are not unique, two servers may lead in one, the later with the
-/// greater number.
+/// A term and its leader. The term alone is not unique: openraft allows two leaders in one term, the later one with the
+/// higher ID.
 pub(crate) type LeaderId = leader_id_adv::LeaderId<u64, u64>;
 pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
-pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, crate::Image>;
-pub(crate) type Raft = openraft::Raft<TypeConfig, crate::machine::StateMachine>;
+pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, crate::SnapshotData>;
+pub(crate) type Raft = openraft::Raft<TypeConfig, crate::state_machine::StateMachine>;
 pub(crate) type Append = AppendEntriesRequest<TypeConfig>;
 pub(crate) type Appended = StreamAppendResult<TypeConfig>;
 pub(crate) type ServerMetrics = alias::WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;

@@ -3,8 +3,8 @@
 use std::{fs, path::Path, sync::Arc};
 
 use component_base::{OsEntropy, Tasks};
-use etcd::{Alone, Door, Standing};
-use raft::{Guard, NoPeers, Options, RaftStore, Server};
+use etcd::{EtcdServer, MemberStatus, SingleMember};
+use raft::{GuardOptions, NoPeers, Options, RaftStore, Server};
 use tokio::net::TcpListener;
 
 use crate::error::BenchError;
@@ -21,8 +21,8 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
         cluster: "bench".to_owned(),
         server,
         connect: Arc::new(NoPeers),
-        begin: true,
-        guard: Guard::default(),
+        bootstrap: true,
+        guard: GuardOptions::default(),
     };
     let store = RaftStore::open(&dir.join("ours"), options).await.map_err(|error| other(&error))?;
     let listener = TcpListener::bind("127.0.0.1:0").await.map_err(BenchError::file("127.0.0.1"))?;
@@ -32,12 +32,12 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
         move || {
             let progress = store.progress();
             let (id, term, index, applied) = (store.id(), progress.term, progress.committed, progress.applied);
-            Standing { cluster: 1, id, leader: id, term, index, applied }
+            MemberStatus { cluster: 1, id, leader: id, term, index, applied }
         }
     };
-    let members = Arc::new(Alone::new("ours", &format!("https://127.0.0.1:{port}"), standing));
+    let members = Arc::new(SingleMember::new("ours", &format!("https://127.0.0.1:{port}"), standing));
     let (keyspace, tasks) = (store.keyspace().clone(), Tasks::new());
-    let service = Door::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), None, tasks.clone());
+    let service = EtcdServer::new(Arc::new(store), keyspace, members, Arc::new(OsEntropy), None, tasks.clone());
     println!("{port}");
     etcd::serve(listener, tls, service, tasks).await;
     Ok(())

@@ -1,48 +1,49 @@
-//! The histograms that openraft keeps of its batches, in two kilobytes each.
+//! A stand-in for the `base2histogram` crate, which openraft uses for batch size statistics. Each histogram takes 2 KB.
 //!
-//! The published crate of this name builds lookup tables for sixteen resolutions at its first use, 25 MB that stay resident,
-//! a sixth of what a whole idle cluster may have; openraft uses the smallest. This one computes what those tables hold. It
-//! has what openraft calls, and goes when the published one builds its tables on demand.
+//! On first use, the published crate builds lookup tables for sixteen resolutions. They keep 25 MB resident, a sixth of
+//! the memory budget of an idle cluster, although openraft only uses the smallest. This crate computes the bucket
+//! instead and implements only the API that openraft calls. Remove it once the published crate builds its tables on
+//! demand.
 
 use std::{fmt, marker::PhantomData};
 
-/// Below this every value has a bucket of its own; above, each power of two has this many.
+/// Buckets per power of two. Each value below this has its own bucket.
 const STEPS: usize = 4;
 const STEP_BITS: u32 = STEPS.trailing_zeros();
 const BUCKETS: usize = STEPS + (u64::BITS - STEP_BITS) as usize * STEPS;
 
-/// How often values of each magnitude occurred.
+/// A histogram with logarithmic buckets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: Vec<u64>,
     samples: u64,
-    of: PhantomData<T>,
+    marker: PhantomData<T>,
 }
 
-/// What is said of a histogram: for each share of the values, the bound that it stays below or at.
+/// Percentiles of a histogram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PercentileStats {
-    /// How many values there are.
+    /// The number of recorded values.
     pub samples: u64,
-    /// 0.1 %.
+    /// The 0.1th percentile.
     pub p0_1: u64,
-    /// 1 %.
+    /// The 1st percentile.
     pub p1: u64,
-    /// 5 %.
+    /// The 5th percentile.
     pub p5: u64,
-    /// 10 %.
+    /// The 10th percentile.
     pub p10: u64,
-    /// Half.
+    /// The median.
     pub p50: u64,
-    /// 90 %.
+    /// The 90th percentile.
     pub p90: u64,
-    /// 99 %.
+    /// The 99th percentile.
     pub p99: u64,
-    /// 99.9 %.
+    /// The 99.9th percentile.
     pub p99_9: u64,
 }
 
-/// Histograms side by side.
+/// A text rendering of several named histograms.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart {
     series: Vec<(String, Histogram)>,
@@ -55,32 +56,32 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty histogram.
+    /// Creates an empty histogram.
     pub fn new() -> Self {
-        Self { counts: vec![0; BUCKETS], samples: 0, of: PhantomData }
+        Self { counts: vec![0; BUCKETS], samples: 0, marker: PhantomData }
     }
 
-    /// Counts a value.
+    /// Records a value.
     pub fn record(&mut self, value: u64) {
         self.record_n(value, 1);
     }
 
-    /// Counts a value that occurred `count` times.
+    /// Records a value `count` times.
     pub fn record_n(&mut self, value: u64, count: u64) {
         self.counts[bucket(value)] += count;
         self.samples += count;
     }
 
-    /// The usual percentiles, each as the least value of the bucket that it falls into.
+    /// Returns the percentiles, each rounded down to the lower bound of its bucket.
     pub fn percentile_stats(&self) -> PercentileStats {
         let at = |per_mille: u64| {
-            let wanted = (u128::from(self.samples) * u128::from(per_mille)).div_ceil(1000).max(1);
+            let rank = (u128::from(self.samples) * u128::from(per_mille)).div_ceil(1000).max(1);
             let mut seen = 0_u128;
             let found = self.counts.iter().position(|count| {
                 seen += u128::from(*count);
-                seen >= wanted
+                seen >= rank
             });
-            found.map_or(0, least)
+            found.map_or(0, lower_bound)
         };
         PercentileStats {
             samples: self.samples,
@@ -96,7 +97,7 @@ impl<T> Histogram<T> {
     }
 }
 
-/// The bucket of a value: its power of two, and the bits behind the first.
+/// Computes a value's bucket from its power of two and the bits after the leading one.
 fn bucket(value: u64) -> usize {
     let Some(power) = value.checked_ilog2().filter(|power| *power >= STEP_BITS) else {
         return value as usize;
@@ -105,8 +106,8 @@ fn bucket(value: u64) -> usize {
     STEPS + above * STEPS + ((value >> above) as usize & (STEPS - 1))
 }
 
-/// The least value of a bucket.
-fn least(bucket: usize) -> u64 {
+/// Returns the smallest value in a bucket.
+fn lower_bound(bucket: usize) -> u64 {
     let Some(above) = bucket.checked_sub(STEPS) else {
         return bucket as u64;
     };
@@ -122,7 +123,7 @@ impl fmt::Display for PercentileStats {
 }
 
 impl AsciiChart {
-    /// A chart of nothing.
+    /// Creates an empty chart.
     pub fn new() -> Self {
         Self::default()
     }
@@ -136,7 +137,9 @@ impl AsciiChart {
 
 impl fmt::Display for AsciiChart {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.series.iter().try_for_each(|(name, of)| writeln!(formatter, "{name}: {}", of.percentile_stats()))
+        self.series
+            .iter()
+            .try_for_each(|(name, histogram)| writeln!(formatter, "{name}: {}", histogram.percentile_stats()))
     }
 }
 
@@ -145,17 +148,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_lies_in_its_bucket_and_none_is_left_over() {
+    fn buckets_cover_all_values_without_gaps() {
         assert_eq!(bucket(u64::MAX), BUCKETS - 1);
         for value in (0..70).chain((0..64).flat_map(|power| [1 << power, (1_u64 << power) + 1, u64::MAX >> power])) {
             let at = bucket(value);
-            assert!(least(at) <= value && value - least(at) <= value / STEPS as u64, "{value}");
-            assert!(at + 1 == BUCKETS || value < least(at + 1), "{value}");
+            assert!(lower_bound(at) <= value && value - lower_bound(at) <= value / STEPS as u64, "{value}");
+            assert!(at + 1 == BUCKETS || value < lower_bound(at + 1), "{value}");
         }
     }
 
     #[test]
-    fn percentiles_are_those_of_the_values() {
+    fn percentiles_match_recorded_values() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
         (0..1000).for_each(|n| histogram.record(u64::from(n >= 900)));

@@ -1,4 +1,5 @@
-//! Comparing the own copy with the others': after the start, and whenever something has changed since the last time.
+//! Corruption check: compares this member's digest with its peers', at startup and then periodically if the log has
+//! advanced.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,242 +12,252 @@ use storage::{Alarm, AlarmKind, Store, keyspace::Digest};
 use tokio::time::{sleep, timeout};
 
 use super::{
-    Guard,
+    GuardOptions,
     verdict::{Verdict, judge},
 };
 use crate::{
     Member, RaftStore,
-    network::{Answer, Lane, json, kind},
+    network::{Channel, Response, json, kind},
 };
 
-/// How long another server may take to say what it holds: it may have to apply what is asked about first.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How long it waits for that.
-const CATCH_UP: Duration = Duration::from_secs(1);
-/// When to ask again where it is not clear yet.
-const AGAIN: Duration = Duration::from_millis(500);
-/// How often to ask again before it counts that nobody knows who is right.
+/// Timeout of a digest request. The peer may first have to apply the requested entry.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the peer waits for that entry to be applied.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before an inconclusive comparison is repeated.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Number of comparisons after which a split without a majority raises the cluster-wide alarm.
 const ROUNDS: u32 = 4;
-/// How often to try at once before it is tried in its time.
-const HASTE: u32 = 20;
+/// Number of quick retries before falling back to the regular interval.
+const FAST_RETRIES: u32 = 20;
 
-/// What a server asks another.
+/// A request for a peer's digests.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub(crate) struct Question {
-    /// After which entries of the log; with none, whether whoever is asked serves and will go on to.
+pub(crate) struct DigestRequest {
+    /// The log indexes to return digests for. An empty list only checks that the peer is in service and not about to
+    /// leave it.
     indexes: Vec<u64>,
-    /// Whether whoever is asked had better compare too: it seems to be wrong.
-    doubted: bool,
+    /// Whether the peer appears to have diverged and should run its own comparison.
+    #[serde(rename = "doubted")]
+    suspect: bool,
 }
 
-/// What it hears, in the order of the question; nothing for entries that it does not remember.
-type Heard = Vec<Option<Digest>>;
+/// The digests in request order; `None` for an index that the peer has no digest for.
+type DigestResponse = Vec<Option<Digest>>;
 
-/// Compares until the store closes.
-pub(super) async fn run(store: RaftStore, guard: Guard) {
+/// Runs comparisons until the store closes.
+pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let local = store.local.clone();
     let (mut applied, mut members) = (local.digests.last(), store.membership());
     let mut service = local.service.changes();
-    // After the start at once; and as soon as somebody says that this server is wrong.
-    let mut at_once = HASTE;
-    // Up to which entry the copies are known to be the same.
-    let mut clear = None;
+    // Compare immediately at startup, and whenever a peer reports that this member has diverged.
+    let mut fast_retries = FAST_RETRIES;
+    // The log index up to which the replicas are known to match.
+    let mut verified_index = None;
     loop {
         let index = *applied.borrow_and_update();
         let alone = members.borrow_and_update().len() < 2;
-        let out = service.borrow_and_update().is_some();
+        let out_of_service = service.borrow_and_update().is_some();
         if alone && !store.keyspace.alarms().is_empty() {
-            // What it holds is what the majority holds.
-            settle(&store, &BTreeSet::from([store.id()])).await;
+            // A single member is its own majority.
+            disarm_resolved(&store, &BTreeSet::from([store.id()])).await;
         }
-        if alone || out || clear == Some(index) {
+        if alone || out_of_service || verified_index == Some(index) {
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
                 changed = members.changed() => if changed.is_err() { return },
                 _ = service.changed() => {}
-                () = local.doubted.notified() => (at_once, clear) = (HASTE, None),
+                () = local.compare_now.notified() => (fast_retries, verified_index) = (FAST_RETRIES, None),
                 () = local.closing.cancelled() => return,
             }
             continue;
         }
-        if at_once == 0 {
+        if fast_retries == 0 {
             tokio::select! {
-                () = sleep(guard.compare) => {}
-                () = local.doubted.notified() => {}
+                () = sleep(guard.compare_interval) => {}
+                () = local.compare_now.notified() => {}
                 () = local.closing.cancelled() => return,
             }
         }
         let index = *applied.borrow();
-        if round(&store).await {
-            (at_once, clear) = (0, Some(index));
-        } else if at_once > 0 {
-            at_once -= 1;
+        if compare_until_conclusive(&store).await {
+            (fast_retries, verified_index) = (0, Some(index));
+        } else if fast_retries > 0 {
+            fast_retries -= 1;
             tokio::select! {
-                () = sleep(AGAIN) => {}
+                () = sleep(RETRY_DELAY) => {}
                 () = local.closing.cancelled() => return,
             }
         }
     }
 }
 
-/// Asks all others once, and more often where what they say is not clear; whether it is now.
-async fn round(store: &RaftStore) -> bool {
-    for again in 0..ROUNDS {
-        let compared = compare(store).await;
-        store.local.seen.compared();
-        match compared.verdict {
-            Verdict::Right { wrong } if wrong.is_empty() => {
-                return settle(store, &compared.same).await;
+/// Compares with all peers, repeating while the result is in doubt. Returns whether it is conclusive.
+async fn compare_until_conclusive(store: &RaftStore) -> bool {
+    for attempt in 0..ROUNDS {
+        let comparison = compare(store).await;
+        store.local.stats.record_comparison();
+        match comparison.verdict {
+            Verdict::Consistent { diverged } if diverged.is_empty() => {
+                return disarm_resolved(store, &comparison.matching).await;
             }
-            Verdict::Right { wrong } => {
-                // They compare for themselves, and leave when they find the same.
-                if again == 0 {
-                    tracing::error!(servers = ?wrong, "they do not hold what the majority holds");
+            Verdict::Consistent { diverged } => {
+                // Those members run their own comparison, and leave service if it confirms this.
+                if attempt == 0 {
+                    tracing::error!(servers = ?diverged, "replicas diverge from the majority");
                 }
             }
-            Verdict::Wrong { right } if again > 0 => {
-                let own = compared.own.map_or_else(|| "nothing".to_owned(), |own| own.to_string());
-                store.leave_service(&format!("it holds {own}, a majority holds {right}")).await;
+            Verdict::Diverged { majority } if attempt > 0 => {
+                let own = comparison.own.map_or_else(|| "unknown".to_owned(), |own| own.to_string());
+                store.leave_service(&format!("local digest is {own}, but the majority has {majority}")).await;
                 return true;
             }
-            Verdict::Disputed if again + 1 == ROUNDS => return dispute(store).await,
-            Verdict::Wrong { .. } | Verdict::Disputed => {}
-            Verdict::Unsure => return false,
+            Verdict::NoMajority if attempt + 1 == ROUNDS => return raise_cluster_alarm(store).await,
+            Verdict::Diverged { .. } | Verdict::NoMajority => {}
+            Verdict::Inconclusive => return false,
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_DELAY).await;
     }
     false
 }
 
-/// What came of asking all others.
-struct Compared {
+/// The result of one comparison with all peers.
+struct Comparison {
     verdict: Verdict,
     own: Option<Digest>,
-    /// Who holds what this server holds.
-    same: BTreeSet<u64>,
+    /// The members whose digest equals the local one.
+    matching: BTreeSet<u64>,
 }
 
-async fn compare(store: &RaftStore) -> Compared {
+async fn compare(store: &RaftStore) -> Comparison {
     let own = store.id();
     let (members, indexes) = (store.members(), store.local.digests.to_compare());
     let voters: BTreeSet<u64> = members.iter().filter(|member| member.voter).map(|member| member.id).collect();
     let others = members.iter().filter(|member| member.id != own);
-    let asked = others.map(|member| async { (member.id, ask(store, member, &indexes, false).await) });
-    let heard: Vec<(u64, Heard)> =
-        join_all(asked).await.into_iter().filter_map(|(id, heard)| Some((id, heard?))).collect();
-    let mut last = Compared { verdict: Verdict::Unsure, own: None, same: BTreeSet::new() };
+    let pending = others.map(|member| async { (member.id, request_digests(store, member, &indexes, false).await) });
+    let responses: Vec<(u64, DigestResponse)> =
+        join_all(pending).await.into_iter().filter_map(|(id, responses)| Some((id, responses?))).collect();
+    let mut last = Comparison { verdict: Verdict::Inconclusive, own: None, matching: BTreeSet::new() };
     for (at, index) in indexes.iter().enumerate() {
-        let Some(held) = store.held(*index) else { continue };
+        let Some(own_digest) = store.trusted_digest(*index) else { continue };
         let mut digests: BTreeMap<u64, Digest> =
-            heard.iter().filter_map(|(id, heard)| Some((*id, (*heard.get(at)?)?))).collect();
-        digests.insert(own, held);
+            responses.iter().filter_map(|(id, responses)| Some((*id, (*responses.get(at)?)?))).collect();
+        digests.insert(own, own_digest);
         let verdict = judge(own, &voters, &digests);
-        let same = digests.iter().filter(|(_, digest)| **digest == held).map(|(id, _)| *id).collect();
-        last = Compared { verdict, own: Some(held), same };
-        if last.verdict != Verdict::Unsure {
+        let matching = digests.iter().filter(|(_, digest)| **digest == own_digest).map(|(id, _)| *id).collect();
+        last = Comparison { verdict, own: Some(own_digest), matching };
+        if last.verdict != Verdict::Inconclusive {
             break;
         }
     }
-    if let Verdict::Right { wrong } = &last.verdict {
-        for member in members.iter().filter(|member| wrong.contains(&member.id)) {
-            // What it answers is known.
-            let _ = ask(store, member, &indexes, true).await;
+    if let Verdict::Consistent { diverged } = &last.verdict {
+        for member in members.iter().filter(|member| diverged.contains(&member.id)) {
+            // This only notifies the peer; its digest is already known.
+            let _ = request_digests(store, member, &indexes, true).await;
         }
     }
     last
 }
 
-/// How many of `members` serve now.
-pub(super) async fn serving(store: &RaftStore, members: &[&Member]) -> usize {
-    join_all(members.iter().map(|member| ask(store, member, &[], false))).await.into_iter().flatten().count()
+/// Counts the `members` that are in service.
+pub(super) async fn count_in_service(store: &RaftStore, members: &[&Member]) -> usize {
+    join_all(members.iter().map(|member| request_digests(store, member, &[], false)))
+        .await
+        .into_iter()
+        .flatten()
+        .count()
 }
 
-/// What another server holds; nothing when it does not say so in time.
-async fn ask(store: &RaftStore, member: &Member, indexes: &[u64], doubted: bool) -> Option<Heard> {
-    let question = Question { indexes: indexes.to_vec(), doubted };
-    let asked = async {
-        let link = store.peers.get(member.id, &member.server).link(Lane::Quick).await.ok()?;
+/// Requests digests from a peer. Returns `None` on any failure or timeout.
+async fn request_digests(store: &RaftStore, member: &Member, indexes: &[u64], suspect: bool) -> Option<DigestResponse> {
+    let request = DigestRequest { indexes: indexes.to_vec(), suspect };
+    let pending = async {
+        let connection = store.peers.get(member.id, &member.server).connection(Channel::Control).await.ok()?;
         if member.server.level < 1 {
             return None;
         }
-        match link.call(kind::DIGEST, json(&question)).await.ok()? {
-            Answer::Done(body) => serde_json::from_slice(&body).ok(),
+        match connection.call(kind::DIGEST, json(&request)).await.ok()? {
+            Response::Done(body) => serde_json::from_slice(&body).ok(),
             _ => None,
         }
     };
-    timeout(PATIENCE, asked).await.ok().flatten()
+    timeout(REQUEST_TIMEOUT, pending).await.ok().flatten()
 }
 
-/// Nobody knows who is right: the leader sees to it that nothing more is written.
-async fn dispute(store: &RaftStore) -> bool {
-    if store.keyspace.is_alarmed(Alarm::DISPUTED) || !store.leads() {
+/// Raises the cluster-wide `CORRUPT` alarm, which blocks all writes, if this member is the leader.
+async fn raise_cluster_alarm(store: &RaftStore) -> bool {
+    if store.keyspace.is_alarmed(Alarm::CLUSTER_CORRUPT) || !store.is_leader() {
         return true;
     }
     tracing::error!(
-        "the servers' copies of the store differ, and none is that of a majority: nothing more is written. Remove the server \
-         that is wrong, or take the alarm back with `coracle alarm disarm`"
+        "the store's replicas diverge and none has a majority: writes are blocked. Remove the corrupt server, or clear \
+        the alarm with `coracle alarm disarm`"
     );
-    raise(store, Alarm::DISPUTED, true).await
+    update_alarm(store, Alarm::CLUSTER_CORRUPT, true).await
 }
 
-/// A majority holds the same: the leader takes back what is over. Whether nothing is left to be taken back.
-async fn settle(store: &RaftStore, same: &BTreeSet<u64>) -> bool {
-    if !store.leads() {
+/// Called when a majority agrees: the leader disarms the `CORRUPT` alarms that no longer apply. Returns whether none is
+/// left.
+async fn disarm_resolved(store: &RaftStore, matching: &BTreeSet<u64>) -> bool {
+    if !store.is_leader() {
         return true;
     }
     let mut all = true;
     let members: BTreeMap<u64, bool> = store.members().into_iter().map(|member| (member.id, member.voter)).collect();
     for alarm in store.keyspace.alarms() {
-        let over = match alarm {
-            // That is looked after by `space`; as by `gone` those of servers that are.
+        let resolved = match alarm {
+            // `space` handles these, and `stale_alarms` handles the alarms of removed members.
             Alarm { kind: AlarmKind::NoSpace, .. } => continue,
-            // Whose disk was damaged says nothing of what it holds, so that is for a person to take back who was alone.
-            Alarm::DISPUTED => members.len() > 1 && members.iter().all(|(id, votes)| !votes || same.contains(id)),
+            // A member with a corrupt disk reports no digest. With a single member, only an operator can disarm this
+            // alarm.
+            Alarm::CLUSTER_CORRUPT => {
+                members.len() > 1 && members.iter().all(|(id, votes)| !votes || matching.contains(id))
+            }
             Alarm { member, .. } if !members.contains_key(&member) => continue,
-            Alarm { kind: AlarmKind::Corrupt, member } => same.contains(&member),
+            Alarm { kind: AlarmKind::Corrupt, member } => matching.contains(&member),
         };
-        all &= over && raise(store, alarm, false).await;
+        all &= resolved && update_alarm(store, alarm, false).await;
     }
     all
 }
 
-/// Raises an alarm or takes it back; whether that was done.
-pub(super) async fn raise(store: &RaftStore, alarm: Alarm, raised: bool) -> bool {
+/// Raises or disarms an alarm, and returns whether that succeeded.
+pub(super) async fn update_alarm(store: &RaftStore, alarm: Alarm, raised: bool) -> bool {
     let done = store.set_alarm(alarm, raised).await;
     match done {
-        Ok(()) => tracing::warn!(%alarm, raised, "the alarm is changed"),
-        Err(ref error) => tracing::warn!(%alarm, raised, %error, "the alarm cannot be changed yet"),
+        Ok(()) => tracing::warn!(%alarm, raised, "updated alarm"),
+        Err(ref error) => tracing::warn!(%alarm, raised, %error, "failed to update alarm"),
     }
     done.is_ok()
 }
 
 impl RaftStore {
-    /// Says another server what this one holds.
-    pub(crate) async fn digests_for_peer(&self, question: Question) -> Answer {
-        if let Some(why) = self.local.service.out() {
-            return Answer::Unavailable(why.to_string());
+    /// Handles a peer's digest request.
+    pub(crate) async fn digests_for_peer(&self, request: DigestRequest) -> Response {
+        if let Some(reason) = self.local.service.out_of_service() {
+            return Response::Unavailable(reason.to_string());
         }
-        if question.indexes.is_empty() && !self.local.leaving.is_empty() {
-            return Answer::Unavailable("this server is about to leave service".to_owned());
+        if request.indexes.is_empty() && !self.local.leaving.is_empty() {
+            return Response::Unavailable("this server is about to leave service".to_owned());
         }
-        if question.doubted {
-            self.local.doubted.notify_one();
-            self.local.seen.suspect();
+        if request.suspect {
+            self.local.compare_now.notify_one();
+            self.local.stats.request_scrub();
         }
         let digests = &self.local.digests;
-        if let Some(index) = question.indexes.iter().max() {
+        if let Some(index) = request.indexes.iter().max() {
             let mut last = digests.last();
-            // Later it does not know it either.
-            let _ = timeout(CATCH_UP, last.wait_for(|last| last >= index)).await;
+            // On timeout, the digest is reported as unknown.
+            let _ = timeout(APPLY_TIMEOUT, last.wait_for(|last| last >= index)).await;
         }
-        let heard: Heard = question.indexes.iter().map(|index| self.held(*index)).collect();
-        Answer::json(&heard)
+        let responses: DigestResponse = request.indexes.iter().map(|index| self.trusted_digest(*index)).collect();
+        Response::json(&responses)
     }
 
-    /// What this server held after an entry, if that is remembered and can be relied on: where copies are disputed, only once
-    /// the disk was read since the start.
-    fn held(&self, index: u64) -> Option<Digest> {
-        let unread = self.local.seen.scrubs() == 0 && self.keyspace.is_alarmed(Alarm::DISPUTED);
-        self.local.digests.get(index).filter(|_| !unread)
+    /// Returns the local digest at a log index, if it is cached and trustworthy. Under the cluster-wide `CORRUPT`
+    /// alarm, that requires a successful scrub since startup.
+    fn trusted_digest(&self, index: u64) -> Option<Digest> {
+        let unverified = self.local.stats.scrubs() == 0 && self.keyspace.is_alarmed(Alarm::CLUSTER_CORRUPT);
+        self.local.digests.get(index).filter(|_| !unverified)
     }
 }

@@ -1,4 +1,4 @@
-//! What the keyspace was after each of the last entries of the log, so that servers can compare the same moment.
+//! A cache of keyspace digests by log index, so that members can compare their state at the same index.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -6,92 +6,93 @@ use parking_lot::Mutex;
 use storage::keyspace::Digest;
 use tokio::sync::watch;
 
-/// How many of the last entries are remembered.
-const RECENT: usize = 512;
-/// Of older ones, one in so many: a server that asks while much is written finds those.
-const STEP: u64 = 256;
-/// How many of those.
-const MARKS: usize = 256;
+/// Number of most recent entries whose digests are kept.
+const MAX_RECENT: usize = 512;
+/// Interval between the older checkpoints. Under heavy writes, members still have a checkpoint in common.
+const CHECKPOINT_INTERVAL: u64 = 256;
+/// Number of checkpoints kept.
+const MAX_CHECKPOINTS: usize = 256;
 
-/// The digests; clones share them.
+/// A shared handle to the digest cache.
 #[derive(Debug, Clone)]
 pub(crate) struct Digests {
-    known: Arc<Mutex<Known>>,
-    /// The last entry that has one.
+    state: Arc<Mutex<State>>,
+    /// The last log index that has a digest.
     last: watch::Sender<u64>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct State {
     recent: VecDeque<(u64, Digest)>,
-    marks: VecDeque<(u64, Digest)>,
-    /// Whether the disk is known not to hold what was written there: then nothing is said of what it holds.
-    damaged: bool,
+    checkpoints: VecDeque<(u64, Digest)>,
+    /// Whether a scrub has found corruption. If so, no digests are reported.
+    corrupt: bool,
 }
 
 impl Default for Digests {
     fn default() -> Self {
-        Self { known: Arc::default(), last: watch::Sender::new(0) }
+        Self { state: Arc::default(), last: watch::Sender::new(0) }
     }
 }
 
 impl Digests {
-    /// After an entry, or several, in their order.
+    /// Adds the digests of newly applied entries, in log order.
     pub(crate) fn add(&self, digests: &[(u64, Digest)]) {
         let Some((last, _)) = digests.last() else { return };
         {
-            let mut known = self.known.lock();
+            let mut state = self.state.lock();
             for (index, digest) in digests {
-                known.recent.push_back((*index, *digest));
-                if index.is_multiple_of(STEP) {
-                    known.marks.push_back((*index, *digest));
+                state.recent.push_back((*index, *digest));
+                if index.is_multiple_of(CHECKPOINT_INTERVAL) {
+                    state.checkpoints.push_back((*index, *digest));
                 }
             }
-            let (recent, marks) = (known.recent.len(), known.marks.len());
-            known.recent.drain(..recent.saturating_sub(RECENT));
-            known.marks.drain(..marks.saturating_sub(MARKS));
+            let (recent, checkpoints) = (state.recent.len(), state.checkpoints.len());
+            state.recent.drain(..recent.saturating_sub(MAX_RECENT));
+            state.checkpoints.drain(..checkpoints.saturating_sub(MAX_CHECKPOINTS));
         }
         self.last.send_replace(*last);
     }
 
-    /// The keyspace is another: as it is after the entry `index`.
-    pub(crate) fn restart(&self, index: u64, digest: Digest) {
+    /// Restarts the cache at `index`, after the keyspace was opened or replaced.
+    pub(crate) fn reset(&self, index: u64, digest: Digest) {
         {
-            let mut known = self.known.lock();
-            known.recent.clear();
-            known.marks.clear();
-            known.damaged = false;
+            let mut state = self.state.lock();
+            state.recent.clear();
+            state.checkpoints.clear();
+            state.corrupt = false;
         }
         self.add(&[(index, digest)]);
     }
 
-    /// The disk was read through.
-    pub(super) fn scrubbed(&self, damaged: bool) {
-        self.known.lock().damaged = damaged;
+    /// Records the result of a scrub.
+    pub(super) fn set_corrupt(&self, corrupt: bool) {
+        self.state.lock().corrupt = corrupt;
     }
 
-    /// After the entry `index`, if that is remembered and can be relied on.
+    /// Returns the digest at `index`, unless it was evicted or the replica is corrupt.
     pub(super) fn get(&self, index: u64) -> Option<Digest> {
-        let known = self.known.lock();
-        if known.damaged {
+        let state = self.state.lock();
+        if state.corrupt {
             return None;
         }
-        let among = |digests: &VecDeque<(u64, Digest)>| {
+        let find_in = |digests: &VecDeque<(u64, Digest)>| {
             let at = digests.binary_search_by_key(&index, |(index, _)| *index).ok()?;
             digests.get(at).map(|(_, digest)| *digest)
         };
-        among(&known.recent).or_else(|| among(&known.marks))
+        find_in(&state.recent).or_else(|| find_in(&state.checkpoints))
     }
 
-    /// Which entries to ask others about: the last, and one that they have also when they are ahead.
+    /// Returns the indexes to compare: the latest one, and the latest checkpoint, which peers that are ahead still
+    /// have.
     pub(super) fn to_compare(&self) -> Vec<u64> {
-        let known = self.known.lock();
-        let last = known.recent.back().map(|(index, _)| *index);
-        let mark = known.marks.back().map(|(index, _)| *index);
-        last.into_iter().chain(mark.filter(|mark| Some(*mark) != last)).collect()
+        let state = self.state.lock();
+        let last = state.recent.back().map(|(index, _)| *index);
+        let checkpoint = state.checkpoints.back().map(|(index, _)| *index);
+        last.into_iter().chain(checkpoint.filter(|checkpoint| Some(*checkpoint) != last)).collect()
     }
 
-    /// The last entry that has one; tells whenever there is another.
+    /// Subscribes to the last log index that has a digest.
     pub(super) fn last(&self) -> watch::Receiver<u64> {
         self.last.subscribe()
     }
@@ -102,17 +103,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_entries_are_remembered_and_some_of_those_before() {
+    fn keeps_recent_digests_and_older_checkpoints() {
         let digests = Digests::default();
         let digest = |index: u64| Digest { revision: index, compacted: 0, hash: index.into() };
         for index in 1..=5000 {
             digests.add(&[(index, digest(index))]);
         }
         assert_eq!(digests.to_compare(), [5000, 4864]);
-        for (index, there) in [(5000, true), (4489, true), (4488, false), (4352, true), (256, true), (5001, false)] {
-            assert_eq!(digests.get(index), there.then(|| digest(index)), "{index}");
+        for (index, cached) in [(5000, true), (4489, true), (4488, false), (4352, true), (256, true), (5001, false)] {
+            assert_eq!(digests.get(index), cached.then(|| digest(index)), "{index}");
         }
-        digests.restart(9000, digest(1));
+        digests.reset(9000, digest(1));
         assert_eq!((digests.get(5000), digests.get(9000), digests.to_compare()), (None, Some(digest(1)), vec![9000]));
     }
 }

@@ -1,4 +1,4 @@
-//! What the guard of a store has seen, for metrics.
+//! Counters of the guard, and the store's Prometheus metrics.
 
 use std::sync::{
     Arc,
@@ -16,63 +16,63 @@ use tokio::sync::{Notify, watch};
 
 use crate::RaftStore;
 
-/// What it counts; clones share it.
+/// A shared handle to the guard's counters.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Seen(Arc<Counts>);
+pub(crate) struct GuardStats(Arc<Counts>);
 
 #[derive(Debug, Default)]
 struct Counts {
     comparisons: AtomicU64,
     scrubs: AtomicU64,
     scrubbed_bytes: AtomicU64,
-    /// Told when the disk had better be read before its time.
-    suspected: Notify,
+    /// Notified to request an early scrub.
+    scrub_requested: Notify,
 }
 
-impl Seen {
-    /// The copies were compared once more.
-    pub(super) fn compared(&self) {
+impl GuardStats {
+    /// Counts a digest comparison.
+    pub(super) fn record_comparison(&self) {
         self.0.comparisons.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// So many bytes of the disk were found to be as they were written.
-    pub(super) fn scrubbed(&self, bytes: u64) {
+    /// Counts a successful scrub of `bytes`.
+    pub(super) fn record_scrub(&self, bytes: u64) {
         self.0.scrubs.fetch_add(1, Ordering::Relaxed);
         self.0.scrubbed_bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Another server finds something wrong with what this one holds, or sends: the disk is read soon.
-    pub(crate) fn suspect(&self) {
-        self.0.suspected.notify_one();
+    /// Requests an early scrub, because a peer rejected this member's digest or snapshot.
+    pub(crate) fn request_scrub(&self) {
+        self.0.scrub_requested.notify_one();
     }
 
-    /// Returns when that was said.
-    pub(super) async fn suspected(&self) {
-        self.0.suspected.notified().await;
+    /// Waits until an early scrub is requested.
+    pub(super) async fn scrub_requested(&self) {
+        self.0.scrub_requested.notified().await;
     }
 
-    /// How often the copies were compared.
+    /// Returns the number of digest comparisons.
     #[cfg(test)]
     pub(crate) fn comparisons(&self) -> u64 {
         self.0.comparisons.load(Ordering::Relaxed)
     }
 
-    /// How often the disk was read through without finding damage, since the start.
+    /// Returns the number of successful scrubs since startup.
     pub(crate) fn scrubs(&self) -> u64 {
         self.0.scrubs.load(Ordering::Relaxed)
     }
 }
 
-/// The metrics of a store, read when somebody asks. They do not keep it open.
+/// Collects the store's metrics at scrape time. It does not keep the store open.
 #[derive(Debug)]
-struct Collected {
+struct StoreCollector {
     service: watch::Receiver<Option<Arc<str>>>,
     bytes: watch::Receiver<u64>,
     alarms: watch::Receiver<Alarms>,
     counts: Arc<Counts>,
 }
 
-impl Collector for Collected {
+impl Collector for StoreCollector {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), std::fmt::Error> {
         let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
         let alarms = self.alarms.borrow().clone();
@@ -80,12 +80,12 @@ impl Collector for Collected {
         let gauges = [
             (
                 "in_service",
-                "Whether this server's copy of the store is right, and it serves",
+                "Whether this server's replica is intact and in service",
                 i64::from(self.service.borrow().is_none()),
             ),
-            ("bytes", "How many bytes the versions of keys take, uncompressed", signed(*self.bytes.borrow())),
-            ("alarms_nospace", "How many servers have no room", raised(AlarmKind::NoSpace)),
-            ("alarms_corrupt", "How many servers' copies are wrong", raised(AlarmKind::Corrupt)),
+            ("bytes", "Uncompressed size of all key versions in bytes", signed(*self.bytes.borrow())),
+            ("alarms_nospace", "Number of active NOSPACE alarms", raised(AlarmKind::NoSpace)),
+            ("alarms_corrupt", "Number of active CORRUPT alarms", raised(AlarmKind::Corrupt)),
         ];
         for (name, help, value) in gauges {
             let gauge = ConstGauge::new(value);
@@ -93,9 +93,9 @@ impl Collector for Collected {
         }
         let counts = &self.counts;
         let counters = [
-            ("comparisons", "How often this server compared its copy with the others'", &counts.comparisons),
-            ("scrubs", "How often the disk was read through and held what was written", &counts.scrubs),
-            ("scrubbed_bytes", "How many bytes of the disk held what was written", &counts.scrubbed_bytes),
+            ("comparisons", "Digest comparisons with other servers", &counts.comparisons),
+            ("scrubs", "Scrubs that found no corruption", &counts.scrubs),
+            ("scrubbed_bytes", "Bytes verified by successful scrubs", &counts.scrubbed_bytes),
         ];
         for (name, help, count) in counters {
             let counter = ConstCounter::new(count.load(Ordering::Relaxed));
@@ -106,14 +106,14 @@ impl Collector for Collected {
 }
 
 impl RaftStore {
-    /// Shows what this store is like among `metrics`, below `coracle_store`.
+    /// Registers the store's metrics under the prefix `coracle_store`.
     pub fn register(&self, metrics: &Metrics) {
-        let collected = Collected {
+        let collector = StoreCollector {
             service: self.local.service.changes(),
-            bytes: self.keyspace.bytes(),
+            bytes: self.keyspace.size_changes(),
             alarms: self.keyspace.alarm_changes(),
-            counts: self.local.seen.0.clone(),
+            counts: self.local.stats.0.clone(),
         };
-        metrics.register("coracle_store", |registry| registry.register_collector(Box::new(collected)));
+        metrics.register("coracle_store", |registry| registry.register_collector(Box::new(collector)));
     }
 }

@@ -1,80 +1,77 @@
-//! The store guards itself: against copies that differ, against a disk that changes what it holds, against running full.
+//! Self-protection of the store against diverged replicas, disk corruption and running out of space.
 //!
 //! ```text
-//!  digests    what the keyspace was after each of the last entries of the log
-//!  verdict    which copies are right: a pure function over what servers say
-//!  compare    asks the others when something has changed, and takes this server out of service when it is wrong
-//!  scrub      reads through the own disk, slowly
-//!  service    whether this server serves
-//!  repair     the leader sends a whole snapshot to a server that is out of service
-//!  space      raises the alarm when there is no room, gives room back, takes the alarm back
-//!  gone       takes back the alarms of servers that are gone
+//!  digests        keyspace digests at recent log indexes
+//!  verdict        decides from the members' digests which replicas are correct (pure)
+//!  compare        compares digests with peers, and takes this member out of service if it has diverged
+//!  scrub          verifies the local disk at a limited rate
+//!  service        whether this member is in service
+//!  repair         the leader sends a full snapshot to a member that is out of service
+//!  space          raises the NOSPACE alarm, frees space and disarms the alarm
+//!  stale_alarms   disarms the alarms of removed members
 //! ```
 //!
-//! A server whose copy is wrong answers nothing, does not lead, and does not count: the others refuse to hear it, and it
-//! refuses to hear them, but for the snapshot that replaces its keyspace. It keeps who it is, its vote and its log. Where
-//! nobody can say who is right (two voters, or one alone whose disk is damaged), the cluster writes nothing more until a
-//! person has decided, or enough servers are there again to do so.
+//! A member with a corrupt replica serves no requests, cannot be the leader and does not count towards a quorum: it
+//! exchanges no Raft messages with its peers, except for the snapshot that replaces its keyspace. It keeps its
+//! identity, vote and log. If no majority can establish the correct state (with two voters, or a single one with a
+//! corrupt disk), the cluster rejects all writes until an operator decides or enough members are back.
 //!
-//! Where nothing changes nothing is asked, read or written.
+//! An idle store runs no comparisons and writes nothing, and it scrubs much less often.
 
 mod compare;
 mod digests;
-#[path = "stale_alarms.rs"]
-mod gone;
+mod metrics;
 mod repair;
 mod scrub;
-#[path = "metrics.rs"]
-mod seen;
 mod service;
 mod space;
+mod stale_alarms;
 mod verdict;
 
 use std::time::Duration;
 
-pub(crate) use self::{digests::Digests, seen::Seen, service::Service};
+pub(crate) use self::{digests::Digests, metrics::GuardStats, service::ServiceState};
 use crate::RaftStore;
 
-/// What the guard of a store heeds.
+/// Settings for the quota, corruption checks and snapshot transfers.
 #[derive(Debug, Clone, Copy)]
-pub struct Guard {
-    /// How many bytes the keyspace may hold, with all versions that are not yet forgotten and before they are compressed; 0
-    /// is no bound. Beyond it nothing more is put until an eighth of it is free again.
+pub struct GuardOptions {
+    /// Maximum uncompressed size of the keyspace, including versions that are not yet compacted; 0 means no limit. Once
+    /// it is exceeded, puts are rejected until an eighth of the quota is free again.
     pub quota_bytes: u64,
-    /// How many bytes of the disk are kept for when it is full; 0 is none. See [`storage::Ballast::fitting`].
+    /// Size of the ballast file; 0 disables it. See [`storage::Ballast::capped_size`].
     pub ballast_bytes: u64,
-    /// How long after a change servers compare their copies at the latest.
-    pub compare: Duration,
-    /// How long after one reading of the disk the next begins, where something has changed; else it takes
-    /// 28 times as long.
-    pub scrub: Duration,
-    /// How many bytes of the disk are read in a second for that; 0 is no bound.
+    /// Maximum delay between a change and the next digest comparison.
+    pub compare_interval: Duration,
+    /// Interval between scrubs. It is 28 times as long while nothing changes.
+    pub scrub_interval: Duration,
+    /// Read rate limit of a scrub; 0 means no limit.
     pub scrub_bytes_per_second: u64,
-    /// How many bytes of a snapshot are sent in a second at most; 0 is no bound.
+    /// Rate limit for sending a snapshot; 0 means no limit.
     pub snapshot_bytes_per_second: u64,
 }
 
-impl Default for Guard {
-    /// etcd's quota, no ballast, a comparison a minute and a reading of the disk in six hours.
+impl Default for GuardOptions {
+    /// etcd's default quota, no ballast, a comparison every minute and a scrub every six hours.
     fn default() -> Self {
         Self {
             quota_bytes: 2 << 30,
             ballast_bytes: 0,
-            compare: Duration::from_secs(60),
-            scrub: Duration::from_secs(6 * 3600),
+            compare_interval: Duration::from_secs(60),
+            scrub_interval: Duration::from_secs(6 * 3600),
             scrub_bytes_per_second: 16 << 20,
             snapshot_bytes_per_second: 64 << 20,
         }
     }
 }
 
-/// Begins to guard `store`.
-pub(crate) fn begin(store: &RaftStore, guard: Guard) {
+/// Spawns the background tasks that guard `store`.
+pub(crate) fn spawn(store: &RaftStore, guard: GuardOptions) {
     let tasks = store.tasks();
     tasks.spawn("raft-compare", compare::run(store.clone(), guard));
     tasks.spawn("raft-repair", repair::run(store.clone()));
     tasks.spawn("raft-scrub", scrub::run(store.clone(), guard));
     tasks.spawn("raft-space", space::run(store.clone(), guard));
-    tasks.spawn("raft-gone", gone::run(store.clone()));
+    tasks.spawn("raft-gone", stale_alarms::run(store.clone()));
     tasks.spawn("raft-service", service::run(store.clone()));
 }

@@ -1,4 +1,5 @@
-//! Whether this server serves. One whose copy is wrong does not, until it has that of another; also not after a restart.
+//! The in-service state. A member with a corrupt replica stays out of service, across restarts, until it has installed
+//! a peer's snapshot.
 
 use std::sync::Arc;
 
@@ -8,52 +9,52 @@ use tokio::sync::watch;
 
 use crate::{
     RaftStore,
-    records::{self, DAMAGED},
+    records::{self, CORRUPT_REASON},
 };
 
-/// Whether it does; clones share it.
+/// A shared handle to the in-service state: `None` in service, otherwise the reason.
 #[derive(Debug, Clone)]
-pub(crate) struct Service(watch::Sender<Option<Arc<str>>>);
+pub(crate) struct ServiceState(watch::Sender<Option<Arc<str>>>);
 
-impl Default for Service {
+impl Default for ServiceState {
     fn default() -> Self {
         Self(watch::Sender::new(None))
     }
 }
 
-impl Service {
-    /// Takes it out of service, for the reason given.
-    pub(crate) fn leave(&self, why: &str) {
-        self.0.send_replace(Some(why.into()));
+impl ServiceState {
+    /// Takes this member out of service.
+    pub(crate) fn leave(&self, reason: &str) {
+        self.0.send_replace(Some(reason.into()));
     }
 
-    /// Takes it back into service; whether it was out of it.
+    /// Puts this member back in service, and returns whether it was out of service.
     pub(crate) fn enter(&self) -> bool {
         self.0.send_replace(None).is_some()
     }
 
-    /// Why it is out of service, if it is.
-    pub(crate) fn out(&self) -> Option<Arc<str>> {
+    /// Returns the reason if this member is out of service.
+    pub(crate) fn out_of_service(&self) -> Option<Arc<str>> {
         self.0.borrow().clone()
     }
 
-    /// Fails while it is out of service.
+    /// Fails while this member is out of service.
     pub(crate) fn check(&self) -> Result<(), StoreError> {
-        self.out().map_or(Ok(()), |why| Err(StoreError::Unavailable(why.to_string())))
+        self.out_of_service().map_or(Ok(()), |reason| Err(StoreError::Unavailable(reason.to_string())))
     }
 
-    /// Tells whenever that changes.
+    /// Subscribes to changes of the state.
     pub(crate) fn changes(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.0.subscribe()
     }
 }
 
-/// Keeps Raft to it: who is out of service does not stand for election.
+/// Disables Raft elections on this member while it is out of service.
 pub(super) async fn run(store: RaftStore) {
     let mut changes = store.local.service.changes();
     loop {
-        let out = changes.borrow_and_update().is_some();
-        store.raft.runtime_config().elect(!out);
+        let out_of_service = changes.borrow_and_update().is_some();
+        store.raft.runtime_config().elect(!out_of_service);
         if changes.changed().await.is_err() {
             return;
         }
@@ -61,29 +62,32 @@ pub(super) async fn run(store: RaftStore) {
 }
 
 impl RaftStore {
-    /// Takes this server out of service because its copy is wrong, durably, and lets another lead.
-    pub(crate) async fn leave_service(&self, why: &str) {
-        let why = format!("this server's copy of the store is wrong and is replaced by that of another: {why}");
-        tracing::error!("out of service: {why}");
-        self.local.service.leave(&why);
+    /// Durably takes this member out of service because its replica is corrupt, and gives up leadership.
+    pub(crate) async fn leave_service(&self, reason: &str) {
+        let reason = format!(
+            "this server's replica of the store is corrupt and is being replaced from another server: {reason}"
+        );
+        tracing::error!("out of service: {reason}");
+        self.local.service.leave(&reason);
         let database = self.keyspace.database().clone();
-        let keep = move || {
+        let persist = move || {
             let mut batch = WriteBatch::default();
-            records::put(&database, &mut batch, DAMAGED, &why);
+            records::put(&database, &mut batch, CORRUPT_REASON, &reason);
             database.write_synced(batch)
         };
-        match self.blocking(keep).await {
+        match self.blocking(persist).await {
             Ok(()) => {}
             Err(error) => {
-                // It is out of service all the same, until it is started again: then the others see once more what it holds.
-                tracing::error!(%error, "that this server is out of service cannot be kept");
+                // The member stays out of service until it restarts. The next comparison then detects the corruption
+                // again.
+                tracing::error!(%error, "failed to persist the out-of-service state");
             }
         }
         self.resign().await;
     }
 
-    /// Why this server is out of service, if it is: its copy of the store turned out to be wrong. It is replaced without
-    /// anybody's doing. Tells whenever that changes.
+    /// Subscribes to the reason why this member is out of service, or `None` while it is in service. A corrupt replica
+    /// is repaired automatically.
     pub fn out_of_service(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.local.service.changes()
     }

@@ -1,4 +1,4 @@
-//! The log as it lies on the disk.
+//! Reads the Raft log from RocksDB.
 
 use std::ops::Range;
 
@@ -13,19 +13,19 @@ use crate::{
 /// The column family of the entries.
 pub(crate) const LOG: &str = "raft-log";
 
-/// Where an entry lies.
+/// Returns the RocksDB key of the entry at `index`.
 pub(crate) fn key(index: u64) -> [u8; 8] {
     index.to_be_bytes()
 }
 
-/// What the log on the disk holds.
+/// The first and last entries on disk.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) first: u64,
     pub(super) last: LogId,
 }
 
-/// Reads all entries from the first to the last: none may be damaged or missing.
+/// Reads the whole log, and fails if an entry is corrupt or missing.
 pub(super) fn verify(database: &Database, purged: Option<&LogId>) -> Result<Option<Span>, StoreError> {
     let expected = purged.map_or(0, |purged| purged.index + 1);
     let mut span: Option<Span> = None;
@@ -36,7 +36,7 @@ pub(super) fn verify(database: &Database, purged: Option<&LogId>) -> Result<Opti
     Ok(span)
 }
 
-/// The entries of `range`, all of which have to be there.
+/// Reads the entries in `range`, and fails if any is missing.
 pub(super) fn read(database: &Database, range: Range<u64>) -> Result<Vec<Entry>, StoreError> {
     let mut entries = Vec::new();
     let end = range.end;
@@ -44,15 +44,14 @@ pub(super) fn read(database: &Database, range: Range<u64>) -> Result<Vec<Entry>,
     if next < end { Err(missing(database, next)) } else { Ok(entries) }
 }
 
-/// Which entries there are.
+/// Returns the IDs of all entries.
 #[cfg(test)]
 pub(super) fn ids(database: &Database, first: Option<u64>, last: Option<LogId>) -> Result<Vec<LogId>, StoreError> {
     let Some((first, last)) = first.zip(last) else { return Ok(Vec::new()) };
     Ok(read(database, first..last.index + 1)?.into_iter().map(|entry| entry.log_id).collect())
 }
 
-/// Calls `visit` with the entries of `range` as far as there are any, and returns the index behind the last. A hole
-/// before an entry is an error.
+/// Calls `visit` for each existing entry in `range`, and returns the index after the last one. A gap is an error.
 pub(crate) fn scan(database: &Database, range: Range<u64>, mut visit: impl FnMut(Entry)) -> Result<u64, StoreError> {
     let mut options = ReadOptions::default();
     options.set_iterate_upper_bound(key(range.end));
@@ -60,9 +59,9 @@ pub(crate) fn scan(database: &Database, range: Range<u64>, mut visit: impl FnMut
     cursor.seek(key(range.start));
     let mut next = range.start;
     while let Some((key, value)) = cursor.item() {
-        let index = <[u8; 8]>::try_from(key).map(u64::from_be_bytes).map_err(|_| {
-            corrupt(database, next, &format!("an entry lies under the key {key:02x?}, which is no index"))
-        })?;
+        let index = <[u8; 8]>::try_from(key)
+            .map(u64::from_be_bytes)
+            .map_err(|_| corrupt(database, next, &format!("key {key:02x?} is not a log index")))?;
         if index != next {
             return Err(missing(database, next));
         }
@@ -70,15 +69,15 @@ pub(crate) fn scan(database: &Database, range: Range<u64>, mut visit: impl FnMut
         next = index + 1;
         cursor.next();
     }
-    cursor.status().map_err(|error| database.explain(&error))?;
+    cursor.status().map_err(|error| database.map_error(&error))?;
     Ok(next)
 }
 
 fn missing(database: &Database, index: u64) -> StoreError {
-    corrupt(database, index, &"it is missing")
+    corrupt(database, index, &"entry is missing")
 }
 
-fn corrupt(database: &Database, index: u64, why: &dyn std::fmt::Display) -> StoreError {
+fn corrupt(database: &Database, index: u64, reason: &dyn std::fmt::Display) -> StoreError {
     let file = format!("entry {index} of the Raft log in {}", database.path().display());
-    StoreError::Corrupt { file, message: why.to_string() }
+    StoreError::Corrupt { file, message: reason.to_string() }
 }

@@ -1,18 +1,17 @@
-//! The log and the vote, in the column family of that name beside the keyspace.
+//! Storage of the Raft log and vote, in the same database as the keyspace.
 //!
-//! openraft appends to memory, and is told when the entries are on the disk. In between a thread writes all that came
-//! meanwhile and syncs once: many writers share one sync, and neither openraft nor the executor ever waits for the disk.
-//! What was appended last stays in memory, since that is what is applied and sent to peers next.
+//! openraft appends to memory and gets a callback once the entries are durable. A writer thread writes all pending
+//! changes in one batch and syncs once, so many proposals share a sync, and neither openraft nor the executor blocks on
+//! the disk. The newest entries stay cached, because they are applied and replicated next.
 //!
 //! | column family | key | value |
 //! |---|---|---|
 //! | `raft-log` | index, 8 bytes big-endian | the entry, see [`crate::entry`] |
 //! | `raft` | `vote`, `purged` | see [`crate::records`] |
 
+mod cache;
 mod disk;
 mod reader;
-#[path = "cache.rs"]
-mod recent;
 mod writer;
 
 use std::{io, sync::Arc};
@@ -26,73 +25,73 @@ use storage::{Database, StoreError};
 use tokio::sync::watch;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
+use self::{
+    cache::EntryCache,
+    writer::{Write, Writer},
+};
 pub(crate) use self::{
     disk::{LOG, key, scan},
     reader::LogReader,
-};
-use self::{
-    recent::Recent,
-    writer::{Write, Writer},
 };
 use crate::{
     TypeConfig,
     disk::Disk,
     entry,
     error::Failure,
-    network::Reach,
+    network::LogEnd,
     records::{self, PURGED, VOTE},
     types::{Entry, LogId, Vote},
 };
 
-/// The log of this server. openraft owns it; readers share its state.
+/// This member's Raft log. openraft owns it, and readers share its state.
 pub(crate) struct LogStore {
     writer: Writer,
     shared: Arc<Shared>,
 }
 
-/// What the log, its readers and its writer know together.
+/// State shared by the log store, its readers and the writer.
 #[derive(Debug)]
 struct Shared {
     database: Database,
     disk: Disk,
     failure: Failure,
     state: Mutex<State>,
-    /// The last append that is written.
+    /// The sequence number of the last append that was written, though not necessarily synced.
     written: watch::Sender<u64>,
-    // Dropped last: then nothing of this holds the database open any more.
+    // Must be dropped last: releasing it signals that the database handle is gone.
     _open: TaskTrackerToken,
 }
 
-/// Where the log is. It is ahead of the disk by what the writer has not written yet.
+/// The logical state of the log. It is ahead of the disk by the writer's pending changes.
 #[derive(Debug)]
 struct State {
     vote: Option<Vote>,
     purged: Option<LogId>,
-    /// The last entry; when there is none, what was purged last.
+    /// The last entry, or the last purged one if the log is empty.
     last: Option<LogId>,
-    /// The first entry there is, if there is any.
+    /// The index of the first entry, if any.
     first: Option<u64>,
-    recent: Recent,
-    /// What others may know of where it ends.
-    reach: Reach,
+    cache: EntryCache,
+    /// Publishes the end of the log for handshakes.
+    log_end: LogEnd,
 }
 
 impl State {
-    fn tell(&self) {
-        self.reach.set(self.last.map(|last| last.index));
+    fn publish_end(&self) {
+        self.log_end.set(self.last.map(|last| last.index));
     }
 }
 
 impl LogStore {
-    /// Opens the log and reads through it.
+    /// Opens the log and verifies all entries.
     ///
     /// # Errors
-    /// When an entry is damaged or missing, or the disk fails.
+    /// Fails if an entry is corrupt or missing, or on an I/O error.
     pub(crate) fn open(
         database: Database,
         disk: Disk,
         failure: Failure,
-        reach: Reach,
+        log_end: LogEnd,
         open: TaskTrackerToken,
     ) -> Result<Self, StoreError> {
         let purged: Option<LogId> = records::read(&database, PURGED)?;
@@ -102,10 +101,10 @@ impl LogStore {
             last: span.as_ref().map(|span| span.last).or(purged),
             first: span.map(|span| span.first),
             purged,
-            recent: Recent::default(),
-            reach,
+            cache: EntryCache::default(),
+            log_end,
         };
-        state.tell();
+        state.publish_end();
         #[cfg(test)]
         crate::simulation::opened(
             database.path(),
@@ -119,7 +118,7 @@ impl LogStore {
         Ok(Self { writer, shared })
     }
 
-    /// The last entry, or what was purged last.
+    /// Returns the last entry, or the last purged one if the log is empty.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.shared.state.lock().last
     }
@@ -153,17 +152,17 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut records = Vec::new();
         let sequence = {
             let mut state = self.shared.state.lock();
-            let sequence = state.recent.begin_append();
+            let sequence = state.cache.begin_append();
             for entry in entries {
                 #[cfg(test)]
                 crate::simulation::appended(self.shared.database.path(), &entry);
                 let (index, bytes) = (entry.log_id.index, entry::encode(&entry));
                 state.last = Some(entry.log_id);
                 state.first.get_or_insert(index);
-                state.recent.push(entry, bytes.len());
+                state.cache.push(entry, bytes.len());
                 records.push((index, bytes));
             }
-            state.tell();
+            state.publish_end();
             sequence
         };
         self.writer.send(Write::Append { records, sequence, flushed })
@@ -178,8 +177,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             let from = last.map_or(0, |last| last.index + 1);
             state.last = last.max(state.purged);
             state.first = state.first.filter(|first| *first < from);
-            state.recent.truncate(from);
-            state.tell();
+            state.cache.truncate(from);
+            state.publish_end();
             from
         };
         #[cfg(test)]
@@ -200,8 +199,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             } else {
                 state.first = state.first.map(|first| first.max(upto.index + 1));
             }
-            state.recent.purge(upto.index);
-            state.tell();
+            state.cache.purge(upto.index);
+            state.publish_end();
         }
         #[cfg(test)]
         crate::simulation::purged(self.shared.database.path(), upto);

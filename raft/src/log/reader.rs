@@ -1,4 +1,4 @@
-//! Reading the log: what is applied next comes from memory, older entries from the disk.
+//! Reads the log: recent entries from the cache, older ones from disk.
 
 use std::{
     fmt::Debug,
@@ -17,20 +17,20 @@ use crate::{
     types::{Entry, Vote},
 };
 
-/// How many bytes go to a peer in one batch, give or take a step.
+/// Target size of a replication batch. It may be exceeded by up to one chunk.
 const BYTES_PER_BATCH: usize = 1 << 20;
-/// How many entries are read at once: few enough also where all are as large as they may be.
-const ENTRIES_PER_STEP: u64 = 16;
+/// Entries read per chunk. This bounds memory even if all have the maximum size.
+const ENTRIES_PER_CHUNK: u64 = 16;
 
-/// A reader; there may be many.
+/// A cloneable reader of the log.
 #[derive(Debug, Clone)]
 pub(crate) struct LogReader {
     shared: Arc<Shared>,
 }
 
-/// What memory has of a range.
-struct Recalled {
-    /// What has to be read from the disk before it.
+/// The result of looking up a range in the cache.
+struct CacheLookup {
+    /// The start of the range, which must be read from disk.
     older: Range<u64>,
     entries: Vec<Entry>,
 }
@@ -40,49 +40,49 @@ impl LogReader {
         Self { shared }
     }
 
-    /// Cuts `range` to what the log has and takes from memory what is there.
-    fn recall(&self, range: &Range<u64>) -> Option<Recalled> {
+    /// Clamps `range` to the log and returns its cached part.
+    fn lookup(&self, range: &Range<u64>) -> Option<CacheLookup> {
         let state = self.shared.state.lock();
         let start = range.start.max(state.first?);
         let end = range.end.min(state.last?.index + 1);
         if start >= end {
             return None;
         }
-        let recent = state.recent.first().unwrap_or(end).clamp(start, end);
-        Some(Recalled { older: start..recent, entries: state.recent.range(recent, end).cloned().collect() })
+        let cache = state.cache.first().unwrap_or(end).clamp(start, end);
+        Some(CacheLookup { older: start..cache, entries: state.cache.range(cache, end).cloned().collect() })
     }
 
     async fn entries(&self, range: Range<u64>) -> Result<Vec<Entry>, StoreError> {
-        let Some(Recalled { older, entries }) = self.recall(&range) else { return Ok(Vec::new()) };
+        let Some(CacheLookup { older, entries }) = self.lookup(&range) else { return Ok(Vec::new()) };
         if older.is_empty() {
             return Ok(entries);
         }
         let shared = self.shared.clone();
         let wanted = older.clone();
         let read = self.shared.disk.run(move || disk::read(&shared.database, wanted)).await;
-        match read.map_err(|error| StoreError::Unavailable(format!("reading the log was broken off: {error}")))? {
+        match read.map_err(|error| StoreError::Unavailable(format!("log read task failed: {error}")))? {
             Ok(mut all) => {
                 all.extend(entries);
                 Ok(all)
             }
-            // What was purged or truncated meanwhile is not missing.
-            Err(error) => match self.recall(&older) {
+            // Entries that were purged or truncated during the read are not corruption. Retry in that case.
+            Err(error) => match self.lookup(&older) {
                 Some(now) if now.older == older => Err(error),
                 _ => Box::pin(self.entries(range)).await,
             },
         }
     }
 
-    /// Returns when the entry `index` is written, durably or not.
+    /// Waits until the entry at `index` is written, though not necessarily synced.
     async fn written(&self, index: u64) -> io::Result<()> {
-        // What is not in memory any more is on the disk.
-        let Some(append) = self.shared.state.lock().recent.append_of(index) else { return Ok(()) };
+        // An entry is evicted from the cache only after it was written.
+        let Some(append) = self.shared.state.lock().cache.append_of(index) else { return Ok(()) };
         let mut written = self.shared.written.subscribe();
         let reached = async { written.wait_for(|written| *written >= append).await.is_ok() };
         tokio::select! {
             biased;
             _ = reached => Ok(()),
-            failed = self.shared.failure.noted() => Err(io::Error::other(failed)),
+            failed = self.shared.failure.wait() => Err(io::Error::other(failed)),
         }
     }
 }
@@ -106,42 +106,42 @@ impl RaftLogReader<TypeConfig> for LogReader {
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
-        self.entries(indices(&range)).await.map_err(|error| self.shared.failure.note(error))
+        self.entries(indices(&range)).await.map_err(|error| self.shared.failure.record(error))
     }
 
-    /// As much as a batch for a peer should hold. Empty when the beginning was purged meanwhile: then nothing is sent, and
-    /// openraft looks again.
+    /// Returns one replication batch. It is empty if `start` was purged in the meantime; openraft then sends nothing
+    /// and re-evaluates.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let (mut entries, mut bytes, mut next) = (Vec::new(), 0, start);
         while next < end && bytes < BYTES_PER_BATCH {
-            let piece = self.try_get_log_entries(next..end.min(next + ENTRIES_PER_STEP)).await?;
-            if piece.first().is_none_or(|first| first.log_id.index != next) {
+            let chunk = self.try_get_log_entries(next..end.min(next + ENTRIES_PER_CHUNK)).await?;
+            if chunk.first().is_none_or(|first| first.log_id.index != next) {
                 break;
             }
-            bytes += piece.iter().map(entry::size).sum::<usize>();
-            next += piece.len() as u64;
-            entries.extend(piece);
+            bytes += chunk.iter().map(entry::size).sum::<usize>();
+            next += chunk.len() as u64;
+            entries.extend(chunk);
         }
         Ok(entries)
     }
 
-    /// What is to be applied. Others may have decided an entry before it is written here: what it changes is written behind it,
-    /// or a crash could leave a keyspace that is ahead of its log.
+    /// Streams the entries to apply. A quorum can commit an entry before it is written locally, so this waits for the
+    /// write. Otherwise a crash could leave the keyspace ahead of the log.
     async fn entries_stream<R>(&mut self, range: R) -> impl Stream<Item = io::Result<Entry>> + OptionalSend
     where
         R: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let reader = self.clone();
-        let pieces = stream::try_unfold((reader, indices(&range)), |(mut reader, rest)| async move {
-            let end = rest.end.min(rest.start.saturating_add(ENTRIES_PER_STEP));
-            let piece = reader.try_get_log_entries(rest.start..end).await?;
-            if let Some(last) = piece.last() {
+        let chunks = stream::try_unfold((reader, indices(&range)), |(mut reader, rest)| async move {
+            let end = rest.end.min(rest.start.saturating_add(ENTRIES_PER_CHUNK));
+            let chunk = reader.try_get_log_entries(rest.start..end).await?;
+            if let Some(last) = chunk.last() {
                 reader.written(last.log_id.index).await?;
             }
-            let next = piece.last().map(|last| last.log_id.index + 1);
-            Ok::<_, io::Error>(next.map(|next| (stream::iter(piece).map(Ok), (reader, next..rest.end))))
+            let next = chunk.last().map(|last| last.log_id.index + 1);
+            Ok::<_, io::Error>(next.map(|next| (stream::iter(chunk).map(Ok), (reader, next..rest.end))))
         });
-        Box::pin(pieces.try_flatten())
+        Box::pin(chunks.try_flatten())
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {

@@ -1,4 +1,4 @@
-//! The thread that brings the log to the disk.
+//! The thread that writes and syncs the log.
 
 use std::{
     io,
@@ -18,10 +18,10 @@ use crate::{
     types::{LogId, Vote},
 };
 
-/// How many bytes go to the disk in one go at most, and so into one batch in memory.
-const BYTES_AT_ONCE: usize = 8 << 20;
+/// Size at which a write batch is closed. This bounds its memory.
+const MAX_BATCH_BYTES: usize = 8 << 20;
 
-/// One change to the log. They reach the disk in the order they were sent in.
+/// A change to the log. Changes are written in the order in which they were sent.
 pub(super) enum Write {
     Append { records: Vec<(u64, Vec<u8>)>, sequence: u64, flushed: IOFlushed<TypeConfig> },
     Vote { vote: Vote, saved: oneshot::Sender<io::Result<()>> },
@@ -29,14 +29,14 @@ pub(super) enum Write {
     Purge { upto: LogId },
 }
 
-/// The thread, as others see it. Dropping it waits until everything sent is on the disk.
+/// A handle to the writer thread. Dropping it waits until all pending changes are written.
 pub(super) struct Writer {
     sender: Option<Sender>,
     thread: Option<JoinHandle<()>>,
     shared: Arc<Shared>,
 }
 
-/// The way to whoever writes.
+/// The channel to the writer: a thread, or a task in a simulation.
 enum Sender {
     Thread(mpsc::Sender<Write>),
     #[cfg(test)]
@@ -52,15 +52,15 @@ impl Writer {
             return Ok(Self { sender: Some(Sender::Task(sender)), thread: None, shared });
         }
         let (sender, receiver) = mpsc::channel();
-        let writing = shared.clone();
+        let thread_shared = shared.clone();
         let thread = thread::Builder::new()
             .name("raft-log".to_owned())
-            .spawn(move || run(&writing, &receiver))
-            .map_err(|error| StoreError::Io(format!("cannot start the thread that writes the log: {error}")))?;
+            .spawn(move || run(&thread_shared, &receiver))
+            .map_err(|error| StoreError::Io(format!("failed to spawn the log writer thread: {error}")))?;
         Ok(Self { sender: Some(Sender::Thread(sender)), thread: Some(thread), shared })
     }
 
-    /// Hands over a change.
+    /// Queues a change.
     pub(super) fn send(&self, write: Write) -> io::Result<()> {
         self.shared.failure.check()?;
         let sender = self.sender.as_ref().expect("the sender is only taken when the writer is dropped");
@@ -69,14 +69,14 @@ impl Writer {
             #[cfg(test)]
             Sender::Task(sender) => sender.send(write).is_ok(),
         };
-        if sent { Ok(()) } else { Err(io::Error::other("the thread that writes the log has ended")) }
+        if sent { Ok(()) } else { Err(io::Error::other("the log writer thread has exited")) }
     }
 
-    /// Saves a vote; returns when it is on the disk.
+    /// Saves a vote and waits until it is durable.
     pub(super) async fn vote(&self, vote: Vote) -> io::Result<()> {
         let (saved, on_disk) = oneshot::channel();
         self.send(Write::Vote { vote, saved })?;
-        on_disk.await.map_err(|_| io::Error::other("the thread that writes the log has ended"))?
+        on_disk.await.map_err(|_| io::Error::other("the log writer thread has exited"))?
     }
 }
 
@@ -84,29 +84,28 @@ impl Drop for Writer {
     fn drop(&mut self) {
         self.sender = None;
         if let Some(thread) = self.thread.take() {
-            // It does not panic: failures go to those who wait for it.
+            // The thread does not panic: it reports failures to the waiting callers.
             let _ = thread.join();
         }
     }
 }
 
-/// Takes what there is, writes it in one batch, syncs once, tells all who waited; until nothing more can come.
+/// Writes all queued changes in one batch, syncs once and notifies the callers. Repeats until the channel closes.
 fn run(shared: &Shared, receiver: &mpsc::Receiver<Write>) {
     while let Ok(first) = receiver.recv() {
-        let mut round = Round::default();
-        round.take(shared, first);
-        while round.batch.size_in_bytes() < BYTES_AT_ONCE
+        let mut group = WriteGroup::default();
+        group.add(shared, first);
+        while group.batch.size_in_bytes() < MAX_BATCH_BYTES
             && let Ok(next) = receiver.try_recv()
         {
-            round.take(shared, next);
+            group.add(shared, next);
         }
-        let written = round.write(shared);
-        round.finish(shared, written);
+        let written = group.write(shared);
+        group.finish(shared, written);
     }
 }
 
-/// The same as a task, above a disk that takes its time: whatever happens to the server may happen between the write and
-/// its sync.
+/// Like [`run`], but as a task with simulated disk latency, so that faults can occur between a write and its sync.
 #[cfg(test)]
 async fn run_simulated(
     shared: Arc<Shared>,
@@ -114,30 +113,30 @@ async fn run_simulated(
     disk: Arc<crate::simulation::SlowDisk>,
 ) {
     while let Some(first) = receiver.recv().await {
-        let mut round = Round::default();
-        round.take(&shared, first);
+        let mut group = WriteGroup::default();
+        group.add(&shared, first);
         while let Ok(next) = receiver.try_recv() {
-            round.take(&shared, next);
+            group.add(&shared, next);
         }
         disk.wait().await;
-        let written = round.write(&shared);
+        let written = group.write(&shared);
         disk.wait().await;
-        round.finish(&shared, written);
+        group.finish(&shared, written);
     }
 }
 
-/// What goes to the disk together.
+/// Changes that are written and synced together.
 #[derive(Default)]
-struct Round {
+struct WriteGroup {
     batch: WriteBatch,
-    /// The last append in it.
+    /// The sequence number of the last append in the batch.
     sequence: Option<u64>,
     flushed: Vec<IOFlushed<TypeConfig>>,
     saved: Vec<oneshot::Sender<io::Result<()>>>,
 }
 
-impl Round {
-    fn take(&mut self, shared: &Shared, write: Write) {
+impl WriteGroup {
+    fn add(&mut self, shared: &Shared, write: Write) {
         let database = &shared.database;
         let log = database.family(disk::LOG);
         match write {
@@ -160,40 +159,41 @@ impl Round {
         }
     }
 
-    /// Writes it; not yet durably.
+    /// Writes the batch without syncing it.
     fn write(&mut self, shared: &Shared) -> Result<(), StoreError> {
         unless_failed(shared, || shared.database.write(std::mem::take(&mut self.batch)))?;
         if let Some(sequence) = self.sequence {
-            shared.state.lock().recent.written(sequence);
+            shared.state.lock().cache.evict(sequence);
             shared.written.send_replace(sequence);
         }
         Ok(())
     }
 
-    /// Makes it durable if somebody waits for that, and tells them.
+    /// Syncs if any caller is waiting for durability, then notifies the callers.
     fn finish(self, shared: &Shared, written: Result<(), StoreError>) {
         let awaited = !self.flushed.is_empty() || !self.saved.is_empty();
-        // Not a synced write: that would make whoever applies to the keyspace meanwhile wait for the disk as well.
+        // The sync is separate from the write, because a synced write would also block the state machine's concurrent
+        // writes.
         let sync = || if awaited { unless_failed(shared, || shared.database.sync()) } else { Ok(()) };
         let result = written.and_then(|()| sync());
-        let answer = || match &result {
+        let io_result = || match &result {
             Ok(()) => Ok(()),
             Err(error) => Err(io::Error::other(error.clone())),
         };
         for flushed in self.flushed {
-            flushed.io_completed(answer());
+            flushed.io_completed(io_result());
         }
         for saved in self.saved {
-            // Whoever asked may have gone.
-            let _ = saved.send(answer());
+            // The caller may have been cancelled.
+            let _ = saved.send(io_result());
         }
     }
 }
 
-/// After a failure nothing is written any more: what failed would be a hole.
+/// Skips `work` after a failure, because further writes would leave a gap in the log.
 fn unless_failed(shared: &Shared, work: impl FnOnce() -> Result<(), StoreError>) -> Result<(), StoreError> {
     if let Some(error) = shared.failure.get() {
         return Err(error);
     }
-    work().inspect_err(|error| drop(shared.failure.note(error.clone())))
+    work().inspect_err(|error| drop(shared.failure.record(error.clone())))
 }

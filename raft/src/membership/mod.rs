@@ -1,5 +1,5 @@
-//! Changing who belongs to the cluster. Any server takes the request, the leader decides it: only it knows who is alive
-//! and who has caught up.
+//! Membership changes. Any member accepts a request and forwards it to the leader, which alone knows which members are
+//! reachable and caught up.
 
 mod plan;
 
@@ -14,75 +14,76 @@ use openraft::{
 use storage::{Alarm, AlarmKind, StoreError};
 use tokio::time::{sleep, timeout};
 
-pub(crate) use self::plan::{Change, Cluster};
+pub(crate) use self::plan::{Change, ClusterView};
 use crate::{
     Member, RaftStore, Server,
-    forward::{Again, Request},
-    leader::DEAF,
+    forward::{Request, Retry},
+    leader::QUORUM_ACK_TIMEOUT,
     member::members,
-    network::{Answer, Lane, json, kind},
+    network::{Channel, Response, json, kind},
 };
 
-/// How long a change may take: two entries, decided one after the other.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How long a new leader may take to begin.
-const TAKE_OVER: Duration = Duration::from_secs(2);
-/// When the cluster is told again what it could not be told.
-const AGAIN: Duration = Duration::from_secs(1);
-/// How many entries a learner may be behind and yet be ready: it takes the rest while the change is decided.
-const NEARLY: u64 = 256;
+/// Timeout of a change, which commits two entries in sequence (joint consensus).
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a new leader may take to become active.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay before a failed update of this member's metadata is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum lag, in entries, at which a learner counts as caught up. It receives the rest while the change commits.
+const MAX_LEARNER_LAG: u64 = 256;
 
 impl RaftStore {
-    /// All members, as this server knows them.
+    /// Returns this member's view of all members.
     pub fn members(&self) -> Vec<Member> {
         let server = self.raft.server_metrics();
         let server = server.borrow_watched();
         let mut members = members(&server.membership_config, server.current_leader);
-        let heard = self.leadership.members.borrow();
+        let published = self.leadership.members.borrow();
         for member in &mut members {
-            member.silent = heard.iter().any(|heard| heard.id == member.id && heard.silent);
-            let own = member.id == self.id() && self.local.service.out().is_some();
+            member.silent = published.iter().any(|published| published.id == member.id && published.silent);
+            let own = member.id == self.id() && self.local.service.out_of_service().is_some();
             let alarm = Alarm { member: member.id, kind: AlarmKind::Corrupt };
-            member.corrupt = own || self.local.ailing.borrow().contains(&member.id) || self.keyspace.is_alarmed(alarm);
+            member.corrupt =
+                own || self.local.corrupt_peers.borrow().contains(&member.id) || self.keyspace.is_alarmed(alarm);
         }
         members
     }
 
-    /// A number that no server has or had, as far as this one knows.
+    /// Returns an ID that no current or removed member has, according to this member's view.
     pub fn free_id(&self) -> u64 {
         let members = self.members().into_iter().map(|member| member.id);
         members.chain(self.local.removed.all()).max().unwrap_or(0) + 1
     }
 
-    /// Takes a server into the cluster: it gets a copy of everything, and votes when it has caught up and the number of
-    /// voters stays odd.
+    /// Adds a server as a learner. It is promoted automatically once it has caught up, provided that the number of
+    /// voters becomes odd.
     ///
     /// # Errors
-    /// When the number or the address is taken, or the number was a removed server's.
+    /// Fails if the ID or address is in use, or the ID belonged to a removed member.
     pub async fn add_learner(&self, id: u64, server: Server) -> Result<(), StoreError> {
         self.change(Change::Add { id, server }).await
     }
 
-    /// Lets a learner vote now; with `force` also when the number of voters becomes even.
+    /// Promotes a learner to a voter. `force` allows an even number of voters.
     ///
     /// # Errors
-    /// When it has not caught up, when the quorum would be lost, or the number would be even.
+    /// Fails if the learner has not caught up, the quorum would be lost, or the number of voters would be even.
     pub async fn promote(&self, id: u64, force: bool) -> Result<(), StoreError> {
         self.change(Change::Promote { ids: BTreeSet::from([id]), force }).await
     }
 
-    /// Removes a server for good: its number never comes back.
+    /// Removes a member permanently. Its ID is never reused.
     ///
     /// # Errors
-    /// When the quorum would be lost without it.
+    /// Fails if the removal would lose the quorum.
     pub async fn remove(&self, id: u64) -> Result<(), StoreError> {
         self.change(Change::Remove { id }).await
     }
 
-    /// Lets another server lead; returns when it does.
+    /// Transfers leadership to a member, and waits until it is the leader.
     ///
     /// # Errors
-    /// When it does not vote, does not answer, or did not take over in time.
+    /// Fails if the member is a learner, is unreachable or does not take over in time.
     pub async fn transfer_leader(&self, id: u64) -> Result<(), StoreError> {
         self.change(Change::Transfer { id }).await
     }
@@ -93,152 +94,162 @@ impl RaftStore {
 
     async fn change_at_leader(&self, change: Change) -> Result<(), StoreError> {
         let request = Request {
-            lane: Lane::Quick,
+            channel: Channel::Control,
             kind: kind::CHANGE,
             body: || json(&change),
-            answer: |_| Ok(()),
-            patience: PATIENCE + TAKE_OVER,
-            again: Again::UntilSent,
+            decode: |_| Ok(()),
+            timeout: CHANGE_TIMEOUT + TRANSFER_TIMEOUT,
+            retry: Retry::UntilSent,
         };
-        self.at_leader(|| self.change_here(&change), request).await
+        self.at_leader(|| self.change_local(&change), request).await
     }
 
-    /// Makes a change that another server was asked for.
-    pub(crate) async fn change_for_peer(&self, change: Change) -> Answer {
-        match self.change_here(&change).await {
-            Ok(()) => Answer::Done(Vec::new().into()),
-            Err(answer) => answer,
+    /// Handles a change that a peer forwarded.
+    pub(crate) async fn change_for_peer(&self, change: Change) -> Response {
+        match self.change_local(&change).await {
+            Ok(()) => Response::Done(Vec::new().into()),
+            Err(response) => response,
         }
     }
 
-    /// Makes a change as the leader.
-    async fn change_here(&self, change: &Change) -> Result<(), Answer> {
-        // One after the other: each is checked against what the one before left.
-        let _only = self.changing.lock().await;
+    /// Validates and applies a change on the leader.
+    async fn change_local(&self, change: &Change) -> Result<(), Response> {
+        // Serialize changes, so that each is validated against the result of the previous one.
+        let _guard = self.changing.lock().await;
         if self.cluster().is_some() && !matches!(change, Change::Transfer { .. }) {
-            self.settle_members().await?;
+            self.finish_pending_change().await?;
         }
-        let Some(cluster) = self.cluster() else { return Err(Answer::Elsewhere(None)) };
-        if cluster.has(change) {
+        let Some(cluster) = self.cluster() else { return Err(Response::NotLeader(None)) };
+        if cluster.is_satisfied(change) {
             return Ok(());
         }
-        cluster.check(change).map_err(Answer::Invalid)?;
+        cluster.check(change).map_err(Response::Invalid)?;
         let changes = match change {
             Change::Add { id, server } => ChangeMembers::AddNodes([(*id, server.clone())].into()),
             Change::Update { id, server } => ChangeMembers::SetNodes([(*id, server.clone())].into()),
             Change::Promote { ids, .. } => ChangeMembers::AddVoterIds(ids.clone()),
             Change::Remove { id } if cluster.voters.contains(id) => ChangeMembers::RemoveVoters([*id].into()),
             Change::Remove { id } => ChangeMembers::RemoveNodes([*id].into()),
-            Change::Transfer { id } => return self.hand_over(*id).await,
+            Change::Transfer { id } => return self.transfer_to(*id).await,
         };
         self.change_members(changes).await
     }
 
-    /// Lets the last change of the members come to its end before the next is judged. Whom it removed is known when it is
-    /// applied here: a number that was taken is not given again. And a half of a change is not built upon: it may remove this
-    /// server, which would be gone in the middle of the next.
-    async fn settle_members(&self) -> Result<(), Answer> {
+    /// Completes the previous membership change before the next is validated. Its removals are known only once it has
+    /// been applied, and their IDs must not be reused. A pending joint configuration must be finished too: it may
+    /// remove this member in the middle of the next change.
+    async fn finish_pending_change(&self) -> Result<(), Response> {
         let last = self.raft.server_metrics().borrow_watched().membership_config.log_id().map(|id| id.index);
-        let applied = self.raft.wait(Some(TAKE_OVER)).applied_index_at_least(last, "to know the members").await;
+        let applied = self.raft.wait(Some(TRANSFER_TIMEOUT)).applied_index_at_least(last, "membership change").await;
         applied.map_err(|_| {
-            let text = self.failure.get().map(|error| error.to_string());
-            Answer::Unavailable(text.unwrap_or_else(|| "the members are being changed already: try again".to_owned()))
+            let message = self.failure.get().map(|error| error.to_string());
+            Response::Unavailable(
+                message.unwrap_or_else(|| "a membership change is already in progress: try again".to_owned()),
+            )
         })?;
-        let half =
+        let joint =
             self.raft.server_metrics().borrow_watched().membership_config.membership().get_joint_config().len() > 1;
-        if half { self.change_members(ChangeMembers::AddVoterIds(BTreeSet::new())).await } else { Ok(()) }
+        if joint { self.change_members(ChangeMembers::AddVoterIds(BTreeSet::new())).await } else { Ok(()) }
     }
 
-    async fn change_members(&self, changes: ChangeMembers<u64, Server>) -> Result<(), Answer> {
-        // A leader that was removed leads until another does, but has no say any more in who belongs to the cluster: Raft takes
-        // it for a mistake.
+    async fn change_members(&self, changes: ChangeMembers<u64, Server>) -> Result<(), Response> {
+        // A removed leader remains the leader until it is replaced, but openraft treats a membership change from it as
+        // a bug.
         if self.members().iter().all(|member| member.id != self.id()) {
-            return Err(Answer::Elsewhere(None));
+            return Err(Response::NotLeader(None));
         }
-        // Who does not vote any more is no learner either.
-        let changed = timeout(PATIENCE, self.raft.change_membership(changes, false)).await;
-        let changed =
-            changed.map_err(|_| Answer::Unknown(format!("no quorum has decided it for {} s", PATIENCE.as_secs())))?;
+        // `false`: a removed voter is not retained as a learner.
+        let changed = timeout(CHANGE_TIMEOUT, self.raft.change_membership(changes, false)).await;
+        let changed = changed.map_err(|_| {
+            Response::Unknown(format!("no quorum committed the change within {} s", CHANGE_TIMEOUT.as_secs()))
+        })?;
         changed.map(drop).map_err(|error| match error {
-            RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => Answer::Elsewhere(to.leader_id),
+            RaftError::APIError(ClientWriteError::ForwardToLeader(to)) => Response::NotLeader(to.leader_id),
             RaftError::APIError(ClientWriteError::ChangeMembershipError(error)) => {
-                Answer::Unavailable(error.to_string())
+                Response::Unavailable(error.to_string())
             }
-            RaftError::APIError(error) => Answer::Unknown(error.to_string()),
-            RaftError::Fatal(fatal) => Answer::Unknown(self.failure.or(&fatal).to_string()),
+            RaftError::APIError(error) => Response::Unknown(error.to_string()),
+            RaftError::Fatal(fatal) => Response::Unknown(self.failure.or(&fatal).to_string()),
         })
     }
 
-    /// A leader that goes lets another lead, so that nobody has to notice first that it is gone. Best while others still
-    /// reach this server: it goes on until it has heard from the one that follows what became of all that it had taken.
+    /// Transfers leadership away, if this member is the leader, so that peers need not wait for an election timeout.
+    /// Call it while peers can still connect: it waits until the successor has reported the outcome of all accepted
+    /// proposals.
     pub fn resign(&self) -> BoxFuture<'_, ()> {
-        self.let_another_lead().boxed()
+        self.transfer_to_best_follower().boxed()
     }
 
-    async fn let_another_lead(&self) {
-        let heard = self.raft.data_metrics().borrow_watched().last_quorum_acked;
-        if heard.is_some_and(|heard| heard.into_inner().elapsed() > DEAF) {
-            // Nobody is there any more who could.
+    async fn transfer_to_best_follower(&self) {
+        let acked = self.raft.data_metrics().borrow_watched().last_quorum_acked;
+        if acked.is_some_and(|acked| acked.into_inner().elapsed() > QUORUM_ACK_TIMEOUT) {
+            // Without a quorum, no member can take over.
             return;
         }
-        // One that has only just begun to lead knows in a moment who is there to follow it.
+        // A newly elected leader needs a moment to learn which followers are reachable.
         let mut own = self.leadership.own.subscribe();
-        let follows = async {
-            self.raft.wait(None).metrics(|now| now.state != ServerState::Leader, "another leads").await.is_ok()
+        let deposed = async {
+            self.raft.wait(None).metrics(|now| now.state != ServerState::Leader, "leader change").await.is_ok()
         };
         tokio::select! {
-            _ = timeout(TAKE_OVER, own.wait_for(Option::is_some)) => {}
-            _ = follows => {}
+            _ = timeout(TRANSFER_TIMEOUT, own.wait_for(Option::is_some)) => {}
+            _ = deposed => {}
         }
-        let Some(cluster) = self.cluster().filter(|_| self.leads()) else { return };
+        let Some(cluster) = self.cluster().filter(|_| self.is_leader()) else { return };
         let others = cluster.voters.iter().copied().filter(|id| *id != self.id() && cluster.alive.contains(id));
-        // Whoever has most of the log can take over at once.
+        // The follower with the longest log can take over fastest.
         let progress = self.raft.data_metrics().borrow_watched().replication.clone().unwrap_or_default();
-        let Some(heir) = others.max_by_key(|id| progress.get(id).copied().flatten()) else { return };
-        if let Err(answer) = self.hand_over(heir).await {
-            tracing::warn!(?answer, heir, "the lead was not taken over");
+        let Some(successor) = others.max_by_key(|id| progress.get(id).copied().flatten()) else { return };
+        if let Err(response) = self.transfer_to(successor).await {
+            tracing::warn!(?response, successor, "failed to transfer leadership");
         }
-        // Where to read is behind everything that was taken here.
-        if !self.leads()
-            && let Err(error) = self.catch_up().await
+        // The new leader's read index covers every proposal that this member accepted.
+        if !self.is_leader()
+            && let Err(error) = self.read_barrier().await
         {
-            tracing::debug!(%error, "nothing is heard from the server that leads now");
+            tracing::debug!(%error, "failed to catch up with the new leader");
         }
     }
 
-    /// Hands the lead over; returns when it is taken.
-    pub(crate) async fn hand_over(&self, id: u64) -> Result<(), Answer> {
+    /// Transfers leadership to `id` and waits for the transfer to complete.
+    pub(crate) async fn transfer_to(&self, id: u64) -> Result<(), Response> {
         if id == self.id() {
             return Ok(());
         }
-        let failed = |error: &dyn std::error::Error| Answer::Unavailable(self.failure.or(error).to_string());
+        let failed = |error: &dyn std::error::Error| Response::Unavailable(self.failure.or(error).to_string());
         self.raft.trigger().transfer_leader(id).await.map_err(|error| failed(&error))?;
         let another = |leader: &u64| *leader != self.id();
-        let taken = self.raft.wait(Some(TAKE_OVER));
-        let taken = taken.metrics(|now| now.current_leader.as_ref().is_some_and(another), "handing over").await;
-        match taken.map(|now| now.current_leader) {
+        let transferred = self.raft.wait(Some(TRANSFER_TIMEOUT));
+        let transferred =
+            transferred.metrics(|now| now.current_leader.as_ref().is_some_and(another), "leadership transfer").await;
+        match transferred.map(|now| now.current_leader) {
             Ok(Some(leader)) if leader == id => Ok(()),
-            Ok(_) => Err(Answer::Unavailable(format!("another server took over before server {id} did"))),
-            Err(_) => Err(Answer::Unavailable(format!("server {id} did not take over in {} s", TAKE_OVER.as_secs()))),
+            Ok(_) => Err(Response::Unavailable(format!("another server took over before server {id} did"))),
+            Err(_) => {
+                Err(Response::Unavailable(format!("server {id} did not take over in {} s", TRANSFER_TIMEOUT.as_secs())))
+            }
         }
     }
 
-    /// The cluster as this server sees it, if it leads.
-    pub(crate) fn cluster(&self) -> Option<Cluster> {
+    /// Returns the leader's view of the cluster, or `None` if this member is not an active leader.
+    pub(crate) fn cluster(&self) -> Option<ClusterView> {
         let server = self.raft.server_metrics().borrow_watched().clone();
         let data = self.raft.data_metrics().borrow_watched().clone();
-        // A leader that has not applied what was before it does not know who was removed.
+        // A leader knows the removed members only after it has applied the entries of earlier terms.
         let ready = self.leadership.own.borrow().is_some();
-        let (heard, progress) = (data.heartbeat.filter(|_| ready)?, data.replication?);
+        let (heartbeats, progress) = (data.heartbeat.filter(|_| ready)?, data.replication?);
         let membership = server.membership_config.membership();
         let voters: BTreeSet<u64> = membership.voter_ids().collect();
-        let lately = |id: &u64| heard.get(id).copied().flatten().is_some_and(|at| at.into_inner().elapsed() < DEAF);
+        let responsive = |id: &u64| {
+            heartbeats.get(id).copied().flatten().is_some_and(|at| at.into_inner().elapsed() < QUORUM_ACK_TIMEOUT)
+        };
         let alive: BTreeSet<u64> =
-            membership.nodes().map(|(id, _)| *id).filter(|id| *id == self.id() || lately(id)).collect();
+            membership.nodes().map(|(id, _)| *id).filter(|id| *id == self.id() || responsive(id)).collect();
         let last = data.last_log.map_or(0, |last| last.index);
-        let near = |id: &u64| progress.get(id).copied().flatten().is_some_and(|log| log.index + NEARLY >= last);
-        let ready = alive.iter().copied().filter(|id| !voters.contains(id) && near(id)).collect();
-        Some(Cluster {
+        let caught_up =
+            |id: &u64| progress.get(id).copied().flatten().is_some_and(|log| log.index + MAX_LEARNER_LAG >= last);
+        let ready = alive.iter().copied().filter(|id| !voters.contains(id) && caught_up(id)).collect();
+        Some(ClusterView {
             nodes: membership.nodes().map(|(id, server)| (*id, server.clone())).collect(),
             voters,
             removed: self.local.removed.all(),
@@ -249,45 +260,45 @@ impl RaftStore {
         })
     }
 
-    /// Lets learners vote that are ready.
+    /// Promotes the learners that have caught up.
     pub(crate) async fn promote_ready(&self) {
         let ids = self.cluster().map(|cluster| cluster.to_promote()).unwrap_or_default();
         if ids.is_empty() {
             return;
         }
-        tracing::info!(servers = ?ids, "they have caught up and vote from now on");
-        if let Err(answer) = self.change_here(&Change::Promote { ids, force: false }).await {
-            tracing::warn!(?answer, "they cannot vote yet, it is tried again");
+        tracing::info!(servers = ?ids, "promoting learners that have caught up");
+        if let Err(response) = self.change_local(&Change::Promote { ids, force: false }).await {
+            tracing::warn!(?response, "failed to promote learners; will retry");
         }
     }
 
-    /// Finishes a change that the leader before left half done.
+    /// Finishes a joint configuration that the previous leader left behind.
     pub(crate) async fn finish_change(&self) {
-        let Ok(_only) = self.changing.try_lock() else { return };
-        if let Err(answer) = self.settle_members().await {
-            tracing::warn!(?answer, "a change of the members is half done, it is tried again");
+        let Ok(_guard) = self.changing.try_lock() else { return };
+        if let Err(response) = self.finish_pending_change().await {
+            tracing::warn!(?response, "failed to finish a pending membership change; will retry");
         }
     }
 
-    /// Keeps the cluster told how this server is reached and what it understands, until the store closes: a leader of an older
-    /// version forgets of others what it does not know itself.
-    pub(crate) async fn introduce(self, server: Server) {
+    /// Keeps this member's addresses and feature level up to date in the membership, until the store closes. This must
+    /// run continuously, because a leader of an older version drops fields that it does not know.
+    pub(crate) async fn advertise(self, server: Server) {
         let (mut leader, mut members) = (self.leadership.leader.subscribe(), self.leadership.members.subscribe());
         loop {
             leader.mark_unchanged();
             members.mark_unchanged();
-            let told = self.members().into_iter().find(|member| member.id == self.id());
+            let recorded = self.members().into_iter().find(|member| member.id == self.id());
             let mut failed = false;
-            if told.is_some_and(|told| told.server != server)
+            if recorded.is_some_and(|recorded| recorded.server != server)
                 && let Err(error) = self.change(Change::Update { id: self.id(), server: server.clone() }).await
             {
-                tracing::warn!(%error, "the cluster cannot be told how this server is reached yet");
+                tracing::warn!(%error, "failed to update this server's addresses in the membership");
                 failed = true;
             }
             tokio::select! {
                 _ = leader.changed() => {}
                 _ = members.changed() => {}
-                () = sleep(AGAIN), if failed => {}
+                () = sleep(RETRY_DELAY), if failed => {}
                 () = self.local.closing.cancelled() => return,
             }
         }

@@ -1,4 +1,4 @@
-//! What may be done to the membership: pure functions over who is there and who is alive.
+//! Validation and planning of membership changes, as pure functions of the leader's view.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,44 +6,44 @@ use serde::{Deserialize, Serialize};
 
 use crate::Server;
 
-/// More voters make writes slower and nothing safer.
-pub(crate) const MOST_VOTERS: usize = 7;
+/// More voters slow down writes without a useful gain in fault tolerance.
+pub(crate) const MAX_VOTERS: usize = 7;
 
-/// A change of the membership.
+/// A membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Change {
-    /// A server joins, and learns.
+    /// Adds a server as a learner.
     Add { id: u64, server: Server },
-    /// A member says how it is reached now.
+    /// Updates a member's metadata.
     Update { id: u64, server: Server },
-    /// Learners that have caught up vote from now on.
+    /// Promotes learners that have caught up.
     Promote { ids: BTreeSet<u64>, force: bool },
-    /// A server leaves for good.
+    /// Removes a member permanently.
     Remove { id: u64 },
-    /// Another server leads from now on.
+    /// Transfers leadership.
     Transfer { id: u64 },
 }
 
-/// The cluster as its leader sees it.
+/// The leader's view of the cluster.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterView {
     pub(crate) nodes: BTreeMap<u64, Server>,
     pub(crate) voters: BTreeSet<u64>,
-    /// Who was removed at some time.
+    /// The members that were ever removed.
     pub(crate) removed: BTreeSet<u64>,
-    /// Who answers at present; the leader always does.
+    /// The reachable members, always including the leader.
     pub(crate) alive: BTreeSet<u64>,
-    /// Learners that have what the leader has.
+    /// The learners that have caught up.
     pub(crate) ready: BTreeSet<u64>,
-    /// Whether a change is under way.
+    /// Whether a membership change is in progress.
     pub(crate) changing: bool,
 }
 
-impl Cluster {
-    /// Whether `change` may be made.
+impl ClusterView {
+    /// Validates `change`.
     ///
     /// # Errors
-    /// The reason why not.
+    /// Returns the reason why it is not allowed.
     pub(crate) fn check(&self, change: &Change) -> Result<(), String> {
         match change {
             Change::Add { id, server } => self.check_add(*id, server),
@@ -54,8 +54,8 @@ impl Cluster {
         }
     }
 
-    /// Whether `change` is what there is already.
-    pub(crate) fn has(&self, change: &Change) -> bool {
+    /// Whether `change` is already in effect.
+    pub(crate) fn is_satisfied(&self, change: &Change) -> bool {
         match change {
             Change::Add { id, server } | Change::Update { id, server } => self.nodes.get(id) == Some(server),
             Change::Promote { ids, .. } => ids.is_subset(&self.voters),
@@ -66,35 +66,35 @@ impl Cluster {
 
     fn check_add(&self, id: u64, server: &Server) -> Result<(), String> {
         if id == 0 {
-            return Err("0 is no server's number".to_owned());
+            return Err("0 is not a valid server ID".to_owned());
         }
         if self.removed.contains(&id) {
-            return Err(format!("server {id} was removed: its number is not given again"));
+            return Err(format!("server {id} was removed: its ID cannot be reused"));
         }
         if let Some(other) = self.nodes.get(&id) {
-            return Err(format!("server {id} is a member already: {:?} at {}", other.name, other.peer_address));
+            return Err(format!("server {id} is already a member: {:?} at {}", other.name, other.peer_address));
         }
         if self.nodes.values().all(|member| member.level > server.level) {
             return Err(
-                "its version is older than that of every server of the cluster: start the version that they run"
+                "its version is older than that of every server in the cluster: run the same version as they do"
                     .to_owned(),
             );
         }
         let same = |other: &Server| other.peer_address == server.peer_address;
         if let Some((other, _)) = self.nodes.iter().find(|(_, other)| same(other)) {
             return Err(format!(
-                "{} is the address of server {other}: when that one was wiped, remove it first",
+                "{} is the address of server {other}: if that server was wiped, remove it first",
                 server.peer_address
             ));
         }
-        // Machines of one make are often called alike. But where none of that name answers, this is most likely the same machine
-        // with another address, and would learn for ever beside a vote that nobody casts.
-        let namesakes: BTreeSet<u64> =
+        // Hosts of the same model often share a name. But if no member with this name is reachable, this is probably
+        // the same host with a new address. It would stay a learner forever, next to a voter that never returns.
+        let same_name: BTreeSet<u64> =
             self.nodes.iter().filter(|(_, other)| other.name == server.name).map(|(id, _)| *id).collect();
-        match namesakes.intersection(&self.voters).next().filter(|_| namesakes.is_disjoint(&self.alive)) {
+        match same_name.intersection(&self.voters).next().filter(|_| same_name.is_disjoint(&self.alive)) {
             Some(other) => Err(format!(
-                "{:?} is the name of server {other}, which does not answer: when that one was wiped, remove it first, else choose \
-                 another name",
+                "{:?} is the name of server {other}, which is unreachable: if that server was wiped, remove it first; otherwise \
+                choose another name",
                 server.name
             )),
             None => Ok(()),
@@ -116,18 +116,18 @@ impl Cluster {
             self.check_member(*id)?;
             if !self.ready.contains(id) && !self.voters.contains(id) {
                 return Err(format!(
-                    "server {id} has not caught up, or does not answer: as a voter it could only be missed"
+                    "server {id} has not caught up or is unreachable: promoting it would weaken the quorum"
                 ));
             }
         }
         let after: BTreeSet<u64> = self.voters.union(ids).copied().collect();
-        if after.len() > MOST_VOTERS {
-            return Err(format!("{} servers would vote, at most {MOST_VOTERS} should", after.len()));
+        if after.len() > MAX_VOTERS {
+            return Err(format!("there would be {} voters, but the limit is {MAX_VOTERS}", after.len()));
         }
-        self.keeps_quorum(&after)?;
+        self.check_quorum(&after)?;
         if after.len().is_multiple_of(2) && !force {
             return Err(format!(
-                "{} servers would vote: an even number bears no more failures than {} and makes writes slower",
+                "there would be {} voters: an even number tolerates no more failures than {} and slows down writes",
                 after.len(),
                 after.len() - 1
             ));
@@ -142,38 +142,39 @@ impl Cluster {
         }
         let after: BTreeSet<u64> = self.voters.iter().copied().filter(|voter| *voter != id).collect();
         if after.is_empty() {
-            return Err(format!("server {id} is the last one that votes"));
+            return Err(format!("server {id} is the last voter"));
         }
-        self.keeps_quorum(&after)
+        self.check_quorum(&after)
     }
 
     fn check_transfer(&self, id: u64) -> Result<(), String> {
         self.check_member(id)?;
         if !self.voters.contains(&id) {
-            return Err(format!("server {id} does not vote yet"));
+            return Err(format!("server {id} is a learner"));
         }
         if !self.alive.contains(&id) {
-            return Err(format!("server {id} does not answer"));
+            return Err(format!("server {id} is unreachable"));
         }
         Ok(())
     }
 
-    /// Whether a majority of `voters` answers.
-    fn keeps_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), String> {
+    /// Checks that a majority of `voters` is reachable.
+    fn check_quorum(&self, voters: &BTreeSet<u64>) -> Result<(), String> {
         let alive = voters.intersection(&self.alive).count();
         let needed = voters.len() / 2 + 1;
         if alive >= needed {
             return Ok(());
         }
-        let silent: Vec<String> = voters.difference(&self.alive).map(u64::to_string).collect();
+        let unreachable: Vec<String> = voters.difference(&self.alive).map(u64::to_string).collect();
         Err(format!(
-            "the quorum would be lost: of {} voters {needed} are needed, but {alive} answer (not: {})",
+            "the quorum would be lost: {} voters need a majority of {needed}, with only {alive} reachable (unreachable: {})",
             voters.len(),
-            silent.join(", ")
+            unreachable.join(", ")
         ))
     }
 
-    /// Which learners are to vote from now on: so many that the number of voters is odd, as soon as so many are ready.
+    /// Returns the learners to promote: one or two, so that the number of voters becomes odd, or none if too few are
+    /// ready.
     pub(crate) fn to_promote(&self) -> BTreeSet<u64> {
         let wanted = if self.voters.len().is_multiple_of(2) { 1 } else { 2 };
         let candidates: BTreeSet<u64> = self.ready.difference(&self.voters).copied().take(wanted).collect();
@@ -189,9 +190,9 @@ mod tests {
 
     use super::*;
 
-    fn cluster(voters: &[u64], learners: &[u64], alive: &[u64]) -> Cluster {
+    fn cluster(voters: &[u64], learners: &[u64], alive: &[u64]) -> ClusterView {
         let nodes = voters.iter().chain(learners);
-        Cluster {
+        ClusterView {
             nodes: nodes
                 .map(|id| (*id, Server { peer_address: format!("host-{id}:1"), ..Server::default() }))
                 .collect(),
@@ -204,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn learners_are_promoted_so_that_the_voters_are_odd() {
+    fn promotion_keeps_the_number_of_voters_odd() {
         for (voters, learners, alive, expected) in [
             (&[1][..], &[2][..], &[1, 2][..], &[][..]),
             (&[1], &[2, 3], &[1, 2], &[]),
@@ -212,66 +213,63 @@ mod tests {
             // After a removal.
             (&[1, 3], &[4], &[1, 3, 4], &[4]),
             (&[1, 3], &[4, 5], &[1, 3, 4, 5], &[4]),
-            // While another is down: 3 of 5 answer, or 2 of 3.
+            // While a voter is down: 4 of 5 are reachable, or 2 of 3.
             (&[1, 2, 3], &[4, 5], &[1, 2, 4, 5], &[4, 5]),
             (&[1, 2], &[4], &[1, 4], &[4]),
             (&[1, 2, 3], &[4], &[1, 2, 3, 4], &[]),
-            // There are enough.
+            // Already at the maximum.
             (&[1, 2, 3, 4, 5, 6, 7], &[8, 9], &[1, 2, 3, 4, 5, 6, 7, 8, 9], &[]),
         ] {
             let cluster = cluster(voters, learners, alive);
             assert_eq!(cluster.to_promote(), expected.iter().copied().collect(), "{voters:?} {learners:?} {alive:?}");
-            assert!(Cluster { changing: true, ..cluster }.to_promote().is_empty());
+            assert!(ClusterView { changing: true, ..cluster }.to_promote().is_empty());
         }
     }
 
     #[test]
-    fn what_would_lose_the_quorum_or_brings_back_the_dead_is_refused_with_the_reason() {
+    fn unsafe_changes_are_rejected_with_a_reason() {
         let promote = |ids: &[u64], force| Change::Promote { ids: ids.iter().copied().collect(), force };
         let at = |address: &str| Server { peer_address: address.to_owned(), ..Server::default() };
         let three = cluster(&[1, 2, 3], &[4], &[1, 2, 4]);
-        for (change, refusal) in [
+        for (change, error) in [
             (Change::Remove { id: 3 }, None),
             (Change::Remove { id: 4 }, None),
             (
                 Change::Remove { id: 2 },
-                Some("the quorum would be lost: of 2 voters 2 are needed, but 1 answer (not: 3)"),
+                Some("the quorum would be lost: 2 voters need a majority of 2, with only 1 reachable (unreachable: 3)"),
             ),
             (Change::Remove { id: 9 }, Some("there is no server 9")),
             (Change::Remove { id: 90 }, Some("server 90 was removed")),
             (promote(&[4], true), None),
             (
                 promote(&[4], false),
-                Some("4 servers would vote: an even number bears no more failures than 3 and makes writes slower"),
+                Some("there would be 4 voters: an even number tolerates no more failures than 3 and slows down writes"),
             ),
             (Change::Transfer { id: 2 }, None),
-            (Change::Transfer { id: 3 }, Some("server 3 does not answer")),
-            (Change::Transfer { id: 4 }, Some("server 4 does not vote yet")),
+            (Change::Transfer { id: 3 }, Some("server 3 is unreachable")),
+            (Change::Transfer { id: 4 }, Some("server 4 is a learner")),
             (Change::Add { id: 5, server: at("host-5:1") }, None),
             (
                 Change::Add { id: 5, server: Server { level: 0, ..at("host-5:1") } },
-                Some("its version is older than that of every server of the cluster: start the version that they run"),
+                Some("its version is older than that of every server in the cluster: run the same version as they do"),
             ),
-            (
-                Change::Add { id: 90, server: at("host-5:1") },
-                Some("server 90 was removed: its number is not given again"),
-            ),
-            (Change::Add { id: 2, server: at("host-5:1") }, Some("server 2 is a member already: \"\" at host-2:1")),
+            (Change::Add { id: 90, server: at("host-5:1") }, Some("server 90 was removed: its ID cannot be reused")),
+            (Change::Add { id: 2, server: at("host-5:1") }, Some("server 2 is already a member: \"\" at host-2:1")),
             (
                 Change::Add { id: 5, server: at("host-3:1") },
-                Some("host-3:1 is the address of server 3: when that one was wiped, remove it first"),
+                Some("host-3:1 is the address of server 3: if that server was wiped, remove it first"),
             ),
         ] {
-            assert_eq!(three.check(&change).err().as_deref(), refusal, "{change:?}");
+            assert_eq!(three.check(&change).err().as_deref(), error, "{change:?}");
         }
         let behind = cluster(&[1], &[2], &[1]);
         assert!(behind.check(&promote(&[2], true)).unwrap_err().starts_with("server 2 has not caught up"));
-        assert_eq!(behind.check(&Change::Remove { id: 1 }).unwrap_err(), "server 1 is the last one that votes");
+        assert_eq!(behind.check(&Change::Remove { id: 1 }).unwrap_err(), "server 1 is the last voter");
     }
 
     proptest! {
         #[test]
-        fn whatever_is_promoted_leaves_an_odd_number_with_a_majority_alive(
+        fn promotion_leaves_odd_voters_with_a_reachable_majority(
             voters in proptest::collection::btree_set(1..9u64, 1..8), learners in proptest::collection::btree_set(9..13u64, 0..4),
             alive in proptest::collection::btree_set(1..13u64, 1..12),
         ) {
@@ -280,7 +278,7 @@ mod tests {
             let promoted = cluster.to_promote();
             if !promoted.is_empty() {
                 let after: BTreeSet<u64> = voters.union(&promoted).copied().collect();
-                prop_assert!(after.len() % 2 == 1 && after.len() <= MOST_VOTERS);
+                prop_assert!(after.len() % 2 == 1 && after.len() <= MAX_VOTERS);
                 prop_assert!(promoted.iter().all(|id| alive.contains(id)));
                 prop_assert!(after.intersection(&alive).count() > after.len() / 2);
             }

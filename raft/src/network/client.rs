@@ -1,4 +1,4 @@
-//! What openraft asks of the network.
+//! The client side of openraft's network traits.
 
 use std::{future::Future, io, pin::Pin, sync::Arc};
 
@@ -15,41 +15,41 @@ use openraft::{
 use serde::{Serialize, de::DeserializeOwned};
 
 use super::{
-    Answer, Lane, Peer, PeerError, Peers,
-    link::CallError,
+    Channel, Peer, PeerError, Peers, Response,
+    connection::CallError,
     message::{self, kind},
     pipeline, snapshot,
 };
 use crate::{
-    Image, Server, TypeConfig,
+    Server, SnapshotData, TypeConfig,
     types::{Append, Appended, Snapshot, Vote},
 };
 
 type Error = RPCError<TypeConfig>;
 type Replies<'s> = Pin<Box<dyn Stream<Item = Result<Appended, Error>> + Send + 's>>;
 
-/// Makes clients.
+/// openraft's factory for per-peer clients.
 #[derive(Clone)]
 pub(crate) struct Network {
     pub(crate) peers: Arc<Peers>,
 }
 
-/// A client for one server.
+/// The RPC client for one peer.
 pub(crate) struct Client {
     peer: Arc<Peer>,
-    /// Where entries go.
-    lane: Lane,
+    /// The channel that carries this client's appends.
+    channel: Channel,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Client;
 
     async fn new_client(&mut self, target: u64, server: &Server) -> Client {
-        Client { peer: self.peers.get(target, server), lane: Lane::Wide }
+        Client { peer: self.peers.get(target, server), channel: Channel::Bulk }
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, server: &Server) -> Client {
-        Client { peer: self.peers.get(target, server), lane: Lane::Quick }
+        Client { peer: self.peers.get(target, server), channel: Channel::Control }
     }
 }
 
@@ -57,19 +57,19 @@ fn unreachable(error: &PeerError) -> Error {
     Unreachable::from_string(error).into()
 }
 
-fn broken(error: &CallError) -> Error {
+fn network_error(error: &CallError) -> Error {
     NetworkError::from_string(error).into()
 }
 
 impl Client {
-    /// Asks once, in JSON.
-    async fn ask<T: DeserializeOwned>(&self, kind: u8, question: &impl Serialize) -> Result<T, Error> {
-        let link = self.peer.link(Lane::Quick).await.map_err(|error| unreachable(&error))?;
-        match link.call(kind, message::json(question)).await.map_err(|error| broken(&error))? {
-            Answer::Done(body) => {
+    /// Makes a unary JSON call.
+    async fn call_json<T: DeserializeOwned>(&self, kind: u8, request: &impl Serialize) -> Result<T, Error> {
+        let connection = self.peer.connection(Channel::Control).await.map_err(|error| unreachable(&error))?;
+        match connection.call(kind, message::json(request)).await.map_err(|error| network_error(&error))? {
+            Response::Done(body) => {
                 serde_json::from_slice(&body).map_err(|error| NetworkError::from_string(error).into())
             }
-            other => Err(Unreachable::from_string(format!("it answers {other:?}")).into()),
+            other => Err(Unreachable::from_string(format!("unexpected response: {other:?}")).into()),
         }
     }
 
@@ -77,17 +77,17 @@ impl Client {
     where
         S: Stream<Item = Append> + Send + Unpin + 'static,
     {
-        // One that turned out to be wrong leads nobody, also where it has not yet found another to do so.
-        if let Some(why) = self.peer.local.service.out() {
-            return Err(Unreachable::from_string(why).into());
+        // A member with a corrupt replica must not replicate, even before it has transferred leadership.
+        if let Some(reason) = self.peer.local.service.out_of_service() {
+            return Err(Unreachable::from_string(reason).into());
         }
-        let link = self.peer.link(self.lane).await.map_err(|error| unreachable(&error))?;
-        Ok(pipeline::open(&link, input).map_err(|error| broken(&error))?.err_into().boxed())
+        let connection = self.peer.connection(self.channel).await.map_err(|error| unreachable(&error))?;
+        Ok(pipeline::open(&connection, input).map_err(|error| network_error(&error))?.err_into().boxed())
     }
 }
 
 impl RaftNetworkV2<TypeConfig> for Client {
-    type SnapshotData = Image;
+    type SnapshotData = SnapshotData;
 
     async fn append_entries(
         &mut self,
@@ -97,7 +97,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         let last = pipeline::end_of(&append);
         let mut replies = self.append(stream::iter([append])).await?;
         let reply = replies.next().await;
-        Ok(match reply.ok_or_else(|| NetworkError::from_string("it was not answered"))?? {
+        Ok(match reply.ok_or_else(|| NetworkError::from_string("append stream ended without a response"))?? {
             Ok(matching) if matching == last => AppendEntriesResponse::Success,
             Ok(matching) => AppendEntriesResponse::PartialSuccess(matching),
             Err(StreamAppendError::Conflict(_)) => AppendEntriesResponse::Conflict,
@@ -121,7 +121,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.ask(kind::VOTE, &request).await
+        self.call_json(kind::VOTE, &request).await
     }
 
     async fn pre_vote(
@@ -129,7 +129,7 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Error> {
-        self.ask(kind::PRE_VOTE, &request).await
+        self.call_json(kind::PRE_VOTE, &request).await
     }
 
     async fn full_snapshot(
@@ -144,8 +144,8 @@ impl RaftNetworkV2<TypeConfig> for Client {
             closed = cancel => return Err(closed.into()),
         };
         sent.map(SnapshotResponse::new).map_err(|error| {
-            tracing::warn!(server = self.peer.id, %error, "a snapshot did not arrive, it will be sent again");
-            // `Unreachable` waits a little before the next try.
+            tracing::warn!(server = self.peer.id, %error, "failed to send snapshot; will retry");
+            // `Unreachable` makes openraft back off before the next attempt.
             Unreachable::new(&io::Error::other(error.to_string())).into()
         })
     }
@@ -155,6 +155,6 @@ impl RaftNetworkV2<TypeConfig> for Client {
         request: TransferLeaderRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, Error> {
-        self.ask(kind::TRANSFER, &request).await
+        self.call_json(kind::TRANSFER, &request).await
     }
 }

@@ -1,4 +1,4 @@
-//! The seam to the world: how a server reaches another.
+//! The transport abstraction through which a member connects to its peers.
 
 use std::io;
 
@@ -7,19 +7,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::Server;
 
-/// A connection to another server, both of whose ends know for certain who the other is.
+/// A mutually authenticated connection to a peer.
 pub trait PeerStream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> PeerStream for T {}
 
-/// How a server reaches another. Injected: mutual TLS over TCP in a real server, memory in tests.
+/// Opens connections to peers: mutual TLS over TCP in production, in-memory streams in tests.
 #[async_trait]
 pub trait Connect: Send + Sync + 'static {
-    /// Connects to server `id`, and makes sure that it is that server which answers. May be given up on at any await.
+    /// Connects to member `id` and authenticates it. The future must be cancellation-safe.
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>>;
 }
 
-/// The [`Connect`] of a server that is to stay alone.
+/// A [`Connect`] that always fails, for single-server setups.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoPeers;
 
@@ -28,7 +28,7 @@ impl Connect for NoPeers {
     async fn connect(&self, id: u64, _server: &Server) -> io::Result<Box<dyn PeerStream>> {
         Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            format!("this server was set up to be alone, not to reach server {id}"),
+            format!("failed to connect to server {id}: this server is configured without peers"),
         ))
     }
 }

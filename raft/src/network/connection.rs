@@ -1,4 +1,4 @@
-//! A connection that this server dialled: many requests under way at once.
+//! An outbound peer connection, which multiplexes concurrent requests.
 
 use std::{
     collections::HashMap,
@@ -22,298 +22,303 @@ use tokio::{
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::{
-    Answer, PeerError, PeerStream,
-    frame::{self, Frame, LONGEST},
-    hello::Local,
+    PeerError, PeerStream, Response,
+    frame::{self, Frame, MAX_FRAME_BYTES},
+    handshake::LocalNode,
     message::kind,
 };
 use crate::Server;
 
-/// How long dialling may take.
-const DIAL: Duration = Duration::from_secs(1);
-/// How long the other side may owe an answer without a sign of life.
-const SILENCE: Duration = Duration::from_secs(2);
-/// When to ask for a sign of life.
-const ASK: Duration = Duration::from_millis(700);
-/// How often a connection that nobody uses is tried.
-const IDLE: Duration = Duration::from_secs(15);
-/// How many frames wait for the connection to take them.
-const QUEUED: usize = 16;
-/// A piece that, once it is taken, shows that bytes go through.
-const PIECE: usize = 64 << 10;
+/// Timeout for connecting, including the handshake.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The connection is closed after this long without activity while a response is pending.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A ping is sent after this long without activity while a response is pending.
+const PING_AFTER: Duration = Duration::from_millis(700);
+/// Keep-alive interval of an idle connection.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
+/// Capacity of the send queue, in frames.
+const QUEUE_CAPACITY: usize = 16;
+/// Large frames are written in chunks of this size. Each written chunk counts as activity.
+const CHUNK_BYTES: usize = 64 << 10;
 
-/// A connection; clones share it. It ends when the last is dropped.
+/// A shared handle to a connection. The connection closes when the last handle is dropped.
 #[derive(Clone)]
-pub(crate) struct Link {
+pub(crate) struct Connection {
     queue: mpsc::Sender<Frame>,
     shared: Arc<Shared>,
     _running: Arc<DropGuard>,
 }
 
-/// Why there is no answer.
+/// The reason why a call got no response.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(crate) enum CallError {
-    /// It was not asked.
+    /// The peer did not process the request.
     #[error("{0}")]
     NotSent(String),
-    /// It may have been done.
+    /// The peer may have processed the request.
     #[error("{0}")]
     Broken(String),
 }
 
 struct Shared {
     start: Instant,
-    /// When bytes were last seen to go through, in milliseconds since the start.
-    alive: AtomicU64,
-    /// Whether something was asked since bytes came last. It counts also when whoever asked has given up, as Raft does with
-    /// heartbeats and votes long before a connection is silent.
-    asked: AtomicBool,
-    number: AtomicU64,
+    /// The time of the last activity, in milliseconds since `start`.
+    last_activity: AtomicU64,
+    /// Whether a request was sent since bytes last arrived. This stays set if the caller gives up, as Raft does with
+    /// heartbeats and votes long before the connection times out.
+    awaiting_peer: AtomicBool,
+    next_request_id: AtomicU64,
     state: Mutex<State>,
-    /// Something is owed now.
-    owed: Notify,
+    /// Notified when the connection starts waiting for the peer.
+    wake_watchdog: Notify,
 }
 
 struct State {
     waiting: HashMap<u64, Waiter>,
-    /// How many answers the other side owes.
-    owed: usize,
-    /// Why it broke.
-    broken: Option<String>,
-    /// Whether the other side has said that it did not take what it has not answered.
-    untaken: bool,
+    /// The number of pending responses.
+    pending: usize,
+    /// The reason why the connection closed.
+    close_reason: Option<String>,
+    /// Whether the peer sent `GOODBYE`, which guarantees that it did not process the unanswered requests.
+    got_goodbye: bool,
 }
 
 enum Waiter {
     Once(oneshot::Sender<Frame>),
-    /// Many answers under one number; how many are owed, and where they go.
+    /// A stream of responses with one request ID: the number pending, and their channel.
     Many(usize, mpsc::UnboundedSender<Frame>),
 }
 
 impl Shared {
     fn touch(&self) {
         let passed = u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.alive.fetch_max(passed, Ordering::Relaxed);
+        self.last_activity.fetch_max(passed, Ordering::Relaxed);
     }
 
-    fn silent_for(&self) -> Duration {
-        self.start.elapsed().saturating_sub(Duration::from_millis(self.alive.load(Ordering::Relaxed)))
+    fn inactive_for(&self) -> Duration {
+        self.start.elapsed().saturating_sub(Duration::from_millis(self.last_activity.load(Ordering::Relaxed)))
     }
 
-    /// Whether the other side has to give a sign of life.
-    fn is_awaited(&self) -> bool {
+    /// Whether the connection is waiting for the peer.
+    fn is_waiting(&self) -> bool {
         let state = self.state.lock();
-        state.owed > 0 || self.asked.load(Ordering::Relaxed)
+        state.pending > 0 || self.awaiting_peer.load(Ordering::Relaxed)
     }
 
-    /// Notes that something is asked. From when nothing was awaited, the other side has its full time again.
-    fn ask(&self, state: &State) {
-        if !self.asked.swap(true, Ordering::Relaxed) && state.owed == 0 {
+    /// Records a request. If nothing was pending, restarts the peer's timeout.
+    fn note_request(&self, state: &State) {
+        if !self.awaiting_peer.swap(true, Ordering::Relaxed) && state.pending == 0 {
             self.touch();
-            self.owed.notify_one();
+            self.wake_watchdog.notify_one();
         }
     }
 
-    /// Counts an answer that will be owed.
-    fn owe(&self, state: &mut State) {
-        self.ask(state);
-        state.owed += 1;
+    /// Records a request that expects a response.
+    fn add_pending(&self, state: &mut State) {
+        self.note_request(state);
+        state.pending += 1;
     }
 
     fn dispatch(&self, frame: Frame) {
         let mut state = self.state.lock();
-        match state.waiting.get_mut(&frame.number) {
-            Some(Waiter::Many(owed, to)) => {
-                let paid = (*owed).min(1);
-                *owed -= paid;
-                // Whoever waited may have gone.
+        match state.waiting.get_mut(&frame.request_id) {
+            Some(Waiter::Many(pending, to)) => {
+                let answered = (*pending).min(1);
+                *pending -= answered;
+                // The receiver may have been dropped.
                 let _ = to.send(frame);
-                state.owed -= paid;
+                state.pending -= answered;
             }
             Some(Waiter::Once(_)) => {
-                if let Some(Waiter::Once(to)) = state.waiting.remove(&frame.number) {
+                if let Some(Waiter::Once(to)) = state.waiting.remove(&frame.request_id) {
                     let _ = to.send(frame);
-                    state.owed -= 1;
+                    state.pending -= 1;
                 }
             }
             None => {}
         }
     }
 
-    /// Nobody waits for `number` any more.
-    fn forget(&self, number: u64) {
+    /// Stops waiting for responses to request `request_id`.
+    fn unregister(&self, request_id: u64) {
         let mut state = self.state.lock();
-        let owed = match state.waiting.remove(&number) {
+        let pending = match state.waiting.remove(&request_id) {
             Some(Waiter::Once(_)) => 1,
-            Some(Waiter::Many(owed, _)) => owed,
+            Some(Waiter::Many(pending, _)) => pending,
             None => 0,
         };
-        state.owed -= owed;
+        state.pending -= pending;
     }
 
-    fn broken(&self) -> Option<String> {
-        self.state.lock().broken.clone()
+    fn close_reason(&self) -> Option<String> {
+        self.state.lock().close_reason.clone()
     }
 
-    /// Nobody waits in vain: everybody's way of getting an answer is dropped.
-    fn end(&self, why: String) {
+    /// Marks the connection as closed, and fails all pending calls by dropping their senders.
+    fn close(&self, reason: String) {
         let mut state = self.state.lock();
-        state.broken.get_or_insert(why);
+        state.close_reason.get_or_insert(reason);
         state.waiting.clear();
-        state.owed = 0;
+        state.pending = 0;
     }
 }
 
-impl Link {
-    /// Dials server `id`, and makes sure that both sides want to speak with each other; with `repair`, about nothing but a
-    /// snapshot, which one that is out of service takes too.
-    pub(super) async fn dial(local: &Arc<Local>, id: u64, server: &Server, repair: bool) -> Result<Self, PeerError> {
-        let greeted = timeout(DIAL, async {
+impl Connection {
+    /// Connects to member `id` and performs the handshake. With `repair`, the connection is only for a snapshot, which
+    /// a member accepts even when it is out of service.
+    pub(super) async fn dial(
+        local: &Arc<LocalNode>,
+        id: u64,
+        server: &Server,
+        repair: bool,
+    ) -> Result<Self, PeerError> {
+        let connected = timeout(DIAL_TIMEOUT, async {
             let mut stream = local.connect.connect(id, server).await?;
-            local.greet(id, repair, &mut stream).await?;
+            local.client_handshake(id, repair, &mut stream).await?;
             Ok::<_, PeerError>(stream)
         });
-        let stream = greeted.await.map_err(|_| PeerError::Silent(DIAL))??;
-        Ok(Self::over(stream, &local.closing))
+        let stream = connected.await.map_err(|_| PeerError::Timeout(DIAL_TIMEOUT))??;
+        Ok(Self::new(stream, &local.closing))
     }
 
-    fn over(stream: Box<dyn PeerStream>, closing: &CancellationToken) -> Self {
-        let (queue, queued) = mpsc::channel(QUEUED);
-        let state = State { waiting: HashMap::new(), owed: 0, broken: None, untaken: false };
+    fn new(stream: Box<dyn PeerStream>, closing: &CancellationToken) -> Self {
+        let (queue, queued) = mpsc::channel(QUEUE_CAPACITY);
+        let state = State { waiting: HashMap::new(), pending: 0, close_reason: None, got_goodbye: false };
         let shared = Arc::new(Shared {
             start: Instant::now(),
-            alive: AtomicU64::new(0),
-            asked: AtomicBool::new(false),
-            number: AtomicU64::new(1),
+            last_activity: AtomicU64::new(0),
+            awaiting_peer: AtomicBool::new(false),
+            next_request_id: AtomicU64::new(1),
             state: Mutex::new(state),
-            owed: Notify::new(),
+            wake_watchdog: Notify::new(),
         });
         let stop = closing.child_token();
         tokio::spawn(run(stream, queued, queue.downgrade(), shared.clone(), stop.clone()));
         Self { queue, shared, _running: Arc::new(stop.drop_guard()) }
     }
 
-    /// Whether it can still be used.
-    pub(super) fn is_whole(&self) -> bool {
-        self.shared.broken().is_none()
+    /// Whether the connection is still usable.
+    pub(super) fn is_open(&self) -> bool {
+        self.shared.close_reason().is_none()
     }
 
-    /// Asks once.
-    pub(crate) async fn call(&self, kind: u8, body: impl Into<Bytes>) -> Result<Answer, CallError> {
-        let answer = self.exchange(kind, body.into()).await?;
-        Answer::decode(answer.body).map_err(|error| CallError::Broken(error.to_string()))
+    /// Makes a unary call.
+    pub(crate) async fn call(&self, kind: u8, body: impl Into<Bytes>) -> Result<Response, CallError> {
+        let response = self.exchange(kind, body.into()).await?;
+        Response::decode(response.body).map_err(|error| CallError::Broken(error.to_string()))
     }
 
-    /// Returns when the other side has given a sign of life.
+    /// Sends a ping and waits for the pong.
     pub(crate) async fn ping(&self) -> Result<(), CallError> {
         self.exchange(kind::PING, Bytes::new()).await.map(drop)
     }
 
-    /// Sends a frame and waits for the one that answers it.
+    /// Sends a frame and waits for the response frame.
     async fn exchange(&self, kind: u8, body: Bytes) -> Result<Frame, CallError> {
-        let number = self.shared.number.fetch_add(1, Ordering::Relaxed);
-        let answer = self.expect(number)?;
-        let _forget = Forget { shared: &self.shared, number };
-        self.send(Frame::new(kind, number, body)).await?;
-        answer.await.map_err(|_| self.lost())
+        let request_id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let response = self.register(request_id)?;
+        let _guard = UnregisterGuard { shared: &self.shared, request_id };
+        self.send(Frame::new(kind, request_id, body)).await?;
+        response.await.map_err(|_| self.unanswered_error())
     }
 
-    /// Registers for the one answer to `number`.
-    fn expect(&self, number: u64) -> Result<oneshot::Receiver<Frame>, CallError> {
-        let (to, answer) = oneshot::channel();
+    /// Registers a waiter for the single response to request `request_id`.
+    fn register(&self, request_id: u64) -> Result<oneshot::Receiver<Frame>, CallError> {
+        let (to, response) = oneshot::channel();
         let mut state = self.shared.state.lock();
-        if let Some(why) = &state.broken {
-            return Err(CallError::NotSent(why.clone()));
+        if let Some(reason) = &state.close_reason {
+            return Err(CallError::NotSent(reason.clone()));
         }
-        state.waiting.insert(number, Waiter::Once(to));
-        self.shared.owe(&mut state);
-        Ok(answer)
+        state.waiting.insert(request_id, Waiter::Once(to));
+        self.shared.add_pending(&mut state);
+        Ok(response)
     }
 
-    /// Begins a conversation of several frames with one answer at its end.
-    pub(super) fn conversation(&self) -> Result<(Conversation, oneshot::Receiver<Frame>), CallError> {
-        let number = self.shared.number.fetch_add(1, Ordering::Relaxed);
-        let answer = self.expect(number)?;
-        Ok((Conversation { link: self.clone(), number, many: false }, answer))
+    /// Opens a client-streaming call: several request frames and one response.
+    pub(super) fn client_stream(&self) -> Result<(RequestStream, oneshot::Receiver<Frame>), CallError> {
+        let request_id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let response = self.register(request_id)?;
+        Ok((RequestStream { connection: self.clone(), request_id, bidirectional: false }, response))
     }
 
-    /// Begins a conversation in which every frame has its answer.
-    pub(super) fn stream(&self) -> Result<(Conversation, mpsc::UnboundedReceiver<Frame>), CallError> {
-        let number = self.shared.number.fetch_add(1, Ordering::Relaxed);
-        let (to, answers) = mpsc::unbounded_channel();
+    /// Opens a bidirectional stream, in which each request frame gets a response.
+    pub(super) fn stream(&self) -> Result<(RequestStream, mpsc::UnboundedReceiver<Frame>), CallError> {
+        let request_id = self.shared.next_request_id.fetch_add(1, Ordering::Relaxed);
+        let (to, responses) = mpsc::unbounded_channel();
         let mut state = self.shared.state.lock();
-        if let Some(why) = &state.broken {
-            return Err(CallError::NotSent(why.clone()));
+        if let Some(reason) = &state.close_reason {
+            return Err(CallError::NotSent(reason.clone()));
         }
-        state.waiting.insert(number, Waiter::Many(0, to));
-        Ok((Conversation { link: self.clone(), number, many: true }, answers))
+        state.waiting.insert(request_id, Waiter::Many(0, to));
+        Ok((RequestStream { connection: self.clone(), request_id, bidirectional: true }, responses))
     }
 
     async fn send(&self, frame: Frame) -> Result<(), CallError> {
-        self.queue.send(frame).await.map_err(|_| CallError::NotSent(self.why()))
+        self.queue.send(frame).await.map_err(|_| CallError::NotSent(self.close_reason()))
     }
 
-    /// What became of a request that was not answered.
-    fn lost(&self) -> CallError {
-        let why = self.why();
-        if self.shared.state.lock().untaken { CallError::NotSent(why) } else { CallError::Broken(why) }
+    /// Builds the error for a request that got no response.
+    fn unanswered_error(&self) -> CallError {
+        let reason = self.close_reason();
+        if self.shared.state.lock().got_goodbye { CallError::NotSent(reason) } else { CallError::Broken(reason) }
     }
 
-    /// Why it broke.
-    pub(super) fn why(&self) -> String {
-        self.shared.broken().unwrap_or_else(|| "the connection ended".to_owned())
+    /// Returns the reason why the connection closed.
+    pub(super) fn close_reason(&self) -> String {
+        self.shared.close_reason().unwrap_or_else(|| "connection closed".to_owned())
     }
 }
 
-/// Forgets a request whose asker has gone.
-struct Forget<'a> {
+/// Unregisters a request when its caller returns or is cancelled.
+struct UnregisterGuard<'a> {
     shared: &'a Shared,
-    number: u64,
+    request_id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for UnregisterGuard<'_> {
     fn drop(&mut self) {
-        self.shared.forget(self.number);
+        self.shared.unregister(self.request_id);
     }
 }
 
-/// Several frames under one number. Dropping it forgets whatever answers are still owed.
-pub(super) struct Conversation {
-    link: Link,
-    number: u64,
-    many: bool,
+/// The sending half of a streaming call. Dropping it discards any pending responses.
+pub(super) struct RequestStream {
+    connection: Connection,
+    request_id: u64,
+    bidirectional: bool,
 }
 
-impl Conversation {
+impl RequestStream {
     /// Sends the next frame.
-    pub(super) async fn say(&self, kind: u8, body: impl Into<Bytes>) -> Result<(), CallError> {
-        if self.many && kind == kind::APPEND {
-            let mut state = self.link.shared.state.lock();
-            if let Some(Waiter::Many(owed, _)) = state.waiting.get_mut(&self.number) {
-                *owed += 1;
-                self.link.shared.owe(&mut state);
+    pub(super) async fn send(&self, kind: u8, body: impl Into<Bytes>) -> Result<(), CallError> {
+        if self.bidirectional && kind == kind::APPEND {
+            let mut state = self.connection.shared.state.lock();
+            if let Some(Waiter::Many(pending, _)) = state.waiting.get_mut(&self.request_id) {
+                *pending += 1;
+                self.connection.shared.add_pending(&mut state);
             }
         }
-        self.link.send(Frame::new(kind, self.number, body)).await
+        self.connection.send(Frame::new(kind, self.request_id, body)).await
     }
 
-    /// Why it broke.
-    pub(super) fn why(&self) -> String {
-        self.link.why()
+    /// Returns the reason why the connection closed.
+    pub(super) fn close_reason(&self) -> String {
+        self.connection.close_reason()
     }
 }
 
-impl Drop for Conversation {
+impl Drop for RequestStream {
     fn drop(&mut self) {
-        self.link.shared.forget(self.number);
-        if self.many {
-            // A full queue means that the other side is told by nothing coming any more: it keeps a small stream waiting.
-            let _ = self.link.queue.try_send(Frame::new(kind::APPEND_END, self.number, Bytes::new()));
+        self.connection.shared.unregister(self.request_id);
+        if self.bidirectional {
+            // If the queue is full, the end marker is lost. That only leaves a small idle stream on the peer.
+            let _ = self.connection.queue.try_send(Frame::new(kind::APPEND_END, self.request_id, Bytes::new()));
         }
     }
 }
 
-/// Carries frames until something ends it.
+/// Drives the connection until it fails or is closed.
 async fn run(
     stream: Box<dyn PeerStream>,
     queued: mpsc::Receiver<Frame>,
@@ -322,37 +327,37 @@ async fn run(
     stop: CancellationToken,
 ) {
     let (from, to) = split(stream);
-    let why = tokio::select! {
-        why = receive(from, &shared) => why,
-        why = transmit(to, queued, &shared) => why,
-        why = watch_over(queue, &shared) => why,
-        () = stop.cancelled() => "this side closed the connection".to_owned(),
+    let reason = tokio::select! {
+        reason = receive(from, &shared) => reason,
+        reason = transmit(to, queued, &shared) => reason,
+        reason = watchdog(queue, &shared) => reason,
+        () = stop.cancelled() => "connection closed locally".to_owned(),
     };
-    shared.end(why);
+    shared.close(reason);
 }
 
 async fn receive(from: ReadHalf<Box<dyn PeerStream>>, shared: &Shared) -> String {
-    let mut from = BufReader::new(Watched { from, shared });
+    let mut from = BufReader::new(ActivityReader { from, shared });
     loop {
-        match frame::read(&mut from, LONGEST).await {
+        match frame::read(&mut from, MAX_FRAME_BYTES).await {
             Ok(Some(frame)) if frame.kind == kind::GOODBYE => {
-                shared.state.lock().untaken = true;
-                return "the other side closes".to_owned();
+                shared.state.lock().got_goodbye = true;
+                return "peer is shutting down".to_owned();
             }
             Ok(Some(frame)) => shared.dispatch(frame),
-            Ok(None) => return "the other side closed the connection".to_owned(),
+            Ok(None) => return "connection closed by peer".to_owned(),
             Err(error) => return error.to_string(),
         }
     }
 }
 
-/// Notes every arrival of bytes.
-struct Watched<'a, T> {
+/// A reader that records activity whenever bytes arrive.
+struct ActivityReader<'a, T> {
     from: T,
     shared: &'a Shared,
 }
 
-impl<T: AsyncRead + Unpin> AsyncRead for Watched<'_, T> {
+impl<T: AsyncRead + Unpin> AsyncRead for ActivityReader<'_, T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -360,70 +365,71 @@ impl<T: AsyncRead + Unpin> AsyncRead for Watched<'_, T> {
     ) -> Poll<io::Result<()>> {
         ready!(Pin::new(&mut self.from).poll_read(context, buffer))?;
         self.shared.touch();
-        self.shared.asked.store(false, Ordering::Relaxed);
+        self.shared.awaiting_peer.store(false, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
 
 async fn transmit(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver<Frame>, shared: &Shared) -> String {
-    let mut to = BufWriter::with_capacity(PIECE, to);
+    let mut to = BufWriter::with_capacity(CHUNK_BYTES, to);
     let mut send = async || {
         while let Some(frame) = queued.recv().await {
-            let (mut next, mut waited) = (Some(frame), false);
+            let (mut next, mut yielded) = (Some(frame), false);
             while let Some(frame) = next {
-                if frame.body.len() < PIECE {
+                if frame.body.len() < CHUNK_BYTES {
                     frame::write(&mut to, &frame).await?;
                 } else {
-                    write_long(&mut to, &frame, shared).await?;
+                    write_chunked(&mut to, &frame, shared).await?;
                 }
-                next = frame::another(&mut queued, &mut waited).await;
+                next = frame::next_in_flush(&mut queued, &mut yielded).await;
             }
             to.flush().await?;
         }
         Ok::<_, io::Error>(())
     };
     match send().await {
-        Ok(()) => "nobody uses it any more".to_owned(),
+        Ok(()) => "all connection handles were dropped".to_owned(),
         Err(error) => error.to_string(),
     }
 }
 
-/// While a long frame goes out no answer can be expected, but that it goes out is a sign of life.
-async fn write_long(
+/// Writes a large frame in chunks. No response can arrive meanwhile, so progress in writing counts as activity.
+async fn write_chunked(
     to: &mut BufWriter<WriteHalf<Box<dyn PeerStream>>>,
     frame: &Frame,
     shared: &Shared,
 ) -> io::Result<()> {
     let mut bytes = Vec::with_capacity(frame.body.len() + 16);
     frame::write(&mut bytes, frame).await?;
-    for piece in bytes.chunks(PIECE) {
-        to.write_all(piece).await?;
+    for chunk in bytes.chunks(CHUNK_BYTES) {
+        to.write_all(chunk).await?;
         to.flush().await?;
         shared.touch();
     }
     Ok(())
 }
 
-/// Returns when the other side owes an answer and gives no sign of life.
-async fn watch_over(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
-    // A full queue is tried again at the next look.
+/// Pings the peer as needed, and returns once it has been unresponsive for too long.
+async fn watchdog(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
+    // If the queue is full, the next iteration retries.
     let ping = || queue.upgrade().is_some_and(|queue| queue.try_send(Frame::new(kind::PING, 0, Bytes::new())).is_ok());
     loop {
-        if !shared.is_awaited() {
-            if timeout(IDLE, shared.owed.notified()).await.is_err() {
-                shared.ask(&shared.state.lock());
+        if !shared.is_waiting() {
+            if timeout(KEEPALIVE_INTERVAL, shared.wake_watchdog.notified()).await.is_err() {
+                shared.note_request(&shared.state.lock());
                 ping();
             }
             continue;
         }
-        let silent = shared.silent_for();
-        if silent >= SILENCE {
-            return format!("the other side owes an answer and said nothing for {} ms", silent.as_millis());
+        let inactive = shared.inactive_for();
+        if inactive >= RESPONSE_TIMEOUT {
+            return format!("no response from peer for {} ms", inactive.as_millis());
         }
-        if silent >= ASK {
+        if inactive >= PING_AFTER {
             ping();
         }
-        let next = if silent < ASK { ASK - silent } else { ASK.min(SILENCE - silent) };
+        let next =
+            if inactive < PING_AFTER { PING_AFTER - inactive } else { PING_AFTER.min(RESPONSE_TIMEOUT - inactive) };
         tokio::time::sleep(next.max(Duration::from_millis(10))).await;
     }
 }
@@ -437,43 +443,43 @@ mod tests {
 
     use super::*;
 
-    /// A link, and its far end, which takes everything and says nothing.
-    fn link() -> (Link, DuplexStream) {
+    /// Returns a connection and its remote end, which buffers all data and never responds.
+    fn connection() -> (Connection, DuplexStream) {
         let (near, far) = duplex(1 << 20);
-        (Link::over(Box::new(near), &CancellationToken::new()), far)
+        (Connection::new(Box::new(near), &CancellationToken::new()), far)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_link_is_given_up_though_nobody_waits_for_long() {
-        let ((link, _far), begun) = (link(), Instant::now());
-        while link.is_whole() {
-            assert!(begun.elapsed() < SILENCE + ASK, "it is still taken for whole");
-            let _ = timeout(Duration::from_millis(100), link.ping()).await;
+    async fn unresponsive_connection_closes_even_if_callers_time_out_early() {
+        let ((connection, _far), started) = (connection(), Instant::now());
+        while connection.is_open() {
+            assert!(started.elapsed() < RESPONSE_TIMEOUT + PING_AFTER, "the connection is still open");
+            let _ = timeout(Duration::from_millis(100), connection.ping()).await;
         }
-        assert!(begun.elapsed() >= SILENCE, "{:?}", begun.elapsed());
+        assert!(started.elapsed() >= RESPONSE_TIMEOUT, "{:?}", started.elapsed());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_silent_link_is_given_up_though_nobody_uses_it() {
-        let (link, _far) = link();
-        sleep(IDLE + SILENCE + ASK).await;
-        assert!(!link.is_whole());
+    async fn unresponsive_idle_connection_closes() {
+        let (connection, _far) = connection();
+        sleep(KEEPALIVE_INTERVAL + RESPONSE_TIMEOUT + PING_AFTER).await;
+        assert!(!connection.is_open());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_link_stays_whose_other_side_is_there_and_only_slow_to_answer() {
-        let (link, mut far) = link();
+    async fn slow_peer_that_answers_pings_keeps_the_connection() {
+        let (connection, mut far) = connection();
         tokio::spawn(async move {
-            while let Ok(Some(asked)) = frame::read(&mut far, LONGEST).await {
-                if asked.kind == kind::PING {
-                    frame::write(&mut far, &Frame::new(kind::PONG, asked.number, Bytes::new())).await.unwrap();
+            while let Ok(Some(request)) = frame::read(&mut far, MAX_FRAME_BYTES).await {
+                if request.kind == kind::PING {
+                    frame::write(&mut far, &Frame::new(kind::PONG, request.request_id, Bytes::new())).await.unwrap();
                 }
             }
         });
         for _ in 0..100 {
-            assert!(timeout(Duration::from_millis(100), link.call(kind::VOTE, Bytes::new())).await.is_err());
+            assert!(timeout(Duration::from_millis(100), connection.call(kind::VOTE, Bytes::new())).await.is_err());
         }
-        sleep(4 * IDLE).await;
-        assert!(link.is_whole());
+        sleep(4 * KEEPALIVE_INTERVAL).await;
+        assert!(connection.is_open());
     }
 }

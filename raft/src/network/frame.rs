@@ -1,7 +1,7 @@
-//! Frames: the pieces that a connection carries.
+//! The framing of peer connections.
 //!
 //! ```text
-//! length of what follows, u32 │ kind u8 │ number u64 │ body
+//! length of the rest, u32 │ kind u8 │ request ID u64 │ body
 //! ```
 
 use std::io;
@@ -13,83 +13,83 @@ use tokio::{
     task::yield_now,
 };
 
-/// The longest frame that is taken. Batches of entries and pieces of snapshots are far shorter; the answer to a transaction
-/// that reads much may be long.
-pub(super) const LONGEST: usize = 64 << 20;
-/// The longest frame before both sides know each other.
-pub(super) const LONGEST_HELLO: usize = 16 << 10;
+/// Maximum frame size. Append batches and snapshot chunks are far smaller, but the response to a transaction with large
+/// reads can be big.
+pub(super) const MAX_FRAME_BYTES: usize = 64 << 20;
+/// Maximum frame size during the handshake.
+pub(super) const MAX_HANDSHAKE_BYTES: usize = 16 << 10;
 
-const HEAD: usize = 9;
-/// How much memory is taken before bytes have come.
-const STEP: usize = 64 << 10;
+const HEADER: usize = 9;
+/// Maximum buffer allocated before any of a frame's body has arrived.
+const INITIAL_BUFFER: usize = 64 << 10;
 
-/// One piece.
+/// One message on a connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Frame {
     pub(super) kind: u8,
-    /// Which request it belongs to.
-    pub(super) number: u64,
+    /// The request or stream that the frame belongs to. Handshake frames carry the protocol version here.
+    pub(super) request_id: u64,
     pub(super) body: Bytes,
 }
 
 impl Frame {
-    pub(super) fn new(kind: u8, number: u64, body: impl Into<Bytes>) -> Self {
-        Self { kind, number, body: body.into() }
+    pub(super) fn new(kind: u8, request_id: u64, body: impl Into<Bytes>) -> Self {
+        Self { kind, request_id, body: body.into() }
     }
 }
 
-/// Why there is no next frame.
+/// An error reading a frame.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FrameError {
-    #[error("a frame of {length} bytes was announced, from {HEAD} to {limit} are taken")]
+    #[error("invalid frame length {length}: must be {HEADER} to {limit} bytes")]
     Length { length: usize, limit: usize },
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Reads the next frame; `None` when the other side ended between two frames. Memory grows with what arrives, not with
-/// what is announced.
+/// Reads the next frame, or returns `None` on EOF between frames. Memory use grows with the bytes received, not with
+/// the announced length.
 pub(super) async fn read(from: &mut (impl AsyncRead + Unpin), limit: usize) -> Result<Option<Frame>, FrameError> {
-    let mut head = [0; 4];
-    if from.read(&mut head[..1]).await? == 0 {
+    let mut header = [0; 4];
+    if from.read(&mut header[..1]).await? == 0 {
         return Ok(None);
     }
-    from.read_exact(&mut head[1..]).await?;
-    let length = u32::from_be_bytes(head) as usize;
-    if length < HEAD || length > limit {
+    from.read_exact(&mut header[1..]).await?;
+    let length = u32::from_be_bytes(header) as usize;
+    if length < HEADER || length > limit {
         return Err(FrameError::Length { length, limit });
     }
     let kind = from.read_u8().await?;
-    let number = from.read_u64().await?;
-    let length = length - HEAD;
-    let mut body = vec![0; length.min(STEP)];
+    let request_id = from.read_u64().await?;
+    let length = length - HEADER;
+    let mut body = vec![0; length.min(INITIAL_BUFFER)];
     from.read_exact(&mut body).await?;
     while body.len() < length {
         let have = body.len();
         body.resize(length.min(have * 2), 0);
         from.read_exact(&mut body[have..]).await?;
     }
-    Ok(Some(Frame { kind, number, body: body.into() }))
+    Ok(Some(Frame { kind, request_id, body: body.into() }))
 }
 
-/// Writes a frame; whoever writes through a buffer flushes it.
+/// Writes a frame. The caller must flush a buffered writer.
 pub(super) async fn write(to: &mut (impl AsyncWrite + Unpin), frame: &Frame) -> io::Result<()> {
-    let length = u32::try_from(HEAD + frame.body.len()).map_err(io::Error::other)?;
-    let mut head = Vec::with_capacity(4 + HEAD);
-    head.put_u32(length);
-    head.put_u8(frame.kind);
-    head.put_u64(frame.number);
-    to.write_all(&head).await?;
+    let length = u32::try_from(HEADER + frame.body.len()).map_err(io::Error::other)?;
+    let mut header = Vec::with_capacity(4 + HEADER);
+    header.put_u32(length);
+    header.put_u8(frame.kind);
+    header.put_u64(frame.request_id);
+    to.write_all(&header).await?;
     to.write_all(&frame.body).await
 }
 
-/// The next frame that leaves together with those before it. Whoever is about to queue one has their turn, once for all that leaves
-/// together.
-pub(super) async fn another(queued: &mut mpsc::Receiver<Frame>, waited: &mut bool) -> Option<Frame> {
+/// Returns another queued frame to send in the same flush. Yields once per flush, so that tasks that are about to queue
+/// a frame can do so.
+pub(super) async fn next_in_flush(queued: &mut mpsc::Receiver<Frame>, yielded: &mut bool) -> Option<Frame> {
     if let Ok(next) = queued.try_recv() {
         return Some(next);
     }
-    if std::mem::replace(waited, true) {
+    if std::mem::replace(yielded, true) {
         return None;
     }
     yield_now().await;
@@ -108,29 +108,29 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_come_back_as_they_were_and_cut_ones_are_errors(
+        fn frames_round_trip_and_truncated_frames_fail(
             frames in proptest::collection::vec((any::<u8>(), any::<u64>(), any::<Vec<u8>>()), 1..4), cut: prop::sample::Index,
         ) {
-            let frames: Vec<_> = frames.into_iter().map(|(kind, number, body)| Frame::new(kind, number, body)).collect();
+            let frames: Vec<_> = frames.into_iter().map(|(kind, request_id, body)| Frame::new(kind, request_id, body)).collect();
             let mut bytes = Vec::new();
             run(async { for frame in &frames { write(&mut bytes, frame).await.unwrap() } });
             let mut whole = &bytes[..];
             for frame in &frames {
-                prop_assert_eq!(&run(read(&mut whole, LONGEST)).unwrap().unwrap(), frame);
+                prop_assert_eq!(&run(read(&mut whole, MAX_FRAME_BYTES)).unwrap().unwrap(), frame);
             }
-            prop_assert!(run(read(&mut whole, LONGEST)).unwrap().is_none());
+            prop_assert!(run(read(&mut whole, MAX_FRAME_BYTES)).unwrap().is_none());
             let mut short = &bytes[..cut.index(bytes.len())];
-            let mut taken = 0;
-            while let Ok(Some(_)) = run(read(&mut short, LONGEST)) {
-                taken += 1;
+            let mut frames_read = 0;
+            while let Ok(Some(_)) = run(read(&mut short, MAX_FRAME_BYTES)) {
+                frames_read += 1;
             }
-            prop_assert!(taken < frames.len());
+            prop_assert!(frames_read < frames.len());
         }
 
         #[test]
-        fn no_bytes_make_the_reader_panic_or_take_much_memory(bytes: Vec<u8>) {
+        fn arbitrary_bytes_cause_no_panic_or_large_allocation(bytes: Vec<u8>) {
             let mut from = &bytes[..];
-            while let Ok(Some(frame)) = run(read(&mut from, LONGEST)) {
+            while let Ok(Some(frame)) = run(read(&mut from, MAX_FRAME_BYTES)) {
                 prop_assert!(frame.body.len() <= bytes.len());
             }
         }

@@ -1,9 +1,9 @@
-//! The first words on a connection: each side says which server of which cluster it is and where its log ends, and refuses
-//! whom it must not speak with.
+//! The peer handshake. Each side sends its cluster ID, member ID and last log index, and rejects a peer that must not
+//! take part in Raft.
 //!
-//! A server whose disk was wiped has forgotten what it acknowledged and whom it voted for: under its old number it would
-//! let a quorum forget as well. It gives itself away by a log that ends before what it is known to have had, and since
-//! nobody speaks with it, it stays recognizable. It joins again as a new server, under a new number.
+//! A member whose disk was wiped has lost its acknowledged entries and its vote. Under its old ID, it could make a
+//! quorum lose them too. It is detected by a log that ends before the index that it is known to have had. Since all
+//! peers reject it, its log never grows and it stays detectable. It has to rejoin as a new member with a new ID.
 
 use std::{
     collections::BTreeSet,
@@ -26,72 +26,72 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 use super::{
     Connect,
-    frame::{self, Frame, FrameError, LONGEST_HELLO},
-    receive::Arriving,
-    unsent::Unsent,
+    frame::{self, Frame, FrameError, MAX_HANDSHAKE_BYTES},
+    snapshot_cache::SnapshotCache,
+    snapshot_receiver::SnapshotReceiver,
 };
 use crate::{
     disk::Disk,
-    guard::{Digests, Seen, Service},
-    member::Removed,
+    guard::{Digests, GuardStats, ServiceState},
+    member::RemovedIds,
     types::{DataMetrics, ServerMetrics},
 };
 
-/// The version of the protocol that this server speaks.
+/// The peer protocol version.
 const VERSION: u64 = 1;
-/// How long the first words may take.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Timeout for each handshake message.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 const HELLO: u8 = 1;
 const WELCOME: u8 = 2;
-const REFUSED: u8 = 3;
+const REJECTED: u8 = 3;
 
-/// Which server of which cluster a store is.
+/// The cluster and member that a store belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Identity {
     pub(crate) cluster: String,
     pub(crate) id: u64,
 }
 
-/// Why a server does not speak with another.
+/// The reason why a member rejects a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Refusal {
-    /// They speak different versions of the protocol.
+pub enum RejectReason {
+    /// The protocol versions are incompatible.
     Version,
-    /// They belong to different clusters.
+    /// The two belong to different clusters.
     Cluster,
-    /// It is not the server that was looked for, or not the one it says it is.
+    /// A member ID does not match the dialled or authenticated one.
     Identity,
-    /// The one that asked was removed from the cluster.
+    /// The peer was removed from the cluster.
     Removed,
-    /// One of them has lost what it had.
+    /// The peer has lost log entries that it had.
     Wiped,
-    /// Its copy of the store is wrong: it hears nothing but the snapshot that replaces it.
+    /// The member's replica is corrupt, so it accepts nothing but a repair snapshot.
     OutOfService,
 }
 
-/// Why a connection between servers did not come about, or ended.
+/// An error on a peer connection.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerError {
-    /// It broke.
-    #[error("the connection broke: {0}")]
+    /// The connection failed.
+    #[error("connection failed: {0}")]
     Io(#[from] std::io::Error),
-    /// What arrived is not what servers say to one another.
-    #[error("the other side does not speak as a server does: {0}")]
-    Garbage(String),
-    /// One side refuses the other.
-    #[error("refused: {message}")]
-    Refused {
-        /// The reason, for programs.
-        refusal: Refusal,
-        /// The reason, for people.
+    /// The peer violated the protocol.
+    #[error("peer protocol error: {0}")]
+    Protocol(String),
+    /// One side rejected the other.
+    #[error("rejected: {message}")]
+    Rejected {
+        /// The machine-readable reason.
+        reason: RejectReason,
+        /// The human-readable reason.
         message: String,
     },
-    /// The other side took too long.
-    #[error("the other side said nothing for {0:?}")]
-    Silent(Duration),
-    /// This store closes.
-    #[error("this store closes")]
+    /// The peer did not respond in time.
+    #[error("peer timed out after {0:?}")]
+    Timeout(Duration),
+    /// The local store is shutting down.
+    #[error("the store is shutting down")]
     Closing,
 }
 
@@ -99,48 +99,50 @@ impl From<FrameError> for PeerError {
     fn from(error: FrameError) -> Self {
         match error {
             FrameError::Io(error) => Self::Io(error),
-            FrameError::Length { .. } => Self::Garbage(error.to_string()),
+            FrameError::Length { .. } => Self::Protocol(error.to_string()),
         }
     }
 }
 
-/// What a side says of itself.
+/// The handshake message that each side sends.
 #[derive(Debug, Serialize, Deserialize)]
 struct Hello {
     cluster: String,
     from: u64,
     to: u64,
-    /// The index of its last log entry.
+    /// The index of the sender's last log entry.
     last: Option<u64>,
-    /// Whether it brings a snapshot for a server that is out of service, and nothing else.
+    /// Whether this connection only carries a repair snapshot for a member that is out of service.
     #[serde(default)]
     repair: bool,
 }
 
+/// The body of a frame that rejects the handshake.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Refused {
-    refusal: Refusal,
+pub(super) struct Rejection {
+    #[serde(rename = "refusal")]
+    reason: RejectReason,
     message: String,
 }
 
-impl From<Refused> for PeerError {
-    fn from(Refused { refusal, message }: Refused) -> Self {
-        Self::Refused { refusal, message }
+impl From<Rejection> for PeerError {
+    fn from(Rejection { reason, message }: Rejection) -> Self {
+        Self::Rejected { reason, message }
     }
 }
 
-/// Up to where this server has something: one more than the index of the last log entry or of the snapshot that stands for
-/// it, 0 when it has nothing.
+/// The end of the local log: one more than the last index in the log or the installed snapshot, or 0 if there is
+/// neither.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Reach(Arc<AtomicU64>);
+pub(crate) struct LogEnd(Arc<AtomicU64>);
 
-impl Reach {
-    /// The log ends with `last` now.
+impl LogEnd {
+    /// Sets the last log index.
     pub(crate) fn set(&self, last: Option<u64>) {
         self.0.store(last.map_or(0, |last| last + 1), Ordering::Release);
     }
 
-    /// Something stands for everything up to `last`.
+    /// Advances the end to at least `last`, which the applied state covers.
     pub(crate) fn raise(&self, last: Option<u64>) {
         self.0.fetch_max(last.map_or(0, |last| last + 1), Ordering::AcqRel);
     }
@@ -150,48 +152,48 @@ impl Reach {
     }
 }
 
-/// What the network knows of the server that it belongs to. It does not keep Raft running.
-pub(crate) struct Local {
+/// The local member's state, shared with the network layer. It does not keep Raft alive.
+pub(crate) struct LocalNode {
     pub(crate) identity: Identity,
     pub(crate) connect: Arc<dyn Connect>,
-    pub(crate) removed: Removed,
-    pub(crate) reach: Reach,
+    pub(crate) removed: RemovedIds,
+    pub(crate) log_end: LogEnd,
     pub(crate) disk: Disk,
     pub(crate) closing: CancellationToken,
-    /// Whoever reads the database holds a token of it.
+    /// Tracks all users of the database.
     pub(crate) open: TaskTracker,
-    /// Whoever works on a request of another server holds a token of it.
-    pub(crate) answering: TaskTracker,
-    /// Whoever serves another server holds a token of it.
-    pub(crate) serving: TaskTracker,
-    /// The folder for snapshots that arrive.
+    /// Tracks peer requests in progress.
+    pub(crate) peer_requests: TaskTracker,
+    /// Tracks inbound peer connections.
+    pub(crate) inbound_connections: TaskTracker,
+    /// The directory for incoming snapshots.
     pub(crate) incoming: PathBuf,
-    /// The snapshot that arrives now, or arrived in part.
-    pub(crate) arriving: Arriving,
-    /// How many bytes of a snapshot are sent in a second; 0 is no bound.
+    /// The incoming snapshot, which may be partial.
+    pub(crate) snapshot_receiver: SnapshotReceiver,
+    /// Rate limit for sending snapshots, in bytes per second; 0 means no limit.
     pub(crate) snapshot_rate: u64,
-    /// What has to be sent once more.
-    pub(crate) unsent: Unsent,
-    /// Whether this server serves.
-    pub(crate) service: Service,
-    /// What its keyspace was.
+    /// The outgoing snapshot, cached for retries.
+    pub(crate) snapshot_cache: SnapshotCache,
+    /// Whether this member is in service.
+    pub(crate) service: ServiceState,
+    /// Recent digests of the local keyspace.
     pub(crate) digests: Digests,
-    /// Servers that have said that they are out of service.
-    pub(crate) ailing: watch::Sender<BTreeSet<u64>>,
-    /// Told when another server says that this one's copy seems to be wrong.
-    pub(crate) doubted: Notify,
-    /// Has a token while this server makes sure that it may leave service: nobody else is to count on it then.
+    /// The peers that have reported being out of service.
+    pub(crate) corrupt_peers: watch::Sender<BTreeSet<u64>>,
+    /// Notified to trigger a digest comparison, for example when a peer reports that this member has diverged.
+    pub(crate) compare_now: Notify,
+    /// Holds a token while this member checks whether it may leave service. Peers must not count on it meanwhile.
     pub(crate) leaving: TaskTracker,
-    /// What its guard has seen.
-    pub(crate) seen: Seen,
-    /// When a leader was heard last.
-    pub(crate) heard: watch::Sender<Instant>,
-    /// Raft's view, once it runs.
+    /// The guard's counters.
+    pub(crate) stats: GuardStats,
+    /// The time of the last accepted append from a leader.
+    pub(crate) leader_contact: watch::Sender<Instant>,
+    /// Raft's metrics, available once Raft has started.
     pub(crate) metrics: watch::Sender<Option<(ServerMetrics, DataMetrics)>>,
 }
 
-impl Local {
-    /// Waits until Raft runs.
+impl LocalNode {
+    /// Waits until Raft has started.
     async fn metrics(&self) -> Result<(ServerMetrics, DataMetrics), PeerError> {
         let mut metrics = self.metrics.subscribe();
         let running = metrics.wait_for(Option::is_some).await.map_err(|_| PeerError::Closing)?;
@@ -200,120 +202,121 @@ impl Local {
 
     fn hello(&self, to: u64, repair: bool) -> Hello {
         let Identity { cluster, id } = self.identity.clone();
-        Hello { cluster, from: id, to, last: self.reach.last(), repair }
+        Hello { cluster, from: id, to, last: self.log_end.last(), repair }
     }
 
-    /// Server `id` has said that it is out of service.
-    pub(super) fn ails(&self, id: u64) {
-        self.ailing.send_if_modified(|ailing| ailing.insert(id));
+    /// Records that peer `id` is out of service.
+    pub(super) fn mark_corrupt(&self, id: u64) {
+        self.corrupt_peers.send_if_modified(|corrupt_peers| corrupt_peers.insert(id));
     }
 
-    /// It is in service again, or gone.
-    pub(crate) fn recovered(&self, id: u64) {
-        self.ailing.send_if_modified(|ailing| ailing.remove(&id));
+    /// Records that peer `id` is back in service or was removed.
+    pub(crate) fn mark_recovered(&self, id: u64) {
+        self.corrupt_peers.send_if_modified(|corrupt_peers| corrupt_peers.remove(&id));
     }
 
-    /// Refuses what only a server does that is in service.
-    pub(super) fn refuse_out_of_service(&self) -> Result<(), Refused> {
-        self.service.out().map_or(Ok(()), |why| {
-            let message = format!("server {} is out of service: {why}", self.identity.id);
-            Err(Refused { refusal: Refusal::OutOfService, message })
+    /// Fails if this member is out of service.
+    pub(super) fn check_in_service(&self) -> Result<(), Rejection> {
+        self.service.out_of_service().map_or(Ok(()), |reason| {
+            let message = format!("server {} is out of service: {reason}", self.identity.id);
+            Err(Rejection { reason: RejectReason::OutOfService, message })
         })
     }
 
-    /// Speaks first to server `id`; with `repair`, to bring a snapshot also if it is out of service.
-    pub(super) async fn greet(
+    /// Performs the client side of the handshake with member `id`. With `repair`, the peer accepts even if it is out of
+    /// service.
+    pub(super) async fn client_handshake(
         &self,
         id: u64,
         repair: bool,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> Result<(), PeerError> {
         let (_, data) = self.metrics().await?;
-        // Taken before the other side says where its log ends: what it had acknowledged by now must be there.
+        // Read this before the peer reports its last index: everything that it has acknowledged so far must be in its
+        // log.
         let acknowledged = {
             let data = data.borrow_watched();
             data.replication.as_ref().and_then(|progress| progress.get(&id).copied().flatten()).map(|log| log.index)
         };
-        say(stream, HELLO, VERSION, &self.hello(id, repair)).await?;
-        let answer = heard(stream).await?;
-        match answer.kind {
-            WELCOME if answer.number == VERSION => {
-                self.check(&parse(&answer)?, id, acknowledged).await?;
+        write_message(stream, HELLO, VERSION, &self.hello(id, repair)).await?;
+        let response = read_message(stream).await?;
+        match response.kind {
+            WELCOME if response.request_id == VERSION => {
+                self.check(&parse(&response)?, id, acknowledged).await?;
                 Ok(())
             }
-            WELCOME => Err(PeerError::Garbage(format!("it answers in version {} of the protocol", answer.number))),
-            REFUSED => Err(parse::<Refused>(&answer)?.into()),
-            kind => Err(PeerError::Garbage(format!("it answers the first words with kind {kind}"))),
+            WELCOME => Err(PeerError::Protocol(format!("unsupported protocol version {}", response.request_id))),
+            REJECTED => Err(parse::<Rejection>(&response)?.into()),
+            kind => Err(PeerError::Protocol(format!("unexpected handshake response of kind {kind}"))),
         }
     }
 
-    /// Answers the first words of server `from`.
-    pub(super) async fn welcome(
+    /// Performs the server side of the handshake with member `from`.
+    pub(super) async fn server_handshake(
         &self,
         from: u64,
         stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     ) -> Result<(), PeerError> {
-        let first = heard(stream).await?;
+        let first = read_message(stream).await?;
         if first.kind != HELLO {
-            return Err(PeerError::Garbage(format!("its first words are of kind {}", first.kind)));
+            return Err(PeerError::Protocol(format!("unexpected handshake frame of kind {}", first.kind)));
         }
-        let checked = if first.number < VERSION {
+        let checked = if first.request_id < VERSION {
             let message =
-                format!("server {} does not speak version {} of the protocol any more", self.identity.id, first.number);
-            Err(Refused { refusal: Refusal::Version, message })
+                format!("server {} no longer supports protocol version {}", self.identity.id, first.request_id);
+            Err(Rejection { reason: RejectReason::Version, message })
         } else {
             let hello: Hello = parse(&first)?;
             let checked = self.check(&hello, from, None).await;
-            if hello.repair { checked } else { checked.and_then(|()| self.refuse_out_of_service()) }
+            if hello.repair { checked } else { checked.and_then(|()| self.check_in_service()) }
         };
         match checked {
-            Ok(()) => say(stream, WELCOME, VERSION, &self.hello(from, false)).await,
-            Err(refused) => {
-                say(stream, REFUSED, VERSION, &refused).await?;
-                Err(refused.into())
+            Ok(()) => write_message(stream, WELCOME, VERSION, &self.hello(from, false)).await,
+            Err(rejection) => {
+                write_message(stream, REJECTED, VERSION, &rejection).await?;
+                Err(rejection.into())
             }
         }
     }
 
-    /// Refuses a server that was removed.
-    pub(super) fn refuse_removed(&self, id: u64) -> Result<(), Refused> {
+    /// Fails if member `id` was removed.
+    pub(super) fn check_not_removed(&self, id: u64) -> Result<(), Rejection> {
         if !self.removed.contains(id) {
             return Ok(());
         }
-        let message = format!(
-            "server {id} was removed from the cluster: to come back it joins anew, with an empty store and under a new number"
-        );
-        Err(Refused { refusal: Refusal::Removed, message })
+        let message =
+            format!("server {id} was removed from the cluster: it must rejoin with an empty store and a new ID");
+        Err(Rejection { reason: RejectReason::Removed, message })
     }
 
-    /// Whether to speak with who said `hello` and is known to be server `id`.
-    async fn check(&self, hello: &Hello, id: u64, acknowledged: Option<u64>) -> Result<(), Refused> {
-        let refuse = |refusal, message| Err(Refused { refusal, message });
+    /// Validates the `hello` of a peer that was authenticated as member `id`.
+    async fn check(&self, hello: &Hello, id: u64, acknowledged: Option<u64>) -> Result<(), Rejection> {
+        let reject = |reason, message| Err(Rejection { reason, message });
         let Identity { cluster, id: own } = &self.identity;
         if hello.cluster != *cluster {
-            return refuse(
-                Refusal::Cluster,
+            return reject(
+                RejectReason::Cluster,
                 format!("server {own} belongs to cluster {cluster:?}, not to {:?}", hello.cluster),
             );
         }
         if hello.to != *own {
-            return refuse(Refusal::Identity, format!("this is server {own}, not server {}", hello.to));
+            return reject(RejectReason::Identity, format!("this is server {own}, not server {}", hello.to));
         }
         if hello.from != id {
-            return refuse(Refusal::Identity, format!("server {id} calls itself server {}", hello.from));
+            return reject(RejectReason::Identity, format!("server {id} claims to be server {}", hello.from));
         }
-        self.refuse_removed(id)?;
+        self.check_not_removed(id)?;
         let voter = match self.metrics().await {
             Ok((server, _)) => server.borrow_watched().membership_config.voter_ids().any(|voter| voter == id),
             Err(_) => false,
         };
         if hello.last < acknowledged || (voter && hello.last.is_none()) {
-            let end = |last: Option<u64>| last.map_or("nothing".to_owned(), |last| format!("entries up to {last}"));
-            return refuse(
-                Refusal::Wiped,
+            let end = |last: Option<u64>| last.map_or("no entries".to_owned(), |last| format!("entries up to {last}"));
+            return reject(
+                RejectReason::Wiped,
                 format!(
-                    "server {id} has {} in its log but is known to have had more: it lost its disk or was set back. Remove it from \
-                     the cluster; it joins anew, with an empty store and under a new number",
+                    "server {id} has {} in its log but is known to have had more: its disk was wiped or rolled back. Remove it \
+                    from the cluster, then rejoin it with an empty store and a new ID",
                     end(hello.last),
                 ),
             );
@@ -322,22 +325,24 @@ impl Local {
     }
 }
 
-async fn say(
+async fn write_message(
     to: &mut (impl AsyncWrite + Unpin),
     kind: u8,
     version: u64,
-    words: &impl Serialize,
+    message: &impl Serialize,
 ) -> Result<(), PeerError> {
-    let body = serde_json::to_vec(words).expect("numbers and names have a JSON form");
+    let body = serde_json::to_vec(message).expect("serializing to JSON cannot fail");
     frame::write(to, &Frame::new(kind, version, body)).await?;
     Ok(to.flush().await?)
 }
 
-async fn heard(from: &mut (impl AsyncRead + Unpin)) -> Result<Frame, PeerError> {
-    let frame = timeout(PATIENCE, frame::read(from, LONGEST_HELLO)).await.map_err(|_| PeerError::Silent(PATIENCE))?;
+async fn read_message(from: &mut (impl AsyncRead + Unpin)) -> Result<Frame, PeerError> {
+    let frame = timeout(HANDSHAKE_TIMEOUT, frame::read(from, MAX_HANDSHAKE_BYTES))
+        .await
+        .map_err(|_| PeerError::Timeout(HANDSHAKE_TIMEOUT))?;
     frame?.ok_or_else(|| std::io::Error::from(std::io::ErrorKind::UnexpectedEof).into())
 }
 
 fn parse<T: DeserializeOwned>(frame: &Frame) -> Result<T, PeerError> {
-    serde_json::from_slice(&frame.body).map_err(|error| PeerError::Garbage(format!("its first words: {error}")))
+    serde_json::from_slice(&frame.body).map_err(|error| PeerError::Protocol(format!("invalid handshake: {error}")))
 }

@@ -1,11 +1,8 @@
-//! The bodies of frames. What comes often is binary, and entries are encoded as the log encodes them; the rest is JSON.
+//! Frame bodies. Frequent messages are binary, with entries in the log's encoding. The rest are JSON.
 //!
 //! ```text
-//! append     vote │ log ID before │ committed log ID │ count u32 │ index u64, length u32, entry …
-//! vote       term u64 │ server u64 │ committed u8
-//! log ID     0, or 1 │ term u64 │ server u64 │ index u64
-//! appended   0 │ matching log ID; or 1 │ conflicting log ID; or 2 │ higher vote
-//! answer     0 │ what was asked for; or 1 │ server that leads u64, 0 when unknown; or 2, 3, 4 │ text
+//! append     vote │ previous log ID │ committed log ID │ count u32 │ index u64, length u32, entry …
+//! response   0 │ result; or 1 │ leader ID u64, 0 if unknown; or 2, 3, 4 │ error message
 //! ```
 
 use bytes::{Buf, BufMut, Bytes, TryGetError};
@@ -18,68 +15,68 @@ use crate::{
     types::{Append, Appended, LeaderId, LogId, Vote},
 };
 
-/// The kinds of frames once both sides know each other.
+/// The frame kinds that follow the handshake.
 pub(crate) mod kind {
-    /// Is anybody there? Without a body.
+    /// A liveness check with an empty body.
     pub(crate) const PING: u8 = 10;
-    /// The answer to it.
+    /// The response to `PING`.
     pub(crate) const PONG: u8 = 11;
-    /// A batch of entries; those of one number are one stream.
+    /// An `AppendEntries` request. Those with the same request ID form a stream.
     pub(crate) const APPEND: u8 = 12;
-    /// The answer to each.
+    /// The response to one `APPEND`.
     pub(crate) const APPENDED: u8 = 13;
-    /// Nothing more will be appended under this number.
+    /// The client ends an append stream.
     pub(crate) const APPEND_END: u8 = 14;
-    /// Everything under this number is answered.
+    /// The server has sent all responses of an append stream.
     pub(crate) const APPEND_DONE: u8 = 15;
-    /// A candidate asks for a vote.
+    /// A `RequestVote` request.
     pub(crate) const VOTE: u8 = 16;
-    /// A candidate to be asks whether it would get one.
+    /// A pre-vote request.
     pub(crate) const PRE_VOTE: u8 = 17;
-    /// The leader hands over.
+    /// A leadership transfer request.
     pub(crate) const TRANSFER: u8 = 18;
-    /// A command for the leader.
+    /// A command forwarded to the leader.
     pub(crate) const PROPOSE: u8 = 19;
-    /// Up to where to apply the log before reading.
+    /// A read index request.
     pub(crate) const READ_INDEX: u8 = 20;
-    /// A change of membership for the leader.
+    /// A membership change forwarded to the leader.
     pub(crate) const CHANGE: u8 = 21;
-    /// A snapshot begins.
+    /// The start of a snapshot transfer.
     pub(crate) const SNAPSHOT: u8 = 22;
-    /// A piece of it.
+    /// A snapshot chunk.
     pub(crate) const SNAPSHOT_PART: u8 = 23;
-    /// It was sent.
+    /// The end of a snapshot transfer.
     pub(crate) const SNAPSHOT_END: u8 = 24;
-    /// About a lease, for the leader.
+    /// A lease keep-alive or TTL request for the leader.
     pub(crate) const LEASE: u8 = 27;
-    /// Whoever answers closes, and has not taken what it has not answered.
+    /// The server is shutting down, and has not processed any request that it has not responded to.
     pub(crate) const GOODBYE: u8 = 28;
-    /// What this server's keyspace was after some entries of the log.
+    /// A request for keyspace digests.
     pub(crate) const DIGEST: u8 = 29;
-    /// How much of a snapshot is there already.
+    /// A request for the offset at which a snapshot transfer can resume.
     pub(crate) const SNAPSHOT_HAVE: u8 = 30;
-    /// The answer to all but pings and batches.
-    pub(crate) const ANSWER: u8 = 26;
+    /// The response to any request other than `PING` and `APPEND`.
+    pub(crate) const RESPONSE: u8 = 26;
 }
 
-/// Why a body is none.
+/// An error decoding a frame body.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MessageError {
-    #[error("a message ends too early: {0}")]
-    Short(#[from] TryGetError),
-    #[error("a message has {0} bytes behind its end")]
-    Long(usize),
-    #[error("a message has the unknown tag {0}")]
+    #[error("truncated message: {0}")]
+    Truncated(#[from] TryGetError),
+    #[error("message has {0} trailing bytes")]
+    TrailingBytes(usize),
+    #[error("unknown message tag {0}")]
     Tag(u8),
-    #[error("entry {0} of a message is none: {1}")]
+    #[error("invalid entry {0} in message: {1}")]
     Entry(u64, EntryError),
-    #[error("a message cannot be read: {0}")]
+    #[error("failed to decode message: {0}")]
     Json(#[from] serde_json::Error),
 }
 
 impl From<MessageError> for PeerError {
     fn from(error: MessageError) -> Self {
-        Self::Garbage(error.to_string())
+        Self::Protocol(error.to_string())
     }
 }
 
@@ -89,23 +86,23 @@ impl From<MessageError> for FrameError {
     }
 }
 
-/// What a request came to.
+/// The result of a peer request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Answer {
-    /// It was done.
+pub(crate) enum Response {
+    /// Success, with the encoded result.
     Done(Bytes),
-    /// Nothing was done: another server leads, if one does.
-    Elsewhere(Option<u64>),
-    /// Nothing was done, and cannot be now.
+    /// No effect: this member is not the leader. Contains the leader's ID, if known.
+    NotLeader(Option<u64>),
+    /// No effect: the request cannot be served at the moment.
     Unavailable(String),
-    /// It may have been done or not, or still may be.
+    /// The request may or may not have taken effect, or may still do so.
     Unknown(String),
-    /// Nothing was done: it makes no sense.
+    /// No effect: the request is invalid.
     Invalid(String),
 }
 
-impl Answer {
-    /// A JSON answer.
+impl Response {
+    /// Builds a successful response with a JSON body.
     pub(crate) fn json(value: &impl Serialize) -> Self {
         Self::Done(json(value))
     }
@@ -114,14 +111,14 @@ impl Answer {
         let mut bytes = Vec::new();
         let (tag, body) = match self {
             Self::Done(body) => (0, &body[..]),
-            Self::Elsewhere(leader) => {
+            Self::NotLeader(leader) => {
                 bytes.put_u8(1);
                 bytes.put_u64(leader.unwrap_or(0));
                 return bytes;
             }
-            Self::Unavailable(why) => (2, why.as_bytes()),
-            Self::Unknown(why) => (3, why.as_bytes()),
-            Self::Invalid(why) => (4, why.as_bytes()),
+            Self::Unavailable(reason) => (2, reason.as_bytes()),
+            Self::Unknown(reason) => (3, reason.as_bytes()),
+            Self::Invalid(reason) => (4, reason.as_bytes()),
         };
         bytes.reserve(1 + body.len());
         bytes.put_u8(tag);
@@ -135,8 +132,8 @@ impl Answer {
             0 => Self::Done(body),
             1 => {
                 let leader = body.try_get_u64()?;
-                done(&body)?;
-                Self::Elsewhere((leader > 0).then_some(leader))
+                ensure_consumed(&body)?;
+                Self::NotLeader((leader > 0).then_some(leader))
             }
             2 => Self::Unavailable(text(body)),
             3 => Self::Unknown(text(body)),
@@ -147,7 +144,7 @@ impl Answer {
 }
 
 pub(crate) fn json(value: &impl Serialize) -> Bytes {
-    serde_json::to_vec(value).expect("numbers and names have a JSON form").into()
+    serde_json::to_vec(value).expect("serializing to JSON cannot fail").into()
 }
 
 pub(super) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, MessageError> {
@@ -155,12 +152,12 @@ pub(super) fn from_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, MessageEr
 }
 
 pub(super) fn encode_append(append: &Append) -> Vec<u8> {
-    let entries = append.entries.iter().map(|entry| entry::size(entry) + entry::ROOM);
-    let mut bytes = Vec::with_capacity(entry::ROOM + entries.sum::<usize>());
+    let entries = append.entries.iter().map(|entry| entry::size(entry) + entry::OVERHEAD_BYTES);
+    let mut bytes = Vec::with_capacity(entry::OVERHEAD_BYTES + entries.sum::<usize>());
     put_vote(&mut bytes, &append.vote);
     put_log_id(&mut bytes, append.prev_log_id);
     put_log_id(&mut bytes, append.leader_commit);
-    bytes.put_u32(u32::try_from(append.entries.len()).expect("a batch has far fewer entries"));
+    bytes.put_u32(u32::try_from(append.entries.len()).expect("batch size fits in u32"));
     for entry in &append.entries {
         bytes.put_u64(entry.log_id.index);
         let length = bytes.len();
@@ -186,7 +183,7 @@ pub(super) fn decode_append(mut bytes: &[u8]) -> Result<Append, MessageError> {
         entries.push(entry::decode(index, entry).map_err(|error| MessageError::Entry(index, error))?);
         bytes = rest;
     }
-    done(bytes)?;
+    ensure_consumed(bytes)?;
     Ok(Append { vote, prev_log_id, entries, leader_commit })
 }
 
@@ -216,12 +213,12 @@ pub(super) fn decode_appended(mut bytes: &[u8]) -> Result<Appended, MessageError
         2 => Err(StreamAppendError::HigherVote(take_vote(&mut bytes)?)),
         tag => return Err(MessageError::Tag(tag)),
     };
-    done(bytes)?;
+    ensure_consumed(bytes)?;
     Ok(appended)
 }
 
-fn done(rest: &[u8]) -> Result<(), MessageError> {
-    if rest.is_empty() { Ok(()) } else { Err(MessageError::Long(rest.len())) }
+fn ensure_consumed(rest: &[u8]) -> Result<(), MessageError> {
+    if rest.is_empty() { Ok(()) } else { Err(MessageError::TrailingBytes(rest.len())) }
 }
 
 fn put_vote(bytes: &mut Vec<u8>, vote: &Vote) {
@@ -279,7 +276,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_batch_comes_back_as_it_was_and_a_cut_one_is_an_error(
+        fn append_round_trips_and_truncated_append_fails(
             vote in vote(), before in proptest::option::of(log_id()), commit in proptest::option::of(log_id()),
             ids in proptest::collection::vec(log_id(), 0..5), cut: prop::sample::Index,
         ) {
@@ -290,32 +287,32 @@ mod tests {
             let entries = ids.into_iter().map(|log_id| Entry { log_id, payload: payload(log_id.index) }).collect();
             let append = Append { vote, prev_log_id: before, entries, leader_commit: commit };
             let bytes = encode_append(&append);
-            let back = decode_append(&bytes).unwrap();
-            prop_assert_eq!(format!("{back:?}"), format!("{append:?}"));
+            let decoded = decode_append(&bytes).unwrap();
+            prop_assert_eq!(format!("{decoded:?}"), format!("{append:?}"));
             prop_assert!(decode_append(&bytes[..cut.index(bytes.len())]).is_err());
             prop_assert!(decode_append(&[&bytes[..], &[0]].concat()).is_err());
         }
 
         #[test]
-        fn answers_come_back_as_they_were(vote in vote(), id in log_id(), matching in proptest::option::of(log_id()), text: String) {
+        fn responses_round_trip(vote in vote(), id in log_id(), matching in proptest::option::of(log_id()), text: String) {
             for appended in [Ok(matching), Err(StreamAppendError::Conflict(id)), Err(StreamAppendError::HigherVote(vote))] {
                 prop_assert_eq!(decode_appended(&encode_appended(&appended)).unwrap(), appended);
             }
-            for answer in [
-                Answer::Done(text.clone().into()),
-                Answer::Elsewhere(None),
-                Answer::Elsewhere(Some(3)),
-                Answer::Unavailable(text.clone()),
-                Answer::Unknown(text.clone()),
-                Answer::Invalid(text.clone()),
+            for response in [
+                Response::Done(text.clone().into()),
+                Response::NotLeader(None),
+                Response::NotLeader(Some(3)),
+                Response::Unavailable(text.clone()),
+                Response::Unknown(text.clone()),
+                Response::Invalid(text.clone()),
             ] {
-                prop_assert_eq!(Answer::decode(answer.encode().into()).unwrap(), answer);
+                prop_assert_eq!(Response::decode(response.encode().into()).unwrap(), response);
             }
         }
 
         #[test]
-        fn no_bytes_make_the_decoders_panic(bytes: Vec<u8>) {
-            let _ = (decode_append(&bytes), decode_appended(&bytes), Answer::decode(bytes.into()));
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
+            let _ = (decode_append(&bytes), decode_appended(&bytes), Response::decode(bytes.into()));
         }
     }
 }

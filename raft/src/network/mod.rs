@@ -1,53 +1,49 @@
-//! How servers speak with one another.
+//! The peer protocol.
 //!
-//! A server keeps two connections to every other, dials them when it first needs them, and serves those that others
-//! dialled: only who dialled asks, the other answers. Many requests are under way on one connection at once, told apart by
-//! a number.
+//! A member keeps two connections to each peer, dialled on first use, and serves the connections that peers dial. Only
+//! the dialling side sends requests. Concurrent requests share a connection and are distinguished by request ID.
 //!
 //! ```text
-//!  connect    the seam: a stream to a server (mutual TLS over TCP; memory in tests)
-//!  frame      length, kind, number, body
-//!  hello      who speaks, of which cluster; who is refused
-//!  message    the bodies
-//!  link       a connection that was dialled: requests out, answers in; notices when the other side is gone
-//!  peer       the links to one server: a quick one (votes, heartbeats, reads) and one for what is large
-//!  client     what openraft asks of the network; `pipeline`: batches of entries under way, and their answers
-//!  server     the other end
-//!  snapshot   sending one, on a connection of its own; `receive`: taking one; `unsent`: what is sent once more
+//!  connect             the transport: mutual TLS over TCP, or in-memory streams in tests
+//!  frame               length, kind, request ID, body
+//!  handshake           exchanges member and cluster IDs, and rejects invalid peers
+//!  message             frame bodies
+//!  connection          an outbound connection: multiplexes requests and detects a dead peer
+//!  peer                the two connections to a peer: control (votes, heartbeats, reads) and bulk
+//!  client              openraft's network traits; `pipeline` streams appends and matches their responses
+//!  server              serves an inbound connection
+//!  snapshot            sends a snapshot on a dedicated connection; `snapshot_cache` keeps it for retries
+//!  snapshot_receiver   receives and verifies a snapshot
 //! ```
 //!
-//! A heartbeat never waits behind a batch of entries or a snapshot. A connection on which the other side owes an answer
-//! and says nothing for two seconds is given up: a half-open one is noticed long before TCP does.
+//! A heartbeat never waits behind an append batch or a snapshot. A connection is closed after two seconds of inactivity
+//! with a response pending, which detects a half-open connection long before TCP does.
 
 mod client;
 mod connect;
+mod connection;
 mod frame;
-#[path = "handshake.rs"]
-mod hello;
-#[path = "connection.rs"]
-mod link;
+mod handshake;
 mod message;
 mod peer;
 mod pipeline;
-#[path = "snapshot_receiver.rs"]
-mod receive;
 mod server;
 mod snapshot;
-#[path = "snapshot_cache.rs"]
-mod unsent;
+mod snapshot_cache;
+mod snapshot_receiver;
 
 pub(crate) use self::{
     client::Network,
-    hello::{Identity, Local, Reach},
-    link::CallError,
-    message::{Answer, json, kind},
-    peer::{Lane, Peer, Peers},
-    receive::{Arriving, clear},
+    connection::CallError,
+    handshake::{Identity, LocalNode, LogEnd},
+    message::{Response, json, kind},
+    peer::{Channel, Peer, Peers},
     server::serve,
     snapshot::send as send_snapshot,
-    unsent::Unsent,
+    snapshot_cache::SnapshotCache,
+    snapshot_receiver::{SnapshotReceiver, clear_incoming_dir},
 };
 pub use self::{
     connect::{Connect, NoPeers, PeerStream},
-    hello::{PeerError, Refusal},
+    handshake::{PeerError, RejectReason},
 };

@@ -1,4 +1,4 @@
-//! The connections that this server keeps to another.
+//! The persistent connections to a peer.
 
 use std::{
     collections::HashMap,
@@ -12,30 +12,30 @@ use futures::{
 };
 use parking_lot::Mutex;
 
-use super::{PeerError, Refusal, hello::Local, link::Link};
+use super::{PeerError, RejectReason, connection::Connection, handshake::LocalNode};
 use crate::Server;
 
-/// Which of the connections.
+/// Selects one of the two connections to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lane {
-    /// For what is small and must not wait: votes, heartbeats, reads.
-    Quick,
-    /// For what may be large: entries and proposals.
-    Wide,
+pub(crate) enum Channel {
+    /// For small, latency-sensitive messages: votes, heartbeats and read index requests.
+    Control,
+    /// For potentially large messages: log entries and proposals.
+    Bulk,
 }
 
-/// All other servers that this one ever spoke to.
+/// All peers that this member has contacted.
 pub(crate) struct Peers {
-    local: Arc<Local>,
+    local: Arc<LocalNode>,
     all: Mutex<HashMap<u64, Arc<Peer>>>,
 }
 
 impl Peers {
-    pub(crate) fn new(local: Arc<Local>) -> Self {
+    pub(crate) fn new(local: Arc<LocalNode>) -> Self {
         Self { local, all: Mutex::default() }
     }
 
-    /// Server `id`, reached as `server` says.
+    /// Returns the peer with this ID, re-creating it if its metadata has changed.
     pub(crate) fn get(&self, id: u64, server: &Server) -> Arc<Peer> {
         let mut all = self.all.lock();
         match all.get(&id) {
@@ -46,9 +46,9 @@ impl Peers {
                     id,
                     server: server.clone(),
                     local: self.local.clone(),
-                    quick: Mutex::new(State::Down),
-                    wide: Mutex::new(State::Down),
-                    complaint: Mutex::new(None),
+                    control: Mutex::new(State::Down),
+                    bulk: Mutex::new(State::Down),
+                    logged_rejection: Mutex::new(None),
                 });
                 all.insert(id, peer.clone());
                 peer
@@ -57,46 +57,46 @@ impl Peers {
     }
 }
 
-/// How long to let a server be that could not be reached.
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
-/// How long to let a server be that does not want to be spoken to: that takes a person to mend.
-const AFTER_REFUSAL: Duration = Duration::from_millis(500);
+/// Backoff after a failed connection attempt.
+const FAILURE_BACKOFF: Duration = Duration::from_millis(50);
+/// Backoff after a rejected handshake, which usually needs an operator to fix.
+const REJECTION_BACKOFF: Duration = Duration::from_millis(500);
 
-/// The same while this server closes: Raft goes on asking until it has ended.
-const WHILE_CLOSING: Duration = Duration::from_millis(5);
+/// Backoff during shutdown: Raft keeps retrying until it has stopped.
+const SHUTDOWN_BACKOFF: Duration = Duration::from_millis(5);
 
-/// Another server.
+/// A remote member and the connections to it.
 pub(crate) struct Peer {
     this: Weak<Self>,
     pub(crate) id: u64,
     pub(super) server: Server,
-    pub(super) local: Arc<Local>,
-    quick: Mutex<State>,
-    wide: Mutex<State>,
-    /// The refusal that was told in the log last.
-    complaint: Mutex<Option<Refusal>>,
+    pub(super) local: Arc<LocalNode>,
+    control: Mutex<State>,
+    bulk: Mutex<State>,
+    /// The last rejection that was logged.
+    logged_rejection: Mutex<Option<RejectReason>>,
 }
 
-type Dialled = Shared<BoxFuture<'static, Result<Link, Arc<PeerError>>>>;
+type DialFuture = Shared<BoxFuture<'static, Result<Connection, Arc<PeerError>>>>;
 
 enum State {
     Down,
-    Dialling(Dialled),
-    Up(Link),
+    Dialling(DialFuture),
+    Up(Connection),
 }
 
 impl Peer {
-    /// A connection that works, as far as is known. Whoever asks while one is being dialled gets that.
-    pub(crate) async fn link(&self, lane: Lane) -> Result<Link, Arc<PeerError>> {
+    /// Returns an open connection, dialling if needed. Concurrent callers share one attempt.
+    pub(crate) async fn connection(&self, channel: Channel) -> Result<Connection, Arc<PeerError>> {
         let dialled = {
-            let mut state = self.state(lane).lock();
+            let mut state = self.state(channel).lock();
             match &*state {
-                State::Up(link) if link.is_whole() => return Ok(link.clone()),
+                State::Up(connection) if connection.is_open() => return Ok(connection.clone()),
                 State::Dialling(dialled) => dialled.clone(),
                 State::Up(_) | State::Down => {
-                    let this = self.this.upgrade().expect("it is only ever made within an `Arc`");
-                    // A task of its own: whoever waits may lose patience, the next still finds it on its way.
-                    let dialling = tokio::spawn(async move { this.dial(lane).await });
+                    let this = self.this.upgrade().expect("a `Peer` is always inside an `Arc`");
+                    // Dial in a separate task, so that the attempt continues for the next caller if this one times out.
+                    let dialling = tokio::spawn(async move { this.dial(channel).await });
                     let dialled = dialling
                         .map(|done| done.unwrap_or_else(|_| Err(Arc::new(PeerError::Closing))))
                         .boxed()
@@ -109,59 +109,60 @@ impl Peer {
         dialled.await
     }
 
-    fn state(&self, lane: Lane) -> &Mutex<State> {
-        match lane {
-            Lane::Quick => &self.quick,
-            Lane::Wide => &self.wide,
+    fn state(&self, channel: Channel) -> &Mutex<State> {
+        match channel {
+            Channel::Control => &self.control,
+            Channel::Bulk => &self.bulk,
         }
     }
 
-    async fn dial(self: Arc<Self>, lane: Lane) -> Result<Link, Arc<PeerError>> {
-        let dialled = self.dial_alone(false).await.map_err(Arc::new);
-        // Whoever asks keeps asking: an answer that comes at once would be asked for without a pause.
+    async fn dial(self: Arc<Self>, channel: Channel) -> Result<Connection, Arc<PeerError>> {
+        let dialled = self.dial_dedicated(false).await.map_err(Arc::new);
+        // Back off here, because callers retry immediately and would otherwise spin.
         match dialled.as_ref().err().map(|error| &**error) {
             None => {}
-            Some(PeerError::Closing) => tokio::time::sleep(WHILE_CLOSING).await,
-            Some(PeerError::Refused { .. }) => self.pause(AFTER_REFUSAL).await,
-            Some(_) => self.pause(AFTER_FAILURE).await,
+            Some(PeerError::Closing) => tokio::time::sleep(SHUTDOWN_BACKOFF).await,
+            Some(PeerError::Rejected { .. }) => self.back_off(REJECTION_BACKOFF).await,
+            Some(_) => self.back_off(FAILURE_BACKOFF).await,
         }
-        *self.state(lane).lock() = match &dialled {
-            Ok(link) => State::Up(link.clone()),
+        *self.state(channel).lock() = match &dialled {
+            Ok(connection) => State::Up(connection.clone()),
             Err(_) => State::Down,
         };
         dialled
     }
 
-    async fn pause(&self, length: Duration) {
+    async fn back_off(&self, delay: Duration) {
         tokio::select! {
-            () = tokio::time::sleep(length) => {}
+            () = tokio::time::sleep(delay) => {}
             () = self.local.closing.cancelled() => {}
         }
     }
 
-    /// A connection of one's own; with `repair`, for a snapshot that also a server takes that is out of service.
-    pub(super) async fn dial_alone(&self, repair: bool) -> Result<Link, PeerError> {
+    /// Opens a dedicated connection. With `repair`, it is for a snapshot, which the peer accepts even when it is out of
+    /// service.
+    pub(super) async fn dial_dedicated(&self, repair: bool) -> Result<Connection, PeerError> {
         let dialled = tokio::select! {
-            dialled = Link::dial(&self.local, self.id, &self.server, repair) => dialled,
+            dialled = Connection::dial(&self.local, self.id, &self.server, repair) => dialled,
             () = self.local.closing.cancelled() => Err(PeerError::Closing),
         };
         match &dialled {
             Ok(_) => {
-                *self.complaint.lock() = None;
+                *self.logged_rejection.lock() = None;
                 if !repair {
-                    self.local.recovered(self.id);
+                    self.local.mark_recovered(self.id);
                 }
             }
-            Err(PeerError::Refused { refusal, message }) => {
-                if *refusal == Refusal::OutOfService {
-                    self.local.ails(self.id);
+            Err(PeerError::Rejected { reason, message }) => {
+                if *reason == RejectReason::OutOfService {
+                    self.local.mark_corrupt(self.id);
                 }
-                // Said once, and not at every heartbeat.
-                if self.complaint.lock().replace(*refusal) != Some(*refusal) {
-                    tracing::error!(server = self.id, "cannot speak with another server: {message}");
+                // Log once, not on every heartbeat.
+                if self.logged_rejection.lock().replace(*reason) != Some(*reason) {
+                    tracing::error!(server = self.id, "peer handshake was rejected: {message}");
                 }
             }
-            Err(error) => tracing::debug!(server = self.id, %error, "another server cannot be reached"),
+            Err(error) => tracing::debug!(server = self.id, %error, "failed to connect to peer"),
         }
         dialled
     }

@@ -1,10 +1,11 @@
-//! Batches of entries on their way to one server, several at once, and what openraft is told of the answers.
+//! Pipelined `AppendEntries` requests to one peer.
 //!
-//! design: openraft 0.10.0-alpha.37 does not pair answers with batches. It takes an answer for that to every batch that ends no
-//! later in the log (`InflightAppendQueue::drain_acked`), so also to an empty one, sent long after, that only tells what is
-//! committed. An answer that lay in the network then proves a lead that was lost meanwhile, and a read returns the past. So an
-//! answer is held back until all that it would be taken for are answered; and batches are taken only while openraft waits for an
-//! answer, in its own task, so that none comes between.
+//! design: openraft 0.10.0-alpha.37 does not pair responses with requests. It treats a response as acknowledging every
+//! in-flight batch that ends at or before the matched log ID (`InflightAppendQueue::drain_acked`). That includes an
+//! empty batch, sent much later, that only carries the commit index. A delayed response can then confirm a leadership
+//! that has since been lost, which causes a stale read. So a response is held back until every batch that it would
+//! acknowledge has its own response. Batches are also pulled only while openraft is polling for a response, in its own
+//! task, so that no new batch can slip in between.
 
 use std::collections::VecDeque;
 
@@ -13,8 +14,8 @@ use openraft::errors::NetworkError;
 use tokio::sync::mpsc;
 
 use super::{
+    connection::{CallError, Connection, RequestStream},
     frame::Frame,
-    link::{CallError, Conversation, Link},
     message::{self, kind},
 };
 #[cfg(test)]
@@ -24,18 +25,18 @@ use crate::{
     types::{Append, Appended, LogId},
 };
 
-/// How many batches are under way to a server at once.
+/// Maximum number of in-flight batches per peer.
 const WINDOW: usize = 32;
 
 type Reply = Result<Appended, NetworkError<TypeConfig>>;
 
-/// Sends `batches` while its answers are waited for. They end behind the last batch, or the first error.
-pub(super) fn open<S>(link: &Link, batches: S) -> Result<impl Stream<Item = Reply> + use<S>, CallError>
+/// Returns the response stream, which sends `batches` as it is polled. It ends after the last batch or the first error.
+pub(super) fn open<S>(connection: &Connection, batches: S) -> Result<impl Stream<Item = Reply> + use<S>, CallError>
 where
     S: Stream<Item = Append> + Unpin,
 {
-    let (conversation, answers) = link.stream()?;
-    let pipeline = Pipeline { batches, sending: true, conversation, answers, unanswered: VecDeque::new() };
+    let (requests, responses) = connection.stream()?;
+    let pipeline = Pipeline { batches, sending: true, requests, responses, in_flight: VecDeque::new() };
     Ok(stream::unfold(Some(pipeline), |pipeline| async move {
         let mut pipeline = pipeline?;
         let reply = pipeline.reply().await?;
@@ -44,7 +45,7 @@ where
     }))
 }
 
-/// Up to where a server has the leader's log when it has taken this batch.
+/// Returns the log ID up to which a follower matches the leader after accepting `batch`.
 pub(super) fn end_of(batch: &Append) -> Option<LogId> {
     batch.entries.last().map(|entry| entry.log_id).or(batch.prev_log_id)
 }
@@ -52,10 +53,10 @@ pub(super) fn end_of(batch: &Append) -> Option<LogId> {
 struct Pipeline<S> {
     batches: S,
     sending: bool,
-    conversation: Conversation,
-    answers: mpsc::UnboundedReceiver<Frame>,
-    /// The ends of the batches under way. Each gets one answer, in this order.
-    unanswered: VecDeque<Option<LogId>>,
+    requests: RequestStream,
+    responses: mpsc::UnboundedReceiver<Frame>,
+    /// The last log ID of each in-flight batch. Each gets one response, in this order.
+    in_flight: VecDeque<Option<LogId>>,
 }
 
 impl<S: Stream<Item = Append> + Unpin> Pipeline<S> {
@@ -63,50 +64,50 @@ impl<S: Stream<Item = Append> + Unpin> Pipeline<S> {
         let mut matching = None;
         loop {
             #[cfg(test)]
-            if flawed(Flaw::CountsTheAsked) {
+            if flawed(Flaw::AckOnSend) {
                 let batch = self.batches.next().await?;
                 self.send(Some(batch)).await;
-                return self.unanswered.pop_front().map(|end| Ok(Ok(end)));
+                return self.in_flight.pop_front().map(|end| Ok(Ok(end)));
             }
-            let answer = tokio::select! {
+            let response = tokio::select! {
                 biased;
-                answer = self.answers.recv() => answer,
-                batch = self.batches.next(), if self.sending && self.unanswered.len() < WINDOW => {
+                response = self.responses.recv() => response,
+                batch = self.batches.next(), if self.sending && self.in_flight.len() < WINDOW => {
                     self.send(batch).await;
                     continue;
                 }
             };
-            let reply = match answer {
+            let reply = match response {
                 Some(frame) if frame.kind == kind::APPEND_DONE => return None,
                 Some(frame) => message::decode_appended(&frame.body).map_err(NetworkError::from_string),
-                None => Err(NetworkError::from_string(self.conversation.why())),
+                None => Err(NetworkError::from_string(self.requests.close_reason())),
             };
-            self.unanswered.pop_front();
-            let Ok(Ok(reached)) = reply else { return Some(reply) };
-            matching = matching.max(reached);
-            if !self.would_be_mistaken(matching) {
+            self.in_flight.pop_front();
+            let Ok(Ok(acked)) = reply else { return Some(reply) };
+            matching = matching.max(acked);
+            if !self.would_ack_in_flight(matching) {
                 return Some(Ok(Ok(matching)));
             }
         }
     }
 
-    /// Whether openraft would take `matching` for the answer to a batch that has none yet.
-    fn would_be_mistaken(&self, matching: Option<LogId>) -> bool {
+    /// Whether openraft would treat `matching` as acknowledging a batch that has no response yet.
+    fn would_ack_in_flight(&self, matching: Option<LogId>) -> bool {
         #[cfg(test)]
-        if flawed(Flaw::MistakenAnswer) {
+        if flawed(Flaw::MismatchedAck) {
             return false;
         }
-        self.unanswered.front().is_some_and(|end| *end <= matching)
+        self.in_flight.front().is_some_and(|end| *end <= matching)
     }
 
-    /// Sends a batch, or says that there are no more. When that fails the answers end too, with the reason.
+    /// Sends a batch, or the end marker for `None`. If that fails, the response stream ends with the reason.
     async fn send(&mut self, batch: Option<Append>) {
         let sent = match &batch {
             Some(batch) => {
-                self.unanswered.push_back(end_of(batch));
-                self.conversation.say(kind::APPEND, message::encode_append(batch)).await
+                self.in_flight.push_back(end_of(batch));
+                self.requests.send(kind::APPEND, message::encode_append(batch)).await
             }
-            None => self.conversation.say(kind::APPEND_END, Vec::new()).await,
+            None => self.requests.send(kind::APPEND_END, Vec::new()).await,
         };
         self.sending = batch.is_some() && sent.is_ok();
     }

@@ -1,9 +1,9 @@
-//! Sending a snapshot to a server that is too far behind for the log.
+//! Sends a snapshot to a peer that is too far behind to catch up from the log.
 //!
-//! On a connection of its own, in pieces that say where they belong, with the length and the checksum of the whole at the
-//! end; not faster than a disk and a network can bear beside everything else. The other side takes it only when all of it is
-//! there and right. When a connection breaks, it keeps what it has; the same snapshot is sent again, and of what is there
-//! already, by its checksum, only what is missing.
+//! The transfer uses a dedicated connection and is rate-limited to leave disk and network capacity for other work. Each
+//! chunk carries its offset, and the last frame carries the total length and checksum. The receiver installs the
+//! snapshot only if it is complete and verified. After a broken connection, the receiver keeps the partial data. The
+//! same snapshot is then sent again, skipping the prefix whose checksum matches.
 
 use std::{
     io::{self, Write},
@@ -19,205 +19,212 @@ use tokio::{
 };
 
 use super::{
-    Answer, Peer, PeerError,
-    link::CallError,
+    Peer, PeerError, Response,
+    connection::CallError,
     message::{self, kind},
-    unsent::KEPT,
+    snapshot_cache::RETRY_RETENTION,
 };
 use crate::{
-    Image,
+    SnapshotData,
     types::{Snapshot, SnapshotMeta, Vote},
 };
 
-/// The size of a piece.
-const PIECE: usize = 256 << 10;
+/// The size of a snapshot chunk.
+const CHUNK_BYTES: usize = 256 << 10;
 
-/// The first frame.
+/// The first frame of a transfer.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Begin {
+pub(super) struct SnapshotBegin {
     pub(super) vote: Vote,
     pub(super) meta: SnapshotMeta,
-    /// How much of it is not sent, because it is there already.
+    /// The offset at which the transfer resumes.
     #[serde(default)]
     pub(super) from: u64,
 }
 
-/// How much of a snapshot is there.
+/// The length and SHA-256 of the prefix that the receiver already has.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Have {
+pub(super) struct ResumePoint {
     pub(super) length: u64,
-    pub(super) sum: [u8; 32],
+    #[serde(rename = "sum")]
+    pub(super) checksum: [u8; 32],
 }
 
-/// The last frame.
+/// The last frame of a transfer: the total length and SHA-256.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct End {
+pub(super) struct SnapshotEnd {
     pub(super) length: u64,
-    pub(super) sum: [u8; 32],
+    #[serde(rename = "sum")]
+    pub(super) checksum: [u8; 32],
 }
 
-/// Why a snapshot did not arrive.
+/// An error sending a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SendError {
     #[error(transparent)]
     Dial(#[from] PeerError),
-    #[error("the connection broke: {0}")]
+    #[error("connection failed: {0}")]
     Call(#[from] CallError),
-    #[error("it was not taken: {0}")]
-    Refused(String),
-    #[error("it cannot be read here: {0}")]
+    #[error("rejected by peer: {0}")]
+    Rejected(String),
+    #[error("failed to read the local snapshot: {0}")]
     Read(String),
 }
 
 impl SendError {
-    /// Whether it is the connection that broke, on its way.
-    pub(crate) fn is_broken(&self) -> bool {
+    /// Whether the connection failed during the transfer, so that it can be resumed.
+    pub(crate) fn is_resumable(&self) -> bool {
         matches!(self, Self::Call(_))
     }
 }
 
-/// Sends a snapshot, and returns the vote of the server that took it; with `repair`, to one that is out of service too.
+/// Sends a snapshot and returns the receiver's vote. With `repair`, the receiver accepts it even when it is out of
+/// service.
 pub(crate) async fn send(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> Result<Vote, SendError> {
     let pinned = snapshot.snapshot.pinned();
     let sent = transfer(peer, vote, snapshot, repair).await;
     if let (Some(pinned), Err(SendError::Call(_))) = (pinned, &sent) {
-        // For the next try.
+        // Keep the snapshot pinned for the next attempt.
         let closing = peer.local.closing.clone();
         tokio::spawn(async move {
             tokio::select! {
-                () = sleep(KEPT) => {}
+                () = sleep(RETRY_RETENTION) => {}
                 () = closing.cancelled() => {}
             }
             drop(pinned);
         });
     }
-    if let Err(SendError::Refused(_)) = &sent {
-        // What is sent may be damaged: it is looked at now, not when its time comes.
-        peer.local.seen.suspect();
+    if let Err(SendError::Rejected(_)) = &sent {
+        // The local replica may be corrupt, so scrub it ahead of schedule.
+        peer.local.stats.request_scrub();
     }
     sent
 }
 
 async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> Result<Vote, SendError> {
-    let Snapshot { meta, snapshot: image } = snapshot;
-    let link = peer.dial_alone(repair).await?;
-    // Only now: for a server that is not there no log is kept.
-    let _under_way = peer.local.unsent.transfer();
-    let mut have = Have::default();
+    let Snapshot { meta, snapshot: data } = snapshot;
+    let connection = peer.dial_dedicated(repair).await?;
+    // Register only after connecting, so that no log is retained for an unreachable peer.
+    let _transfer = peer.local.snapshot_cache.begin_transfer();
+    let mut resume = ResumePoint::default();
     if peer.server.level >= 1
-        && let Answer::Done(body) = link.call(kind::SNAPSHOT_HAVE, message::json(&meta)).await?
+        && let Response::Done(body) = connection.call(kind::SNAPSHOT_HAVE, message::json(&meta)).await?
     {
-        have = message::from_json(&body).map_err(PeerError::from)?;
+        resume = message::from_json(&body).map_err(PeerError::from)?;
     }
-    let (conversation, mut answer) = link.conversation()?;
+    let (requests, mut response) = connection.client_stream()?;
     let sending = async {
-        let (mut begun, mut skipping) = (false, image.pinned().filter(|_| have.length > 0));
-        let mut pieces = read(peer, image);
-        let (mut sum, mut length, mut sent, begin) = (Sha256::new(), 0_u64, 0_u64, Instant::now());
+        let (mut started, mut skipping) = (false, data.pinned().filter(|_| resume.length > 0));
+        let mut chunks = read_chunks(peer, data);
+        let (mut checksum, mut length, mut sent, begin) = (Sha256::new(), 0_u64, 0_u64, Instant::now());
         loop {
-            let Some(piece) = pieces.recv().await else {
+            let Some(chunk) = chunks.recv().await else {
                 let Some(pinned) = skipping.take() else { break };
-                // It is shorter than what is there, and so another one.
-                pieces = read(peer, Image::Pinned(pinned));
-                (sum, length) = (Sha256::new(), 0);
+                // This snapshot is shorter than the receiver's prefix, so it is a different one. Start over.
+                chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
+                (checksum, length) = (Sha256::new(), 0);
                 continue;
             };
-            let piece = piece.map_err(SendError::Read)?;
-            sum.update(&piece);
-            if skipping.is_some() && length + piece.len() as u64 <= have.length {
-                length += piece.len() as u64;
-                if length < have.length {
+            let chunk = chunk.map_err(SendError::Read)?;
+            checksum.update(&chunk);
+            if skipping.is_some() && length + chunk.len() as u64 <= resume.length {
+                length += chunk.len() as u64;
+                if length < resume.length {
                     continue;
                 }
-                if have.sum == *sum.clone().finalize() {
-                    tracing::info!(server = peer.id, have.length, "a snapshot is sent on from where it broke off");
-                    conversation
-                        .say(kind::SNAPSHOT, message::json(&Begin { vote, meta: meta.clone(), from: length }))
+                if resume.checksum == *checksum.clone().finalize() {
+                    tracing::info!(server = peer.id, resume.length, "resuming snapshot transfer");
+                    requests
+                        .send(kind::SNAPSHOT, message::json(&SnapshotBegin { vote, meta: meta.clone(), from: length }))
                         .await?;
-                    (begun, skipping) = (true, None);
+                    (started, skipping) = (true, None);
                     continue;
                 }
             }
             if let Some(pinned) = skipping.take() {
-                // What is there is not the beginning of this one.
-                pieces = read(peer, Image::Pinned(pinned));
-                (sum, length) = (Sha256::new(), 0);
+                // The receiver's data is not a prefix of this snapshot. Start over.
+                chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
+                (checksum, length) = (Sha256::new(), 0);
                 continue;
             }
-            if !begun {
-                conversation.say(kind::SNAPSHOT, message::json(&Begin { vote, meta: meta.clone(), from: 0 })).await?;
-                begun = true;
+            if !started {
+                requests
+                    .send(kind::SNAPSHOT, message::json(&SnapshotBegin { vote, meta: meta.clone(), from: 0 }))
+                    .await?;
+                started = true;
             }
-            let mut body = BytesMut::with_capacity(8 + piece.len());
+            let mut body = BytesMut::with_capacity(8 + chunk.len());
             body.put_u64(length);
-            body.extend_from_slice(&piece);
-            length += piece.len() as u64;
-            sent += piece.len() as u64;
-            conversation.say(kind::SNAPSHOT_PART, body).await?;
+            body.extend_from_slice(&chunk);
+            length += chunk.len() as u64;
+            sent += chunk.len() as u64;
+            requests.send(kind::SNAPSHOT_PART, body).await?;
             if let Some(due) = sent.saturating_mul(1_000_000).checked_div(peer.local.snapshot_rate) {
                 sleep_until(begin + Duration::from_micros(due)).await;
             }
         }
-        let sum = sum.finalize().into();
-        conversation.say(kind::SNAPSHOT_END, message::json(&End { length, sum })).await?;
+        let checksum = checksum.finalize().into();
+        requests.send(kind::SNAPSHOT_END, message::json(&SnapshotEnd { length, checksum })).await?;
         Ok::<_, SendError>(())
     };
-    // It may be refused before all of it is there.
-    let answer = tokio::select! {
+    // The receiver may reject the snapshot before it has been sent completely.
+    let response = tokio::select! {
         biased;
-        answer = &mut answer => answer,
+        response = &mut response => response,
         sent = sending => {
             sent?;
-            answer.await
+            response.await
         }
     };
-    let frame = answer.map_err(|_| CallError::Broken(conversation.why()))?;
-    match Answer::decode(frame.body).map_err(PeerError::from)? {
-        Answer::Done(vote) => message::from_json(&vote).map_err(|error| PeerError::from(error).into()),
-        Answer::Unavailable(why) | Answer::Unknown(why) | Answer::Invalid(why) => Err(SendError::Refused(why)),
-        Answer::Elsewhere(_) => Err(SendError::Refused("it asks for a leader".to_owned())),
+    let frame = response.map_err(|_| CallError::Broken(requests.close_reason()))?;
+    match Response::decode(frame.body).map_err(PeerError::from)? {
+        Response::Done(vote) => message::from_json(&vote).map_err(|error| PeerError::from(error).into()),
+        Response::Unavailable(reason) | Response::Unknown(reason) | Response::Invalid(reason) => {
+            Err(SendError::Rejected(reason))
+        }
+        Response::NotLeader(_) => Err(SendError::Rejected("unexpected not-leader response".to_owned())),
     }
 }
 
-/// Reads the image where it may wait for the disk. Whoever drops the pieces ends that.
-fn read(peer: &Peer, image: Image) -> mpsc::Receiver<Result<Bytes, String>> {
-    let (to, pieces) = mpsc::channel(2);
+/// Serializes the snapshot on a blocking thread. Dropping the receiver stops it.
+fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<Result<Bytes, String>> {
+    let (to, chunks) = mpsc::channel(2);
     #[cfg(test)]
     if let crate::disk::Disk::Simulated(_) = peer.local.disk {
-        crate::simulation::read_image(image, to);
-        return pieces;
+        crate::simulation::read_snapshot(data, to);
+        return chunks;
     }
-    // The store does not close before the image is let go.
+    // The store does not close until the snapshot is released.
     peer.local.open.spawn_blocking(move || {
-        let mut out = Pieces { to: to.clone(), piece: Vec::with_capacity(PIECE) };
-        let written = image.write_to(&mut out).and_then(|()| out.pass_on());
+        let mut writer = ChunkWriter { to: to.clone(), chunk: Vec::with_capacity(CHUNK_BYTES) };
+        let written = data.write_to(&mut writer).and_then(|()| writer.send_chunk());
         if let Err(error) = written {
-            // When it is the receiver who has gone this fails as well.
+            // This fails too if the error was caused by a dropped receiver.
             let _ = to.blocking_send(Err(error.to_string()));
         }
     });
-    pieces
+    chunks
 }
 
-/// Cuts what is written into pieces.
-struct Pieces {
+/// A writer that splits its input into chunks and sends them to a channel.
+struct ChunkWriter {
     to: mpsc::Sender<Result<Bytes, String>>,
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
 }
 
-impl Pieces {
-    fn pass_on(&mut self) -> io::Result<()> {
-        let piece = std::mem::replace(&mut self.piece, Vec::with_capacity(PIECE));
-        self.to.blocking_send(Ok(piece.into())).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
+impl ChunkWriter {
+    fn send_chunk(&mut self) -> io::Result<()> {
+        let chunk = std::mem::replace(&mut self.chunk, Vec::with_capacity(CHUNK_BYTES));
+        self.to.blocking_send(Ok(chunk.into())).map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = bytes.len().min(PIECE - self.piece.len());
-        self.piece.extend_from_slice(&bytes[..taken]);
-        if self.piece.len() == PIECE {
-            self.pass_on()?;
+        let taken = bytes.len().min(CHUNK_BYTES - self.chunk.len());
+        self.chunk.extend_from_slice(&bytes[..taken]);
+        if self.chunk.len() == CHUNK_BYTES {
+            self.send_chunk()?;
         }
         Ok(taken)
     }

@@ -1,5 +1,5 @@
-//! Snapshots that are being sent, or did not arrive as a whole: the next try is with the same, so that what is there already
-//! need not be sent again. And while one is under way, the log behind it is needed.
+//! Caches the snapshot of a running or interrupted transfer, so that a retry sends the same one and can resume. Also
+//! tracks running transfers, during which the log after the snapshot must be retained.
 
 use std::{
     sync::{
@@ -10,67 +10,67 @@ use std::{
 };
 
 use parking_lot::Mutex;
-use storage::keyspace::PinnedImage;
+use storage::keyspace::PinnedSnapshot;
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 
 use crate::{
-    Image,
+    SnapshotData,
     types::{Snapshot, SnapshotMeta},
 };
 
-/// How long a snapshot is kept for another try: for as long, nothing that it shows is taken off the disk.
-pub(super) const KEPT: Duration = Duration::from_secs(60);
+/// How long a snapshot stays pinned for a retry. RocksDB cannot free its data meanwhile.
+pub(super) const RETRY_RETENTION: Duration = Duration::from_secs(60);
 
-/// The snapshot that was taken last, as long as somebody holds it; clones share it.
+/// A shared, weak reference to the most recent snapshot.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Unsent {
-    taken: Arc<Mutex<Option<Taken>>>,
-    /// How many entries may follow the snapshot: the log has to hold them.
-    followed_by: Arc<AtomicU64>,
+pub(crate) struct SnapshotCache {
+    cached: Arc<Mutex<Option<CachedSnapshot>>>,
+    /// Maximum number of entries applied after the snapshot for it to be reused. The log must still contain them.
+    max_lag: Arc<AtomicU64>,
     transfers: TaskTracker,
 }
 
-/// A snapshot that may still be held.
+/// A snapshot that may still be alive.
 #[derive(Debug)]
-struct Taken {
+struct CachedSnapshot {
     meta: SnapshotMeta,
-    image: Weak<PinnedImage>,
+    pinned: Weak<PinnedSnapshot>,
 }
 
-impl Unsent {
-    /// From now on so many entries may follow a snapshot that is sent once more.
-    pub(crate) fn keep(&self, followed_by: u64) {
-        self.followed_by.store(followed_by, Ordering::Relaxed);
+impl SnapshotCache {
+    /// Sets the maximum number of entries by which a reused snapshot may lag.
+    pub(crate) fn set_max_lag(&self, max_lag: u64) {
+        self.max_lag.store(max_lag, Ordering::Relaxed);
     }
 
-    /// The snapshot that somebody still holds, if it will do for who has applied the log up to `applied`.
-    pub(crate) fn held(&self, applied: u64) -> Option<Snapshot> {
-        let follow = self.followed_by.load(Ordering::Relaxed);
-        let taken = self.taken.lock();
-        let fits = |meta: &SnapshotMeta| meta.last_log_id.is_some_and(|last| last.index + follow >= applied);
-        let Taken { meta, image } = taken.as_ref().filter(|taken| fits(&taken.meta))?;
-        Some(Snapshot { meta: meta.clone(), snapshot: Image::Pinned(image.upgrade()?) })
+    /// Returns the cached snapshot, if it is still alive and close enough to the `applied` index.
+    pub(crate) fn get(&self, applied: u64) -> Option<Snapshot> {
+        let max_lag = self.max_lag.load(Ordering::Relaxed);
+        let cached = self.cached.lock();
+        let fits = |meta: &SnapshotMeta| meta.last_log_id.is_some_and(|last| last.index + max_lag >= applied);
+        let CachedSnapshot { meta, pinned } = cached.as_ref().filter(|cached| fits(&cached.meta))?;
+        Some(Snapshot { meta: meta.clone(), snapshot: SnapshotData::Pinned(pinned.upgrade()?) })
     }
 
-    /// Remembers a snapshot for as long as somebody holds it.
-    pub(crate) fn remember(&self, snapshot: &Snapshot) {
-        if let Image::Pinned(image) = &snapshot.snapshot {
-            *self.taken.lock() = Some(Taken { meta: snapshot.meta.clone(), image: Arc::downgrade(image) });
+    /// Caches a snapshot for as long as another reference keeps it alive.
+    pub(crate) fn insert(&self, snapshot: &Snapshot) {
+        if let SnapshotData::Pinned(pinned) = &snapshot.snapshot {
+            *self.cached.lock() = Some(CachedSnapshot { meta: snapshot.meta.clone(), pinned: Arc::downgrade(pinned) });
         }
     }
 
-    /// Counts a snapshot as under way for as long as the token is kept.
-    pub(super) fn transfer(&self) -> TaskTrackerToken {
+    /// Registers a running transfer until the token is dropped.
+    pub(super) fn begin_transfer(&self) -> TaskTrackerToken {
         self.transfers.token()
     }
 
-    /// Whether some server is taking a snapshot from this one now.
-    pub(crate) fn is_under_way(&self) -> bool {
+    /// Whether a transfer is running.
+    pub(crate) fn has_transfer(&self) -> bool {
         !self.transfers.is_empty()
     }
 
-    /// The next one is to be a new one.
-    pub(crate) fn forget(&self) {
-        *self.taken.lock() = None;
+    /// Clears the cache, so that the next transfer takes a new snapshot.
+    pub(crate) fn clear(&self) {
+        *self.cached.lock() = None;
     }
 }

@@ -1,6 +1,6 @@
-//! Taking a snapshot that the leader sends: into a file beside the store, and from there into the store only after all of it
-//! has arrived and is right. One is taken at a time; a new one ends the one before, whose sender has most likely gone. What
-//! has arrived when a connection breaks is kept for the next, until something else makes it superfluous.
+//! Receives a snapshot from the leader into a file, and installs it only once it is complete and verified. There is one
+//! transfer at a time: a new one cancels the previous, whose sender has most likely failed. After a broken connection,
+//! the partial file is kept for resuming until it becomes obsolete.
 
 use std::{
     fs::{self, File},
@@ -15,186 +15,195 @@ use std::{
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
-use storage::keyspace::verify_image;
+use storage::keyspace::verify_snapshot;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    Answer, PeerError,
-    hello::Local,
+    PeerError, Response,
+    handshake::LocalNode,
     message::{self},
-    snapshot::{Begin, End, Have},
+    snapshot::{ResumePoint, SnapshotBegin, SnapshotEnd},
 };
 use crate::{
-    Image,
-    machine::ImageMeta,
+    SnapshotData,
+    state_machine::SnapshotHeader,
     types::{Raft, Snapshot, SnapshotMeta, Vote},
 };
 
-/// Forgets what arrived before this start.
-pub(crate) fn clear(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+/// Deletes the snapshots received before this start.
+pub(crate) fn clear_incoming_dir(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }
 
-/// The snapshot that arrives, or arrived in part.
+/// The incoming snapshot, which may be partial.
 #[derive(Default)]
-pub(crate) struct Arriving {
+pub(crate) struct SnapshotReceiver {
     state: Mutex<State>,
-    /// Whether there is a part of one: asked often.
-    any: AtomicBool,
+    /// Whether a partial snapshot exists. This is checked on every append, so it avoids the lock.
+    has_partial: AtomicBool,
 }
 
 #[derive(Default)]
 struct State {
-    /// Cancelled when another connection brings one.
+    /// Cancelled when another connection takes over the transfer.
     owner: CancellationToken,
-    part: Option<Part>,
+    part: Option<PartialSnapshot>,
 }
 
-/// What has arrived of one.
-struct Part {
-    /// Who sends it.
+/// The part of a snapshot that has been received.
+struct PartialSnapshot {
+    /// The sender's member ID.
     from: u64,
     meta: SnapshotMeta,
     path: PathBuf,
     file: File,
-    sum: Sha256,
+    checksum: Sha256,
     length: u64,
 }
 
-/// A connection's claim on the snapshot that arrives.
-pub(super) struct Receiving {
-    /// The request that it belongs to.
-    pub(super) number: u64,
+/// A connection's claim on the incoming snapshot.
+pub(super) struct Transfer {
+    /// The request ID of the transfer.
+    pub(super) request_id: u64,
     vote: Vote,
     claim: CancellationToken,
 }
 
-impl Drop for Part {
+impl Drop for PartialSnapshot {
     fn drop(&mut self) {
-        // When it stays, the next start removes it.
+        // If this fails, the next start removes the file.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-impl Arriving {
-    /// How much is there of the snapshot that server `from` is about to send. Whoever brought it before brings it no more.
-    pub(super) fn have(&self, from: u64, body: &[u8]) -> Result<Answer, PeerError> {
+impl SnapshotReceiver {
+    /// Reports how much of the snapshot that member `from` is about to send has already arrived, and cancels the
+    /// previous transfer.
+    pub(super) fn resume_point(&self, from: u64, body: &[u8]) -> Result<Response, PeerError> {
         let meta: SnapshotMeta = message::from_json(body)?;
         let state = self.state.lock();
         state.owner.cancel();
         let part = state.part.as_ref().filter(|part| part.from == from && part.meta == meta);
-        let have = part.map(|part| Have { length: part.length, sum: part.sum.clone().finalize().into() });
-        Ok(Answer::json(&have.unwrap_or_default()))
+        let resume_point =
+            part.map(|part| ResumePoint { length: part.length, checksum: part.checksum.clone().finalize().into() });
+        Ok(Response::json(&resume_point.unwrap_or_default()))
     }
 
-    /// Begins to take the snapshot of server `from`, or goes on with it.
-    pub(super) fn begin(&self, local: &Local, from: u64, number: u64, body: &[u8]) -> Result<Receiving, PeerError> {
-        static NAMES: AtomicU64 = AtomicU64::new(0);
-        let Begin { vote, meta, from: length } = message::from_json(body)?;
+    /// Starts or resumes a transfer from member `from`.
+    pub(super) fn begin(
+        &self,
+        local: &LocalNode,
+        from: u64,
+        request_id: u64,
+        body: &[u8],
+    ) -> Result<Transfer, PeerError> {
+        static NEXT_FILE_ID: AtomicU64 = AtomicU64::new(0);
+        let SnapshotBegin { vote, meta, from: length } = message::from_json(body)?;
         let mut state = self.state.lock();
         state.owner.cancel();
-        let same = |part: &Part| part.from == from && part.meta == meta && part.length == length;
+        let same = |part: &PartialSnapshot| part.from == from && part.meta == meta && part.length == length;
         if length == 0 {
             fs::create_dir_all(&local.incoming)?;
-            let path = local.incoming.join(format!("{}.snapshot", NAMES.fetch_add(1, Ordering::Relaxed)));
+            let path = local.incoming.join(format!("{}.snapshot", NEXT_FILE_ID.fetch_add(1, Ordering::Relaxed)));
             let file = File::options().read(true).write(true).create(true).truncate(true).open(&path)?;
-            state.part = Some(Part { from, meta, path, file, sum: Sha256::new(), length: 0 });
-            self.any.store(true, Ordering::Release);
+            state.part = Some(PartialSnapshot { from, meta, path, file, checksum: Sha256::new(), length: 0 });
+            self.has_partial.store(true, Ordering::Release);
         } else if !state.part.as_ref().is_some_and(same) {
-            return Err(PeerError::Garbage(format!("a snapshot goes on at {length}, where nothing is")));
+            return Err(PeerError::Protocol(format!("no partial snapshot to resume at offset {length}")));
         }
         let claim = CancellationToken::new();
         state.owner = claim.clone();
-        Ok(Receiving { number, vote, claim })
+        Ok(Transfer { request_id, vote, claim })
     }
 
-    /// Everything up to the log entry `index` is there: what would have brought it is not needed any more.
-    pub(super) fn reached(&self, index: u64) {
-        if !self.any.load(Ordering::Acquire) {
+    /// Discards the partial snapshot if replication has reached `index` and made it obsolete.
+    pub(super) fn discard_if_obsolete(&self, index: u64) {
+        if !self.has_partial.load(Ordering::Acquire) {
             return;
         }
         let mut state = self.state.lock();
-        let covered = |part: &Part| part.meta.last_log_id.is_none_or(|last| last.index <= index);
+        let covered = |part: &PartialSnapshot| part.meta.last_log_id.is_none_or(|last| last.index <= index);
         if state.part.as_ref().is_some_and(covered) {
             state.owner.cancel();
             state.part = None;
-            self.any.store(false, Ordering::Release);
+            self.has_partial.store(false, Ordering::Release);
         }
     }
 }
 
-impl Receiving {
-    /// Takes the next piece.
-    pub(super) fn part(&mut self, arriving: &Arriving, mut body: Bytes) -> Result<(), PeerError> {
-        let mut state = arriving.state.lock();
+impl Transfer {
+    /// Appends the next chunk.
+    pub(super) fn write_chunk(
+        &mut self,
+        snapshot_receiver: &SnapshotReceiver,
+        mut body: Bytes,
+    ) -> Result<(), PeerError> {
+        let mut state = snapshot_receiver.state.lock();
         let part = self.claimed(&mut state)?;
-        let at = body.try_get_u64().map_err(|error| PeerError::Garbage(error.to_string()))?;
-        if at != part.length {
-            return Err(PeerError::Garbage(format!(
-                "a piece of a snapshot belongs to {at}, {} bytes are there",
-                part.length
-            )));
+        let offset = body.try_get_u64().map_err(|error| PeerError::Protocol(error.to_string()))?;
+        if offset != part.length {
+            return Err(PeerError::Protocol(format!("snapshot chunk has offset {offset}, expected {}", part.length)));
         }
         part.file.write_all(&body)?;
-        part.sum.update(&body);
+        part.checksum.update(&body);
         part.length += body.len() as u64;
         Ok(())
     }
 
-    fn claimed<'a>(&self, state: &'a mut State) -> Result<&'a mut Part, PeerError> {
+    fn claimed<'a>(&self, state: &'a mut State) -> Result<&'a mut PartialSnapshot, PeerError> {
         let part = state.part.as_mut().filter(|_| !self.claim.is_cancelled());
-        part.ok_or_else(|| PeerError::Garbage("a newer snapshot is on its way".to_owned()))
+        part.ok_or_else(|| PeerError::Protocol("superseded by a newer snapshot transfer".to_owned()))
     }
 
-    /// Checks all of it, then lets Raft install it.
-    pub(super) async fn end(self, raft: Raft, local: Arc<Local>, body: Bytes) -> Answer {
+    /// Verifies the complete snapshot, then passes it to Raft for installation.
+    pub(super) async fn finish(self, raft: Raft, local: Arc<LocalNode>, body: Bytes) -> Response {
         let part = {
-            let mut state = local.arriving.state.lock();
+            let mut state = local.snapshot_receiver.state.lock();
             if let Err(error) = self.claimed(&mut state) {
-                return Answer::Unavailable(error.to_string());
+                return Response::Unavailable(error.to_string());
             }
-            local.arriving.any.store(false, Ordering::Release);
+            local.snapshot_receiver.has_partial.store(false, Ordering::Release);
             state.part.take()
         };
-        let Some(part) = part else { return Answer::Unavailable("nothing of it has arrived".to_owned()) };
-        // The file is open before this is dropped, and stays readable after.
+        let Some(part) = part else { return Response::Unavailable("no snapshot data was received".to_owned()) };
+        // `verify` returns an open handle, which stays readable after dropping `part` has unlinked the file.
         let verified = local.disk.run(move || part.verify(&body)).await;
         let (meta, file) = match verified {
             Ok(Ok(verified)) => verified,
-            Ok(Err(why)) => {
-                tracing::warn!(%why, "a snapshot from the leader is refused");
-                return Answer::Unavailable(why);
+            Ok(Err(reason)) => {
+                tracing::warn!(%reason, "rejected a snapshot from the leader");
+                return Response::Unavailable(reason);
             }
-            Err(error) => return Answer::Unavailable(error.to_string()),
+            Err(error) => return Response::Unavailable(error.to_string()),
         };
-        match raft.install_full_snapshot(self.vote, Snapshot { meta, snapshot: Image::Received(file) }).await {
-            Ok(response) => Answer::json(&response.vote),
-            Err(error) => Answer::Unavailable(error.to_string()),
+        match raft.install_full_snapshot(self.vote, Snapshot { meta, snapshot: SnapshotData::Received(file) }).await {
+            Ok(response) => Response::json(&response.vote),
+            Err(error) => Response::Unavailable(error.to_string()),
         }
     }
 }
 
-impl Part {
+impl PartialSnapshot {
     fn verify(mut self, body: &[u8]) -> Result<(SnapshotMeta, File), String> {
-        let text = |error: &dyn std::fmt::Display| error.to_string();
-        let End { length, sum } = message::from_json(body).map_err(|error| text(&error))?;
+        let describe = |error: &dyn std::fmt::Display| error.to_string();
+        let SnapshotEnd { length, checksum } = message::from_json(body).map_err(|error| describe(&error))?;
         if length != self.length {
-            return Err(format!("{} of {length} bytes arrived", self.length));
+            return Err(format!("received {} of {length} bytes", self.length));
         }
-        if *self.sum.clone().finalize() != sum {
-            return Err("its checksum is wrong".to_owned());
+        if *self.checksum.clone().finalize() != checksum {
+            return Err("checksum mismatch".to_owned());
         }
-        let mut file = self.file.try_clone().map_err(|error| text(&error))?;
-        file.rewind().map_err(|error| text(&error))?;
-        let meta = verify_image(BufReader::new(&file)).map_err(|error| text(&error))?;
-        let meta: ImageMeta = serde_json::from_slice(&meta).map_err(|error| text(&error))?;
+        let mut file = self.file.try_clone().map_err(|error| describe(&error))?;
+        file.rewind().map_err(|error| describe(&error))?;
+        let meta = verify_snapshot(BufReader::new(&file)).map_err(|error| describe(&error))?;
+        let meta: SnapshotHeader = serde_json::from_slice(&meta).map_err(|error| describe(&error))?;
         if meta.raft != self.meta {
-            return Err(format!("it was taken at {}, not at {}", meta.raft, self.meta));
+            return Err(format!("snapshot was taken at {}, expected {}", meta.raft, self.meta));
         }
-        self.file.rewind().map_err(|error| text(&error))?;
+        self.file.rewind().map_err(|error| describe(&error))?;
         Ok((meta.raft, file))
     }
 }

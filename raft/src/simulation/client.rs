@@ -1,4 +1,4 @@
-//! Clients: each asks one thing at a time, of any server, and writes down what it was told.
+//! Simulated clients. Each sends one request at a time to a random server and records the response.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,10 +10,10 @@ use storage::{Compare, CompareOp, KeyRange, Op, RangeRequest, RangeResponse, Sto
 use super::host::{Host, Slot};
 use crate::RaftStore;
 
-/// What is asked.
+/// A client request.
 #[derive(Debug, Clone)]
 pub(super) enum Request {
-    /// Also a condition that always holds and names it: see [`tag`].
+    /// A transaction. It includes a comparison that always holds and identifies the call; see [`tag`].
     Txn(Txn),
     Range(RangeRequest),
     Grant {
@@ -31,84 +31,85 @@ pub(super) enum Request {
     },
 }
 
-/// What is answered.
+/// A successful response.
 #[derive(Debug, Clone)]
 pub(super) enum Response {
     Txn(TxnResponse),
     Range(RangeResponse),
-    /// For how long the lease lives from the call on.
+    /// The lease's TTL, counted from the call.
     Alive(Duration),
     Done,
 }
 
-/// One request of one client.
+/// One operation in the history.
 #[derive(Debug)]
 pub(super) struct Call {
     pub(super) number: u64,
     pub(super) request: Request,
-    /// When it was asked, in milliseconds.
+    /// The invocation time in milliseconds.
     pub(super) invoked: u64,
-    /// When it was answered, and what.
+    /// The return time and the result, if the call returned.
     pub(super) returned: Option<(u64, Result<Response, StoreError>)>,
 }
 
-/// A client.
+/// A client with at most one call in flight.
 #[derive(Default)]
 pub(super) struct Client {
-    asked: Option<Asked>,
-    /// It rests until then.
+    pending: Option<PendingCall>,
+    /// The client is idle until this time.
     next: u64,
 }
 
-struct Asked {
-    /// Which call of the record.
+struct PendingCall {
+    /// The call's index in the history.
     call: usize,
     host: usize,
     incarnation: u64,
     slot: Slot<Response>,
-    /// When it stops waiting.
-    until: u64,
+    /// The client's deadline.
+    deadline: u64,
 }
 
-/// What clients know together: nothing that no client could know.
+/// Knowledge shared by all clients. It comes only from responses.
 #[derive(Default)]
-pub(super) struct Known {
-    /// A revision that was answered.
+pub(super) struct ClientKnowledge {
+    /// The highest revision seen.
     pub(super) revision: u64,
     pub(super) leases: Vec<i64>,
-    /// Versions of keys that were answered.
+    /// The keys and mod revisions of the latest range response.
     pub(super) versions: Vec<(Bytes, u64)>,
 }
 
 const KEYS: [&str; 7] = ["a", "b", "c/1", "c/2", "c/3", "d", "e"];
-/// For how long a client waits for an answer, in milliseconds.
-const PATIENCE: u64 = 12_000;
+/// The client timeout in milliseconds.
+const TIMEOUT_MS: u64 = 12_000;
 
 impl Client {
-    /// Takes an answer that came, and asks the next thing.
+    /// Collects the pending response, if any, and sends the next request when it is due.
     pub(super) fn step(
         &mut self,
         now: u64,
-        asks: bool,
+        send_requests: bool,
         hosts: &[Host],
         random: &mut StdRng,
         calls: &mut Vec<Call>,
-        known: &mut Known,
+        known: &mut ClientKnowledge,
     ) {
-        if let Some(asked) = &self.asked {
-            let answer = asked.slot.lock().take();
-            let gone = hosts[asked.host].incarnation != asked.incarnation || !hosts[asked.host].is_running();
-            if let Some(answer) = answer {
-                let call = &mut calls[asked.call];
-                known.learn(&call.request, &answer);
-                call.returned = Some((now, answer));
-            } else if !gone && now < asked.until {
+        if let Some(pending) = &self.pending {
+            let response = pending.slot.lock().take();
+            let server_lost =
+                hosts[pending.host].incarnation != pending.incarnation || !hosts[pending.host].is_running();
+            if let Some(response) = response {
+                let call = &mut calls[pending.call];
+                known.learn(&call.request, &response);
+                call.returned = Some((now, response));
+            } else if !server_lost && now < pending.deadline {
                 return;
             }
-            self.asked = None;
+            self.pending = None;
             self.next = now + random.random_range(0..40);
         }
-        if !asks || now < self.next {
+        if !send_requests || now < self.next {
             return;
         }
         let serving: Vec<&Host> = hosts.iter().filter(|host| host.is_running()).collect();
@@ -116,30 +117,30 @@ impl Client {
         let number = calls.len() as u64 + 1;
         let request = known.request(number, random);
         let slot: Slot<Response> = Arc::default();
-        let (answer, asked) = (slot.clone(), request.clone());
+        let (result_slot, to_send) = (slot.clone(), request.clone());
         let sent = host.spawn(|store| async move {
-            let came = ask(&store, asked).await;
-            *answer.lock() = Some(came);
+            let result = execute(&store, to_send).await;
+            *result_slot.lock() = Some(result);
         });
         if !sent {
             return;
         }
         calls.push(Call { number, request, invoked: now, returned: None });
-        let (call, until) = (calls.len() - 1, now + PATIENCE);
-        self.asked = Some(Asked { call, host: host.index, incarnation: host.incarnation, slot, until });
+        let (call, deadline) = (calls.len() - 1, now + TIMEOUT_MS);
+        self.pending = Some(PendingCall { call, host: host.index, incarnation: host.incarnation, slot, deadline });
     }
 
     pub(super) fn is_idle(&self) -> bool {
-        self.asked.is_none()
+        self.pending.is_none()
     }
 }
 
-async fn ask(store: &RaftStore, request: Request) -> Result<Response, StoreError> {
+async fn execute(store: &RaftStore, request: Request) -> Result<Response, StoreError> {
     Ok(match request {
         Request::Txn(txn) => Response::Txn(store.txn(txn).await?),
         Request::Range(range) => Response::Range(store.range(range).await?),
         Request::Grant { id, ttl } => {
-            store.lease_grant_as(id, Duration::from_secs(ttl)).await?;
+            store.lease_grant_with_id(id, Duration::from_secs(ttl)).await?;
             Response::Done
         }
         Request::KeepAlive { id } => Response::Alive(store.lease_keep_alive(id).await?),
@@ -154,20 +155,20 @@ async fn ask(store: &RaftStore, request: Request) -> Result<Response, StoreError
     })
 }
 
-/// A condition that always holds, by which a transaction in the log is known as that of call `number`.
+/// Returns a comparison that always holds and identifies a transaction in the log as call `number`.
 pub(super) fn tag(number: u64) -> Compare {
     Compare::ModRevision { key: format!("call/{number}").into(), op: CompareOp::Equal, value: 0 }
 }
 
-/// The number of the call that a transaction belongs to.
+/// Returns the call number in a transaction's tag.
 pub(super) fn number_of(txn: &Txn) -> Option<u64> {
     let key = txn.compare.last()?.key();
     std::str::from_utf8(key).ok()?.strip_prefix("call/")?.parse().ok()
 }
 
-impl Known {
-    fn learn(&mut self, request: &Request, answer: &Result<Response, StoreError>) {
-        match (request, answer) {
+impl ClientKnowledge {
+    fn learn(&mut self, request: &Request, response: &Result<Response, StoreError>) {
+        match (request, response) {
             (_, Ok(Response::Txn(response))) => self.revision = self.revision.max(response.revision),
             (_, Ok(Response::Range(response))) => {
                 self.revision = self.revision.max(response.revision);
@@ -223,70 +224,70 @@ impl Known {
     }
 }
 
-/// A watch of one client, on one server after the other.
+/// A client watch that resumes on another server whenever it ends.
 pub(super) struct Watcher {
     pub(super) range: KeyRange,
-    /// What it was told, piece by piece: a new piece begins where history was forgotten.
-    pub(super) pieces: Vec<Piece>,
-    running: Option<(usize, u64, Arc<Mutex<Told>>)>,
+    /// The received events. A new segment starts after each compaction error.
+    pub(super) segments: Vec<Segment>,
+    running: Option<(usize, u64, Arc<Mutex<WatchBuffer>>)>,
 }
 
-/// What came of one unbroken watch.
+/// A gapless run of watch events.
 #[derive(Default)]
-pub(super) struct Piece {
-    /// The first revision that it asked for.
+pub(super) struct Segment {
+    /// The start revision.
     pub(super) start: u64,
     pub(super) batches: Vec<storage::WatchBatch>,
 }
 
 #[derive(Default)]
-struct Told {
+struct WatchBuffer {
     batches: Vec<storage::WatchBatch>,
     ended: Option<Result<(), StoreError>>,
 }
 
 impl Watcher {
     pub(super) fn new(range: KeyRange) -> Self {
-        Self { range, pieces: vec![Piece { start: 1, batches: Vec::new() }], running: None }
+        Self { range, segments: vec![Segment { start: 1, batches: Vec::new() }], running: None }
     }
 
-    /// The revision from which it goes on.
+    /// Returns the revision at which to resume.
     fn next(&self) -> u64 {
-        let piece = self.pieces.last().expect("there is always one");
-        piece.batches.iter().map(|batch| batch.revision + 1).max().unwrap_or(piece.start).max(piece.start)
+        let segment = self.segments.last().expect("there is always a segment");
+        segment.batches.iter().map(|batch| batch.revision + 1).max().unwrap_or(segment.start).max(segment.start)
     }
 
-    /// Takes what it was told, and goes on elsewhere when it has ended.
-    pub(super) fn step(&mut self, hosts: &[Host], random: &mut StdRng, known: &Known) -> Result<(), String> {
-        if let Some((host, incarnation, told)) = &self.running {
-            let gone = hosts[*host].incarnation != *incarnation || !hosts[*host].is_running();
+    /// Collects the received batches, and resumes on a random server if the watch has ended.
+    pub(super) fn step(&mut self, hosts: &[Host], random: &mut StdRng, known: &ClientKnowledge) -> Result<(), String> {
+        if let Some((host, incarnation, buffer)) = &self.running {
+            let server_lost = hosts[*host].incarnation != *incarnation || !hosts[*host].is_running();
             let (batches, ended) = {
-                let mut told = told.lock();
-                (std::mem::take(&mut told.batches), told.ended.take())
+                let mut buffer = buffer.lock();
+                (std::mem::take(&mut buffer.batches), buffer.ended.take())
             };
-            self.pieces.last_mut().expect("there is always one").batches.extend(batches);
+            self.segments.last_mut().expect("there is always a segment").batches.extend(batches);
             match ended {
                 Some(Err(StoreError::Compacted { compacted, .. })) => {
                     if self.next() >= compacted {
-                        return Err(format!("a watch from {} is told that {compacted} is forgotten", self.next()));
+                        return Err(format!("watch from {} failed with compacted revision {compacted}", self.next()));
                     }
                     let start = known.revision.max(compacted) + 1;
-                    self.pieces.push(Piece { start, batches: Vec::new() });
+                    self.segments.push(Segment { start, batches: Vec::new() });
                 }
-                Some(Err(error)) => return Err(format!("a watch ends: {error}")),
+                Some(Err(error)) => return Err(format!("watch failed: {error}")),
                 Some(Ok(())) => {}
-                None if gone => {}
-                // Now and then somebody goes elsewhere.
+                None if server_lost => {}
+                // Occasionally switch servers for no reason.
                 None if random.random_range(0..2000) == 0 => {}
                 None => return Ok(()),
             }
             self.running = None;
         }
-        let serving: Vec<&Host> = hosts.iter().filter(|host| host.serves()).collect();
+        let serving: Vec<&Host> = hosts.iter().filter(|host| host.is_serving()).collect();
         let Some(host) = serving.choose(random) else { return Ok(()) };
-        let told: Arc<Mutex<Told>> = Arc::default();
+        let buffer: Arc<Mutex<WatchBuffer>> = Arc::default();
         let request = storage::WatchRequest { range: self.range.clone(), start_revision: Some(self.next()) };
-        let to = told.clone();
+        let to = buffer.clone();
         host.spawn(|store| async move {
             use futures::StreamExt;
             let mut watch = match store.watch(request) {
@@ -310,7 +311,7 @@ impl Watcher {
                 }
             }
         });
-        self.running = Some((host.index, host.incarnation, told));
+        self.running = Some((host.index, host.incarnation, buffer));
         Ok(())
     }
 }

@@ -1,8 +1,7 @@
-//! A disk that takes its time, fails when it is told to, and forgets at a power cut what was not synced.
+//! A simulated disk with latency, injected failures and loss of unsynced data on power failure.
 //!
-//! Below it are real files of a real RocksDB. What was written and not synced are the ends of its write-ahead logs: a cut
-//! leaves any prefix of them, also one that ends in the middle of a record. Other files RocksDB syncs before it relies on
-//! them.
+//! It sits on top of a real RocksDB with real files. Unsynced data is the tail of the WAL: a power cut keeps an
+//! arbitrary prefix of it, possibly ending mid-record. RocksDB syncs all other files before relying on them.
 
 use std::{
     collections::BTreeMap,
@@ -20,92 +19,93 @@ use tokio::time::sleep;
 use super::flaw::{Flaw, flawed};
 
 pub(crate) struct SlowDisk {
-    folder: PathBuf,
+    dir: PathBuf,
     state: Mutex<State>,
 }
 
 struct State {
     random: StdRng,
-    /// How long a write takes at most, in milliseconds.
-    slowest: u64,
-    /// How long the next one takes besides.
+    /// The maximum write latency in milliseconds.
+    max_latency: u64,
+    /// Extra latency for the next write.
     stall: Duration,
-    broken: Option<Broken>,
-    /// How much of each write-ahead log would outlive a cut.
+    fault: Option<DiskFault>,
+    /// The synced length of each WAL file.
     synced: BTreeMap<OsString, u64>,
 }
 
-/// What is wrong with the disk.
+/// An injected disk failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Broken {
-    /// It has no room.
+pub(super) enum DiskFault {
+    /// Writes fail with a full disk.
     Full,
-    /// It cannot make durable what it took.
+    /// Syncs fail.
     Sync,
 }
 
 impl SlowDisk {
-    pub(super) fn new(folder: &Path, seed: u64) -> Self {
+    pub(super) fn new(dir: &Path, seed: u64) -> Self {
         let random = StdRng::seed_from_u64(seed);
-        let state = State { random, slowest: 1, stall: Duration::ZERO, broken: None, synced: BTreeMap::new() };
-        Self { folder: folder.to_owned(), state: Mutex::new(state) }
+        let state = State { random, max_latency: 1, stall: Duration::ZERO, fault: None, synced: BTreeMap::new() };
+        Self { dir: dir.to_owned(), state: Mutex::new(state) }
     }
 
-    pub(super) fn set_slowest(&self, milliseconds: u64) {
-        self.state.lock().slowest = milliseconds;
+    pub(super) fn set_max_latency(&self, milliseconds: u64) {
+        self.state.lock().max_latency = milliseconds;
     }
 
-    /// The next write takes longer.
+    /// Delays the next write.
     pub(super) fn stall(&self, stall: Duration) {
         self.state.lock().stall = stall;
     }
 
-    pub(super) fn set_broken(&self, broken: Option<Broken>) {
-        self.state.lock().broken = broken;
+    pub(super) fn set_fault(&self, fault: Option<DiskFault>) {
+        self.state.lock().fault = fault;
     }
 
-    /// As long as a write takes.
+    /// Sleeps for the latency of one write.
     pub(crate) async fn wait(&self) {
         let wait = {
             let mut state = self.state.lock();
-            let slowest = state.slowest;
-            Duration::from_millis(state.random.random_range(0..=slowest)) + std::mem::take(&mut state.stall)
+            let max_latency = state.max_latency;
+            Duration::from_millis(state.random.random_range(0..=max_latency)) + std::mem::take(&mut state.stall)
         };
         if !wait.is_zero() {
             sleep(wait).await;
         }
     }
 
-    /// The files that a cut may shorten, and their lengths.
+    /// Returns the WAL files and their lengths.
     fn logs(&self) -> BTreeMap<OsString, u64> {
-        let files = fs::read_dir(&self.folder).into_iter().flatten().flatten();
+        let files = fs::read_dir(&self.dir).into_iter().flatten().flatten();
         files
             .filter(|file| file.path().extension().is_some_and(|extension| extension == "log"))
             .filter_map(|file| Some((file.file_name(), file.metadata().ok()?.len())))
             .collect()
     }
 
-    /// The power fails; call it when nobody has the files open any more.
+    /// Simulates a power cut. The database must be closed.
     pub(super) fn cut(&self) {
         let logs = self.logs();
         let mut state = self.state.lock();
-        // RocksDB itself syncs a log that it has closed before it relies on a table, and notes how long it is.
+        // Only the newest WAL can lose data: RocksDB syncs a closed WAL, and records its length, before relying on an
+        // SST file.
         for (name, length) in logs.iter().rev().take(1) {
             let synced = state.synced.get(name).copied().unwrap_or(0).min(*length);
-            let kept = match state.random.random_range(0..4) {
+            let surviving = match state.random.random_range(0..4) {
                 0 => synced,
                 1 => *length,
                 _ => state.random.random_range(synced..=*length),
             };
-            let file = File::options().write(true).open(self.folder.join(name)).expect("it was just listed");
-            file.set_len(kept).expect("it is a file in memory");
+            let file = File::options().write(true).open(self.dir.join(name)).expect("the file was just listed");
+            file.set_len(surviving).expect("truncating a temporary file succeeds");
         }
         drop(state);
-        self.all_is_durable();
+        self.mark_all_durable();
     }
 
-    /// Nothing can be lost of what is there now.
-    pub(super) fn all_is_durable(&self) {
+    /// Marks all current data as durable.
+    pub(super) fn mark_all_durable(&self) {
         let logs = self.logs();
         self.state.lock().synced = logs;
     }
@@ -113,18 +113,18 @@ impl SlowDisk {
 
 impl SimulatedDisk for SlowDisk {
     fn write(&self) -> Result<(), StoreError> {
-        match self.state.lock().broken {
-            Some(Broken::Full) => Err(StoreError::Io("No space left on the simulated device".to_owned())),
+        match self.state.lock().fault {
+            Some(DiskFault::Full) => Err(StoreError::Io("No space left on the simulated device".to_owned())),
             _ => Ok(()),
         }
     }
 
     fn sync(&self) -> Result<(), StoreError> {
-        if self.state.lock().broken == Some(Broken::Sync) {
+        if self.state.lock().fault == Some(DiskFault::Sync) {
             return Err(StoreError::Io("the simulated device cannot sync".to_owned()));
         }
         if !flawed(Flaw::LostSync) {
-            self.all_is_durable();
+            self.mark_all_durable();
         }
         Ok(())
     }

@@ -1,26 +1,26 @@
-//! Flaws that the simulation must find: they prove that it can.
+//! Deliberately injected bugs, which prove that the simulation can detect them.
 
 use std::cell::Cell;
 
-/// A flaw that was built in on purpose. None of them is in a binary that is not a test.
+/// An injected bug. These are compiled only into test binaries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Flaw {
-    /// A commit rule that counts wrong: whoever was sent an entry counts as having it.
-    CountsTheAsked,
+    /// An incorrect commit rule: a follower counts as having an entry as soon as it was sent.
+    AckOnSend,
     /// A sync that does nothing.
     LostSync,
-    /// A leader that reads without asking whether it still leads.
+    /// The leader serves reads without confirming its leadership.
     UncheckedRead,
-    /// An old answer that is taken for that to a later batch, as openraft does when left to itself.
-    MistakenAnswer,
+    /// An old append response also acknowledges a later batch, as openraft does without the workaround in `pipeline`.
+    MismatchedAck,
 }
 
 impl Flaw {
-    /// Those that a few seeds find. The other takes thousands, and has a scene.
-    pub(super) const FREQUENT: [Self; 3] = [Self::CountsTheAsked, Self::LostSync, Self::UncheckedRead];
+    /// The flaws that a few seeds detect. The remaining one takes thousands of seeds, so it has a scenario instead.
+    pub(super) const FREQUENT: [Self; 3] = [Self::AckOnSend, Self::LostSync, Self::UncheckedRead];
 
-    pub(super) fn of_name(name: &str) -> Option<Self> {
-        Self::FREQUENT.into_iter().chain([Self::MistakenAnswer]).find(|flaw| format!("{flaw:?}") == name)
+    pub(super) fn from_name(name: &str) -> Option<Self> {
+        Self::FREQUENT.into_iter().chain([Self::MismatchedAck]).find(|flaw| format!("{flaw:?}") == name)
     }
 }
 
@@ -28,11 +28,11 @@ thread_local! {
     static FLAW: Cell<Option<Flaw>> = const { Cell::new(None) };
 }
 
-pub(super) fn build_in(flaw: Option<Flaw>) {
+pub(super) fn inject(flaw: Option<Flaw>) {
     FLAW.set(flaw);
 }
 
-/// Whether this thread's servers have the flaw.
+/// Whether `flaw` is injected into this thread's servers.
 pub(crate) fn flawed(flaw: Flaw) -> bool {
     FLAW.get() == Some(flaw)
 }

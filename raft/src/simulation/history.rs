@@ -1,9 +1,9 @@
-//! What clients were told, against what was decided: strict serializability.
+//! Checks the client history against the committed log for strict serializability.
 //!
-//! The log, in the order in which it was applied, is the one order of all writes. It is run through the [`Model`]. Then
-//! every answer must be the model's at that place, every read must show the state of a revision, and nobody may be told
-//! something older than what was known to anybody before he asked. With a witness for the order this is linear in the
-//! length of the history. (Herlihy and Wing, "Linearizability", 1990; etcd's `tests/robustness`.)
+//! The applied log is the total order of all writes, and is replayed through the [`Model`]. Every write response must
+//! match the model at that position, every read must show the state at some revision, and no response may be older than
+//! one that returned before the call was invoked. With the log as a witness of the order, the check takes linear time.
+//! (Herlihy and Wing, "Linearizability", 1990; etcd's `tests/robustness`.)
 
 use std::collections::BTreeMap;
 
@@ -15,62 +15,64 @@ use super::{
     observer::Observer,
 };
 
-/// The calls whose commands are in the log: call by index.
-type Decided = BTreeMap<u64, u64>;
+/// The log index of each committed call, by call number.
+type CommittedCalls = BTreeMap<u64, u64>;
 
-/// Checks everything; returns the model of what was decided.
+/// Runs all history checks, and returns the model of the committed state.
 pub(super) fn check(observer: &Observer, calls: &[Call], watchers: &[Watcher]) -> Result<Model, String> {
     let mut model = Model::new();
-    let mut decided = Decided::new();
+    let mut committed = CommittedCalls::new();
     for (index, applied) in &observer.applied {
         let Some(command) = &applied.command else { continue };
         let outcome = model.apply(command);
-        if !same(command, &outcome, &applied.outcome) {
-            return Err(format!("entry {index}, {command:?}, came to {:?}, not to {outcome:?}", applied.outcome));
+        if !outcomes_match(command, &outcome, &applied.outcome) {
+            return Err(format!("entry {index}, {command:?}, resulted in {:?}, expected {outcome:?}", applied.outcome));
         }
         if let Command::Txn(txn) = command
             && let Some(number) = number_of(txn)
-            && let Some(before) = decided.insert(number, *index)
+            && let Some(before) = committed.insert(number, *index)
         {
-            return Err(format!("call {number} was done twice, by entries {before} and {index}"));
+            return Err(format!("call {number} was applied twice, by entries {before} and {index}"));
         }
     }
     for call in calls {
-        check_call(observer, &model, &decided, call).map_err(|why| format!("call {}: {why}: {call:?}", call.number))?;
+        check_call(observer, &model, &committed, call)
+            .map_err(|reason| format!("call {}: {reason}: {call:?}", call.number))?;
     }
-    check_order(observer, &decided, calls)?;
-    leases_live_long_enough(observer, calls)?;
+    check_order(observer, &committed, calls)?;
+    check_lease_expiry(observer, calls)?;
     for watcher in watchers {
-        check_watch(&model, watcher).map_err(|why| format!("a watch of {:?}: {why}", watcher.range))?;
+        check_watch(&model, watcher).map_err(|reason| format!("a watch of {:?}: {reason}", watcher.range))?;
     }
     Ok(model)
 }
 
-fn same(command: &Command, model: &Outcome, found: &Outcome) -> bool {
+fn outcomes_match(command: &Command, model: &Outcome, found: &Outcome) -> bool {
     match command {
         Command::Txn(_) => model == found,
-        // Others are the leader's own as well; that they come to the same everywhere is another invariant.
+        // The leader proposes other commands itself too. A separate invariant checks that their outcomes agree on all
+        // servers.
         _ => std::mem::discriminant(model) == std::mem::discriminant(found),
     }
 }
 
-fn check_call(observer: &Observer, model: &Model, decided: &Decided, call: &Call) -> Result<(), String> {
-    let Some((returned, answer)) = &call.returned else { return Ok(()) };
-    let index = decided.get(&call.number);
-    match (&call.request, answer) {
+fn check_call(observer: &Observer, model: &Model, committed: &CommittedCalls, call: &Call) -> Result<(), String> {
+    let Some((returned, response)) = &call.returned else { return Ok(()) };
+    let index = committed.get(&call.number);
+    match (&call.request, response) {
         (Request::Txn(_), Ok(Response::Txn(response))) => {
-            let index = index.ok_or("it was acknowledged, but is in no log")?;
+            let index = index.ok_or("acknowledged, but never applied")?;
             let applied = &observer.applied[index];
             if applied.at < call.invoked || applied.at > *returned {
-                return Err(format!("it was applied at {} ms", applied.at));
+                return Err(format!("applied outside the call's interval, at {} ms", applied.at));
             }
             match &applied.outcome {
                 Outcome::Txn(outcome) if outcome == response => Ok(()),
-                other => Err(format!("it came to {other:?}")),
+                other => Err(format!("the applied outcome was {other:?}")),
             }
         }
-        (Request::Txn(_), Err(StoreError::Unavailable(why))) if index.is_some() => {
-            Err(format!("it was said not to be done ({why}), but is entry {index:?}"))
+        (Request::Txn(_), Err(StoreError::Unavailable(reason))) if index.is_some() => {
+            Err(format!("reported as having no effect ({reason}), but applied as entry {index:?}"))
         }
         (Request::Range(request), Ok(Response::Range(response))) => {
             let revision = request.revision.unwrap_or(response.revision);
@@ -79,58 +81,63 @@ fn check_call(observer: &Observer, model: &Model, decided: &Decided, call: &Call
             if expected == response.kvs {
                 return Ok(());
             }
-            Err(format!("at {revision} there was {expected:?}"))
+            Err(format!("the state at revision {revision} was {expected:?}"))
         }
         (_, Err(StoreError::Corrupt { file, message })) => Err(format!("{file} is corrupt: {message}")),
-        (_, Err(StoreError::FutureRevision { .. })) => Err("it asked for what it had seen".to_owned()),
+        (_, Err(StoreError::FutureRevision { .. })) => {
+            Err("a revision that was already observed is reported as in the future".to_owned())
+        }
         (_, Err(StoreError::Compacted { requested, .. })) if *requested > model.compacted => {
-            Err(format!("only {} is forgotten", model.compacted))
+            Err(format!("the compacted revision is only {}", model.compacted))
         }
         _ => Ok(()),
     }
 }
 
-/// Nobody is told something older than what was known before he asked.
-fn check_order(observer: &Observer, decided: &Decided, calls: &[Call]) -> Result<(), String> {
-    let shown = |call: &Call| match (&call.request, call.returned.as_ref()?) {
+/// Checks real-time order: no call observes an older revision than one that returned before it was invoked.
+fn check_order(observer: &Observer, committed: &CommittedCalls, calls: &[Call]) -> Result<(), String> {
+    let observed_revision = |call: &Call| match (&call.request, call.returned.as_ref()?) {
         (Request::Txn(_), (_, Ok(Response::Txn(response)))) => Some(response.revision),
         (Request::Range(request), (_, Ok(Response::Range(response)))) if request.revision.is_none() => {
             Some(response.revision)
         }
         _ => None,
     };
-    let mut returns: Vec<(u64, u64, u64)> =
-        calls.iter().filter_map(|call| Some((call.returned.as_ref()?.0, shown(call)?, call.number))).collect();
+    let mut returns: Vec<(u64, u64, u64)> = calls
+        .iter()
+        .filter_map(|call| Some((call.returned.as_ref()?.0, observed_revision(call)?, call.number)))
+        .collect();
     returns.sort_unstable();
     let mut floor = (0, 0);
     let mut known = returns.into_iter().peekable();
-    // They are in the order in which they were asked.
+    // `calls` is ordered by invocation time.
     for call in calls {
         while let Some((_, revision, number)) = known.next_if(|(at, ..)| *at < call.invoked) {
             floor = floor.max((revision, number));
         }
-        if let Some(revision) = shown(call)
+        if let Some(revision) = observed_revision(call)
             && revision < floor.0
         {
             return Err(format!(
-                "call {} shows revision {revision}, call {} had shown {} before it was asked: {call:?}",
+                "call {} observed revision {revision}, but call {} observed {} before it was invoked: {call:?}",
                 call.number, floor.1, floor.0
             ));
         }
-        if let Some(index) = decided.get(&call.number)
+        if let Some(index) = committed.get(&call.number)
             && observer.applied[index].at < call.invoked
         {
-            return Err(format!("call {} was done before it was asked", call.number));
+            return Err(format!("call {} was applied before it was invoked", call.number));
         }
     }
     Ok(())
 }
 
-/// A lease that nobody revoked ends no earlier than its time after the last that was said of it. (etcd's lease API.)
-fn leases_live_long_enough(observer: &Observer, calls: &[Call]) -> Result<(), String> {
-    // From when on a lease may end, in milliseconds.
+/// Checks that a lease that no client revoked does not expire before the TTL of its grant or last keep-alive. (etcd's
+/// lease API.)
+fn check_lease_expiry(observer: &Observer, calls: &[Call]) -> Result<(), String> {
+    // The earliest expiry of each lease, in milliseconds.
     let mut until: BTreeMap<i64, u64> = BTreeMap::new();
-    let mut kept: Vec<(i64, u64, u64)> = Vec::new();
+    let mut renewals: Vec<(i64, u64, u64)> = Vec::new();
     let mut revoked: BTreeMap<i64, u64> = BTreeMap::new();
     for call in calls {
         match (&call.request, &call.returned) {
@@ -138,7 +145,7 @@ fn leases_live_long_enough(observer: &Observer, calls: &[Call]) -> Result<(), St
                 revoked.entry(*id).or_insert(call.invoked);
             }
             (Request::KeepAlive { id }, Some((returned, Ok(Response::Alive(alive))))) => {
-                kept.push((*id, *returned, call.invoked + u64::try_from(alive.as_millis()).unwrap_or(u64::MAX)));
+                renewals.push((*id, *returned, call.invoked + u64::try_from(alive.as_millis()).unwrap_or(u64::MAX)));
             }
             _ => {}
         }
@@ -152,12 +159,14 @@ fn leases_live_long_enough(observer: &Observer, calls: &[Call]) -> Result<(), St
                 if revoked.get(id).is_some_and(|at| *at <= applied.at) {
                     continue;
                 }
-                let said = kept.iter().filter(|(lease, returned, _)| lease == id && *returned < applied.at);
-                let earliest = said.map(|(.., until)| *until).chain(until.get(id).copied()).max().unwrap_or(0);
-                // Steps of the time.
+                let earlier_renewals =
+                    renewals.iter().filter(|(lease, returned, _)| lease == id && *returned < applied.at);
+                let earliest =
+                    earlier_renewals.map(|(.., until)| *until).chain(until.get(id).copied()).max().unwrap_or(0);
+                // Allow for the granularity of simulated time.
                 if applied.at + 2 * super::host::STEP < earliest {
                     return Err(format!(
-                        "lease {id} ended at {} ms by entry {index}, it was to live until {earliest}",
+                        "lease {id} expired at {} ms in entry {index}, but was valid until {earliest}",
                         applied.at
                     ));
                 }
@@ -170,20 +179,20 @@ fn leases_live_long_enough(observer: &Observer, calls: &[Call]) -> Result<(), St
 
 /// Ordered, unique, atomic, reliable, resumable. (etcd's watch guarantees.)
 fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
-    for piece in &watcher.pieces {
-        let mut next = piece.start;
-        for batch in &piece.batches {
+    for segment in &watcher.segments {
+        let mut next = segment.start;
+        for batch in &segment.batches {
             let (upto, events) = (batch.revision, &batch.events);
             if !events.is_empty() && upto < next {
-                return Err(format!("revision {upto} comes when all before {next} was told"));
+                return Err(format!("revision {upto} arrived after all revisions before {next} were delivered"));
             }
-            let wanted = |revision: u64| -> Vec<_> {
+            let expected_at = |revision: u64| -> Vec<_> {
                 let changes = model.changes.get(&revision).into_iter().flatten();
                 changes.filter(|(key, _)| watcher.range.contains(key)).collect()
             };
             let before = if events.is_empty() { upto + 1 } else { upto };
-            if let Some(missed) = (next..before).find(|revision| !wanted(*revision).is_empty()) {
-                return Err(format!("revision {missed} was not told before {upto}: {:?}", wanted(missed)));
+            if let Some(missed) = (next..before).find(|revision| !expected_at(*revision).is_empty()) {
+                return Err(format!("revision {missed} was not delivered before {upto}: {:?}", expected_at(missed)));
             }
             if !events.is_empty() {
                 let found: Vec<_> = events
@@ -193,8 +202,11 @@ fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
                         (event.kv.key.clone(), put.then(|| event.kv.clone()))
                     })
                     .collect();
-                if !wanted(upto).into_iter().eq(&found) {
-                    return Err(format!("revision {upto} is told as {found:?}, it was {:?}", wanted(upto)));
+                if !expected_at(upto).into_iter().eq(&found) {
+                    return Err(format!(
+                        "revision {upto} was delivered as {found:?}, expected {:?}",
+                        expected_at(upto)
+                    ));
                 }
             }
             next = next.max(upto + 1);

@@ -1,4 +1,4 @@
-//! One machine: a server process with a runtime and a clock of its own, above its disk.
+//! A simulated host: a server process with its own runtime, clock and disk.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,25 +15,25 @@ use tokio::{
 
 use super::{
     disk::SlowDisk,
-    invariants::Memory,
+    invariants::InvariantState,
     net::{Dialer, Net},
 };
-use crate::{Guard, Options, RaftStore, Server, disk::Disk, store::Limits};
+use crate::{GuardOptions, Options, RaftStore, Server, disk::Disk, store::Limits};
 
-/// How far the time goes in one step, in milliseconds.
+/// The length of one simulation step in milliseconds.
 pub(super) const STEP: u64 = 2;
 
 pub(super) struct Host {
     pub(super) index: usize,
-    /// Which server it is, if it is one.
+    /// The member ID of the server on this host, if any.
     pub(super) id: Option<u64>,
     pub(super) disk: Arc<SlowDisk>,
-    pub(super) memory: Memory,
-    /// How often a process was started.
+    pub(super) invariants: InvariantState,
+    /// The number of process starts.
     pub(super) incarnation: u64,
-    folder: PathBuf,
+    dir: PathBuf,
     running: Option<Running>,
-    /// For how long it has stood still, in milliseconds, if it does.
+    /// While the process is paused, the elapsed time in milliseconds.
     paused: Option<u64>,
 }
 
@@ -45,18 +45,27 @@ struct Running {
 #[derive(Default)]
 struct Process {
     store: Option<RaftStore>,
-    /// Why it ended by itself.
+    /// The error with which the process exited.
     ended: Option<String>,
 }
 
 impl Host {
-    pub(super) fn new(index: usize, folder: &Path, seed: u64) -> Self {
-        let folder = folder.join(format!("host-{index}"));
-        let disk = Arc::new(SlowDisk::new(&folder, seed));
-        Self { index, id: None, disk, memory: Memory::default(), incarnation: 0, folder, running: None, paused: None }
+    pub(super) fn new(index: usize, dir: &Path, seed: u64) -> Self {
+        let dir = dir.join(format!("host-{index}"));
+        let disk = Arc::new(SlowDisk::new(&dir, seed));
+        Self {
+            index,
+            id: None,
+            disk,
+            invariants: InvariantState::default(),
+            incarnation: 0,
+            dir,
+            running: None,
+            paused: None,
+        }
     }
 
-    /// How others reach server `id` on this host.
+    /// Returns the metadata of server `id` on this host.
     pub(super) fn server(&self, id: u64) -> Server {
         let address = format!("host-{}:{id}", self.index);
         Server {
@@ -67,11 +76,11 @@ impl Host {
         }
     }
 
-    /// Starts the server that the host is.
-    pub(super) fn start(&mut self, net: &Net, begin: bool, limits: Limits) {
+    /// Starts the host's server, unless it has none or it is running.
+    pub(super) fn start(&mut self, net: &Net, bootstrap: bool, limits: Limits) {
         let Some(id) = self.id.filter(|_| self.running.is_none()) else { return };
         self.incarnation += 1;
-        self.memory.restarted();
+        self.invariants.restarted();
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without I/O needs nothing of the system");
         let mut incoming = net.listen(self.index, id);
@@ -82,15 +91,15 @@ impl Host {
             cluster: "simulated".to_owned(),
             server: self.server(id),
             connect,
-            begin,
-            guard: Guard::default(),
+            bootstrap,
+            guard: GuardOptions::default(),
         };
-        let (slot, folder, disk) = (process.clone(), self.folder.clone(), Disk::Simulated(self.disk.clone()));
+        let (slot, dir, disk) = (process.clone(), self.dir.clone(), Disk::Simulated(self.disk.clone()));
         runtime.spawn(async move {
-            let store = match RaftStore::open_above(&folder, options, limits, disk).await {
+            let store = match RaftStore::open_with_disk(&dir, options, limits, disk).await {
                 Ok(store) => store,
                 Err(error) => {
-                    slot.lock().ended = Some(format!("it does not start: {error}"));
+                    slot.lock().ended = Some(format!("failed to start: {error}"));
                     return;
                 }
             };
@@ -100,7 +109,7 @@ impl Host {
                     let store = store.clone();
                     tokio::spawn(async move {
                         if let Err(error) = store.serve_peer(stream, from).await {
-                            tracing::debug!(from, %error, "a peer is not served any more");
+                            tracing::debug!(from, %error, "peer connection ended");
                         }
                     });
                 }
@@ -114,13 +123,13 @@ impl Host {
         self.running = Some(Running { runtime, process });
     }
 
-    /// The store, when it is open.
+    /// Returns the store once it is open.
     pub(super) fn store(&self) -> Option<RaftStore> {
         self.running.as_ref()?.process.lock().store.clone()
     }
 
-    /// Whether a client can ask it something.
-    pub(super) fn serves(&self) -> bool {
+    /// Whether the server is open and not paused.
+    pub(super) fn is_serving(&self) -> bool {
         self.paused.is_none() && self.store().is_some()
     }
 
@@ -128,19 +137,19 @@ impl Host {
         self.running.is_some()
     }
 
-    /// Why the process ended by itself, if it did.
+    /// Returns the error with which the process exited, if it did.
     pub(super) fn ended(&self) -> Option<String> {
         self.running.as_ref()?.process.lock().ended.clone()
     }
 
-    /// Does something in the process; what becomes of it is left to `work` to say.
+    /// Spawns `work` in the process. Returns `false` if the store is not open.
     pub(super) fn spawn<F: Future<Output = ()> + Send + 'static>(&self, work: impl FnOnce(RaftStore) -> F) -> bool {
         let (Some(running), Some(store)) = (&self.running, self.store()) else { return false };
         drop(running.runtime.spawn(work(store)));
         true
     }
 
-    /// One step of the time.
+    /// Advances the host by one step.
     pub(super) fn step(&mut self) {
         match (&mut self.paused, &self.running) {
             (Some(paused), _) => *paused += STEP,
@@ -149,49 +158,49 @@ impl Host {
         }
     }
 
-    /// The process stands still, as by SIGSTOP.
+    /// Pauses the process, like `SIGSTOP`.
     pub(super) fn pause(&mut self) {
         self.paused.get_or_insert(0);
     }
 
-    /// The process goes on; for its clock the time has passed.
+    /// Resumes the process. Its clock jumps forward by the length of the pause.
     pub(super) fn resume(&mut self) {
         if let (Some(paused), Some(running)) = (self.paused.take(), &self.running) {
             running.runtime.block_on(async { advance(Duration::from_millis(paused)).await });
         }
     }
 
-    /// Begins to end the process in order.
+    /// Starts a graceful shutdown, and returns a flag that is set on completion.
     pub(super) fn close(&self) -> Arc<Mutex<bool>> {
         let done = Arc::new(Mutex::new(false));
         let flag = done.clone();
-        let asked = self.spawn(|store| async move {
+        let spawned = self.spawn(|store| async move {
             store.close().await;
             *flag.lock() = true;
         });
-        *done.lock() |= !asked;
+        *done.lock() |= !spawned;
         done
     }
 
-    /// Ends the process at once; with the machine, what was not synced is lost.
-    pub(super) fn end(&mut self, net: &Net, machine: bool) {
-        net.end(self.index, machine);
+    /// Kills the process. With `power_cut`, unsynced data is lost too.
+    pub(super) fn end(&mut self, net: &Net, power_cut: bool) {
+        net.end(self.index, power_cut);
         self.paused = None;
         self.running = None;
-        if machine {
+        if power_cut {
             self.disk.cut();
         }
     }
 
-    /// Forgets everything.
+    /// Kills the process and erases its disk.
     pub(super) fn wipe(&mut self, net: &Net) {
         self.end(net, true);
-        // There may be nothing yet.
-        let _ = std::fs::remove_dir_all(&self.folder);
+        // The directory may not exist yet.
+        let _ = std::fs::remove_dir_all(&self.dir);
         self.id = None;
-        self.memory = Memory::default();
+        self.invariants = InvariantState::default();
     }
 }
 
-/// What a request came to, once it did.
+/// Receives the result of a request.
 pub(super) type Slot<T> = Arc<Mutex<Option<Result<T, StoreError>>>>;

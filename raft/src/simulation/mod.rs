@@ -1,21 +1,21 @@
-//! Whole clusters of the real code in one thread, under simulated time, network and disk.
+//! Deterministic simulation: whole clusters of the real code run in one thread, with simulated time, network and disks.
 //!
 //! ```text
-//!  world       one step of the time after the other: machines, network, clients, and what goes wrong
-//!   ├─ plan      what a seed decides
-//!   ├─ host      a machine: a server process with a clock of its own; it is killed, paused, wiped
-//!   ├─ net       streams that are slow, stall and break
-//!   ├─ disk      below a real RocksDB: slow, full, failing, forgetful
-//!   └─ client    asks, watches, and writes down what it was told
-//!  observer    what every server does to log and state; `invariants` check it, one file each
-//!  history     what clients were told against what was decided, by a `model` of the keyspace
-//!  random      all randomness follows from the seed
-//!  flaw        flaws built in on purpose: each must be found
-//!  seeds       many seeds, each in a process of its own
-//!  scenes      moments that a seed hardly ever hits, played on purpose
+//!  world       steps the hosts, network, clients and fault injection
+//!   ├─ plan      the parameters derived from a seed
+//!   ├─ host      a server process with its own clock, which can be killed, paused or wiped
+//!   ├─ net       streams with latency, partitions and resets
+//!   ├─ disk      latency, failures and power loss on top of a real RocksDB
+//!   └─ client    sends requests, watches, and records the history
+//!  observer    records each server's storage events, which `invariants` check
+//!  history     checks the client history against the committed log, using a `model` of the keyspace
+//!  random      derives all randomness from the seed
+//!  flaw        injected bugs that the simulation must detect
+//!  seeds       runs many seeds, each in its own process
+//!  scenarios   scripted interleavings that random seeds rarely hit
 //! ```
 //!
-//! One seed gives one run, bit for bit. A failure prints the command that repeats it.
+//! A seed determines a run bit for bit. A failure prints the command that reproduces it.
 
 mod client;
 mod disk;
@@ -28,8 +28,7 @@ mod net;
 mod observer;
 mod plan;
 mod random;
-#[path = "scenarios.rs"]
-mod scenes;
+mod scenarios;
 mod seeds;
 mod world;
 
@@ -41,21 +40,21 @@ use tokio::sync::mpsc;
 pub(crate) use self::{
     disk::SlowDisk,
     flaw::{Flaw, flawed},
-    observer::{appended, applied, began, installed, opened, purged, truncated, voted},
+    observer::{appended, applied, installed, opened, purged, started, truncated, voted},
 };
-use crate::Image;
+use crate::SnapshotData;
 
-/// The pieces of an image, read at once.
-pub(crate) fn read_image(image: Image, to: mpsc::Sender<Result<Bytes, String>>) {
+/// Serializes a snapshot without a blocking thread, and sends it in chunks.
+pub(crate) fn read_snapshot(data: SnapshotData, to: mpsc::Sender<Result<Bytes, String>>) {
     let mut bytes = Vec::new();
-    let read = image.write_to(&mut bytes).and_then(|()| bytes.flush()).map_err(|error| error.to_string());
+    let read = data.write_to(&mut bytes).and_then(|()| bytes.flush()).map_err(|error| error.to_string());
     tokio::spawn(async move {
-        let pieces: Vec<Result<Bytes, String>> = match read {
-            Ok(()) => bytes.chunks(64 << 10).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect(),
+        let chunks: Vec<Result<Bytes, String>> = match read {
+            Ok(()) => bytes.chunks(64 << 10).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect(),
             Err(error) => vec![Err(error)],
         };
-        for piece in pieces {
-            if to.send(piece).await.is_err() {
+        for chunk in chunks {
+            if to.send(chunk).await.is_err() {
                 return;
             }
         }

@@ -1,17 +1,17 @@
-//! The keyspace once more, as simple as can be: what commands in the order of the log come to.
+//! A minimal reference model of the keyspace, which computes the expected outcome of each command.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use storage::{Command, Compare, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, Refusal, Txn, TxnResponse};
+use storage::{Command, Compare, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, Rejection, Txn, TxnResponse};
 
 pub(super) type State = BTreeMap<Bytes, KeyValue>;
 
-/// The keyspace and all that it ever was.
+/// The keyspace with its complete history.
 pub(super) struct Model {
-    /// The state after each revision; the last is the present.
+    /// The state after each revision, ending with the current one.
     states: Vec<(u64, State)>,
-    /// The keys that each revision changed, in their order.
+    /// The changes of each revision, in order.
     pub(super) changes: BTreeMap<u64, Vec<(Bytes, Option<KeyValue>)>>,
     leases: BTreeMap<i64, u64>,
     pub(super) compacted: u64,
@@ -30,7 +30,7 @@ impl Model {
         &self.states.last().expect("there is a first state").1
     }
 
-    /// The state at a revision.
+    /// Returns the state at a revision.
     pub(super) fn at(&self, revision: u64) -> Option<&State> {
         let found = self.states.partition_point(|(at, _)| *at <= revision).checked_sub(1)?;
         (revision <= self.revision()).then(|| &self.states[found].1)
@@ -40,12 +40,12 @@ impl Model {
         state.values().filter(|kv| range.contains(&kv.key)).cloned().collect()
     }
 
-    /// What a command comes to.
+    /// Applies a command and returns its outcome.
     pub(super) fn apply(&mut self, command: &Command) -> Outcome {
         match command {
             Command::Txn(txn) => self.txn(txn),
             Command::LeaseGrant { id, .. } if self.leases.contains_key(id) => {
-                Outcome::Refused(Refusal::LeaseExists(*id))
+                Outcome::Rejected(Rejection::LeaseExists(*id))
             }
             Command::LeaseGrant { id, ttl_seconds } => {
                 self.leases.insert(*id, *ttl_seconds);
@@ -53,7 +53,7 @@ impl Model {
             }
             Command::LeaseRevoke { id } => {
                 if self.leases.remove(id).is_none() {
-                    return Outcome::Refused(Refusal::LeaseNotFound(*id));
+                    return Outcome::Rejected(Rejection::LeaseNotFound(*id));
                 }
                 let keys: Vec<Bytes> =
                     self.present().values().filter(|kv| kv.lease == *id).map(|kv| kv.key.clone()).collect();
@@ -65,16 +65,16 @@ impl Model {
                 Outcome::Done { revision: self.revision() }
             }
             Command::Compact { revision } if *revision > self.revision() => {
-                Outcome::Refused(Refusal::FutureRevision { requested: *revision, current: self.revision() })
+                Outcome::Rejected(Rejection::FutureRevision { requested: *revision, current: self.revision() })
             }
             Command::Compact { revision } if *revision <= self.compacted => {
-                Outcome::Refused(Refusal::Compacted { requested: *revision, compacted: self.compacted })
+                Outcome::Rejected(Rejection::Compacted { requested: *revision, compacted: self.compacted })
             }
             Command::Compact { revision } => {
                 self.compacted = *revision;
                 Outcome::Done { revision: self.revision() }
             }
-            #[allow(unreachable_patterns, reason = "other commands are none of a client's")]
+            #[allow(unreachable_patterns, reason = "clients send no other commands")]
             _ => Outcome::Done { revision: self.revision() },
         }
     }
@@ -93,7 +93,7 @@ impl Model {
             Compare::ModRevision { key, value, .. } => {
                 self.present().get(key).map_or(0, |kv| kv.mod_revision) == *value
             }
-            // No client of the simulation compares anything else.
+            // Simulated clients use no other comparisons.
             _ => false,
         };
         let succeeded = txn.compare.iter().all(holds);
@@ -103,7 +103,7 @@ impl Model {
             match op {
                 Op::Put { key, value, lease } => {
                     if *lease != 0 && !self.leases.contains_key(lease) {
-                        return Outcome::Refused(Refusal::LeaseNotFound(*lease));
+                        return Outcome::Rejected(Rejection::LeaseNotFound(*lease));
                     }
                     responses.push(OpResponse::Put { prev_kv: draft.put(key, value, *lease) });
                 }
@@ -115,7 +115,7 @@ impl Model {
                 Op::Range(request) => {
                     let kvs = Self::range(&draft.state, &request.range);
                     let count = kvs.len() as u64;
-                    let revision = draft.shows();
+                    let revision = draft.read_revision();
                     responses.push(OpResponse::Range(storage::RangeResponse { revision, kvs, more: false, count }));
                 }
                 Op::Update { .. } | Op::Txn(_) => {}
@@ -128,7 +128,7 @@ impl Model {
     }
 }
 
-/// A state that is being made.
+/// The uncommitted state of a transaction.
 struct Draft {
     revision: u64,
     state: State,
@@ -136,8 +136,8 @@ struct Draft {
 }
 
 impl Draft {
-    /// The revision that a read within shows.
-    fn shows(&self) -> u64 {
+    /// Returns the revision that a read within the transaction reports.
+    fn read_revision(&self) -> u64 {
         if self.changes.is_empty() { self.revision - 1 } else { self.revision }
     }
 

@@ -1,5 +1,5 @@
-//! A network between hosts: streams that keep the order, with delays, that stall while nothing goes from one host to
-//! another, and break when a host forgets them.
+//! A simulated network of ordered streams with latency. Streams stall during a partition, and are reset when a host
+//! reboots.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,22 +22,22 @@ use tokio::{
 
 use crate::{Connect, PeerStream, Server};
 
-/// How many bytes may be on their way in one direction.
+/// Maximum bytes in flight in one direction.
 const WINDOW: usize = 128 << 10;
 
-/// The network; clones share it.
+/// A shared handle to the network.
 #[derive(Clone)]
 pub(super) struct Net(Arc<Mutex<State>>);
 
 struct State {
     random: StdRng,
-    /// Milliseconds since the beginning.
+    /// The simulated time in milliseconds.
     now: u64,
-    /// How long a message takes: least and most, in milliseconds.
+    /// The minimum and maximum latency in milliseconds.
     latency: (u64, u64),
-    /// Further milliseconds from one host to another.
+    /// Extra latency in milliseconds, by source and destination.
     slow: BTreeMap<(usize, usize), u64>,
-    /// From where to where nothing goes.
+    /// The blocked pairs of source and destination.
     blocked: BTreeSet<(usize, usize)>,
     hosts: BTreeMap<usize, HostState>,
     pipes: Vec<Arc<Mutex<Pipe>>>,
@@ -45,9 +45,9 @@ struct State {
 
 #[derive(Default)]
 struct HostState {
-    /// Whether the machine runs at all: one that does not, does not even refuse.
+    /// Whether the host is powered on. One that is off does not even refuse connections.
     on: bool,
-    /// How often it was started.
+    /// Incremented on every start and power cut.
     incarnation: u64,
     listener: Option<Listener>,
 }
@@ -62,20 +62,20 @@ struct Listener {
 struct Pipe {
     from: usize,
     to: usize,
-    /// The incarnations of both hosts when it began.
-    began: (u64, u64),
-    flying: VecDeque<(u64, Item)>,
+    /// The incarnations of both hosts when the connection was opened.
+    incarnations: (u64, u64),
+    in_flight: VecDeque<(u64, Item)>,
     arrived: VecDeque<u8>,
-    /// Bytes of both.
-    held: usize,
+    /// The bytes in `in_flight` and `arrived` together.
+    buffered: usize,
     last_at: u64,
     reader: Option<Waker>,
     writer: Option<Waker>,
     ended: bool,
     broken: bool,
-    /// Whether the reading side is still there.
-    read: bool,
-    written: bool,
+    /// Whether the reading side is still open.
+    reader_open: bool,
+    writer_open: bool,
 }
 
 enum Item {
@@ -88,9 +88,9 @@ impl Pipe {
         self.reader.take().into_iter().chain(self.writer.take()).for_each(Waker::wake);
     }
 
-    fn break_off(&mut self) {
+    fn reset(&mut self) {
         self.broken = true;
-        self.flying.clear();
+        self.in_flight.clear();
         self.wake();
     }
 }
@@ -108,7 +108,7 @@ impl Net {
         })))
     }
 
-    /// Lets a host take connections as server `id`.
+    /// Starts accepting connections on a host as server `id`.
     pub(super) fn listen(&self, host: usize, id: u64) -> mpsc::UnboundedReceiver<(NetStream, u64)> {
         let (incoming, accepted) = mpsc::unbounded_channel();
         let mut state = self.0.lock();
@@ -119,13 +119,14 @@ impl Net {
         accepted
     }
 
-    /// The process on a host ends. With the machine, nobody is told; else the system closes its connections.
-    pub(super) fn end(&self, host: usize, machine: bool) {
+    /// Ends the process on a host. With `power_cut`, peers are not notified; otherwise the kernel closes its
+    /// connections.
+    pub(super) fn end(&self, host: usize, power_cut: bool) {
         let mut state = self.0.lock();
         let entry = state.hosts.entry(host).or_default();
         entry.listener = None;
-        entry.on = !machine;
-        if machine {
+        entry.on = !power_cut;
+        if power_cut {
             entry.incarnation += 1;
         }
     }
@@ -146,24 +147,24 @@ impl Net {
         self.0.lock().slow.remove(&(from, to));
     }
 
-    /// Everything goes everywhere.
+    /// Removes all partitions and extra latency.
     pub(super) fn heal(&self) {
         let mut state = self.0.lock();
         state.blocked.clear();
         state.slow.clear();
     }
 
-    /// Breaks the connections of a host, whose other ends notice.
+    /// Resets all connections of a host.
     pub(super) fn reset(&self, host: usize) {
         for pipe in &self.0.lock().pipes {
             let mut pipe = pipe.lock();
             if pipe.from == host || pipe.to == host {
-                pipe.break_off();
+                pipe.reset();
             }
         }
     }
 
-    /// Delivers what has arrived by `now`.
+    /// Delivers all data that is due by `now`.
     pub(super) fn deliver(&self, now: u64) {
         let mut state = self.0.lock();
         state.now = now;
@@ -173,17 +174,20 @@ impl Net {
             if blocked.contains(&(pipe.from, pipe.to)) {
                 return true;
             }
-            let known =
+            let is_current =
                 |host: usize, incarnation: u64| hosts.get(&host).is_some_and(|now| now.incarnation == incarnation);
             let receiver = hosts.get(&pipe.to);
-            // A machine that runs again knows nothing of the connection, and says so to whoever sends.
-            if !known(pipe.to, pipe.began.1) && receiver.is_some_and(|host| host.on) && !pipe.flying.is_empty() {
-                pipe.break_off();
+            // A rebooted host does not know the connection, and resets it when data arrives.
+            if !is_current(pipe.to, pipe.incarnations.1)
+                && receiver.is_some_and(|host| host.on)
+                && !pipe.in_flight.is_empty()
+            {
+                pipe.reset();
             }
             let mut delivered = false;
-            while pipe.flying.front().is_some_and(|(at, _)| *at <= now) && known(pipe.to, pipe.began.1) {
+            while pipe.in_flight.front().is_some_and(|(at, _)| *at <= now) && is_current(pipe.to, pipe.incarnations.1) {
                 delivered = true;
-                match pipe.flying.pop_front() {
+                match pipe.in_flight.pop_front() {
                     Some((_, Item::Bytes(bytes))) => pipe.arrived.extend(bytes),
                     _ => pipe.ended = true,
                 }
@@ -191,15 +195,15 @@ impl Net {
             if delivered && let Some(reader) = pipe.reader.take() {
                 reader.wake();
             }
-            pipe.read || pipe.written
+            pipe.reader_open || pipe.writer_open
         });
     }
 }
 
 impl State {
     fn delay(&mut self, from: usize, to: usize) -> u64 {
-        let (least, most) = self.latency;
-        self.random.random_range(least..=most) + self.slow.get(&(from, to)).copied().unwrap_or(0)
+        let (min, max) = self.latency;
+        self.random.random_range(min..=max) + self.slow.get(&(from, to)).copied().unwrap_or(0)
     }
 
     fn pipe(&mut self, from: usize, to: usize) -> Arc<Mutex<Pipe>> {
@@ -207,56 +211,56 @@ impl State {
         let pipe = Arc::new(Mutex::new(Pipe {
             from,
             to,
-            began: (incarnation(from), incarnation(to)),
-            flying: VecDeque::new(),
+            incarnations: (incarnation(from), incarnation(to)),
+            in_flight: VecDeque::new(),
             arrived: VecDeque::new(),
-            held: 0,
+            buffered: 0,
             last_at: 0,
             reader: None,
             writer: None,
             ended: false,
             broken: false,
-            read: true,
-            written: true,
+            reader_open: true,
+            writer_open: true,
         }));
         self.pipes.push(pipe.clone());
         pipe
     }
 }
 
-/// The network as server `id` on a host sees it.
+/// The transport of server `id` on a host.
 pub(super) struct Dialer {
     pub(super) net: Net,
     pub(super) host: usize,
     pub(super) id: u64,
 }
 
-/// What comes of dialling.
-enum Dialled {
+/// The result of a connection attempt.
+enum DialResult {
     Stream(NetStream),
-    /// Nobody answers.
-    Silence,
+    /// The attempt hangs.
+    NoResponse,
     Refused,
 }
 
 impl Dialer {
-    fn dial(&self, to: usize, id: u64) -> Dialled {
+    fn dial(&self, to: usize, id: u64) -> DialResult {
         let mut state = self.net.0.lock();
         if state.blocked.contains(&(self.host, to)) || state.blocked.contains(&(to, self.host)) {
-            return Dialled::Silence;
+            return DialResult::NoResponse;
         }
         let listener = match state.hosts.get(&to) {
             Some(host) if host.on => host.listener.clone(),
-            _ => return Dialled::Silence,
+            _ => return DialResult::NoResponse,
         };
-        let Some(listener) = listener.filter(|listener| listener.id == id) else { return Dialled::Refused };
-        let (there, back) = (state.pipe(self.host, to), state.pipe(to, self.host));
-        let far = NetStream { net: self.net.clone(), reads: there.clone(), writes: back.clone() };
-        let near = NetStream { net: self.net.clone(), reads: back, writes: there };
+        let Some(listener) = listener.filter(|listener| listener.id == id) else { return DialResult::Refused };
+        let (outbound, inbound) = (state.pipe(self.host, to), state.pipe(to, self.host));
+        let far = NetStream { net: self.net.clone(), reads: outbound.clone(), writes: inbound.clone() };
+        let near = NetStream { net: self.net.clone(), reads: inbound, writes: outbound };
         drop(state);
         match listener.incoming.send((far, self.id)) {
-            Ok(()) => Dialled::Stream(near),
-            Err(_) => Dialled::Refused,
+            Ok(()) => DialResult::Stream(near),
+            Err(_) => DialResult::Refused,
         }
     }
 }
@@ -266,19 +270,19 @@ impl Connect for Dialer {
     async fn connect(&self, id: u64, server: &Server) -> io::Result<Box<dyn PeerStream>> {
         let host = server.peer_address.split(':').next().and_then(|host| host.strip_prefix("host-")?.parse().ok());
         let host = host.ok_or_else(|| io::Error::other(format!("no host: {:?}", server.peer_address)))?;
-        let (there, back) = {
+        let (outbound, inbound) = {
             let mut state = self.net.0.lock();
             (state.delay(self.host, host), state.delay(host, self.host))
         };
-        sleep(Duration::from_millis(there)).await;
+        sleep(Duration::from_millis(outbound)).await;
         match self.dial(host, id) {
-            Dialled::Stream(stream) => {
-                sleep(Duration::from_millis(back)).await;
+            DialResult::Stream(stream) => {
+                sleep(Duration::from_millis(inbound)).await;
                 Ok(Box::new(stream))
             }
-            Dialled::Silence => pending().await,
-            Dialled::Refused => {
-                sleep(Duration::from_millis(back)).await;
+            DialResult::NoResponse => pending().await,
+            DialResult::Refused => {
+                sleep(Duration::from_millis(inbound)).await;
                 Err(io::ErrorKind::ConnectionRefused.into())
             }
         }
@@ -293,14 +297,14 @@ pub(super) struct NetStream {
 }
 
 impl NetStream {
-    /// Sends behind what was sent before.
+    /// Queues an item, preserving the order of the stream.
     fn send(&self, item: Item) {
         let mut state = self.net.0.lock();
         let mut pipe = self.writes.lock();
         let delay = state.delay(pipe.from, pipe.to);
         let at = pipe.last_at.max(state.now + delay);
         pipe.last_at = at;
-        pipe.flying.push_back((at, item));
+        pipe.in_flight.push_back((at, item));
     }
 }
 
@@ -320,7 +324,7 @@ impl AsyncRead for NetStream {
         let count = buffer.remaining().min(pipe.arrived.len());
         let bytes: Vec<u8> = pipe.arrived.drain(..count).collect();
         buffer.put_slice(&bytes);
-        pipe.held -= count;
+        pipe.buffered -= count;
         if let Some(writer) = pipe.writer.take() {
             writer.wake();
         }
@@ -332,15 +336,15 @@ impl AsyncWrite for NetStream {
     fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let count = {
             let mut pipe = self.writes.lock();
-            if pipe.broken || !pipe.read {
+            if pipe.broken || !pipe.reader_open {
                 return Poll::Ready(Err(io::ErrorKind::BrokenPipe.into()));
             }
-            let count = bytes.len().min(WINDOW.saturating_sub(pipe.held));
+            let count = bytes.len().min(WINDOW.saturating_sub(pipe.buffered));
             if count == 0 {
                 pipe.writer = Some(context.waker().clone());
                 return Poll::Pending;
             }
-            pipe.held += count;
+            pipe.buffered += count;
             count
         };
         self.send(Item::Bytes(bytes[..count].to_vec()));
@@ -359,19 +363,19 @@ impl AsyncWrite for NetStream {
 
 impl Drop for NetStream {
     fn drop(&mut self) {
-        let silent = {
+        let powered_off = {
             let state = self.net.0.lock();
             let pipe = self.writes.lock();
-            state.hosts.get(&pipe.from).is_none_or(|host| host.incarnation != pipe.began.0)
+            state.hosts.get(&pipe.from).is_none_or(|host| host.incarnation != pipe.incarnations.0)
         };
-        // When its machine is gone nobody says that this end is.
-        if !silent {
+        // A host that lost power sends no FIN.
+        if !powered_off {
             self.send(Item::End);
         }
-        self.writes.lock().written = false;
+        self.writes.lock().writer_open = false;
         let mut reads = self.reads.lock();
-        reads.read = silent;
-        if !silent {
+        reads.reader_open = powered_off;
+        if !powered_off {
             reads.wake();
         }
     }

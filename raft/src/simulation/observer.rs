@@ -1,7 +1,7 @@
-//! What all servers did to their logs and their state, as it happened: what the invariants look at.
+//! Records the log and state machine events of all servers, for the invariants to check.
 //!
-//! The log store and the state machine tell it, each under the folder of its database; outside of a simulation nobody
-//! listens.
+//! The log store and the state machine report events, identified by their database directory. Outside a simulation,
+//! reporting does nothing.
 
 use std::{
     cell::RefCell,
@@ -20,29 +20,29 @@ thread_local! {
     static OBSERVER: RefCell<Option<Observer>> = const { RefCell::new(None) };
 }
 
-/// Everything that was seen.
+/// Everything recorded so far.
 #[derive(Default)]
 pub(crate) struct Observer {
-    /// Milliseconds since the beginning.
+    /// The simulated time in milliseconds.
     pub(super) now: u64,
     pub(super) servers: BTreeMap<String, Log>,
-    /// Every entry that was applied anywhere, by index.
+    /// Every entry that any server has applied, by index.
     pub(super) applied: BTreeMap<u64, Applied>,
-    /// Which entry stands before an entry, wherever either is; and what it says.
+    /// The predecessor and payload hash of every entry that any server has appended.
     pub(super) entries: BTreeMap<LogId, (Option<LogId>, u64)>,
-    /// The first thing that must not be.
+    /// The first invariant violation.
     pub(super) violation: Option<String>,
-    /// Of everything, for comparing two runs.
+    /// A running hash of the applied entries, for comparing two runs.
     pub(super) digest: u64,
 }
 
-/// The log of one server, as its process knows it.
+/// One server's log, as its current process sees it.
 #[derive(Default)]
 pub(super) struct Log {
     pub(super) entries: BTreeMap<u64, LogId>,
     pub(super) purged: Option<LogId>,
     pub(super) applied: Option<LogId>,
-    /// Whom it voted for last, or followed.
+    /// The leader ID of its last vote.
     pub(super) vote: Option<LeaderId>,
 }
 
@@ -52,21 +52,21 @@ impl Log {
     }
 }
 
-/// What was applied at an index.
+/// An applied log entry.
 pub(super) struct Applied {
     pub(super) id: LogId,
     pub(super) hash: u64,
     pub(super) command: Option<Command>,
     pub(super) outcome: Outcome,
-    /// No later leader decided it: whoever applied it first had voted for this one. An entry of an older leader counts as
-    /// decided only with one of a newer.
-    pub(super) decided_by: LeaderId,
-    /// When it was applied for the first time.
+    /// An upper bound on the leader that committed the entry: the vote of the first server to apply it. An entry from
+    /// an earlier term commits only together with one of the current leader.
+    pub(super) committed_by: LeaderId,
+    /// The time at which it was first applied.
     pub(super) at: u64,
 }
 
-/// A thing that happened to one server's log or state.
-pub(super) enum Deed<'a> {
+/// An event in one server's log or state machine.
+pub(super) enum StorageEvent<'a> {
     Appended(&'a Entry),
     Truncated { from: u64 },
     Purged(LogId),
@@ -74,36 +74,36 @@ pub(super) enum Deed<'a> {
     Installed(Option<LogId>),
 }
 
-/// Begins to listen in this thread.
-pub(super) fn begin() {
+/// Starts recording on this thread.
+pub(super) fn install() {
     OBSERVER.set(Some(Observer::default()));
 }
 
-/// Looks at what was seen.
-pub(super) fn with<T>(look: impl FnOnce(&mut Observer) -> T) -> T {
-    OBSERVER.with_borrow_mut(|observer| look(observer.as_mut().expect("a simulation begins with it")))
+/// Runs a closure with this thread's observer.
+pub(super) fn with<T>(inspect: impl FnOnce(&mut Observer) -> T) -> T {
+    OBSERVER.with_borrow_mut(|observer| inspect(observer.as_mut().expect("the simulation installs the observer first")))
 }
 
-/// What the server above a database is called.
+/// Returns the server name for a database directory.
 pub(super) fn server_of(database: &Path) -> String {
     database.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-fn tell(database: &Path, deed: impl FnOnce(&mut Observer, &str)) {
+fn report(database: &Path, event: impl FnOnce(&mut Observer, &str)) {
     OBSERVER.with_borrow_mut(|observer| {
         if let Some(observer) = observer {
-            // The folder above is another in every run.
-            deed(observer, &server_of(database));
+            // Use only the last path component, because the parent directory differs between runs.
+            event(observer, &server_of(database));
         }
     });
 }
 
 impl Observer {
-    fn happened(&mut self, server: &str, deed: &Deed<'_>) {
+    fn check(&mut self, server: &str, event: &StorageEvent<'_>) {
         if self.violation.is_none()
-            && let Err(why) = invariants::check_deed(self, server, deed)
+            && let Err(reason) = invariants::check_event(self, server, event)
         {
-            self.violation = Some(format!("at {} ms, {server}: {why}", self.now));
+            self.violation = Some(format!("at {} ms, {server}: {reason}", self.now));
         }
     }
 
@@ -114,7 +114,7 @@ impl Observer {
     }
 }
 
-/// What an entry says, in short.
+/// Hashes an entry's payload.
 fn hash(entry: &Entry) -> u64 {
     let mut hasher = DefaultHasher::new();
     match &entry.payload {
@@ -125,26 +125,26 @@ fn hash(entry: &Entry) -> u64 {
     hasher.finish()
 }
 
-/// A log was opened and holds these entries.
+/// Records that a log was opened with these entries.
 pub(crate) fn opened(database: &Path, vote: Option<Vote>, purged: Option<LogId>, entries: Vec<LogId>) {
-    tell(database, |observer, server| {
+    report(database, |observer, server| {
         let entries = entries.into_iter().map(|id| (id.index, id)).collect();
         let vote = vote.map(|vote| vote.leader_id);
         observer.servers.insert(server.to_owned(), Log { entries, purged, applied: None, vote });
     });
 }
 
-/// A server voted, or follows whom others voted for.
+/// Records a saved vote.
 pub(crate) fn voted(database: &Path, vote: Vote) {
-    tell(database, |observer, server| {
+    report(database, |observer, server| {
         observer.servers.entry(server.to_owned()).or_default().vote = Some(vote.leader_id);
     });
 }
 
-/// An entry was appended.
+/// Records an append.
 pub(crate) fn appended(database: &Path, entry: &Entry) {
-    tell(database, |observer, server| {
-        observer.happened(server, &Deed::Appended(entry));
+    report(database, |observer, server| {
+        observer.check(server, &StorageEvent::Appended(entry));
         let log = observer.servers.entry(server.to_owned()).or_default();
         let before = log.last();
         log.entries.insert(entry.log_id.index, entry.log_id);
@@ -152,37 +152,37 @@ pub(crate) fn appended(database: &Path, entry: &Entry) {
     });
 }
 
-/// The entries from `from` on were given up.
+/// Records a truncation of the entries from index `from`.
 pub(crate) fn truncated(database: &Path, from: u64) {
-    tell(database, |observer, server| {
-        observer.happened(server, &Deed::Truncated { from });
+    report(database, |observer, server| {
+        observer.check(server, &StorageEvent::Truncated { from });
         observer.servers.entry(server.to_owned()).or_default().entries.retain(|index, _| *index < from);
     });
 }
 
-/// The entries up to `upto` are not needed any more.
+/// Records a purge of the entries up to `upto`.
 pub(crate) fn purged(database: &Path, upto: LogId) {
-    tell(database, |observer, server| {
-        observer.happened(server, &Deed::Purged(upto));
+    report(database, |observer, server| {
+        observer.check(server, &StorageEvent::Purged(upto));
         let log = observer.servers.entry(server.to_owned()).or_default();
         log.entries.retain(|index, _| *index > upto.index);
         log.purged = Some(upto);
     });
 }
 
-/// A server begins with this applied.
-pub(crate) fn began(database: &Path, applied: Option<LogId>) {
-    tell(database, |observer, server| observer.servers.entry(server.to_owned()).or_default().applied = applied);
+/// Records the last applied entry at startup.
+pub(crate) fn started(database: &Path, applied: Option<LogId>) {
+    report(database, |observer, server| observer.servers.entry(server.to_owned()).or_default().applied = applied);
 }
 
-/// An entry was applied.
+/// Records an applied entry.
 pub(crate) fn applied(database: &Path, entry: &Entry, outcome: &Outcome) {
-    tell(database, |observer, server| {
+    report(database, |observer, server| {
         let (id, hash) = (entry.log_id, hash(entry));
-        observer.happened(server, &Deed::Applied { entry: id, hash, outcome });
+        observer.check(server, &StorageEvent::Applied { entry: id, hash, outcome });
         let log = observer.servers.entry(server.to_owned()).or_default();
         log.applied = Some(id);
-        let decided_by = log.vote.map_or(id.leader_id, |vote| vote.max(id.leader_id));
+        let committed_by = log.vote.map_or(id.leader_id, |vote| vote.max(id.leader_id));
         observer.digest(&(server, id.index, hash));
         let at = observer.now;
         observer.applied.entry(id.index).or_insert_with(|| Applied {
@@ -193,16 +193,16 @@ pub(crate) fn applied(database: &Path, entry: &Entry, outcome: &Outcome) {
                 _ => None,
             },
             outcome: outcome.clone(),
-            decided_by,
+            committed_by,
             at,
         });
     });
 }
 
-/// A snapshot was taken in place of the log.
+/// Records an installed snapshot.
 pub(crate) fn installed(database: &Path, last: Option<LogId>) {
-    tell(database, |observer, server| {
-        observer.happened(server, &Deed::Installed(last));
+    report(database, |observer, server| {
+        observer.check(server, &StorageEvent::Installed(last));
         observer.servers.entry(server.to_owned()).or_default().applied = last;
     });
 }

@@ -1,4 +1,4 @@
-//! What a seed decides: how many servers, how fast, and what goes wrong when.
+//! The parameters that a seed determines: cluster size, latencies and faults.
 
 use std::time::Duration;
 
@@ -9,58 +9,58 @@ use crate::store::Limits;
 /// The parameters of a run.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// How many servers there are at first, and how many machines.
+    /// The initial number of servers. `hosts` includes spare ones.
     pub(super) servers: usize,
     pub(super) hosts: usize,
     pub(super) clients: usize,
     pub(super) watchers: usize,
-    /// How long a message takes: least and most, in milliseconds.
+    /// The minimum and maximum network latency in milliseconds.
     pub(super) latency: (u64, u64),
-    /// How long a write takes at most, in milliseconds.
-    pub(super) slowest_write: u64,
+    /// The maximum disk write latency in milliseconds.
+    pub(super) max_write_latency: u64,
     pub(super) limits: Limits,
-    /// For how long things go wrong, in milliseconds.
-    pub(super) trouble: u64,
-    /// How long it takes on average until the next thing goes wrong, in milliseconds.
-    pub(super) calm: u64,
-    /// What goes wrong in this run.
+    /// The length of the fault injection phase in milliseconds.
+    pub(super) fault_duration: u64,
+    /// The mean interval between faults in milliseconds.
+    pub(super) fault_interval: u64,
+    /// The kinds of faults enabled in this run.
     pub(super) faults: Vec<Fault>,
 }
 
-/// Something that goes wrong. See `/README` of etcd's `tests/robustness` and TigerBeetle's VOPR for their like.
+/// An injected fault. etcd's `tests/robustness` and TigerBeetle's VOPR inject similar ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     /// A process is killed.
     Kill,
-    /// A machine loses its power.
+    /// A host loses power.
     PowerCut,
-    /// All machines lose their power at once.
+    /// All hosts lose power at once.
     Blackout,
-    /// A process is ended in order and started anew.
+    /// A process shuts down gracefully and restarts.
     Restart,
-    /// A process stands still.
+    /// A process is paused.
     Pause,
-    /// Some machines do not reach the others, in both directions.
+    /// The hosts are split into two partitions.
     Partition,
-    /// Nothing goes from one machine to another, but it does the other way.
+    /// Traffic between two hosts is blocked in one direction.
     OneWay,
-    /// One machine reaches nobody.
+    /// One host is cut off from all others.
     Isolate,
-    /// Messages of one machine take long.
+    /// One host has high network latency.
     Slow,
-    /// Connections of a machine break.
+    /// A host's connections are reset.
     Reset,
-    /// A disk takes long.
+    /// A disk write stalls.
     Stall,
-    /// A disk cannot make durable what it took.
+    /// A disk fails to sync.
     BrokenSync,
     /// A disk is full.
     FullDisk,
-    /// A server is removed, loses all it had, and joins as another.
+    /// A server is removed, wiped, and rejoins with a new ID.
     Replace,
-    /// A server joins, or one goes for good.
+    /// A server is added or removed.
     Resize,
-    /// Another server is to lead.
+    /// Leadership is transferred.
     Transfer,
 }
 
@@ -86,14 +86,14 @@ impl Fault {
 }
 
 impl Plan {
-    pub(super) fn of(seed: u64) -> Self {
+    pub(super) fn from_seed(seed: u64) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
         let servers = *[1, 3, 3, 3, 3, 5].choose(&mut random).unwrap_or(&3);
-        let most = *[1, 2, 5, 10, 40].choose(&mut random).unwrap_or(&5);
+        let max_latency = *[1, 2, 5, 10, 40].choose(&mut random).unwrap_or(&5);
         let kinds = random.random_range(2..=Fault::ALL.len());
         let limits = Limits {
-            per_snapshot: random.random_range(10..80),
-            kept: random.random_range(2..30),
+            entries_per_snapshot: random.random_range(10..80),
+            retained_entries: random.random_range(2..30),
             history: Duration::from_millis(random.random_range(500..5000)),
             revisions: 100,
         };
@@ -102,11 +102,11 @@ impl Plan {
             hosts: servers + random.random_range(0..=2),
             clients: random.random_range(1..=8),
             watchers: random.random_range(1..=3),
-            latency: (random.random_range(0..=most.min(3)), most),
-            slowest_write: *[0, 1, 3, 10, 30].choose(&mut random).unwrap_or(&1),
+            latency: (random.random_range(0..=max_latency.min(3)), max_latency),
+            max_write_latency: *[0, 1, 3, 10, 30].choose(&mut random).unwrap_or(&1),
             limits,
-            trouble: random.random_range(4_000..12_000),
-            calm: *[150, 400, 800, 2000].choose(&mut random).unwrap_or(&400),
+            fault_duration: random.random_range(4_000..12_000),
+            fault_interval: *[150, 400, 800, 2000].choose(&mut random).unwrap_or(&400),
             faults: Fault::ALL.choose_multiple(&mut random, kinds).copied().collect(),
         }
     }

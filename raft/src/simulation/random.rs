@@ -1,7 +1,7 @@
-//! Randomness that a seed decides, also where nobody asks for a seed.
+//! Makes all randomness deterministic, including that of libraries which take no seed.
 //!
-//! Hash maps, `tokio::select!` and election timeouts ask the system for randomness. In the thread of a simulation this
-//! answers in place of the system, so that one seed gives one run. Every other thread gets what the system gives.
+//! Hash maps, `tokio::select!` and election timeouts call `getrandom`. This module overrides it on the simulation
+//! thread, so that a seed determines the run. Other threads get real randomness.
 
 use std::{cell::Cell, fs::File, io::Read, slice};
 
@@ -9,7 +9,7 @@ thread_local! {
     static STATE: Cell<Option<u64>> = const { Cell::new(None) };
 }
 
-/// From now on all randomness of this thread follows from `seed`. Call it first of all: some of it is drawn only once.
+/// Seeds this thread's randomness. Call it first, because some libraries draw their seed only once per thread.
 pub(super) fn seed(seed: u64) {
     STATE.set(Some(seed));
 }
@@ -23,18 +23,18 @@ fn next(state: &mut u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The C library's function of that name, which this one takes the place of in the binary of these tests.
+/// Overrides the C library's `getrandom` in the test binary.
 ///
 /// # Safety
-/// `buffer` has room for `length` bytes.
+/// `buffer` must be valid for writes of `length` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
-    // SAFETY: the caller gives a buffer of this length, and nobody else has it meanwhile.
+    // SAFETY: the caller provides exclusive access to a buffer of this length.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer, length) };
     match STATE.try_with(Cell::get) {
         Ok(Some(mut state)) => {
-            for piece in buffer.chunks_mut(8) {
-                piece.copy_from_slice(&next(&mut state).to_le_bytes()[..piece.len()]);
+            for chunk in buffer.chunks_mut(8) {
+                chunk.copy_from_slice(&next(&mut state).to_le_bytes()[..chunk.len()]);
             }
             STATE.set(Some(state));
         }

@@ -1,4 +1,4 @@
-//! Moments that a seed hardly ever hits, played on purpose.
+//! Scripted interleavings that random seeds rarely hit.
 
 use std::{sync::Arc, thread, time::Duration};
 
@@ -12,32 +12,33 @@ use super::{
     net::Net,
     random,
 };
-use crate::{RaftStore, forward::UNDECIDED, store::Limits};
+use crate::{RaftStore, forward::PROPOSAL_TIMEOUT, store::Limits};
 
-const LIMITS: Limits = Limits { per_snapshot: 100, kept: 100, history: Duration::from_secs(5), revisions: u64::MAX };
-/// How long anything may take, in milliseconds.
-const PATIENCE: u64 = 30_000;
+const LIMITS: Limits =
+    Limits { entries_per_snapshot: 100, retained_entries: 100, history: Duration::from_secs(5), revisions: u64::MAX };
+/// The timeout of every wait, in milliseconds.
+const TIMEOUT_MS: u64 = 30_000;
 
-/// Machines of which nothing is wrong but what the scene is about.
-struct Scene {
+/// A simulated cluster with no faults other than those that the test injects.
+struct Scenario {
     now: u64,
     net: Net,
     hosts: Vec<Host>,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
-/// Plays a scene on so many machines, in a thread of its own: nobody has drawn randomness in it yet.
-fn play(machines: usize, scene: impl FnOnce(Scene) + Send + 'static) {
-    let played = thread::spawn(move || {
+/// Runs a scenario on a fresh thread, which has not drawn any randomness yet.
+fn run_scenario(host_count: usize, scenario: impl FnOnce(Scenario) + Send + 'static) {
+    let thread = thread::spawn(move || {
         random::seed(1);
-        let folder = tempfile::tempdir().expect("a folder for the simulation");
-        let hosts = (0..machines).map(|index| Host::new(index, folder.path(), index as u64)).collect();
-        scene(Scene { now: 0, net: Net::new(1, (1, 1)), hosts, _folder: folder });
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let hosts = (0..host_count).map(|index| Host::new(index, dir.path(), index as u64)).collect();
+        scenario(Scenario { now: 0, net: Net::new(1, (1, 1)), hosts, _dir: dir });
     });
-    played.join().expect("the scene ends as it should");
+    thread.join().expect("the scenario panicked");
 }
 
-impl Scene {
+impl Scenario {
     fn step(&mut self) {
         self.now += STEP;
         self.net.deliver(self.now);
@@ -50,13 +51,13 @@ impl Scene {
         }
     }
 
-    fn until<T>(&mut self, what: &str, look: impl Fn(&[Host]) -> Option<T>) -> T {
-        let end = self.now + PATIENCE;
+    fn until<T>(&mut self, what: &str, probe: impl Fn(&[Host]) -> Option<T>) -> T {
+        let end = self.now + TIMEOUT_MS;
         loop {
-            if let Some(seen) = look(&self.hosts) {
+            if let Some(seen) = probe(&self.hosts) {
                 return seen;
             }
-            assert!(self.now < end, "{what} does not happen within {PATIENCE} ms");
+            assert!(self.now < end, "timed out after {TIMEOUT_MS} ms waiting until {what}");
             self.step();
         }
     }
@@ -65,22 +66,22 @@ impl Scene {
         self.until("the store opens", |hosts| hosts[host].store())
     }
 
-    /// Does something in the process on a host, and waits until it is done.
-    fn ask<T: Send + 'static, F>(&mut self, host: usize, work: impl FnOnce(RaftStore) -> F) -> Result<T, StoreError>
+    /// Runs `work` in a host's process and waits for the result.
+    fn call<T: Send + 'static, F>(&mut self, host: usize, work: impl FnOnce(RaftStore) -> F) -> Result<T, StoreError>
     where
         F: Future<Output = Result<T, StoreError>> + Send + 'static,
     {
         self.store(host);
         let slot: Slot<T> = Arc::default();
-        let answer = slot.clone();
+        let response = slot.clone();
         self.hosts[host].spawn(|store| {
             let work = work(store);
-            async move { *answer.lock() = Some(work.await) }
+            async move { *response.lock() = Some(work.await) }
         });
-        self.until("an answer", |_| slot.lock().take())
+        self.until("the request returns", |_| slot.lock().take())
     }
 
-    /// Server `host + 1` on every host; the first, which leads, takes the others in.
+    /// Starts server `host + 1` on every host. The first bootstraps the cluster and adds the others.
     fn form(&mut self) {
         for host in 0..self.hosts.len() {
             let id = host as u64 + 1;
@@ -88,11 +89,11 @@ impl Scene {
             self.hosts[host].start(&self.net, host == 0, LIMITS);
             if host > 0 {
                 let server = self.hosts[host].server(id);
-                self.ask(0, |store| async move { store.add_learner(id, server).await }).expect("it joins");
+                self.call(0, |store| async move { store.add_learner(id, server).await }).expect("the learner is added");
             }
         }
         let odd = (self.hosts.len() - 1) / 2 * 2 + 1;
-        self.until("all vote that can", |hosts| {
+        self.until("learners are promoted", |hosts| {
             let store = hosts[0].store()?;
             let cluster = store.cluster().filter(|cluster| !cluster.changing && cluster.voters.len() == odd)?;
             let last = store.raft.data_metrics().borrow_watched().last_log?;
@@ -102,31 +103,31 @@ impl Scene {
 }
 
 #[test]
-fn a_number_is_not_given_again_while_its_removal_is_not_applied_yet() {
-    play(4, |mut scene| {
-        scene.form();
-        // The others decide it while the disk of the leader stands still; nobody waits for it any more.
-        scene.hosts[0].disk.stall(Duration::from_secs(1));
-        let removed = scene.ask(0, |store| async move {
+fn member_id_is_not_reused_while_its_removal_is_unapplied() {
+    run_scenario(4, |mut scenario| {
+        scenario.form();
+        // The followers commit the removal while the leader's disk stalls, and the caller times out.
+        scenario.hosts[0].disk.stall(Duration::from_secs(1));
+        let removed = scenario.call(0, |store| async move {
             timeout(Duration::from_millis(200), store.remove(4))
                 .await
                 .map_err(|_| StoreError::UnknownOutcome("late".into()))?
         });
         assert!(matches!(removed, Err(StoreError::UnknownOutcome(_))), "{removed:?}");
-        let server = scene.hosts[3].server(4);
-        let again = scene.ask(0, |store| async move { store.add_learner(4, server).await });
-        let why = again.expect_err("it would be removed and a member").to_string();
-        assert!(why.ends_with("server 4 was removed: its number is not given again"), "{why}");
-        assert!(scene.store(0).members().iter().all(|member| member.id != 4));
+        let server = scenario.hosts[3].server(4);
+        let again = scenario.call(0, |store| async move { store.add_learner(4, server).await });
+        let reason = again.expect_err("a removed ID must not rejoin").to_string();
+        assert!(reason.ends_with("server 4 was removed: its ID cannot be reused"), "{reason}");
+        assert!(scenario.store(0).members().iter().all(|member| member.id != 4));
     });
 }
 
 #[test]
-fn a_change_of_the_members_that_was_left_half_done_is_finished_before_the_next() {
-    play(3, |mut scene| {
-        scene.form();
-        // The leader is to go; who asked for it is gone as soon as both the old and the new voters count.
-        let left = scene.ask(0, |store| async move {
+fn abandoned_joint_configuration_is_finished_before_the_next_change() {
+    run_scenario(3, |mut scenario| {
+        scenario.form();
+        // Remove the leader, and cancel the request as soon as the joint configuration is in effect.
+        let left = scenario.call(0, |store| async move {
             let mut server = store.raft.server_metrics();
             let joint = server.wait_until(|server| server.membership_config.membership().get_joint_config().len() > 1);
             tokio::select! {
@@ -134,102 +135,106 @@ fn a_change_of_the_members_that_was_left_half_done_is_finished_before_the_next()
                 joint = joint => Ok(joint.is_ok()),
             }
         });
-        assert!(left.expect("nothing is wrong"), "it is removed at once");
-        // Whoever leads by then may not hear of it from a server that was removed.
-        let _ = scene.ask(0, |store| async move { store.remove(2).await });
-        scene.until("the first change is made", |hosts| {
+        assert!(left.expect("no fault is injected"), "the removal skipped the joint configuration");
+        // This may fail: the next leader can reject a request from the removed server.
+        let _ = scenario.call(0, |store| async move { store.remove(2).await });
+        scenario.until("the first change completes", |hosts| {
             let members = hosts[2].store()?.members();
             members.iter().all(|member| member.id != 1).then_some(())
         });
-        assert_eq!(scene.hosts[0].ended(), None);
+        assert_eq!(scenario.hosts[0].ended(), None);
     });
 }
 
 #[test]
-fn an_alarm_is_known_where_it_was_raised_also_on_a_slow_disk() {
-    play(3, |mut scene| {
-        scene.form();
-        scene.hosts[1].disk.stall(Duration::from_secs(1));
-        let known = scene.ask(1, |store| async move {
-            store.set_alarm(Alarm::DISPUTED, true).await?;
-            Ok(store.keyspace().is_alarmed(Alarm::DISPUTED))
+fn set_alarm_is_visible_locally_despite_a_slow_disk() {
+    run_scenario(3, |mut scenario| {
+        scenario.form();
+        scenario.hosts[1].disk.stall(Duration::from_secs(1));
+        let known = scenario.call(1, |store| async move {
+            store.set_alarm(Alarm::CLUSTER_CORRUPT, true).await?;
+            Ok(store.keyspace().is_alarmed(Alarm::CLUSTER_CORRUPT))
         });
-        assert!(known.expect("nothing is wrong"), "who raised it would think that somebody has taken it back");
+        assert!(known.expect("no fault is injected"), "the alarm looks disarmed to the member that raised it");
     });
 }
 
 #[test]
-fn a_leader_that_goes_is_followed_by_who_has_most_of_the_log() {
-    play(3, |mut scene| {
-        scene.form();
-        // The others decide the next entry without it.
-        scene.hosts[1].disk.stall(Duration::from_secs(5));
-        let granted = scene.ask(0, |store| async move { store.lease_grant(Duration::from_secs(1000)).await });
+fn resigning_leader_picks_the_follower_with_the_longest_log() {
+    run_scenario(3, |mut scenario| {
+        scenario.form();
+        // The other two commit the next entry without this follower.
+        scenario.hosts[1].disk.stall(Duration::from_secs(5));
+        let granted = scenario.call(0, |store| async move { store.lease_grant(Duration::from_secs(1000)).await });
         granted.expect("there is a quorum");
-        let begin = scene.now;
-        let gone = scene.ask(0, |store| async move {
+        let start = scenario.now;
+        let resigned = scenario.call(0, |store| async move {
             store.resign().await;
             Ok(())
         });
-        gone.expect("nothing is wrong");
-        assert_eq!(scene.store(0).leader().borrow().as_ref().map(|leader| leader.id), Some(3));
-        assert!(scene.now - begin < 500, "nobody led for {} ms", scene.now - begin);
+        resigned.expect("no fault is injected");
+        assert_eq!(scenario.store(0).leader().borrow().as_ref().map(|leader| leader.id), Some(3));
+        assert!(scenario.now - start < 500, "there was no leader for {} ms", scenario.now - start);
     });
 }
 
 #[test]
-fn a_lease_is_not_kept_alive_while_its_end_waits_in_the_log() {
+fn keep_alive_fails_while_revocation_is_in_the_log() {
     const TTL: u64 = 3000;
-    play(3, |mut scene| {
-        scene.form();
-        let granted = scene.ask(0, |store| async move { store.lease_grant(Duration::from_millis(TTL)).await });
-        let (lease, over) = (granted.expect("there is a quorum"), scene.now + TTL);
-        // Two servers still confirm reads, but decide no entry while the disk of one stands still.
-        scene.hosts[2].pause();
-        scene.step_to(over - 20);
-        scene.hosts[0].disk.stall(UNDECIDED + Duration::from_secs(2));
-        scene.step_to(over + UNDECIDED.as_millis() as u64 + 200);
+    run_scenario(3, |mut scenario| {
+        scenario.form();
+        let granted = scenario.call(0, |store| async move { store.lease_grant(Duration::from_millis(TTL)).await });
+        let (lease, expiry) = (granted.expect("there is a quorum"), scenario.now + TTL);
+        // Two servers can still confirm reads, but cannot commit while one's disk stalls.
+        scenario.hosts[2].pause();
+        scenario.step_to(expiry - 20);
+        scenario.hosts[0].disk.stall(PROPOSAL_TIMEOUT + Duration::from_secs(2));
+        scenario.step_to(expiry + PROPOSAL_TIMEOUT.as_millis() as u64 + 200);
 
-        let kept = scene.ask(0, |store| async move { store.lease_keep_alive(lease).await });
-        let why = kept.expect_err("it would end before the time that was promised").to_string();
-        assert!(why.ends_with("is over, and its end is being decided"), "{why}");
-        scene.until("it ends", |hosts| hosts[0].store()?.keyspace().lease(lease).ok()?.is_none().then_some(()));
+        let renewed = scenario.call(0, |store| async move { store.lease_keep_alive(lease).await });
+        let reason = renewed.expect_err("the lease would expire before its renewed TTL").to_string();
+        assert!(reason.ends_with("has expired and is being revoked"), "{reason}");
+        scenario.until("the lease is revoked", |hosts| {
+            hosts[0].store()?.keyspace().lease(lease).ok()?.is_none().then_some(())
+        });
     });
 }
 
-/// Whether a leader that was replaced reads the past, when answers reach it that were given while it still led.
-fn reads_the_past_after_late_answers(mut scene: Scene) -> bool {
-    const LATE: u64 = 1200;
+/// Whether a deposed leader serves a stale read after receiving delayed responses from its own term.
+fn stale_read_after_delayed_responses(mut scenario: Scenario) -> bool {
+    const DELAY_MS: u64 = 1200;
     let put = |store: RaftStore| async move {
         let op = Op::Put { key: "k".into(), value: "v".into(), lease: 0 };
         store.txn(Txn { success: vec![op], ..Txn::default() }).await
     };
-    scene.form();
-    scene.step_to(scene.now + 1000);
-    // The first answer commits the entry, which is told to the other server in an empty batch just before its answer comes.
-    scene.net.slow_down(1, 0, LATE);
-    scene.net.slow_down(2, 0, LATE + 10);
-    let begin = scene.now;
-    scene.hosts[0].spawn(|store| async move { drop(put(store).await) });
-    scene.step_to(begin + 20);
-    scene.net.block(0, 1);
-    scene.net.block(0, 2);
-    let heir = scene
-        .until("another leads", |hosts| (1..3).find(|host| hosts[*host].store().is_some_and(|store| store.leads())));
-    let written = scene.ask(heir, put).expect("two are a quorum").revision;
-    scene.step_to(begin + LATE - 20);
-    scene.ask(0, |store| async move { store.current_revision().await }).is_ok_and(|read| read < written)
+    scenario.form();
+    scenario.step_to(scenario.now + 1000);
+    // The first response commits the entry. An empty batch carries that commit to the other follower just before its
+    // response arrives.
+    scenario.net.slow_down(1, 0, DELAY_MS);
+    scenario.net.slow_down(2, 0, DELAY_MS + 10);
+    let start = scenario.now;
+    scenario.hosts[0].spawn(|store| async move { drop(put(store).await) });
+    scenario.step_to(start + 20);
+    scenario.net.block(0, 1);
+    scenario.net.block(0, 2);
+    let successor = scenario.until("a new leader is elected", |hosts| {
+        (1..3).find(|host| hosts[*host].store().is_some_and(|store| store.is_leader()))
+    });
+    let written = scenario.call(successor, put).expect("two are a quorum").revision;
+    scenario.step_to(start + DELAY_MS - 20);
+    scenario.call(0, |store| async move { store.current_revision().await }).is_ok_and(|read| read < written)
 }
 
-/// Found by one seed of some thousands.
+/// Only one seed in several thousand hits this.
 #[test]
-fn an_answer_that_was_long_on_its_way_does_not_prove_that_a_server_still_leads() {
-    play(3, |scene| assert!(!reads_the_past_after_late_answers(scene)));
-    play(3, |scene| {
-        flaw::build_in(Some(Flaw::MistakenAnswer));
+fn delayed_append_response_does_not_confirm_leadership() {
+    run_scenario(3, |scenario| assert!(!stale_read_after_delayed_responses(scenario)));
+    run_scenario(3, |scenario| {
+        flaw::inject(Some(Flaw::MismatchedAck));
         assert!(
-            reads_the_past_after_late_answers(scene),
-            "the scene misses its moment, or openraft needs no help any more"
+            stale_read_after_delayed_responses(scenario),
+            "the scenario misses the race, or openraft no longer needs the workaround"
         );
     });
 }

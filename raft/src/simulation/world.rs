@@ -1,8 +1,8 @@
-//! The whole: machines, network, clients and what goes wrong, one step of the time after the other.
+//! The simulation driver, which steps the hosts, network, clients and fault injection.
 //!
-//! A run has three parts. The cluster forms. Things go wrong, as the [`Plan`] says, while clients ask. Then nothing is
-//! wrong any more: within a bounded time every server must serve, all must hold the same, and what clients were told must
-//! be true.
+//! A run has three phases. First the cluster forms. Then faults are injected according to the [`Plan`] while clients
+//! send requests. Finally all faults are healed: within a bounded time every server must serve requests, all replicas
+//! must agree, and the client history must be valid.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -12,8 +12,8 @@ use storage::{KeyRange, RangeRequest, Store, StoreError, Txn};
 use tempfile::TempDir;
 
 use super::{
-    client::{Call, Client, Known, Watcher},
-    disk::Broken,
+    client::{Call, Client, ClientKnowledge, Watcher},
+    disk::DiskFault,
     history,
     host::{Host, STEP, Slot},
     invariants,
@@ -22,8 +22,8 @@ use super::{
     plan::{Fault, Plan},
 };
 
-/// How long forming and healing may take, in milliseconds.
-const PATIENCE: u64 = 60_000;
+/// The timeout for forming and healing, in milliseconds.
+const TIMEOUT_MS: u64 = 60_000;
 
 pub(super) struct World {
     plan: Plan,
@@ -33,30 +33,30 @@ pub(super) struct World {
     hosts: Vec<Host>,
     clients: Vec<Client>,
     calls: Vec<Call>,
-    known: Known,
+    known: ClientKnowledge,
     watchers: Vec<Watcher>,
-    /// What is to happen later.
-    later: Vec<(u64, Later)>,
-    change: Option<Change>,
+    /// Scheduled actions and their due times.
+    scheduled: Vec<(u64, Action)>,
+    change: Option<PendingChange>,
     next_id: u64,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
-/// What ends something that goes wrong.
+/// A scheduled action that ends a fault.
 #[derive(Debug, Clone)]
-enum Later {
+enum Action {
     Start(usize),
     Resume(usize),
     Unblock(Vec<(usize, usize)>),
     SpeedUp(Vec<(usize, usize)>),
-    Mend(usize),
-    /// A process that was told to end, and whether it has.
+    RepairDisk(usize),
+    /// Polls a graceful shutdown: the host, its incarnation and the completion flag.
     Closed(usize, u64, Arc<Mutex<bool>>),
 }
 
-/// A change of the members under way.
-struct Change {
-    wish: Wish,
+/// A membership change in progress.
+struct PendingChange {
+    member_op: MemberOp,
     slot: Slot<()>,
     host: usize,
     incarnation: u64,
@@ -64,16 +64,16 @@ struct Change {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Wish {
+enum MemberOp {
     Join {
         host: usize,
         id: u64,
     },
-    /// And join again after.
+    /// Removes a server. With `rejoin`, its host then joins with a new ID.
     Leave {
         host: usize,
         id: u64,
-        again: bool,
+        rejoin: bool,
     },
     Transfer {
         id: u64,
@@ -81,46 +81,46 @@ enum Wish {
 }
 
 impl World {
-    /// Runs a seed to its end.
+    /// Runs the simulation for one seed.
     ///
     /// # Errors
-    /// What must not be, and was.
+    /// Describes the first violated invariant.
     pub(super) fn run(seed: u64) -> Result<Summary, String> {
-        observer::begin();
+        observer::install();
         let mut world = Self::new(seed);
-        tracing::info!(plan = ?world.plan, "begins");
+        tracing::info!(plan = ?world.plan, "starting simulation");
         world.form()?;
-        let end = world.now + world.plan.trouble;
+        let end = world.now + world.plan.fault_duration;
         let mut next = world.now;
         while world.now < end {
             if world.now >= next {
-                world.something_goes_wrong();
-                next = world.now + 1 + world.random.random_range(0..world.plan.calm * 2);
+                world.inject_fault();
+                next = world.now + 1 + world.random.random_range(0..world.plan.fault_interval * 2);
             }
             world.step(true)?;
         }
         world.heal()?;
         let model = observer::with(|observer| history::check(observer, &world.calls, &world.watchers))?;
-        world.agree(&model)?;
+        world.check_replicas(&model)?;
         Ok(Summary {
             digest: observer::with(|observer| observer.digest),
             milliseconds: world.now,
             calls: world.calls.len(),
-            answered: world.calls.iter().filter(|call| matches!(call.returned, Some((_, Ok(_))))).count(),
+            succeeded: world.calls.iter().filter(|call| matches!(call.returned, Some((_, Ok(_))))).count(),
             entries: observer::with(|observer| observer.applied.len()),
         })
     }
 
     fn new(seed: u64) -> Self {
-        let plan = Plan::of(seed);
+        let plan = Plan::from_seed(seed);
         let mut random = StdRng::seed_from_u64(!seed);
-        // In memory: the disk that counts is the simulated one above.
+        // Prefer tmpfs: durability is simulated, so real disk I/O would only cost time.
         let shared = std::path::Path::new("/dev/shm");
-        let folder = if shared.is_dir() { tempfile::tempdir_in(shared) } else { tempfile::tempdir() };
-        let folder = folder.expect("a folder for the simulation");
+        let dir = if shared.is_dir() { tempfile::tempdir_in(shared) } else { tempfile::tempdir() };
+        let dir = dir.expect("failed to create a temporary directory");
         let net = Net::new(random.random(), plan.latency);
-        let hosts: Vec<Host> = (0..plan.hosts).map(|index| Host::new(index, folder.path(), random.random())).collect();
-        hosts.iter().for_each(|host| host.disk.set_slowest(plan.slowest_write));
+        let hosts: Vec<Host> = (0..plan.hosts).map(|index| Host::new(index, dir.path(), random.random())).collect();
+        hosts.iter().for_each(|host| host.disk.set_max_latency(plan.max_write_latency));
         let ranges = [KeyRange::all(), KeyRange::prefix("c/"), KeyRange::key("a")];
         let watchers = (0..plan.watchers).filter_map(|n| ranges.get(n).cloned()).map(Watcher::new).collect();
         Self {
@@ -130,30 +130,30 @@ impl World {
             hosts,
             clients: (0..plan.clients).map(|_| Client::default()).collect(),
             calls: Vec::new(),
-            known: Known::default(),
+            known: ClientKnowledge::default(),
             watchers,
-            later: Vec::new(),
+            scheduled: Vec::new(),
             change: None,
             next_id: 1,
             plan,
-            _folder: folder,
+            _dir: dir,
         }
     }
 
-    /// Everything does what it does in one step of the time.
-    fn step(&mut self, asks: bool) -> Result<(), String> {
+    /// Advances everything by one step.
+    fn step(&mut self, send_requests: bool) -> Result<(), String> {
         self.now += STEP;
         let now = self.now;
         observer::with(|observer| observer.now = now);
         self.net.deliver(now);
-        self.do_what_is_due();
+        self.run_due_actions();
         for client in &mut self.clients {
-            client.step(now, asks, &self.hosts, &mut self.random, &mut self.calls, &mut self.known);
+            client.step(now, send_requests, &self.hosts, &mut self.random, &mut self.calls, &mut self.known);
         }
         for watcher in &mut self.watchers {
             watcher.step(&self.hosts, &mut self.random, &self.known)?;
         }
-        self.change_members();
+        self.poll_change();
         for host in &mut self.hosts {
             host.step();
         }
@@ -163,21 +163,22 @@ impl World {
             }
             for host in &mut self.hosts {
                 let name = host.index;
-                invariants::check_host(observer, host).map_err(|why| format!("at {now} ms, host-{name}: {why}"))?;
+                invariants::check_host(observer, host)
+                    .map_err(|reason| format!("at {now} ms, host-{name}: {reason}"))?;
             }
             Ok(())
         })?;
-        self.restart_the_failed()
+        self.restart_failed_hosts()
     }
 
-    /// A process that ended by itself lost what its disk did not take; somebody starts it again.
-    fn restart_the_failed(&mut self) -> Result<(), String> {
+    /// Restarts the processes that exited on an injected disk failure. They lose their unsynced data.
+    fn restart_failed_hosts(&mut self) -> Result<(), String> {
         for index in 0..self.hosts.len() {
-            let Some(why) = self.hosts[index].ended() else { continue };
-            if !why.contains("simulated device") {
-                return Err(format!("at {} ms, host-{index} ended: {why}", self.now));
+            let Some(reason) = self.hosts[index].ended() else { continue };
+            if !reason.contains("simulated device") {
+                return Err(format!("at {} ms, host-{index} exited: {reason}", self.now));
             }
-            tracing::info!(index, why, "ended by itself");
+            tracing::info!(index, reason, "process exited");
             self.hosts[index].end(&self.net, true);
             self.start_later(index);
         }
@@ -186,25 +187,26 @@ impl World {
 
     fn start_later(&mut self, host: usize) {
         let at = self.now + self.random.random_range(0..3000);
-        self.later.push((at, Later::Start(host)));
+        self.scheduled.push((at, Action::Start(host)));
     }
 
-    fn do_what_is_due(&mut self) {
+    fn run_due_actions(&mut self) {
         let now = self.now;
-        let due: Vec<Later> = self.later.extract_if(.., |(at, _)| *at <= now).map(|(_, later)| later).collect();
-        for later in due {
-            tracing::debug!(?later, "due");
-            match later {
-                Later::Start(host) => {
-                    let begin = self.hosts[host].id == Some(1);
-                    self.hosts[host].disk.set_broken(None);
-                    self.hosts[host].start(&self.net, begin, self.plan.limits);
+        let due: Vec<Action> =
+            self.scheduled.extract_if(.., |(at, _)| *at <= now).map(|(_, scheduled)| scheduled).collect();
+        for scheduled in due {
+            tracing::debug!(?scheduled, "due");
+            match scheduled {
+                Action::Start(host) => {
+                    let bootstrap = self.hosts[host].id == Some(1);
+                    self.hosts[host].disk.set_fault(None);
+                    self.hosts[host].start(&self.net, bootstrap, self.plan.limits);
                 }
-                Later::Resume(host) => self.hosts[host].resume(),
-                Later::Unblock(ways) => ways.into_iter().for_each(|(from, to)| self.net.unblock(from, to)),
-                Later::SpeedUp(ways) => ways.into_iter().for_each(|(from, to)| self.net.speed_up(from, to)),
-                Later::Mend(host) => self.hosts[host].disk.set_broken(None),
-                Later::Closed(host, incarnation, done) => {
+                Action::Resume(host) => self.hosts[host].resume(),
+                Action::Unblock(routes) => routes.into_iter().for_each(|(from, to)| self.net.unblock(from, to)),
+                Action::SpeedUp(routes) => routes.into_iter().for_each(|(from, to)| self.net.speed_up(from, to)),
+                Action::RepairDisk(host) => self.hosts[host].disk.set_fault(None),
+                Action::Closed(host, incarnation, done) => {
                     if self.hosts[host].incarnation != incarnation || !self.hosts[host].is_running() {
                         continue;
                     }
@@ -212,14 +214,14 @@ impl World {
                         self.hosts[host].end(&self.net, false);
                         self.start_later(host);
                     } else {
-                        self.later.push((now + 10, Later::Closed(host, incarnation, done)));
+                        self.scheduled.push((now + 10, Action::Closed(host, incarnation, done)));
                     }
                 }
             }
         }
     }
 
-    /// The servers come together, one after the other.
+    /// Forms the cluster by adding servers one at a time.
     fn form(&mut self) -> Result<(), String> {
         for host in 0..self.plan.servers {
             let id = self.new_server(host);
@@ -227,21 +229,21 @@ impl World {
             if host > 0 {
                 self.wait("a server joins", |world| {
                     if world.change.is_none() && !world.is_member(id) {
-                        world.ask(Wish::Join { host, id });
+                        world.request_change(MemberOp::Join { host, id });
                     }
                     world.change.is_none() && world.is_member(id)
                 })?;
             }
         }
-        // Two of three learn until all three can vote.
+        // Learners are promoted in pairs.
         self.wait("all servers vote", |world| world.voters().len() == world.plan.servers)
     }
 
     fn wait(&mut self, what: &str, mut until: impl FnMut(&mut Self) -> bool) -> Result<(), String> {
-        let end = self.now + PATIENCE;
+        let end = self.now + TIMEOUT_MS;
         while !until(self) {
             if self.now >= end {
-                return Err(format!("at {} ms: {what} does not happen within {PATIENCE} ms", self.now));
+                return Err(format!("at {} ms: timed out after {TIMEOUT_MS} ms waiting until {what}", self.now));
             }
             self.step(false)?;
         }
@@ -255,7 +257,7 @@ impl World {
         id
     }
 
-    /// Who belongs to the cluster, as the one knows who knows most.
+    /// Returns the membership according to the server with the highest applied index.
     fn members(&self) -> Vec<crate::Member> {
         let stores = self.hosts.iter().filter_map(Host::store);
         stores.max_by_key(|store| store.progress().applied).map_or_else(Vec::new, |store| store.members())
@@ -269,60 +271,62 @@ impl World {
         self.members().iter().filter(|member| member.voter).map(|member| member.id).collect()
     }
 
-    /// Asks somebody for a change of the members.
-    fn ask(&mut self, wish: Wish) {
-        let asked = match wish {
-            Wish::Join { host, .. } | Wish::Leave { host, .. } => Some(host),
-            Wish::Transfer { .. } => None,
+    /// Sends a membership change to a random server other than its target.
+    fn request_change(&mut self, member_op: MemberOp) {
+        let target = match member_op {
+            MemberOp::Join { host, .. } | MemberOp::Leave { host, .. } => Some(host),
+            MemberOp::Transfer { .. } => None,
         };
-        let others: Vec<&Host> = self.hosts.iter().filter(|host| host.serves() && Some(host.index) != asked).collect();
+        let others: Vec<&Host> =
+            self.hosts.iter().filter(|host| host.is_serving() && Some(host.index) != target).collect();
         let Some(host) = others.choose(&mut self.random) else { return };
         let slot: Slot<()> = Arc::default();
-        let answer = slot.clone();
-        let server = match wish {
-            Wish::Join { host, id } => self.hosts[host].server(id),
+        let response = slot.clone();
+        let server = match member_op {
+            MemberOp::Join { host, id } => self.hosts[host].server(id),
             _ => host.server(0),
         };
-        tracing::debug!(?wish, of = host.index, "asked");
+        tracing::debug!(?member_op, host = host.index, "requested membership change");
         let sent = host.spawn(|store| async move {
-            let came = match wish {
-                Wish::Join { id, .. } => store.add_learner(id, server).await,
-                Wish::Leave { id, .. } => store.remove(id).await,
-                Wish::Transfer { id } => store.transfer_leader(id).await,
+            let result = match member_op {
+                MemberOp::Join { id, .. } => store.add_learner(id, server).await,
+                MemberOp::Leave { id, .. } => store.remove(id).await,
+                MemberOp::Transfer { id } => store.transfer_leader(id).await,
             };
-            *answer.lock() = Some(came);
+            *response.lock() = Some(result);
         });
         if sent {
             let until = self.now + 15_000;
-            self.change = Some(Change { wish, slot, host: host.index, incarnation: host.incarnation, until });
+            self.change =
+                Some(PendingChange { member_op, slot, host: host.index, incarnation: host.incarnation, until });
         }
     }
 
-    fn change_members(&mut self) {
+    fn poll_change(&mut self) {
         let Some(change) = &self.change else { return };
-        let answer = change.slot.lock().take();
+        let response = change.slot.lock().take();
         let host = &self.hosts[change.host];
-        let gone = host.incarnation != change.incarnation || !host.is_running() || self.now >= change.until;
-        let wish = change.wish;
-        match (answer, wish) {
-            (None, _) if !gone => return,
-            (Some(Ok(())), Wish::Leave { host, id, again }) => {
-                tracing::debug!(host, id, "has left");
+        let abandoned = host.incarnation != change.incarnation || !host.is_running() || self.now >= change.until;
+        let member_op = change.member_op;
+        match (response, member_op) {
+            (None, _) if !abandoned => return,
+            (Some(Ok(())), MemberOp::Leave { host, id, rejoin }) => {
+                tracing::debug!(host, id, "server was removed");
                 self.hosts[host].wipe(&self.net);
-                if again {
+                if rejoin {
                     let id = self.new_server(host);
                     self.hosts[host].start(&self.net, false, self.plan.limits);
                     self.change = None;
-                    self.ask(Wish::Join { host, id });
+                    self.request_change(MemberOp::Join { host, id });
                     return;
                 }
             }
-            (answer, wish) => tracing::debug!(?wish, ?answer, "a change of the members ended"),
+            (response, member_op) => tracing::debug!(?member_op, ?response, "membership change returned"),
         }
         self.change = None;
     }
 
-    /// Whoever was to join or leave and did neither is asked for again.
+    /// Resolves a host whose server is not a member, by adding it again or wiping it.
     fn finish_changes(&mut self) {
         if self.change.is_some() {
             return;
@@ -331,27 +335,27 @@ impl World {
         let outside =
             self.hosts.iter().find_map(|host| Some((host.index, host.id.filter(|id| !members.contains(id))?)));
         if let Some((host, id)) = outside {
-            // It may have been removed by a call whose answer was lost; its number is taken then.
+            // A call whose response was lost may have removed it, in which case its ID cannot be reused.
             let removed = self.hosts.iter().filter_map(Host::store).any(|store| store.local.removed.contains(id));
             if removed {
                 self.hosts[host].wipe(&self.net);
             } else {
-                self.ask(Wish::Join { host, id });
+                self.request_change(MemberOp::Join { host, id });
             }
         }
     }
 
-    fn something_goes_wrong(&mut self) {
+    fn inject_fault(&mut self) {
         let running: Vec<usize> = self.hosts.iter().filter(|host| host.is_running()).map(|host| host.index).collect();
         let (Some(fault), Some(host)) =
             (self.plan.faults.choose(&mut self.random).copied(), running.choose(&mut self.random).copied())
         else {
             return;
         };
-        let lasts = self.random.random_range(50..4000);
-        let end = self.now + lasts;
+        let duration = self.random.random_range(50..4000);
+        let end = self.now + duration;
         let others: Vec<usize> = (0..self.hosts.len()).filter(|other| *other != host).collect();
-        tracing::debug!(?fault, host, lasts, now = self.now, "goes wrong");
+        tracing::debug!(?fault, host, duration, now = self.now, "injecting fault");
         match fault {
             Fault::Kill | Fault::PowerCut => {
                 self.hosts[host].end(&self.net, fault == Fault::PowerCut);
@@ -365,11 +369,11 @@ impl World {
             }
             Fault::Restart => {
                 let done = self.hosts[host].close();
-                self.later.push((self.now + 10, Later::Closed(host, self.hosts[host].incarnation, done)));
+                self.scheduled.push((self.now + 10, Action::Closed(host, self.hosts[host].incarnation, done)));
             }
             Fault::Pause => {
                 self.hosts[host].pause();
-                self.later.push((end, Later::Resume(host)));
+                self.scheduled.push((end, Action::Resume(host)));
             }
             Fault::Partition => {
                 let side: BTreeSet<usize> = (0..self.hosts.len()).filter(|_| self.random.random_bool(0.5)).collect();
@@ -382,27 +386,27 @@ impl World {
             Fault::Isolate => self.block_until(end, |from, to| from == host || to == host),
             Fault::Slow => {
                 let milliseconds = self.random.random_range(20..400);
-                let ways: Vec<_> = others.iter().flat_map(|other| [(host, *other), (*other, host)]).collect();
-                ways.iter().for_each(|(from, to)| self.net.slow_down(*from, *to, milliseconds));
-                self.later.push((end, Later::SpeedUp(ways)));
+                let routes: Vec<_> = others.iter().flat_map(|other| [(host, *other), (*other, host)]).collect();
+                routes.iter().for_each(|(from, to)| self.net.slow_down(*from, *to, milliseconds));
+                self.scheduled.push((end, Action::SpeedUp(routes)));
             }
             Fault::Reset => self.net.reset(host),
-            Fault::Stall => self.hosts[host].disk.stall(std::time::Duration::from_millis(lasts)),
+            Fault::Stall => self.hosts[host].disk.stall(std::time::Duration::from_millis(duration)),
             Fault::BrokenSync | Fault::FullDisk => {
-                let broken = if fault == Fault::FullDisk { Broken::Full } else { Broken::Sync };
-                self.hosts[host].disk.set_broken(Some(broken));
-                self.later.push((end, Later::Mend(host)));
+                let disk_fault = if fault == Fault::FullDisk { DiskFault::Full } else { DiskFault::Sync };
+                self.hosts[host].disk.set_fault(Some(disk_fault));
+                self.scheduled.push((end, Action::RepairDisk(host)));
             }
             Fault::Replace => {
                 if let (None, Some(id)) = (&self.change, self.hosts[host].id) {
-                    self.ask(Wish::Leave { host, id, again: true });
+                    self.request_change(MemberOp::Leave { host, id, rejoin: true });
                 }
             }
             Fault::Resize => self.resize(),
             Fault::Transfer => {
                 let voters: Vec<u64> = self.voters().into_iter().collect();
                 if let (None, Some(id)) = (&self.change, voters.choose(&mut self.random).copied()) {
-                    self.ask(Wish::Transfer { id });
+                    self.request_change(MemberOp::Transfer { id });
                 }
             }
         }
@@ -410,13 +414,13 @@ impl World {
 
     fn block_until(&mut self, end: u64, blocked: impl Fn(usize, usize) -> bool) {
         let all = 0..self.hosts.len();
-        let ways: Vec<(usize, usize)> = all
+        let routes: Vec<(usize, usize)> = all
             .clone()
             .flat_map(|from| all.clone().map(move |to| (from, to)))
             .filter(|(from, to)| blocked(*from, *to))
             .collect();
-        ways.iter().for_each(|(from, to)| self.net.block(*from, *to));
-        self.later.push((end, Later::Unblock(ways)));
+        routes.iter().for_each(|(from, to)| self.net.block(*from, *to));
+        self.scheduled.push((end, Action::Unblock(routes)));
     }
 
     fn resize(&mut self) {
@@ -427,7 +431,7 @@ impl World {
         if let Some(host) = free {
             let id = self.new_server(host);
             self.hosts[host].start(&self.net, false, self.plan.limits);
-            self.ask(Wish::Join { host, id });
+            self.request_change(MemberOp::Join { host, id });
             return;
         }
         let members = self.hosts.iter().filter_map(|host| Some((host.index, host.id?)));
@@ -435,45 +439,45 @@ impl World {
         if let Some((host, id)) = members.choose(&mut self.random).copied()
             && members.len() > 1
         {
-            self.ask(Wish::Leave { host, id, again: false });
+            self.request_change(MemberOp::Leave { host, id, rejoin: false });
         }
     }
 
-    /// Nothing is wrong any more.
+    /// Heals all faults and waits for the cluster to recover.
     fn heal(&mut self) -> Result<(), String> {
-        tracing::info!(now = self.now, "everything is well from now on");
-        // A process that was told to end still does, and is started again.
-        self.later.retain(|(_, later)| matches!(later, Later::Closed(..)));
+        tracing::info!(now = self.now, "healing all faults");
+        // Let pending graceful shutdowns finish; those processes are then restarted.
+        self.scheduled.retain(|(_, scheduled)| matches!(scheduled, Action::Closed(..)));
         self.net.heal();
         for host in &mut self.hosts {
             host.resume();
-            host.disk.set_broken(None);
+            host.disk.set_fault(None);
             host.disk.stall(std::time::Duration::ZERO);
         }
         self.wait("every server serves", |world| {
             for index in 0..world.hosts.len() {
-                let begin = world.hosts[index].id == Some(1);
-                world.hosts[index].start(&world.net, begin, world.plan.limits);
+                let bootstrap = world.hosts[index].id == Some(1);
+                world.hosts[index].start(&world.net, bootstrap, world.plan.limits);
             }
             world.finish_changes();
             let members: BTreeSet<u64> = world.members().iter().map(|member| member.id).collect();
             let ids: BTreeSet<u64> = world.hosts.iter().filter_map(|host| host.id).collect();
-            let ending = world.later.iter().any(|(_, later)| matches!(later, Later::Closed(..)));
-            !ending && world.change.is_none() && ids == members && world.clients.iter().all(Client::is_idle)
+            let shutting_down = world.scheduled.iter().any(|(_, scheduled)| matches!(scheduled, Action::Closed(..)));
+            !shutting_down && world.change.is_none() && ids == members && world.clients.iter().all(Client::is_idle)
         })?;
         for index in 0..self.hosts.len() {
             if self.hosts[index].id.is_some() {
-                self.serves(index)?;
+                self.check_read_write(index)?;
             }
         }
         self.settle()
     }
 
-    /// Waits until all servers have applied what was decided, and watches had time to tell of it.
+    /// Waits until all servers have applied the committed log and watches have had time to deliver it.
     fn settle(&mut self) -> Result<(), String> {
         loop {
             self.wait("all servers have applied the same", |world| {
-                // A change of the members of which nobody heard what became of it may come through only now.
+                // A membership change with an unknown outcome may only commit now.
                 world.finish_changes();
                 world.applied_by_all().is_some()
             })?;
@@ -481,57 +485,57 @@ impl World {
             for _ in 0..50 {
                 self.step(false)?;
             }
-            // A lease may have ended meanwhile.
+            // A lease may have expired in the meantime.
             if self.applied_by_all() == applied {
                 return Ok(());
             }
         }
     }
 
-    /// The last entry that was decided, if all servers have applied it.
+    /// Returns the last committed index, if all servers have applied it.
     fn applied_by_all(&self) -> Option<u64> {
         let last = observer::with(|observer| observer.applied.keys().next_back().copied())?;
         let mut stores = self.hosts.iter().filter_map(Host::store);
         stores.all(|store| store.progress().applied == last).then_some(last)
     }
 
-    /// A write and a read through one server.
-    fn serves(&mut self, index: usize) -> Result<(), String> {
+    /// Checks that a write and a read succeed through one server.
+    fn check_read_write(&mut self, index: usize) -> Result<(), String> {
         let mut slot: Slot<()> = Arc::default();
-        let mut asked = false;
-        self.wait(&format!("host-{index} takes a write"), move |world| {
-            // A change of which nobody heard what became of it may come through only now: who is removed by it serves no more.
+        let mut in_flight = false;
+        self.wait(&format!("host-{index} accepts a write"), move |world| {
+            // A membership change with an unknown outcome may only commit now, and may remove this server.
             world.finish_changes();
             if world.hosts[index].id.is_none() {
                 return true;
             }
-            if let Some(answer) = slot.lock().take() {
-                if answer.is_ok() {
+            if let Some(response) = slot.lock().take() {
+                if response.is_ok() {
                     return true;
                 }
-                asked = false;
+                in_flight = false;
             }
-            if !asked {
+            if !in_flight {
                 slot = Arc::default();
-                let answer = slot.clone();
-                asked = world.hosts[index].spawn(|store| async move {
+                let response = slot.clone();
+                in_flight = world.hosts[index].spawn(|store| async move {
                     let op = storage::Op::Put { key: "healed".into(), value: "yes".into(), lease: 0 };
                     let written = store.txn(Txn { success: vec![op], ..Txn::default() }).await;
                     let read = store.range(RangeRequest::new(KeyRange::key("healed"))).await;
                     let both = written.and(read).and_then(|found| match found.kvs.is_empty() {
-                        true => Err(StoreError::Unavailable("it is not there".to_owned())),
+                        true => Err(StoreError::Unavailable("the written key is missing".to_owned())),
                         false => Ok(()),
                     });
-                    *answer.lock() = Some(both);
+                    *response.lock() = Some(both);
                 });
             }
             false
         })
     }
 
-    /// All servers hold what was decided, and nothing else.
-    fn agree(&self, model: &super::model::Model) -> Result<(), String> {
-        let expected = model.at(model.revision()).ok_or("the model has no present")?;
+    /// Checks that every replica equals the model.
+    fn check_replicas(&self, model: &super::model::Model) -> Result<(), String> {
+        let expected = model.at(model.revision()).ok_or("the model has no current state")?;
         let expected: Vec<_> = expected.values().cloned().collect();
         for host in &self.hosts {
             let Some(store) = host.store() else { continue };
@@ -539,7 +543,7 @@ impl World {
             let found = found.map_err(|error| format!("host-{}: {error}", host.index))?;
             if found.kvs != expected || found.revision != model.revision() {
                 return Err(format!(
-                    "host-{} holds {:?} at {}, decided was {expected:?} at {}",
+                    "host-{} has {:?} at revision {}, expected {expected:?} at {}",
                     host.index,
                     found.kvs,
                     found.revision,
@@ -551,13 +555,13 @@ impl World {
     }
 }
 
-/// What a run came to.
+/// The result of a successful run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Summary {
-    /// Of everything that happened: the same for the same seed.
+    /// A hash of the run, which is the same for the same seed.
     pub(super) digest: u64,
     pub(super) milliseconds: u64,
     pub(super) calls: usize,
-    pub(super) answered: usize,
+    pub(super) succeeded: usize,
     pub(super) entries: usize,
 }

@@ -1,4 +1,4 @@
-//! Servers in one process, over connections in memory that can be cut.
+//! A test cluster in one process, over in-memory connections with fault injection.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
@@ -19,35 +19,35 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{SHORT, all, put};
-use crate::{Connect, Guard, Member, Options, PeerStream, RaftStore, Server, store::Limits};
+use super::{SMALL_LIMITS, all, put};
+use crate::{Connect, GuardOptions, Member, Options, PeerStream, RaftStore, Server, store::Limits};
 
-/// How long anything may take that has to happen.
+/// The timeout for anything that must eventually happen.
 pub(super) const DEADLINE: Duration = Duration::from_secs(30);
 
-/// All that connects servers.
+/// The in-memory network between the servers.
 #[derive(Clone, Default)]
-pub(super) struct Wires(Arc<Mutex<State>>);
+pub(super) struct TestNetwork(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
     servers: BTreeMap<u64, RaftStore>,
-    /// Who cannot dial whom.
+    /// The blocked pairs of dialler and target.
     cut: HashSet<(u64, u64)>,
-    /// What carries bytes now: from, to, and how to break it.
-    carried: Vec<(u64, u64, CancellationToken)>,
-    /// Bytes on their way from the first to the second are changed behind so many.
-    garbled: BTreeMap<(u64, u64), usize>,
-    /// No connection from the first to the second carries more.
-    narrow: BTreeMap<(u64, u64), usize>,
+    /// The open connections: dialler, target and a token that breaks the connection.
+    connections: Vec<(u64, u64, CancellationToken)>,
+    /// Byte limits for the next connection between a pair.
+    next_limit: BTreeMap<(u64, u64), usize>,
+    /// Byte limits for every connection between a pair.
+    limit_bytes: BTreeMap<(u64, u64), usize>,
 }
 
-impl Wires {
-    /// From one server to another nothing goes any more, nor comes back on what goes there now.
+impl TestNetwork {
+    /// Breaks the connections that `from` has dialled to `to`, and blocks new ones.
     pub(super) fn cut(&self, from: u64, to: u64) {
         let mut state = self.0.lock();
         state.cut.insert((from, to));
-        state.carried.retain(|(a, b, broken)| {
+        state.connections.retain(|(a, b, broken)| {
             let hit = (*a, *b) == (from, to);
             if hit {
                 broken.cancel();
@@ -66,62 +66,62 @@ impl Wires {
     pub(super) fn heal(&self) {
         let mut state = self.0.lock();
         state.cut.clear();
-        state.narrow.clear();
+        state.limit_bytes.clear();
     }
 
-    /// Each connection from one to another breaks behind so many bytes, until all is healed.
-    pub(super) fn narrow(&self, from: u64, to: u64, bytes: usize) {
-        self.0.lock().narrow.insert((from, to), bytes);
+    /// Breaks every new connection from `from` to `to` after `bytes`, until the network is healed.
+    pub(super) fn limit_bytes(&self, from: u64, to: u64, bytes: usize) {
+        self.0.lock().limit_bytes.insert((from, to), bytes);
     }
 
-    /// The next connection from one to another breaks behind so many bytes.
+    /// Breaks the next connection from `from` to `to` after `bytes`.
     pub(super) fn break_after(&self, from: u64, to: u64, bytes: usize) {
-        self.0.lock().garbled.insert((from, to), bytes);
+        self.0.lock().next_limit.insert((from, to), bytes);
     }
 
     fn end(&self, id: u64) {
         let mut state = self.0.lock();
         state.servers.remove(&id);
-        for (_, _, broken) in state.carried.extract_if(.., |(from, to, _)| *from == id || *to == id) {
+        for (_, _, broken) in state.connections.extract_if(.., |(from, to, _)| *from == id || *to == id) {
             broken.cancel();
         }
     }
 }
 
-/// The wires as one server sees them.
-struct Plug {
+/// One server's transport.
+struct TestConnector {
     id: u64,
-    wires: Wires,
+    network: TestNetwork,
 }
 
 #[async_trait]
-impl Connect for Plug {
+impl Connect for TestConnector {
     async fn connect(&self, id: u64, _server: &Server) -> io::Result<Box<dyn PeerStream>> {
         let (store, broken, limit) = {
-            let mut state = self.wires.0.lock();
+            let mut state = self.network.0.lock();
             let store = state.servers.get(&id).cloned();
             let Some(store) = store.filter(|_| !state.cut.contains(&(self.id, id))) else {
                 return Err(io::ErrorKind::ConnectionRefused.into());
             };
             let broken = CancellationToken::new();
-            state.carried.push((self.id, id, broken.clone()));
+            state.connections.push((self.id, id, broken.clone()));
             let way = (self.id, id);
-            (store, broken, state.garbled.remove(&way).or(state.narrow.get(&way).copied()))
+            (store, broken, state.next_limit.remove(&way).or(state.limit_bytes.get(&way).copied()))
         };
         let (near, outer) = duplex(64 << 10);
         let (inner, far) = duplex(64 << 10);
-        tokio::spawn(carry(outer, inner, broken, limit));
+        tokio::spawn(relay(outer, inner, broken, limit));
         let from = self.id;
         tokio::spawn(async move {
-            // Why it ended is what other tests are about.
+            // Other tests cover the errors of this call.
             let _ = store.serve_peer(far, from).await;
         });
         Ok(Box::new(near))
     }
 }
 
-/// Carries bytes until the wire breaks.
-async fn carry(outer: DuplexStream, inner: DuplexStream, broken: CancellationToken, limit: Option<usize>) {
+/// Copies bytes in both directions until the connection breaks or reaches `limit`.
+async fn relay(outer: DuplexStream, inner: DuplexStream, broken: CancellationToken, limit: Option<usize>) {
     use tokio::io::{AsyncReadExt, copy, split};
     let ((mut from_near, mut to_near), (mut from_far, mut to_far)) = (split(outer), split(inner));
     let limit = limit.map_or(u64::MAX, |limit| limit as u64);
@@ -133,13 +133,13 @@ async fn carry(outer: DuplexStream, inner: DuplexStream, broken: CancellationTok
     }
 }
 
-/// Servers with their folders.
-pub(super) struct Cluster {
-    pub(super) wires: Wires,
+/// The servers and their data directories.
+pub(super) struct TestCluster {
+    pub(super) network: TestNetwork,
     pub(super) stores: BTreeMap<u64, RaftStore>,
-    folders: BTreeMap<u64, TempDir>,
+    dirs: BTreeMap<u64, TempDir>,
     limits: Limits,
-    guard: Guard,
+    guard: GuardOptions,
 }
 
 pub(super) fn server(id: u64) -> Server {
@@ -151,115 +151,115 @@ pub(super) fn server(id: u64) -> Server {
     }
 }
 
-impl Cluster {
-    /// One server that begins a cluster, with wires for others.
-    pub(super) async fn of_one(limits: Limits) -> Self {
-        Self::guarded(limits, Guard::default()).await
+impl TestCluster {
+    /// Bootstraps a single-server cluster that others can join.
+    pub(super) async fn single(limits: Limits) -> Self {
+        Self::single_with_guard(limits, GuardOptions::default()).await
     }
 
-    /// One server, guarded otherwise than usual; those that are added are too.
-    pub(super) async fn guarded(limits: Limits, guard: Guard) -> Self {
-        let (wires, stores, folders) = (Wires::default(), BTreeMap::new(), BTreeMap::new());
-        let mut cluster = Self { wires, stores, folders, limits, guard };
+    /// Like `single`, with custom guard options for all servers.
+    pub(super) async fn single_with_guard(limits: Limits, guard: GuardOptions) -> Self {
+        let (network, stores, dirs) = (TestNetwork::default(), BTreeMap::new(), BTreeMap::new());
+        let mut cluster = Self { network, stores, dirs, limits, guard };
         cluster.start(1).await;
         cluster
     }
 
-    pub(super) async fn of_three() -> Self {
-        Self::three_guarded(SHORT, Guard::default()).await
+    pub(super) async fn three() -> Self {
+        Self::three_with_guard(SMALL_LIMITS, GuardOptions::default()).await
     }
 
-    pub(super) async fn three_guarded(limits: Limits, guard: Guard) -> Self {
-        let mut cluster = Self::guarded(limits, guard).await;
-        cluster.grow(2).await;
-        cluster.grow(3).await;
+    pub(super) async fn three_with_guard(limits: Limits, guard: GuardOptions) -> Self {
+        let mut cluster = Self::single_with_guard(limits, guard).await;
+        cluster.add_server(2).await;
+        cluster.add_server(3).await;
         cluster.voters(&[1, 2, 3]).await;
         cluster
     }
 
     pub(super) fn options(&self, id: u64) -> Options {
-        let connect = Arc::new(Plug { id, wires: self.wires.clone() });
-        Options { id, cluster: "test".to_owned(), server: server(id), connect, begin: id == 1, guard: self.guard }
+        let connect = Arc::new(TestConnector { id, network: self.network.clone() });
+        Options { id, cluster: "test".to_owned(), server: server(id), connect, bootstrap: id == 1, guard: self.guard }
     }
 
-    pub(super) fn folder(&self, id: u64) -> &Path {
-        self.folders[&id].path()
+    pub(super) fn dir(&self, id: u64) -> &Path {
+        self.dirs[&id].path()
     }
 
-    /// Starts a server, with what it had before.
+    /// Starts a server on its existing data directory, if it has one.
     pub(super) async fn start(&mut self, id: u64) -> RaftStore {
         self.start_as(self.options(id)).await
     }
 
     pub(super) async fn start_as(&mut self, options: Options) -> RaftStore {
         let id = options.id;
-        let folder = self.folders.entry(id).or_insert_with(|| tempfile::tempdir().unwrap());
-        // Whoever served a peer of the one before may hold it a moment longer.
-        let store = eventually(|| RaftStore::open_limited(folder.path(), options.clone(), self.limits)).await;
-        self.wires.0.lock().servers.insert(id, store.clone());
+        let dir = self.dirs.entry(id).or_insert_with(|| tempfile::tempdir().unwrap());
+        // A peer connection of the previous instance may hold the database a moment longer.
+        let store = eventually(|| RaftStore::open_with_limits(dir.path(), options.clone(), self.limits)).await;
+        self.network.0.lock().servers.insert(id, store.clone());
         self.stores.insert(id, store.clone());
         store
     }
 
-    /// Starts a new server and adds it.
-    pub(super) async fn grow(&mut self, id: u64) -> RaftStore {
+    /// Starts a new server and adds it as a learner.
+    pub(super) async fn add_server(&mut self, id: u64) -> RaftStore {
         let store = self.start(id).await;
         let other = self.stores.values().find(|other| other.id() != id).unwrap();
         other.add_learner(id, server(id)).await.unwrap();
         store
     }
 
-    /// Ends a server as a crash would, as far as others see: nothing is handed over.
+    /// Stops a server without a leadership transfer, which looks like a crash to its peers.
     pub(super) async fn kill(&mut self, id: u64) {
-        let dying = self.cut_off(id);
-        self.bury(dying).await;
+        let disconnected = self.disconnect(id);
+        self.close_disconnected(disconnected).await;
     }
 
-    /// Ends a server as it should be ended.
+    /// Stops a server gracefully.
     pub(super) async fn stop(&mut self, id: u64) {
         self.stores.remove(&id).unwrap().close().await;
-        self.wires.end(id);
+        self.network.end(id);
     }
 
-    /// From now on nobody hears the server any more, nor can reach it.
-    pub(super) fn cut_off(&mut self, id: u64) -> RaftStore {
-        self.wires.end(id);
+    /// Disconnects a server from all others and returns its store.
+    pub(super) fn disconnect(&mut self, id: u64) -> RaftStore {
+        self.network.end(id);
         let others: Vec<u64> = self.stores.keys().copied().filter(|other| *other != id).collect();
-        self.wires.isolate(id, &others);
+        self.network.isolate(id, &others);
         self.stores.remove(&id).unwrap()
     }
 
-    /// Ends a server that was cut off.
-    pub(super) async fn bury(&mut self, dying: RaftStore) {
-        dying.close().await;
-        self.wires.heal();
+    /// Closes a disconnected store and heals the network.
+    pub(super) async fn close_disconnected(&mut self, disconnected: RaftStore) {
+        disconnected.close().await;
+        self.network.heal();
     }
 
-    /// Ends a server and forgets what it had.
+    /// Kills a server and deletes its data.
     pub(super) async fn wipe(&mut self, id: u64) {
         self.kill(id).await;
-        self.folders.remove(&id);
+        self.dirs.remove(&id);
     }
 
     pub(super) fn any(&self) -> &RaftStore {
         self.stores.values().next().unwrap()
     }
 
-    /// Waits until a server says who leads.
+    /// Waits until server `id` reports a leader that satisfies `wanted`.
     pub(super) async fn leader_of(&self, id: u64, wanted: impl Fn(&Member) -> bool) -> Member {
         let mut leader = self.stores[&id].leader();
         let found = leader.wait_for(|leader| leader.as_ref().is_some_and(&wanted));
         timeout(DEADLINE, found).await.expect("a leader").unwrap().clone().unwrap()
     }
 
-    /// The server that leads, as one says.
+    /// Waits until the first server reports a running leader, and returns its ID.
     pub(super) async fn leader(&self) -> u64 {
         let id = *self.stores.keys().next().unwrap();
         let alive: BTreeSet<u64> = self.stores.keys().copied().collect();
         self.leader_of(id, |leader| alive.contains(&leader.id)).await.id
     }
 
-    /// Waits until all servers know that exactly these vote.
+    /// Waits until all servers report exactly these voters.
     pub(super) async fn voters(&self, wanted: &[u64]) {
         for store in self.stores.values() {
             let voters = || -> Vec<u64> {
@@ -273,12 +273,12 @@ impl Cluster {
                 },
                 "voters",
             );
-            reached.await.unwrap_or_else(|error| panic!("{:?} vote, not {wanted:?}: {error}", voters()));
+            reached.await.unwrap_or_else(|error| panic!("voters are {:?}, expected {wanted:?}: {error}", voters()));
         }
     }
 
-    /// Waits until all servers hold the same.
-    pub(super) async fn agree(&self) {
+    /// Asserts that a linearizable read returns the same data on all servers.
+    pub(super) async fn assert_consistent(&self) {
         let expected = all(self.any()).await.unwrap();
         for store in self.stores.values() {
             let found = all(store).await.unwrap();
@@ -297,18 +297,20 @@ impl Cluster {
     }
 }
 
-/// Tries until it succeeds.
-pub(super) async fn eventually<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(what: impl Fn() -> F) -> T {
-    let begin = Instant::now();
+/// Retries until success or the deadline.
+pub(super) async fn eventually<T, E: std::fmt::Display, F: Future<Output = Result<T, E>>>(
+    attempt: impl Fn() -> F,
+) -> T {
+    let started = Instant::now();
     loop {
-        match what().await {
+        match attempt().await {
             Ok(done) => return done,
-            Err(error) => assert!(begin.elapsed() < DEADLINE, "{error}"),
+            Err(error) => assert!(started.elapsed() < DEADLINE, "{error}"),
         }
     }
 }
 
-pub(super) async fn put_somehow(store: &RaftStore, key: &str, value: &str) -> TxnResponse {
+pub(super) async fn put_with_retry(store: &RaftStore, key: &str, value: &str) -> TxnResponse {
     eventually(|| put(store, key, value)).await
 }
 

@@ -1,4 +1,4 @@
-//! Files that are not what was written: a clear error that names the file, or nothing lost; never silence.
+//! On-disk corruption must either be harmless or produce an error that names the file.
 
 use std::{
     ffi::OsStr,
@@ -9,7 +9,7 @@ use std::{
 
 use storage::{StoreError, open_database};
 
-use super::{SHORT, all, alone, open, put};
+use super::{SMALL_LIMITS, all, open, put, single_server};
 use crate::{
     RaftStore,
     log::LOG,
@@ -18,36 +18,36 @@ use crate::{
 
 const KEYS: u64 = 30;
 
-/// A store with a few keys, closed.
-async fn written() -> (tempfile::TempDir, Vec<(String, String, u64)>) {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
+/// Creates and closes a store with a few keys.
+async fn populated_store() -> (tempfile::TempDir, Vec<(String, String, u64)>) {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
     for n in 0..KEYS {
         put(&store, format!("key/{n}"), "value".repeat(20)).await.unwrap();
     }
     let found = all(&store).await.unwrap();
     store.close().await;
-    (folder, found)
+    (dir, found)
 }
 
-fn copied(folder: &Path) -> tempfile::TempDir {
+fn copy_dir(dir: &Path) -> tempfile::TempDir {
     let copy = tempfile::tempdir().unwrap();
-    for file in fs::read_dir(folder).unwrap() {
+    for file in fs::read_dir(dir).unwrap() {
         let file = file.unwrap();
         fs::copy(file.path(), copy.path().join(file.file_name())).unwrap();
     }
     copy
 }
 
-fn files(folder: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
-    let all = fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
+fn files(dir: &Path, wanted: impl Fn(&str) -> bool) -> Vec<PathBuf> {
+    let all = fs::read_dir(dir).unwrap().map(|file| file.unwrap().path());
     let named = |path: &PathBuf| path.file_name().and_then(OsStr::to_str).is_some_and(&wanted);
     all.filter(|path| named(path) && path.metadata().unwrap().len() > 0).collect()
 }
 
-/// What the store says that was closed before: everything it has, or why not.
-async fn reopened(folder: &Path) -> Result<Vec<(String, String, u64)>, StoreError> {
-    let store = RaftStore::open_limited(folder, alone(), SHORT).await?;
+/// Reopens a closed store and returns all its keys.
+async fn reopen_and_read(dir: &Path) -> Result<Vec<(String, String, u64)>, StoreError> {
+    let store = RaftStore::open_with_limits(dir, single_server(), SMALL_LIMITS).await?;
     let found = all(&store).await;
     store.close().await;
     found
@@ -59,108 +59,109 @@ fn flip(file: &Path, at: usize, bit: u8) {
     fs::write(file, bytes).unwrap();
 }
 
-/// Flips bits of one kind of file all over it: each is refused with the name of the file, or harmless.
-async fn flipped_everywhere(folder: &Path, file: &Path, bit: u8, expected: &[(String, String, u64)]) -> usize {
+/// Flips a bit at many offsets of `file`, one at a time. Each flip must be harmless or produce an error that names the
+/// file. Returns the number of harmless flips.
+async fn flip_bits(dir: &Path, file: &Path, bit: u8, expected: &[(String, String, u64)]) -> usize {
     let length = fs::metadata(file).unwrap().len() as usize;
-    let heads = heads_of_records(&fs::read(file).unwrap());
-    let (mut harmless, all) = (0, (0..40).map(|step| step * length / 40).chain(heads));
+    let headers = record_header_offsets(&fs::read(file).unwrap());
+    let (mut harmless, all) = (0, (0..40).map(|step| step * length / 40).chain(headers));
     for at in all {
-        let copy = copied(folder);
-        let damaged = copy.path().join(file.file_name().unwrap());
-        flip(&damaged, at, bit);
-        match reopened(copy.path()).await {
+        let copy = copy_dir(dir);
+        let corrupted = copy.path().join(file.file_name().unwrap());
+        flip(&corrupted, at, bit);
+        match reopen_and_read(copy.path()).await {
             Ok(found) => {
-                assert_eq!(found, expected, "{} flipped at {at}", damaged.display());
+                assert_eq!(found, expected, "{} flipped at {at}", corrupted.display());
                 harmless += 1;
             }
-            Err(StoreError::Corrupt { file, .. }) if file == damaged.display().to_string() => {}
-            Err(error) => panic!("{} flipped at {at}: {error}", damaged.display()),
+            Err(StoreError::Corrupt { file, .. }) if file == corrupted.display().to_string() => {}
+            Err(error) => panic!("{} flipped at {at}: {error}", corrupted.display()),
         }
     }
     harmless
 }
 
-/// Where the lengths and types of the first and the last records stand in a write-ahead log of one block: a head of checksum
-/// (4 bytes), length (2) and type (1) is before each record.
-fn heads_of_records(log: &[u8]) -> Vec<usize> {
-    const HEAD: usize = 7;
+/// Returns the offsets of the length and type bytes of the first and last records in a single-block WAL. A record
+/// header has a checksum (4 bytes), a length (2) and a type (1).
+fn record_header_offsets(log: &[u8]) -> Vec<usize> {
+    const HEADER: usize = 7;
     let (mut at, mut found) = (0, Vec::new());
-    while at + HEAD <= log.len() {
+    while at + HEADER <= log.len() {
         found.push(at);
-        at += HEAD + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]));
+        at += HEADER + usize::from(u16::from_le_bytes([log[at + 4], log[at + 5]]));
     }
     assert!(log.len() < 32 << 10 && found.len() > 2, "one block, some records");
     let ends = found.iter().take(2).chain(found.iter().rev().take(6));
-    ends.flat_map(|head| [head + 4, head + 5, head + 6]).collect()
+    ends.flat_map(|header| [header + 4, header + 5, header + 6]).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_the_write_ahead_log_is_refused_with_the_name_of_the_file() {
-    let (folder, expected) = written().await;
-    let log = files(folder.path(), |name| name.ends_with(".log")).pop().unwrap();
+async fn bit_flip_in_wal_fails_with_the_file_name() {
+    let (dir, expected) = populated_store().await;
+    let log = files(dir.path(), |name| name.ends_with(".log")).pop().unwrap();
     for bit in [0, 6] {
-        assert_eq!(flipped_everywhere(folder.path(), &log, bit, &expected).await, 0, "bit {bit}");
+        assert_eq!(flip_bits(dir.path(), &log, bit, &expected).await, 0, "bit {bit}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_the_manifest_is_refused_with_the_name_of_the_file() {
-    let (folder, expected) = written().await;
-    // Opening it once more brings the log into tables, and those into the manifest.
-    assert_eq!(reopened(folder.path()).await.unwrap(), expected);
-    let manifest = files(folder.path(), |name| name.starts_with("MANIFEST-")).pop().unwrap();
-    assert_eq!(flipped_everywhere(folder.path(), &manifest, 6, &expected).await, 0);
+async fn bit_flip_in_manifest_fails_with_the_file_name() {
+    let (dir, expected) = populated_store().await;
+    // Reopening flushes the WAL to SST files and records them in the manifest.
+    assert_eq!(reopen_and_read(dir.path()).await.unwrap(), expected);
+    let manifest = files(dir.path(), |name| name.starts_with("MANIFEST-")).pop().unwrap();
+    assert_eq!(flip_bits(dir.path(), &manifest, 6, &expected).await, 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_torn_tail_of_the_write_ahead_log_loses_nothing_that_was_acknowledged() {
-    let (folder, expected) = written().await;
-    // The last record is what was applied last; its log entry lies before it.
+async fn torn_wal_tail_loses_no_acknowledged_write() {
+    let (dir, expected) = populated_store().await;
+    // The last record is the last state machine batch. Its Raft log entry precedes it.
     for cut in [1, 5, 20] {
-        let copy = copied(folder.path());
+        let copy = copy_dir(dir.path());
         let log = files(copy.path(), |name| name.ends_with(".log")).pop().unwrap();
         let bytes = fs::read(&log).unwrap();
         fs::write(&log, &bytes[..bytes.len() - cut]).unwrap();
-        assert_eq!(reopened(copy.path()).await.unwrap(), expected, "cut by {cut}");
+        assert_eq!(reopen_and_read(copy.path()).await.unwrap(), expected, "cut by {cut}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flipped_bit_in_a_table_is_an_error_with_its_name_or_harmless() {
-    let (folder, expected) = written().await;
-    // Opening it once more brings the log into tables.
-    assert_eq!(reopened(folder.path()).await.unwrap(), expected);
-    let tables = files(folder.path(), |name| name.ends_with(".sst"));
+async fn bit_flip_in_sst_is_harmless_or_fails_with_the_file_name() {
+    let (dir, expected) = populated_store().await;
+    // Reopening flushes the WAL to SST files.
+    assert_eq!(reopen_and_read(dir.path()).await.unwrap(), expected);
+    let tables = files(dir.path(), |name| name.ends_with(".sst"));
     assert!(!tables.is_empty());
     let mut errors = 0;
     for table in tables {
         let length = fs::metadata(&table).unwrap().len() as usize;
         for at in [10, length / 3, length / 2, length - 10] {
-            let copy = copied(folder.path());
-            let damaged = copy.path().join(table.file_name().unwrap());
-            flip(&damaged, at, 6);
-            match reopened(copy.path()).await {
-                Ok(found) => assert_eq!(found, expected, "{} flipped at {at}", damaged.display()),
-                Err(StoreError::Corrupt { file, .. }) if file == damaged.display().to_string() => errors += 1,
-                Err(error) => panic!("{} flipped at {at}: {error}", damaged.display()),
+            let copy = copy_dir(dir.path());
+            let corrupted = copy.path().join(table.file_name().unwrap());
+            flip(&corrupted, at, 6);
+            match reopen_and_read(copy.path()).await {
+                Ok(found) => assert_eq!(found, expected, "{} flipped at {at}", corrupted.display()),
+                Err(StoreError::Corrupt { file, .. }) if file == corrupted.display().to_string() => errors += 1,
+                Err(error) => panic!("{} flipped at {at}: {error}", corrupted.display()),
             }
         }
     }
-    assert!(errors > 0, "no damage was seen");
+    assert!(errors > 0, "no corruption was detected");
 }
 
-/// Changes a record behind Raft's back, and returns what the store then says.
-async fn meddled(change: impl FnOnce(&storage::Database)) -> (String, String) {
-    let (folder, _) = written().await;
-    let database = open_database(folder.path(), &[LOG, RAFT]).unwrap();
+/// Modifies the database directly, and returns the error from reopening it and its path.
+async fn error_after_tampering(change: impl FnOnce(&storage::Database)) -> (String, String) {
+    let (dir, _) = populated_store().await;
+    let database = open_database(dir.path(), &[LOG, RAFT]).unwrap();
     change(&database);
     drop(database);
-    (reopened(folder.path()).await.unwrap_err().to_string(), folder.path().display().to_string())
+    (reopen_and_read(dir.path()).await.unwrap_err().to_string(), dir.path().display().to_string())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_or_broken_log_entry_is_named() {
-    let (error, path) = meddled(|database| {
+async fn missing_or_corrupt_log_entry_is_reported() {
+    let (error, path) = error_after_tampering(|database| {
         let family = database.family(LOG);
         let mut keys = database.raw().iterator_cf(family, rocksdb::IteratorMode::End);
         let (last, _) = keys.next().unwrap().unwrap();
@@ -168,39 +169,39 @@ async fn a_missing_or_broken_log_entry_is_named() {
         database.raw().delete_cf(family, KEYS.to_be_bytes()).unwrap();
     })
     .await;
-    assert_eq!(error, format!("entry {KEYS} of the Raft log in {path} is corrupt: it is missing"));
+    assert_eq!(error, format!("entry {KEYS} of the Raft log in {path} is corrupt: entry is missing"));
 
-    let (error, path) = meddled(|database| {
+    let (error, path) = error_after_tampering(|database| {
         let unknown = [&[1; 17][..], &[9]].concat();
         database.raw().put_cf(database.family(LOG), KEYS.to_be_bytes(), unknown).unwrap();
     })
     .await;
-    assert_eq!(error, format!("entry {KEYS} of the Raft log in {path} is corrupt: it has the unknown kind 9"));
+    assert_eq!(error, format!("entry {KEYS} of the Raft log in {path} is corrupt: unknown entry kind 9"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_that_ends_before_what_is_applied_is_refused() {
-    let (error, path) = meddled(|database| {
+async fn log_shorter_than_applied_state_is_rejected() {
+    let (error, path) = error_after_tampering(|database| {
         database.raw().delete_cf(database.family(LOG), (KEYS + 1).to_be_bytes()).unwrap();
     })
     .await;
-    assert!(error.starts_with(&format!("the Raft log in {path} is corrupt: it ends at ")), "{error}");
+    assert!(error.starts_with(&format!("the Raft log in {path} is corrupt: the log ends at ")), "{error}");
 
-    let (error, path) = meddled(|database| {
+    let (error, path) = error_after_tampering(|database| {
         database.raw().put_cf(database.family(RAFT), APPLIED, b"{").unwrap();
     })
     .await;
-    assert!(error.starts_with(&format!("the record \"applied\" of Raft in {path} is corrupt: ")), "{error}");
+    assert!(error.starts_with(&format!("the Raft record \"applied\" in {path} is corrupt: ")), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_fails_says_why_to_whoever_waits_for_it_and_to_every_later_write() {
-    let (folder, _) = written().await;
-    let store = open(folder.path()).await;
-    // The log cannot be written into a folder that is gone, once it needs a new file.
-    // RocksDB may make a file at this moment, so that the folder is not empty after all.
-    let removed = (0..100).any(|_| fs::remove_dir_all(folder.path()).is_ok());
-    assert!(removed, "the folder stays");
+async fn fatal_error_is_reported_to_waiters_and_later_writes() {
+    let (dir, _) = populated_store().await;
+    let store = open(dir.path()).await;
+    // With its directory deleted, RocksDB fails as soon as it needs a new WAL file. Deleting is retried because RocksDB
+    // may create a file concurrently.
+    let removed = (0..100).any(|_| fs::remove_dir_all(dir.path()).is_ok());
+    assert!(removed, "failed to delete the directory");
     let mut written = 0;
     let first = loop {
         match put(&store, format!("more/{written}"), "x".repeat(1 << 20)).await {
@@ -209,9 +210,10 @@ async fn a_store_that_fails_says_why_to_whoever_waits_for_it_and_to_every_later_
         }
         assert!(written < 200, "nothing failed");
     };
-    let said = tokio::time::timeout(Duration::from_secs(20), store.failed()).await.expect("it has failed");
-    assert_eq!(said.to_string(), first);
+    let failure =
+        tokio::time::timeout(Duration::from_secs(20), store.failed()).await.expect("the store reports the failure");
+    assert_eq!(failure.to_string(), first);
     assert_eq!(put(&store, "again", "x").await.unwrap_err().to_string(), first);
-    assert!(first.contains(&folder.path().display().to_string()), "{first}");
+    assert!(first.contains(&dir.path().display().to_string()), "{first}");
     store.close().await;
 }

@@ -1,4 +1,4 @@
-//! A process that writes is killed again and again: nothing that it said was written is lost, nothing is written twice.
+//! Repeatedly kills a writing process. No acknowledged write may be lost or applied twice.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,27 +14,27 @@ use storage::Store;
 
 use super::{all, open, put};
 
-/// Tells the child where to write.
-const FOLDER: &str = "CORACLE_RAFT_CRASH_FOLDER";
+/// The environment variable that passes the data directory to the child.
+const DIR_VAR: &str = "CORACLE_RAFT_CRASH_FOLDER";
 const ROUNDS: u64 = 20;
 const WRITERS: usize = 8;
 
-/// Writes until it is killed, and says so after each acknowledgement.
+/// Writes until it is killed, and prints each acknowledgement.
 #[test]
-#[ignore = "the process that the test below kills"]
+#[ignore = "run as a subprocess by the test below"]
 fn writer() {
-    let folder = env::var(FOLDER).expect("the test below sets it");
+    let dir = env::var(DIR_VAR).expect("the test below sets it");
     tokio::runtime::Runtime::new().unwrap().block_on(async {
-        let store = open(Path::new(&folder)).await;
+        let store = open(Path::new(&dir)).await;
         let writers = (0..WRITERS).map(|writer| {
             let store = store.clone();
             tokio::spawn(async move {
-                // No key twice: each start has a range of its own behind the revision it found.
+                // Keys are unique across runs, because they include the revision at startup.
                 let start = store.revision();
                 for n in 0.. {
                     let key = format!("{writer}/{start}/{n}");
                     let revision = put(&store, key.clone(), value(&key)).await.unwrap().revision;
-                    // One write for one line, so that it is there whole or not at all.
+                    // Print each line with one write, so that a kill cannot truncate it.
                     std::io::stdout().write_all(format!("ack {key} {revision}\n").as_bytes()).unwrap();
                 }
             })
@@ -43,25 +43,25 @@ fn writer() {
     });
 }
 
-/// The value of a key. Some are large, so that tables are written and compacted as well.
+/// Returns a key's value. Some values are large, to trigger flushes and compactions.
 fn value(key: &str) -> String {
     key.repeat(if key.ends_with('3') { 5000 } else { 1 })
 }
 
-fn start(folder: &Path) -> Child {
+fn start(dir: &Path) -> Child {
     let name = "tests::crash::writer";
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"]).env(FOLDER, folder);
+    command.args(["--exact", name, "--ignored", "--nocapture", "--test-threads=1"]).env(DIR_VAR, dir);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap()
 }
 
-/// Lets a writer acknowledge `count` writes and kills it; returns all that it acknowledged.
-fn round(folder: &Path, count: usize) -> Vec<(String, u64)> {
-    let mut child = start(folder);
+/// Kills a writer after `count` acknowledgements, and returns all that it printed.
+fn round(dir: &Path, count: usize) -> Vec<(String, u64)> {
+    let mut child = start(dir);
     let lines = BufReader::new(child.stdout.take().unwrap()).lines();
     let mut acknowledged = Vec::new();
     for line in lines {
-        // What the test harness says around it is not ours.
+        // Skip the test harness's own output.
         let line = line.unwrap();
         let Some((_, line)) = line.split_once("ack ") else { continue };
         let (key, revision) = line.split_once(' ').unwrap();
@@ -71,13 +71,13 @@ fn round(folder: &Path, count: usize) -> Vec<(String, u64)> {
         }
     }
     child.wait().unwrap();
-    assert!(acknowledged.len() >= count, "the writer ended by itself after {} writes", acknowledged.len());
+    assert!(acknowledged.len() >= count, "the writer exited after {} writes", acknowledged.len());
     acknowledged
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_by_kill_9_and_no_revision_comes_twice() {
-    let folder = tempfile::tempdir().unwrap();
+fn sigkill_loses_no_acknowledged_write_and_reuses_no_revision() {
+    let dir = tempfile::tempdir().unwrap();
     let entropy = SeededEntropy::new(20_261_125);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let mut acknowledged = BTreeMap::new();
@@ -85,23 +85,23 @@ fn nothing_acknowledged_is_lost_by_kill_9_and_no_revision_comes_twice() {
     for number in 0..ROUNDS {
         let mut random = [0; 2];
         entropy.fill(&mut random);
-        // Also while it opens.
-        let mut opening = start(folder.path());
+        // Also kill it during startup.
+        let mut opening = start(dir.path());
         std::thread::sleep(Duration::from_millis(random[1].into()) / 4);
         opening.kill().unwrap();
         opening.wait().unwrap();
-        for (key, revision) in round(folder.path(), 1 + usize::from(random[0])) {
-            assert!(revisions.insert(revision), "round {number}: revision {revision} was given twice");
+        for (key, revision) in round(dir.path(), 1 + usize::from(random[0])) {
+            assert!(revisions.insert(revision), "round {number}: revision {revision} was used twice");
             assert_eq!(acknowledged.insert(key, revision), None);
         }
         runtime.block_on(async {
-            let store = open(folder.path()).await;
+            let store = open(dir.path()).await;
             let found: BTreeMap<String, (String, u64)> =
                 all(&store).await.unwrap().into_iter().map(|(key, value, revision)| (key, (value, revision))).collect();
             for (key, revision) in &acknowledged {
-                assert!(found.get(key) == Some(&(value(key), *revision)), "round {number}: {key} is not as it was");
+                assert!(found.get(key) == Some(&(value(key), *revision)), "round {number}: {key} was lost or changed");
             }
-            // What was applied without being acknowledged took revisions as well, each its own.
+            // Applied but unacknowledged writes have unique revisions too.
             let all_revisions: BTreeSet<u64> = found.values().map(|(_, revision)| *revision).collect();
             assert_eq!(all_revisions.len(), found.len());
             assert!(all_revisions.last() <= Some(&store.revision()));

@@ -1,4 +1,4 @@
-//! Copies that differ, disks that change what they hold, and stores that are full.
+//! Diverged replicas, disk corruption and running out of space.
 
 use std::{
     collections::BTreeSet,
@@ -12,30 +12,30 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    SHORT, all, alone,
-    cluster::{Cluster, DEADLINE, eventually, put_somehow},
-    open, put,
+    SMALL_LIMITS, all,
+    cluster::{DEADLINE, TestCluster, eventually, put_with_retry},
+    open, put, single_server,
 };
 use crate::{
-    Guard, Options, RaftStore,
+    GuardOptions, Options, RaftStore,
     records::{self, INSTALLED},
     store::Limits,
     types::LogId,
 };
 
-/// So impatient that a test need not wait.
-const IMPATIENT: Guard = Guard {
+/// A short comparison interval, so that tests need not wait.
+const FAST_CHECKS: GuardOptions = GuardOptions {
     quota_bytes: 2 << 30,
     ballast_bytes: 0,
-    compare: Duration::from_millis(200),
-    scrub: Duration::from_secs(3600),
+    compare_interval: Duration::from_millis(200),
+    scrub_interval: Duration::from_secs(3600),
     scrub_bytes_per_second: 0,
     snapshot_bytes_per_second: 0,
 };
-/// As it, and reads its disk all the time.
-const SCRUBBING: Guard = Guard { scrub: Duration::from_millis(200), ..IMPATIENT };
+/// Like `FAST_CHECKS`, and scrubs continuously.
+const SCRUBBING: GuardOptions = GuardOptions { scrub_interval: Duration::from_millis(200), ..FAST_CHECKS };
 
-/// Changes the present value of a key behind the store's back.
+/// Flips a bit in a key's latest value, directly in RocksDB.
 fn flip(store: &RaftStore, key: &str) {
     let database = store.keyspace().database();
     let mut flipped = 0;
@@ -53,29 +53,30 @@ fn flip(store: &RaftStore, key: &str) {
             flipped += 1;
         }
     }
-    assert!(flipped > 0, "{key} is not there");
+    assert!(flipped > 0, "{key} was not found");
 }
 
-async fn out(store: &RaftStore) -> String {
+async fn wait_out_of_service(store: &RaftStore) -> String {
     let mut service = store.out_of_service();
-    let out = timeout(DEADLINE, service.wait_for(Option::is_some)).await.expect("it leaves the service").unwrap();
-    out.as_ref().unwrap().to_string()
+    let reason =
+        timeout(DEADLINE, service.wait_for(Option::is_some)).await.expect("the server leaves service").unwrap();
+    reason.as_ref().unwrap().to_string()
 }
 
-async fn back(store: &RaftStore) {
+async fn wait_in_service(store: &RaftStore) {
     let mut service = store.out_of_service();
-    timeout(DEADLINE, service.wait_for(Option::is_none)).await.expect("it comes back").unwrap();
+    timeout(DEADLINE, service.wait_for(Option::is_none)).await.expect("the server returns to service").unwrap();
 }
 
 async fn alarms(store: &RaftStore, wanted: &[Alarm]) {
     let mut alarms = store.keyspace().alarm_changes();
     let wanted: BTreeSet<Alarm> = wanted.iter().copied().collect();
     let found = timeout(DEADLINE, alarms.wait_for(|alarms| *alarms == wanted)).await;
-    assert!(found.is_ok(), "{:?} are raised, not {wanted:?}", store.keyspace().alarms());
+    assert!(found.is_ok(), "active alarms are {:?}, expected {wanted:?}", store.keyspace().alarms());
 }
 
-/// Waits until all servers hold the same, and returns what.
-async fn same(cluster: &Cluster) -> Digest {
+/// Waits until all servers have the same digest, and returns it.
+async fn wait_converged(cluster: &TestCluster) -> Digest {
     eventually(async || {
         let mut digests = Vec::new();
         for store in cluster.stores.values() {
@@ -88,13 +89,13 @@ async fn same(cluster: &Cluster) -> Digest {
     .await
 }
 
-/// Waits until the disk of a server holds what was written there.
-async fn whole(store: &RaftStore) {
+/// Waits until a scrub finds no corruption.
+async fn wait_scrub_clean(store: &RaftStore) {
     eventually(async || match store.keyspace().scrub(|_| true).unwrap().unwrap() {
         Ok(_) => Ok(()),
-        Err(damage) => {
+        Err(mismatch) => {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            Err(damage)
+            Err(mismatch)
         }
     })
     .await;
@@ -104,159 +105,159 @@ fn corrupt(member: u64) -> Alarm {
     Alarm { member, kind: AlarmKind::Corrupt }
 }
 
-/// A server's copy is damaged; it is found out, replaced, and serves again, while the others serve all the time.
-async fn found_out_and_repaired(guard: Guard, leads: bool, replaced: bool) {
-    let mut cluster = Cluster::three_guarded(SHORT, guard).await;
+/// Corrupts one replica, and checks that it is detected and repaired while the other servers keep serving.
+async fn assert_detected_and_repaired(guard: GuardOptions, on_leader: bool, overwrite: bool) {
+    let mut cluster = TestCluster::three_with_guard(SMALL_LIMITS, guard).await;
     let leader = cluster.leader().await;
-    let bad = if leads { leader } else { leader % 3 + 1 };
+    let bad = if on_leader { leader } else { leader % 3 + 1 };
     for n in 0..10 {
         put(cluster.any(), format!("key/{n}"), "value").await.unwrap();
     }
-    same(&cluster).await;
+    wait_converged(&cluster).await;
     let store = cluster.stores[&bad].clone();
     let good = cluster.stores.values().find(|other| other.id() != bad).unwrap().clone();
-    let mut damaged_read = false;
-    let mut told = good.keyspace().alarm_changes();
+    let mut served_while_corrupt = false;
+    let mut alarm_changes = good.keyspace().alarm_changes();
     flip(&store, "key/3");
-    if replaced {
-        put_somehow(&good, "key/3", "new").await;
+    if overwrite {
+        put_with_retry(&good, "key/3", "new").await;
     }
-    let why = out(&store).await;
-    assert!(why.starts_with("this server's copy of the store is wrong"), "{why}");
-    // It says nothing, and neither does it take anything.
-    for answer in [put(&store, "refused", "x").await.map(drop), all(&store).await.map(drop)] {
-        match answer {
-            Err(StoreError::Unavailable(said)) => assert_eq!(said, why),
-            // It was that quick.
-            _ => damaged_read = store.out_of_service().borrow().is_some(),
+    let reason = wait_out_of_service(&store).await;
+    assert!(reason.starts_with("this server's replica of the store is corrupt"), "{reason}");
+    // The server rejects both writes and reads.
+    for response in [put(&store, "refused", "x").await.map(drop), all(&store).await.map(drop)] {
+        match response {
+            Err(StoreError::Unavailable(reported)) => assert_eq!(reported, reason),
+            // The repair may already have finished.
+            _ => served_while_corrupt = store.out_of_service().borrow().is_some(),
         }
     }
-    assert!(!damaged_read, "it answers while it is out of service");
-    // All are told, and so is whoever asks them.
-    let raised = timeout(DEADLINE, told.wait_for(|alarms| alarms.contains(&corrupt(bad)))).await;
+    assert!(!served_while_corrupt, "the server served a request while out of service");
+    // The alarm is visible on the other servers.
+    let raised = timeout(DEADLINE, alarm_changes.wait_for(|alarms| alarms.contains(&corrupt(bad)))).await;
     raised.expect("an alarm").unwrap();
-    put_somehow(&good, "meanwhile", "x").await;
-    back(&store).await;
-    same(&cluster).await;
+    put_with_retry(&good, "meanwhile", "x").await;
+    wait_in_service(&store).await;
+    wait_converged(&cluster).await;
     alarms(&good, &[]).await;
     let expected = all(&good).await.unwrap();
     assert_eq!(eventually(|| all(&store)).await, expected);
     assert!(!expected.iter().any(|(key, ..)| key == "refused"));
     store.keyspace().scrub(|_| true).unwrap().unwrap().unwrap();
-    // It is the same server as before, and can lead.
+    // The server keeps its ID and can become the leader.
     cluster.voters(&[1, 2, 3]).await;
     eventually(|| good.transfer_leader(bad)).await;
-    put_somehow(&store, "after", "x").await;
-    // Nothing of it is left at the next start.
+    put_with_retry(&store, "after", "x").await;
+    // It is still in service after a restart.
     drop((store, good));
     cluster.stop(bad).await;
     let store = cluster.start(bad).await;
     assert!(store.out_of_service().borrow().is_none());
-    cluster.agree().await;
+    cluster.assert_consistent().await;
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_whose_disk_changed_a_value_finds_it_by_reading_and_is_repaired() {
-    found_out_and_repaired(SCRUBBING, false, false).await;
+async fn scrub_detects_corrupt_follower_which_is_repaired() {
+    assert_detected_and_repaired(SCRUBBING, false, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_disk_changed_a_value_lets_another_lead_and_is_repaired() {
-    found_out_and_repaired(SCRUBBING, true, false).await;
+async fn scrub_detects_corrupt_leader_which_resigns_and_is_repaired() {
+    assert_detected_and_repaired(SCRUBBING, true, false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_whose_copy_differs_finds_it_by_comparing_and_is_repaired() {
-    found_out_and_repaired(IMPATIENT, false, true).await;
+async fn comparison_detects_diverged_follower_which_is_repaired() {
+    assert_detected_and_repaired(FAST_CHECKS, false, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_copy_differs_finds_it_by_comparing_and_is_repaired() {
-    found_out_and_repaired(IMPATIENT, true, true).await;
+async fn comparison_detects_diverged_leader_which_is_repaired() {
+    assert_detected_and_repaired(FAST_CHECKS, true, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_out_of_service_stays_so_after_a_restart_until_it_is_repaired() {
-    let mut cluster = Cluster::three_guarded(SHORT, IMPATIENT).await;
+async fn out_of_service_state_survives_restart_until_repair() {
+    let mut cluster = TestCluster::three_with_guard(SMALL_LIMITS, FAST_CHECKS).await;
     let leader = cluster.leader().await;
     let bad = leader % 3 + 1;
     put(cluster.any(), "a", "1").await.unwrap();
-    same(&cluster).await;
-    // Nobody can repair it now.
+    wait_converged(&cluster).await;
+    // Isolate the server, so that it cannot be repaired yet.
     let others: Vec<u64> = cluster.stores.keys().copied().filter(|id| *id != bad).collect();
     let store = cluster.stores[&bad].clone();
-    cluster.wires.isolate(bad, &others);
-    store.leave_service("a test says so").await;
+    cluster.network.isolate(bad, &others);
+    store.leave_service("forced by test").await;
     drop(store);
     cluster.stop(bad).await;
     let store = cluster.start(bad).await;
-    assert!(out(&store).await.ends_with("a test says so"));
+    assert!(wait_out_of_service(&store).await.ends_with("forced by test"));
     assert!(matches!(put(&store, "b", "2").await, Err(StoreError::Unavailable(_))));
-    cluster.wires.heal();
-    back(&store).await;
-    same(&cluster).await;
+    cluster.network.heal();
+    wait_in_service(&store).await;
+    wait_converged(&cluster).await;
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_two_differ_nobody_is_right_and_nothing_is_written_until_one_is_removed() {
-    let mut cluster = Cluster::guarded(SHORT, IMPATIENT).await;
-    cluster.grow(2).await;
+async fn two_diverged_voters_block_all_writes() {
+    let mut cluster = TestCluster::single_with_guard(SMALL_LIMITS, FAST_CHECKS).await;
+    cluster.add_server(2).await;
     eventually(|| cluster.stores[&1].promote(2, true)).await;
     cluster.voters(&[1, 2]).await;
     put(cluster.any(), "a", "1").await.unwrap();
-    same(&cluster).await;
+    wait_converged(&cluster).await;
     flip(&cluster.stores[&2], "a");
     put(cluster.any(), "a", "2").await.unwrap();
     for store in cluster.stores.values() {
-        alarms(store, &[Alarm::DISPUTED]).await;
-        assert!(matches!(put(store, "b", "x").await, Err(StoreError::Disputed)));
-        assert_eq!(all(store).await.unwrap().len(), 1, "what is there can be read");
+        alarms(store, &[Alarm::CLUSTER_CORRUPT]).await;
+        assert!(matches!(put(store, "b", "x").await, Err(StoreError::ClusterCorrupt)));
+        assert_eq!(all(store).await.unwrap().len(), 1, "reads still work");
         assert!(store.out_of_service().borrow().is_none());
     }
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_one_of_two_finds_its_disk_damaged_nothing_is_written_though_their_sums_are_alike() {
-    let mut cluster = Cluster::guarded(SHORT, IMPATIENT).await;
-    cluster.grow(2).await;
+async fn corrupt_disk_on_one_of_two_voters_blocks_writes_despite_equal_digests() {
+    let mut cluster = TestCluster::single_with_guard(SMALL_LIMITS, FAST_CHECKS).await;
+    cluster.add_server(2).await;
     eventually(|| cluster.stores[&1].promote(2, true)).await;
     cluster.voters(&[1, 2]).await;
     put(cluster.any(), "a", "1").await.unwrap();
-    same(&cluster).await;
+    wait_converged(&cluster).await;
     flip(&cluster.stores[&2], "a");
-    // It reads its disk when it starts.
+    // A restart triggers a scrub.
     cluster.stop(2).await;
     cluster.start(2).await;
-    alarms(&cluster.stores[&1], &[Alarm::DISPUTED]).await;
-    tokio::time::sleep(5 * IMPATIENT.compare).await;
-    assert!(matches!(put(cluster.any(), "b", "x").await, Err(StoreError::Disputed)));
+    alarms(&cluster.stores[&1], &[Alarm::CLUSTER_CORRUPT]).await;
+    tokio::time::sleep(5 * FAST_CHECKS.compare_interval).await;
+    assert!(matches!(put(cluster.any(), "b", "x").await, Err(StoreError::ClusterCorrupt)));
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_alone_whose_disk_is_damaged_writes_nothing_until_somebody_says_so() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
+async fn corrupt_single_server_blocks_writes_until_disarmed() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
     put(&store, "a", "1").await.unwrap();
     flip(&store, "a");
     store.close().await;
     drop(store);
-    let options = Options { guard: SCRUBBING, ..alone() };
-    let store = RaftStore::open_limited(folder.path(), options, SHORT).await.unwrap();
-    alarms(&store, &[Alarm::DISPUTED]).await;
-    assert!(matches!(put(&store, "b", "x").await, Err(StoreError::Disputed)));
+    let options = Options { guard: SCRUBBING, ..single_server() };
+    let store = RaftStore::open_with_limits(dir.path(), options, SMALL_LIMITS).await.unwrap();
+    alarms(&store, &[Alarm::CLUSTER_CORRUPT]).await;
+    assert!(matches!(put(&store, "b", "x").await, Err(StoreError::ClusterCorrupt)));
     assert_eq!(all(&store).await.unwrap(), [("a".to_owned(), "0".to_owned(), 2)]);
-    store.set_alarm(Alarm::DISPUTED, false).await.unwrap();
+    store.set_alarm(Alarm::CLUSTER_CORRUPT, false).await.unwrap();
     put(&store, "b", "2").await.unwrap();
-    // What there was is taken for right, and is not found damaged once more.
-    whole(&store).await;
-    let scrubs = store.local.seen.scrubs();
+    // The data is accepted as is, and later scrubs pass.
+    wait_scrub_clean(&store).await;
+    let scrubs = store.local.stats.scrubs();
     eventually(async || {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        if store.local.seen.scrubs() > scrubs + 1 { Ok(()) } else { Err("it is not read") }
+        if store.local.stats.scrubs() > scrubs + 1 { Ok(()) } else { Err("no scrub has finished") }
     })
     .await;
     assert!(store.keyspace().alarms().is_empty());
@@ -264,76 +265,83 @@ async fn one_alone_whose_disk_is_damaged_writes_nothing_until_somebody_says_so()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_server_does_not_settle_what_one_alone_could_not() {
-    let mut cluster = Cluster::guarded(SHORT, IMPATIENT).await;
+async fn adding_a_server_does_not_clear_the_cluster_corrupt_alarm() {
+    let mut cluster = TestCluster::single_with_guard(SMALL_LIMITS, FAST_CHECKS).await;
     put(cluster.any(), "a", "1").await.unwrap();
     flip(cluster.any(), "a");
-    // It reads its disk when it starts.
+    // A restart triggers a scrub.
     cluster.stop(1).await;
     cluster.start(1).await;
-    alarms(cluster.any(), &[Alarm::DISPUTED]).await;
-    cluster.grow(2).await;
-    tokio::time::sleep(5 * IMPATIENT.compare).await;
-    assert!(matches!(put(cluster.any(), "b", "x").await, Err(StoreError::Disputed)));
+    alarms(cluster.any(), &[Alarm::CLUSTER_CORRUPT]).await;
+    cluster.add_server(2).await;
+    tokio::time::sleep(5 * FAST_CHECKS.compare_interval).await;
+    assert!(matches!(put(cluster.any(), "b", "x").await, Err(StoreError::ClusterCorrupt)));
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_server_stays_while_the_others_are_no_majority_and_is_repaired_when_they_are() {
-    let mut cluster = Cluster::three_guarded(SHORT, IMPATIENT).await;
+async fn corrupt_server_stays_in_service_until_peers_have_a_majority() {
+    let mut cluster = TestCluster::three_with_guard(SMALL_LIMITS, FAST_CHECKS).await;
     let leader = cluster.leader().await;
     let (bad, away) = (leader % 3 + 1, (leader + 1) % 3 + 1);
     put(cluster.any(), "a", "1").await.unwrap();
-    same(&cluster).await;
+    wait_converged(&cluster).await;
     flip(&cluster.stores[&bad], "a");
     cluster.stop(away).await;
-    // It reads its disk when it starts.
+    // A restart triggers a scrub.
     cluster.stop(bad).await;
     let store = cluster.start(bad).await;
-    alarms(&store, &[Alarm::DISPUTED]).await;
+    alarms(&store, &[Alarm::CLUSTER_CORRUPT]).await;
     assert!(store.out_of_service().borrow().is_none());
-    assert!(matches!(put(&store, "b", "x").await, Err(StoreError::Disputed)));
+    assert!(matches!(put(&store, "b", "x").await, Err(StoreError::ClusterCorrupt)));
     cluster.start(away).await;
     alarms(&store, &[]).await;
-    whole(&store).await;
-    put_somehow(&store, "b", "2").await;
-    same(&cluster).await;
+    wait_scrub_clean(&store).await;
+    put_with_retry(&store, "b", "2").await;
+    wait_converged(&cluster).await;
     drop(store);
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_two_servers_that_want_to_leave_service_at_once_only_one_may() {
-    let cluster = Cluster::of_three().await;
-    let spared = async |id: u64| cluster.stores[&id].spared().await;
-    let (first, second) = tokio::join!(spared(1), spared(2));
+async fn two_servers_cannot_leave_service_at_once() {
+    let cluster = TestCluster::three().await;
+    let try_begin_leave = async |id: u64| cluster.stores[&id].try_begin_leave().await;
+    let (first, second) = tokio::join!(try_begin_leave(1), try_begin_leave(2));
     assert!(first.is_none() || second.is_none(), "the third would be left without a quorum");
     drop((first, second));
-    eventually(async || spared(1).await.map(drop).ok_or("it is still not spared")).await;
+    eventually(async || try_begin_leave(1).await.map(drop).ok_or("the server still cannot leave")).await;
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_disk_that_others_suspect_is_read_before_its_time() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = RaftStore::open_limited(folder.path(), Options { guard: IMPATIENT, ..alone() }, SHORT).await.unwrap();
+async fn requested_scrub_runs_ahead_of_schedule() {
+    let dir = tempfile::tempdir().unwrap();
+    let store =
+        RaftStore::open_with_limits(dir.path(), Options { guard: FAST_CHECKS, ..single_server() }, SMALL_LIMITS)
+            .await
+            .unwrap();
     put(&store, "a", "1").await.unwrap();
     eventually(async || {
         tokio::time::sleep(Duration::from_millis(10)).await;
-        if store.local.seen.scrubs() > 0 { Ok(()) } else { Err("it is not read") }
+        if store.local.stats.scrubs() > 0 { Ok(()) } else { Err("no scrub has finished") }
     })
     .await;
     flip(&store, "a");
-    store.local.seen.suspect();
-    alarms(&store, &[Alarm::DISPUTED]).await;
+    store.local.stats.request_scrub();
+    alarms(&store, &[Alarm::CLUSTER_CORRUPT]).await;
     store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_is_suspected_under_load_compaction_snapshots_and_changes_of_the_members() {
-    let guard = Guard { compare: Duration::from_millis(5), scrub: Duration::from_millis(50), ..IMPATIENT };
-    let limits = Limits { history: Duration::from_millis(150), ..SHORT };
-    let mut cluster = Cluster::three_guarded(limits, guard).await;
+async fn no_false_corruption_under_load_compaction_snapshots_and_membership_changes() {
+    let guard = GuardOptions {
+        compare_interval: Duration::from_millis(5),
+        scrub_interval: Duration::from_millis(50),
+        ..FAST_CHECKS
+    };
+    let limits = Limits { history: Duration::from_millis(150), ..SMALL_LIMITS };
+    let mut cluster = TestCluster::three_with_guard(limits, guard).await;
     let stop = CancellationToken::new();
     let writers: Vec<_> = (0..4)
         .map(|writer| {
@@ -346,7 +354,7 @@ async fn nobody_is_suspected_under_load_compaction_snapshots_and_changes_of_the_
                         3 => Op::DeleteRange { range: KeyRange::key(key) },
                         _ => super::put_op(key, "x".repeat(500), 0),
                     };
-                    // Servers come and go.
+                    // Writes may fail while servers are stopped or removed.
                     let _ = store.txn(Txn { success: vec![op], ..Txn::default() }).await;
                     n += 1;
                     tokio::task::yield_now().await;
@@ -356,7 +364,7 @@ async fn nobody_is_suspected_under_load_compaction_snapshots_and_changes_of_the_
         })
         .collect();
     for round in 0..2 {
-        // One that takes a snapshot, one that is new, one that is removed.
+        // Catch one server up by snapshot, add a new one, and remove it again.
         let leader = cluster.leader().await;
         let first = *cluster.stores.keys().next().unwrap();
         let ids: Vec<u64> = cluster.stores.keys().copied().collect();
@@ -364,11 +372,11 @@ async fn nobody_is_suspected_under_load_compaction_snapshots_and_changes_of_the_
         cluster.kill(away).await;
         tokio::time::sleep(Duration::from_millis(400)).await;
         cluster.start(away).await;
-        cluster.grow(10 + round).await;
+        cluster.add_server(10 + round).await;
         let store = cluster.any().clone();
         eventually(|| store.remove(10 + round)).await;
-        let gone = cluster.stores.remove(&(10 + round)).unwrap();
-        gone.close().await;
+        let removed = cluster.stores.remove(&(10 + round)).unwrap();
+        removed.close().await;
     }
     stop.cancel();
     let mut written = 0;
@@ -376,54 +384,59 @@ async fn nobody_is_suspected_under_load_compaction_snapshots_and_changes_of_the_
         written += writer.await.unwrap();
     }
     assert!(written > 200, "{written} writes");
-    same(&cluster).await;
+    wait_converged(&cluster).await;
     for store in cluster.stores.values() {
         assert!(store.out_of_service().borrow().is_none());
         assert!(store.keyspace().alarms().is_empty(), "{:?}", store.keyspace().alarms());
-        // Also the one that was started last.
-        assert!(store.local.seen.comparisons() > 0 && store.local.seen.scrubs() > 0);
+        // This includes the server that was started last.
+        assert!(store.local.stats.comparisons() > 0 && store.local.stats.scrubs() > 0);
     }
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn where_nothing_changes_nothing_is_compared() {
-    let cluster = Cluster::three_guarded(SHORT, Guard { compare: Duration::from_millis(20), ..IMPATIENT }).await;
+async fn idle_cluster_runs_no_comparisons() {
+    let cluster = TestCluster::three_with_guard(
+        SMALL_LIMITS,
+        GuardOptions { compare_interval: Duration::from_millis(20), ..FAST_CHECKS },
+    )
+    .await;
     put(cluster.any(), "a", "1").await.unwrap();
-    same(&cluster).await;
-    let counts = || cluster.stores.values().map(|store| store.local.seen.comparisons()).sum::<u64>();
-    // Until it is known that all hold the same.
+    wait_converged(&cluster).await;
+    let counts = || cluster.stores.values().map(|store| store.local.stats.comparisons()).sum::<u64>();
+    // Comparisons continue only until the replicas are known to match.
     let before = AtomicU64::new(0);
     eventually(async || {
         let now = counts();
         let still = now > 2 && before.swap(now, Ordering::Relaxed) == now;
         tokio::time::sleep(Duration::from_millis(700)).await;
-        if still { Ok(()) } else { Err("they still compare") }
+        if still { Ok(()) } else { Err("comparisons are still running") }
     })
     .await;
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn over_the_quota_nothing_is_put_and_with_room_again_everything_goes_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let guard = Guard { quota_bytes: 200_000, ..IMPATIENT };
-    let store = RaftStore::open_limited(folder.path(), Options { guard, ..alone() }, SHORT).await.unwrap();
+async fn exceeding_quota_rejects_puts_until_space_is_freed() {
+    let dir = tempfile::tempdir().unwrap();
+    let guard = GuardOptions { quota_bytes: 200_000, ..FAST_CHECKS };
+    let store =
+        RaftStore::open_with_limits(dir.path(), Options { guard, ..single_server() }, SMALL_LIMITS).await.unwrap();
     let alarm = Alarm { member: 1, kind: AlarmKind::NoSpace };
     let mut written = Vec::new();
-    let refused = loop {
+    let error = loop {
         let key = format!("{}", written.len());
         match put(&store, key.clone(), "x".repeat(5000)).await {
             Ok(_) => written.push(key),
             Err(error) => break error,
         }
-        assert!(written.len() < 2000, "there is no bound");
+        assert!(written.len() < 2000, "the quota is not enforced");
     };
-    assert_eq!(refused.to_string(), "mvcc: database space exceeded");
+    assert_eq!(error.to_string(), "mvcc: database space exceeded");
     assert!(written.len() >= 38, "{}", written.len());
     alarms(&store, &[alarm]).await;
     assert!(matches!(store.lease_grant(Duration::from_secs(9)).await, Err(StoreError::NoSpace)));
-    // Raised again at once where there is no room.
+    // A disarmed alarm is raised again while the quota is still exceeded.
     store.set_alarm(alarm, false).await.unwrap();
     alarms(&store, &[alarm]).await;
     assert_eq!(store.range(RangeRequest::new(KeyRange::all())).await.unwrap().count, written.len() as u64);
@@ -432,20 +445,20 @@ async fn over_the_quota_nothing_is_put_and_with_room_again_everything_goes_on() 
     store.txn(delete).await.unwrap();
     alarms(&store, &[]).await;
     put(&store, "after", "x").await.unwrap();
-    assert!(*store.keyspace().bytes().borrow() < guard.quota_bytes);
+    assert!(*store.keyspace().size_changes().borrow() < guard.quota_bytes);
     store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_quota_of_one_server_holds_for_all() {
-    let guard = Guard { quota_bytes: 100_000, ..IMPATIENT };
-    let cluster = Cluster::three_guarded(SHORT, guard).await;
+async fn nospace_alarm_applies_to_all_servers() {
+    let guard = GuardOptions { quota_bytes: 100_000, ..FAST_CHECKS };
+    let cluster = TestCluster::three_with_guard(SMALL_LIMITS, guard).await;
     let follower = cluster.leader().await % 3 + 1;
     let store = &cluster.stores[&follower];
     let mut written = 0;
     while put(store, format!("{written}"), "x".repeat(5000)).await.is_ok() {
         written += 1;
-        assert!(written < 500, "there is no bound");
+        assert!(written < 500, "the quota is not enforced");
     }
     for store in cluster.stores.values() {
         let raised = || store.keyspace().alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
@@ -460,66 +473,71 @@ async fn the_quota_of_one_server_holds_for_all() {
         alarms(store, &[]).await;
     }
     put(store, "after", "x").await.unwrap();
-    same(&cluster).await;
+    wait_converged(&cluster).await;
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_is_removed_takes_its_alarms_along() {
-    // Nothing is compared meanwhile.
-    let mut cluster = Cluster::three_guarded(SHORT, Guard { compare: Duration::from_secs(3600), ..IMPATIENT }).await;
+async fn removing_a_server_clears_its_alarms() {
+    // Keep comparisons from clearing the alarms.
+    let mut cluster = TestCluster::three_with_guard(
+        SMALL_LIMITS,
+        GuardOptions { compare_interval: Duration::from_secs(3600), ..FAST_CHECKS },
+    )
+    .await;
     let leader = cluster.leader().await;
-    let gone = leader % 3 + 1;
-    same(&cluster).await;
-    cluster.stop(gone).await;
+    let removed = leader % 3 + 1;
+    wait_converged(&cluster).await;
+    cluster.stop(removed).await;
     let store = &cluster.stores[&leader];
-    for alarm in [Alarm { member: gone, kind: AlarmKind::NoSpace }, corrupt(gone)] {
+    for alarm in [Alarm { member: removed, kind: AlarmKind::NoSpace }, corrupt(removed)] {
         store.set_alarm(alarm, true).await.unwrap();
     }
     assert!(matches!(put(store, "a", "1").await, Err(StoreError::NoSpace)));
-    store.remove(gone).await.unwrap();
+    store.remove(removed).await.unwrap();
     alarms(store, &[]).await;
     put(store, "a", "1").await.unwrap();
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_was_away_while_there_was_no_room_goes_on_from_the_log() {
-    let limits = Limits { per_snapshot: 5000, kept: 5000, ..SHORT };
-    let mut cluster = Cluster::three_guarded(limits, IMPATIENT).await;
+async fn server_offline_during_nospace_catches_up_from_the_log() {
+    let limits = Limits { entries_per_snapshot: 5000, retained_entries: 5000, ..SMALL_LIMITS };
+    let mut cluster = TestCluster::three_with_guard(limits, FAST_CHECKS).await;
     let leader = cluster.leader().await;
     let away = leader % 3 + 1;
     cluster.kill(away).await;
     let store = &cluster.stores[&leader];
     put(store, "a", "1").await.unwrap();
-    // Which only that server takes back.
+    // Only that server can disarm this alarm.
     store.set_alarm(Alarm { member: away, kind: AlarmKind::NoSpace }, true).await.unwrap();
-    let relieved = store.raft.wait(Some(DEADLINE));
-    relieved.metrics(|now| now.snapshot.is_some(), "room is given back").await.unwrap();
+    let waiter = store.raft.wait(Some(DEADLINE));
+    waiter.metrics(|now| now.snapshot.is_some(), "space cleanup").await.unwrap();
     tokio::time::sleep(Duration::from_millis(200)).await;
     let store = cluster.start(away).await;
-    cluster.agree().await;
+    cluster.assert_consistent().await;
     let installed: Option<Option<LogId>> = records::read(store.keyspace().database(), INSTALLED).unwrap();
-    assert_eq!(installed.flatten(), None, "it was sent everything");
+    assert_eq!(installed.flatten(), None, "the server received a snapshot");
     cluster.close().await;
 }
 
-/// The files that hold the versions of keys.
+/// Returns the SST files of the `revisions` column family.
 fn tables(store: &RaftStore) -> BTreeSet<String> {
     let files = store.keyspace().database().raw().live_files().unwrap().into_iter();
     files.filter(|file| file.column_family_name == "revisions").map(|file| file.name).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_that_stays_too_full_does_not_write_everything_anew_for_every_bit_of_room() {
-    let folder = tempfile::tempdir().unwrap();
-    let guard = Guard { quota_bytes: 8 << 20, ..IMPATIENT };
-    let store = RaftStore::open_limited(folder.path(), Options { guard, ..alone() }, SHORT).await.unwrap();
+async fn full_store_does_not_defragment_after_every_small_delete() {
+    let dir = tempfile::tempdir().unwrap();
+    let guard = GuardOptions { quota_bytes: 8 << 20, ..FAST_CHECKS };
+    let store =
+        RaftStore::open_with_limits(dir.path(), Options { guard, ..single_server() }, SMALL_LIMITS).await.unwrap();
     for key in ["small", "tiny"] {
         put(&store, key, "x").await.unwrap();
     }
     let mut random = 1_u64;
-    // Nothing that could be made smaller.
+    // Incompressible data.
     let mut noise = || {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         char::from(b'0' + (random >> 58) as u8)
@@ -535,8 +553,8 @@ async fn a_store_that_stays_too_full_does_not_write_everything_anew_for_every_bi
         let delete = Txn { success: vec![Op::DeleteRange { range: KeyRange::key(key) }], ..Txn::default() };
         store.txn(delete).await.unwrap();
         let mut compactions = store.keyspace().compactions();
-        let forgotten = compactions.wait_for(|compacted| *compacted == store.revision());
-        timeout(DEADLINE, forgotten).await.expect("what was deleted is forgotten").unwrap();
+        let compaction = compactions.wait_for(|compacted| *compacted == store.revision());
+        timeout(DEADLINE, compaction).await.expect("the deletion is compacted").unwrap();
         tokio::time::sleep(Duration::from_secs(1)).await;
         written.push(tables(&store));
     }

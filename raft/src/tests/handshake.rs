@@ -1,4 +1,4 @@
-//! Servers that do not belong: wiped, removed, of another cluster, or none at all.
+//! Rejection of invalid peers: wiped or removed members, other clusters, and protocol errors.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,26 +9,26 @@ use tokio::{
 };
 
 use super::{
-    SHORT, all,
-    cluster::{Cluster, DEADLINE, eventually, put_somehow, server},
+    SMALL_LIMITS, all,
+    cluster::{DEADLINE, TestCluster, eventually, put_with_retry, server},
     put,
 };
-use crate::{Guard, NoPeers, Options, PeerError, RaftStore, Refusal};
+use crate::{GuardOptions, NoPeers, Options, PeerError, RaftStore, RejectReason};
 
-/// What server 1 answers to these bytes of who is server `from` for certain.
-async fn said(store: &RaftStore, from: u64, bytes: &[u8]) -> (PeerError, Vec<u8>) {
+/// Sends `bytes` as the authenticated member `from`, and returns the connection's error and the server's output.
+async fn send_as_peer(store: &RaftStore, from: u64, bytes: &[u8]) -> (PeerError, Vec<u8>) {
     let (mut near, far) = duplex(1 << 20);
     near.write_all(bytes).await.unwrap();
     near.shutdown().await.unwrap();
-    let ended = timeout(DEADLINE, store.serve_peer(far, from)).await.expect("it ends").unwrap_err();
-    let mut answer = Vec::new();
-    near.read_to_end(&mut answer).await.unwrap();
-    (ended, answer)
+    let error = timeout(DEADLINE, store.serve_peer(far, from)).await.expect("the connection ends").unwrap_err();
+    let mut response = Vec::new();
+    near.read_to_end(&mut response).await.unwrap();
+    (error, response)
 }
 
-fn frame(kind: u8, number: u64, body: &[u8]) -> Vec<u8> {
+fn frame(kind: u8, request_id: u64, body: &[u8]) -> Vec<u8> {
     let length = (9 + body.len()) as u32;
-    [&length.to_be_bytes()[..], &[kind], &number.to_be_bytes(), body].concat()
+    [&length.to_be_bytes()[..], &[kind], &request_id.to_be_bytes(), body].concat()
 }
 
 fn hello(cluster: &str, from: u64, to: u64, last: &str) -> Vec<u8> {
@@ -37,118 +37,120 @@ fn hello(cluster: &str, from: u64, to: u64, last: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_does_not_belong_is_refused_with_the_reason() {
-    let cluster = Cluster::of_three().await;
+async fn invalid_handshake_is_rejected_with_a_reason() {
+    let cluster = TestCluster::three().await;
     let store = &cluster.stores[&1];
-    for (first, refusal, reason) in [
-        (hello("other", 2, 1, "9"), Refusal::Cluster, "server 1 belongs to cluster \"test\", not to \"other\""),
-        (hello("test", 2, 3, "9"), Refusal::Identity, "this is server 1, not server 3"),
-        (hello("test", 3, 1, "9"), Refusal::Identity, "server 2 calls itself server 3"),
-        (hello("test", 2, 1, "null"), Refusal::Wiped, "server 2 has nothing in its log but is known to have had more"),
-        (frame(1, 0, b"{}"), Refusal::Version, "server 1 does not speak version 0 of the protocol any more"),
+    for (first, expected, reason) in [
+        (hello("other", 2, 1, "9"), RejectReason::Cluster, "server 1 belongs to cluster \"test\", not to \"other\""),
+        (hello("test", 2, 3, "9"), RejectReason::Identity, "this is server 1, not server 3"),
+        (hello("test", 3, 1, "9"), RejectReason::Identity, "server 2 claims to be server 3"),
+        (
+            hello("test", 2, 1, "null"),
+            RejectReason::Wiped,
+            "server 2 has no entries in its log but is known to have had more",
+        ),
+        (frame(1, 0, b"{}"), RejectReason::Version, "server 1 no longer supports protocol version 0"),
     ] {
-        let (ended, answer) = said(store, 2, &first).await;
-        let PeerError::Refused { refusal: found, message } = &ended else { panic!("{ended}") };
-        assert!(*found == refusal && message.starts_with(reason), "{message}");
-        // It is told why.
-        assert!(String::from_utf8_lossy(&answer).contains(&reason.replace('"', "\\\"")), "{message}");
+        let (error, response) = send_as_peer(store, 2, &first).await;
+        let PeerError::Rejected { reason: found, message } = &error else { panic!("{error}") };
+        assert!(*found == expected && message.starts_with(reason), "{message}");
+        // The peer receives the reason.
+        assert!(String::from_utf8_lossy(&response).contains(&reason.replace('"', "\\\"")), "{message}");
     }
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn garbage_ends_a_connection_with_a_clear_error_and_nothing_else() {
-    let cluster = Cluster::of_one(SHORT).await;
+async fn protocol_error_only_closes_the_connection() {
+    let cluster = TestCluster::single(SMALL_LIMITS).await;
     let store = &cluster.stores[&1];
-    let greeted = |more: Vec<u8>| [hello("test", 2, 1, "null"), more].concat();
+    let after_hello = |more: Vec<u8>| [hello("test", 2, 1, "null"), more].concat();
     for (bytes, reason) in [
-        (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "a frame of 1195725856 bytes was announced"),
-        (frame(2, 1, b""), "its first words are of kind 2"),
-        (frame(1, 1, b"{"), "its first words: EOF"),
-        (greeted(frame(99, 5, b"")), "a frame has the unknown kind 99"),
-        (greeted(frame(12, 5, b"abc")), "a message ends too early"),
-        (greeted(frame(16, 5, b"{}")), "a message cannot be read: missing field"),
-        (greeted(frame(19, 5, b"\x09")), "a command: unknown encoding version 9"),
-        (greeted(frame(23, 5, &[0; 20])), "a piece of no snapshot"),
-        (greeted(frame(24, 5, b"{}")), "the end of no snapshot"),
-        (greeted(u32::MAX.to_be_bytes().to_vec()), "a frame of 4294967295 bytes was announced"),
+        (b"GET / HTTP/1.1\r\n\r\n".to_vec(), "invalid frame length 1195725856"),
+        (frame(2, 1, b""), "unexpected handshake frame of kind 2"),
+        (frame(1, 1, b"{"), "invalid handshake: EOF"),
+        (after_hello(frame(99, 5, b"")), "unknown frame kind 99"),
+        (after_hello(frame(12, 5, b"abc")), "truncated message"),
+        (after_hello(frame(16, 5, b"{}")), "failed to decode message: missing field"),
+        (after_hello(frame(19, 5, b"\x09")), "invalid command: unknown encoding version 9"),
+        (after_hello(frame(23, 5, &[0; 20])), "snapshot chunk without a transfer"),
+        (after_hello(frame(24, 5, b"{}")), "snapshot end without a transfer"),
+        (after_hello(u32::MAX.to_be_bytes().to_vec()), "invalid frame length 4294967295"),
     ] {
-        let (ended, _) = said(store, 2, &bytes).await;
-        assert!(matches!(&ended, PeerError::Garbage(_)) && ended.to_string().contains(reason), "{ended}");
+        let (error, _) = send_as_peer(store, 2, &bytes).await;
+        assert!(matches!(&error, PeerError::Protocol(_)) && error.to_string().contains(reason), "{error}");
     }
-    let (ended, _) = said(store, 2, &greeted(vec![0, 0])).await;
-    assert!(matches!(ended, PeerError::Io(_)), "{ended}");
+    let (error, _) = send_as_peer(store, 2, &after_hello(vec![0, 0])).await;
+    assert!(matches!(error, PeerError::Io(_)), "{error}");
     put(store, "a", "still").await.unwrap();
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wiped_server_is_found_out_and_comes_back_only_as_a_new_one() {
-    let mut cluster = Cluster::of_three().await;
+async fn wiped_server_is_detected_and_must_rejoin_with_a_new_id() {
+    let mut cluster = TestCluster::three().await;
     let wiped = cluster.leader().await % 3 + 1;
     put(cluster.any(), "a", "1").await.unwrap();
     cluster.wipe(wiped).await;
     let empty = cluster.start(wiped).await;
     let leader = cluster.leader_of(if wiped == 1 { 2 } else { 1 }, |leader| leader.id != wiped).await.id;
-    // It gets nothing, and nobody counts it.
-    let refused = eventually(async || match cluster.stores[&leader].transfer_leader(wiped).await {
-        Err(error) if error.to_string().ends_with("does not answer") => Ok(error),
+    // The wiped server receives no entries and counts as unreachable.
+    let error = eventually(async || match cluster.stores[&leader].transfer_leader(wiped).await {
+        Err(error) if error.to_string().ends_with("is unreachable") => Ok(error),
         other => Err(format!("{other:?}")),
     })
     .await;
-    assert!(refused.to_string().contains(&format!("server {wiped} does not answer")), "{refused}");
+    assert!(error.to_string().contains(&format!("server {wiped} is unreachable")), "{error}");
     put(&cluster.stores[&leader], "b", "2").await.unwrap();
     assert!(put(&empty, "c", "3").await.is_err());
     assert_eq!(empty.raft.data_metrics().borrow_watched().last_log, None);
-    let taken = cluster.stores[&leader].add_learner(4, server(wiped)).await.unwrap_err().to_string();
+    let address_error = cluster.stores[&leader].add_learner(4, server(wiped)).await.unwrap_err().to_string();
     assert!(
-        taken.ends_with(&format!("is the address of server {wiped}: when that one was wiped, remove it first")),
-        "{taken}"
+        address_error
+            .ends_with(&format!("is the address of server {wiped}: if that server was wiped, remove it first")),
+        "{address_error}"
     );
     cluster.stores[&leader].remove(wiped).await.unwrap();
     cluster.wipe(wiped).await;
-    cluster.grow(4).await;
+    cluster.add_server(4).await;
     let left: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != wiped).collect();
     cluster.voters(&left).await;
-    cluster.agree().await;
+    cluster.assert_consistent().await;
     cluster.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_server_stays_out_also_after_everybody_was_restarted_or_took_a_snapshot() {
-    let mut cluster = Cluster::of_three().await;
+async fn removed_server_stays_rejected_across_restarts_and_snapshots() {
+    let mut cluster = TestCluster::three().await;
     let leader = cluster.leader().await;
     let removed = leader % 3 + 1;
     cluster.stores[&leader].remove(removed).await.unwrap();
-    let gone = cluster.stores.remove(&removed).unwrap();
-    assert!(put(&gone, "a", "1").await.is_err());
-    cluster.stores.insert(removed, gone);
+    let removed_store = cluster.stores.remove(&removed).unwrap();
+    assert!(put(&removed_store, "a", "1").await.is_err());
+    cluster.stores.insert(removed, removed_store);
     cluster.kill(removed).await;
-    // The next one learns it from a snapshot.
-    for n in 0..3 * SHORT.per_snapshot {
+    // The next member learns of the removal from a snapshot.
+    for n in 0..3 * SMALL_LIMITS.entries_per_snapshot {
         put(&cluster.stores[&leader], format!("{n}"), "x").await.unwrap();
     }
-    cluster.grow(4).await;
+    cluster.add_server(4).await;
     let mut left: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != removed).collect();
     cluster.voters(&left).await;
     for id in left.clone() {
         cluster.kill(id).await;
         cluster.start(id).await;
-        put_somehow(cluster.any(), "between", "x").await;
+        put_with_retry(cluster.any(), "between", "x").await;
     }
-    // Once it is heard again.
+    // Retry until the leader reaches server 4 again.
     eventually(|| cluster.stores[&4].transfer_leader(4)).await;
     let again = eventually(async || match cluster.stores[&left[0]].add_learner(removed, server(9)).await {
         Err(error) if error.to_string().contains("was removed") => Ok(error),
         other => Err(format!("{other:?}")),
     })
     .await;
-    assert!(
-        again.to_string().ends_with(&format!("server {removed} was removed: its number is not given again")),
-        "{again}"
-    );
+    assert!(again.to_string().ends_with(&format!("server {removed} was removed: its ID cannot be reused")), "{again}");
     assert_eq!(cluster.stores[&4].free_id(), 5);
-    // With all that it had it is still refused, and disturbs nobody.
+    // With its old data, the removed server is still rejected and causes no election.
     let term = *cluster.stores[&4].leadership().borrow();
     cluster.start(removed).await;
     let ghost = cluster.stores.remove(&removed).unwrap();
@@ -163,19 +165,19 @@ async fn a_removed_server_stays_out_also_after_everybody_was_restarted_or_took_a
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_waits_to_be_added_says_so() {
-    let folder = tempfile::tempdir().unwrap();
+async fn unjoined_server_reports_no_leader() {
+    let dir = tempfile::tempdir().unwrap();
     let options = Options {
         id: 7,
         cluster: "test".to_owned(),
         server: server(7),
         connect: Arc::new(NoPeers),
-        begin: false,
-        guard: Guard::default(),
+        bootstrap: false,
+        guard: GuardOptions::default(),
     };
-    let store = RaftStore::open_limited(folder.path(), options, SHORT).await.unwrap();
+    let store = RaftStore::open_with_limits(dir.path(), options, SMALL_LIMITS).await.unwrap();
     let error = put(&store, "a", "1").await.unwrap_err().to_string();
-    assert_eq!(error, "the store is unavailable: no server leads at present");
+    assert_eq!(error, "the store is unavailable: there is currently no leader");
     assert!(store.members().is_empty() && store.leader().borrow().is_none());
     store.close().await;
 }

@@ -1,4 +1,4 @@
-//! Random histories through Raft, with the store closed and opened in between, against a keyspace without Raft.
+//! Compares random histories through Raft, including restarts, with a plain keyspace.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::RaftStore;
 #[derive(Debug, Clone)]
 enum Step {
     Command(Command),
-    /// Many at once: they share batches.
+    /// Concurrent puts, which share batches.
     Burst(u8),
     Reopen,
 }
@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Command(Command::LeaseGrant { id: 0, ttl_seconds: 1_000_000 })),
         1 => (1..3i64).prop_map(|id| Step::Command(Command::LeaseRevoke { id })),
         1 => (0..30u64).prop_map(|revision| Step::Command(Command::Compact { revision })),
-        // That of another server: this one would take its own back.
+        // Use another member's alarm, because this one would disarm its own.
         1 => any::<bool>().prop_map(|raised| {
             Step::Command(Command::Alarm { alarm: Alarm { member: 9, kind: AlarmKind::Corrupt }, raised })
         }),
@@ -54,7 +54,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the store makes of a command, as the keyspace would say it.
+/// Runs a command through the store, and converts the result to the keyspace's outcome.
 async fn through_raft(store: &RaftStore, command: Command) -> Result<Outcome, StoreError> {
     match command {
         Command::Txn(txn) => store.txn(txn).await.map(Outcome::Txn),
@@ -74,24 +74,24 @@ async fn through_raft(store: &RaftStore, command: Command) -> Result<Outcome, St
     }
 }
 
-fn alone(keyspace: &Keyspace, command: &Command) -> Result<Outcome, StoreError> {
+fn apply_directly(keyspace: &Keyspace, command: &Command) -> Result<Outcome, StoreError> {
     let mut session = keyspace.session();
     let outcome = session.apply(command)?;
     session.commit()?;
     match outcome {
-        Outcome::Refused(refusal) => Err(refusal.into()),
+        Outcome::Rejected(rejection) => Err(rejection.into()),
         outcome => Ok(outcome),
     }
 }
 
-async fn same_history(steps: Vec<Step>) {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut store = open(folder.path()).await;
+async fn assert_same_history(steps: Vec<Step>) {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut store = open(dir.path()).await;
     let keyspace = Keyspace::open(open_database(other.path(), &[]).unwrap()).unwrap();
     for step in steps {
         match step {
             Step::Command(command) => {
-                let expected = alone(&keyspace, &command);
+                let expected = apply_directly(&keyspace, &command);
                 let found = through_raft(&store, command.clone()).await;
                 assert_eq!(format!("{found:?}"), format!("{expected:?}"), "{command}");
             }
@@ -103,14 +103,14 @@ async fn same_history(steps: Vec<Step>) {
                 let mut order: Vec<_> = done.into_iter().map(|response| response.unwrap().revision).zip(0..).collect();
                 order.sort_unstable();
                 for (revision, n) in order {
-                    let expected = alone(&keyspace, &Command::Txn(commands[n].clone())).unwrap();
+                    let expected = apply_directly(&keyspace, &Command::Txn(commands[n].clone())).unwrap();
                     assert!(matches!(expected, Outcome::Txn(response) if response.revision == revision));
                 }
             }
             Step::Reopen => {
                 store.close().await;
                 drop(store);
-                store = open(folder.path()).await;
+                store = open(dir.path()).await;
             }
         }
     }
@@ -127,7 +127,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 16, max_shrink_iters: 60, ..ProptestConfig::default() })]
 
     #[test]
-    fn a_history_through_raft_is_the_history_of_the_keyspace(steps in vec(step(), 1..40)) {
-        tokio::runtime::Runtime::new().unwrap().block_on(same_history(steps));
+    fn raft_store_matches_plain_keyspace(steps in vec(step(), 1..40)) {
+        tokio::runtime::Runtime::new().unwrap().block_on(assert_same_history(steps));
     }
 }

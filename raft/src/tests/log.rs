@@ -1,4 +1,4 @@
-//! The log stays short, an idle store is still, and a failed one says why.
+//! Log purging, history compaction, and the behaviour of an idle or closed store.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -6,29 +6,29 @@ use futures::StreamExt;
 use openraft::async_runtime::watch::WatchReceiver;
 use storage::{KeyRange, RangeRequest, Store, StoreError, WatchRequest};
 
-use super::{SHORT, all, alone, open, put};
+use super::{SMALL_LIMITS, all, open, put, single_server};
 use crate::{RaftStore, store::Limits};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_log_is_purged_behind_snapshots_while_writes_go_on() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
-    for n in 0..5 * SHORT.per_snapshot {
+async fn log_is_purged_after_snapshots_under_load() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
+    for n in 0..5 * SMALL_LIMITS.entries_per_snapshot {
         put(&store, format!("{n}"), "x").await.unwrap();
     }
-    let far = 3 * SHORT.per_snapshot;
+    let far = 3 * SMALL_LIMITS.entries_per_snapshot;
     let purged = store.raft.wait(Some(Duration::from_secs(20)));
     purged.metrics(|metrics| metrics.purged.is_some_and(|last| last.index >= far), "purged").await.unwrap();
     store.close().await;
     drop(store);
-    let store = open(folder.path()).await;
-    assert_eq!(all(&store).await.unwrap().len() as u64, 5 * SHORT.per_snapshot);
+    let store = open(dir.path()).await;
+    assert_eq!(all(&store).await.unwrap().len() as u64, 5 * SMALL_LIMITS.entries_per_snapshot);
     store.close().await;
 }
 
-/// Names, lengths and times of all files.
-fn state(folder: &Path) -> Vec<(std::ffi::OsString, u64, std::time::SystemTime)> {
-    let mut files: Vec<_> = fs::read_dir(folder)
+/// Returns the name, size and modification time of every file.
+fn file_stats(dir: &Path) -> Vec<(std::ffi::OsString, u64, std::time::SystemTime)> {
+    let mut files: Vec<_> = fs::read_dir(dir)
         .unwrap()
         .map(|file| {
             let file = file.unwrap();
@@ -41,22 +41,22 @@ fn state(folder: &Path) -> Vec<(std::ffi::OsString, u64, std::time::SystemTime)>
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_idle_store_writes_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
+async fn idle_store_writes_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
     store.lease_grant(Duration::from_secs(1000)).await.unwrap();
     put(&store, "a", "1").await.unwrap();
-    let before = state(folder.path());
-    // Longer than any timer of Raft.
+    let before = file_stats(dir.path());
+    // Wait longer than any Raft timer.
     tokio::time::sleep(Duration::from_millis(1500)).await;
-    assert_eq!(state(folder.path()), before);
+    assert_eq!(file_stats(dir.path()), before);
     store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_closed_store_refuses_and_ends_its_watches() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
+async fn closed_store_rejects_writes_and_ends_watches() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
     let mut watch = store.watch(WatchRequest { range: KeyRange::all(), start_revision: None }).unwrap();
     watch.next().await.unwrap().unwrap();
     store.close().await;
@@ -66,9 +66,9 @@ async fn a_closed_store_refuses_and_ends_its_watches() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_cannot_be_done_never_reaches_the_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
+async fn invalid_request_never_reaches_the_log() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
     let last = store.raft.metrics().borrow_watched().last_log_index;
     let error = put(&store, "a", "x".repeat(storage::MAX_REQUEST_BYTES)).await.unwrap_err();
     assert!(matches!(error, StoreError::TooLarge { .. }), "{error}");
@@ -77,16 +77,16 @@ async fn a_request_that_cannot_be_done_never_reaches_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_is_forgotten_when_it_is_old_and_then_it_is_quiet() {
-    let folder = tempfile::tempdir().unwrap();
-    let limits = Limits { history: Duration::from_millis(100), ..SHORT };
-    let store = RaftStore::open_limited(folder.path(), alone(), limits).await.unwrap();
+async fn old_history_is_compacted_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let limits = Limits { history: Duration::from_millis(100), ..SMALL_LIMITS };
+    let store = RaftStore::open_with_limits(dir.path(), single_server(), limits).await.unwrap();
     for value in ["1", "2", "3"] {
         put(&store, "a", value).await.unwrap();
     }
     let mut compactions = store.keyspace.compactions();
-    let forgotten = compactions.wait_for(|compacted| *compacted == store.revision());
-    tokio::time::timeout(Duration::from_secs(30), forgotten).await.expect("it is forgotten").unwrap();
+    let compaction = compactions.wait_for(|compacted| *compacted == store.revision());
+    tokio::time::timeout(Duration::from_secs(30), compaction).await.expect("history is compacted").unwrap();
     let request = RangeRequest { revision: Some(2), ..RangeRequest::new(KeyRange::all()) };
     assert!(matches!(store.range(request).await, Err(StoreError::Compacted { .. })));
     assert_eq!(all(&store).await.unwrap(), [("a".to_owned(), "3".to_owned(), 4)]);
@@ -97,33 +97,38 @@ async fn history_is_forgotten_when_it_is_old_and_then_it_is_quiet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn history_is_forgotten_when_it_is_long_however_young() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = RaftStore::open_limited(folder.path(), alone(), Limits { revisions: 10, ..SHORT }).await.unwrap();
+async fn long_history_is_compacted_regardless_of_age() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = RaftStore::open_with_limits(dir.path(), single_server(), Limits { revisions: 10, ..SMALL_LIMITS })
+        .await
+        .unwrap();
     let mut compactions = store.keyspace.compactions();
-    for (reached, forgotten) in [(20, 10), (30, 20)] {
+    for (reached, compaction) in [(20, 10), (30, 20)] {
         while store.revision() < reached {
             put(&store, "a", "x").await.unwrap();
         }
-        tokio::time::timeout(Duration::from_secs(30), compactions.changed()).await.expect("it is forgotten").unwrap();
-        assert_eq!(*compactions.borrow_and_update(), forgotten);
+        tokio::time::timeout(Duration::from_secs(30), compactions.changed())
+            .await
+            .expect("history is compacted")
+            .unwrap();
+        assert_eq!(*compactions.borrow_and_update(), compaction);
     }
     store.close().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_restarts_often_purges_its_log_as_well() {
-    let folder = tempfile::tempdir().unwrap();
+async fn frequently_restarted_server_purges_its_log() {
+    let dir = tempfile::tempdir().unwrap();
     for round in 0..4 {
-        let store = open(folder.path()).await;
-        for n in 0..SHORT.per_snapshot / 2 {
+        let store = open(dir.path()).await;
+        for n in 0..SMALL_LIMITS.entries_per_snapshot / 2 {
             put(&store, format!("{round}/{n}"), "x").await.unwrap();
         }
         store.close().await;
     }
-    let store = open(folder.path()).await;
+    let store = open(dir.path()).await;
     let purged = store.raft.wait(Some(Duration::from_secs(20)));
     purged.metrics(|metrics| metrics.purged.is_some(), "purged").await.unwrap();
-    assert_eq!(all(&store).await.unwrap().len() as u64, 4 * (SHORT.per_snapshot / 2));
+    assert_eq!(all(&store).await.unwrap().len() as u64, 4 * (SMALL_LIMITS.entries_per_snapshot / 2));
     store.close().await;
 }

@@ -1,4 +1,4 @@
-//! How much memory it takes to catch up: measured in a process of its own.
+//! Peak memory while applying a large log, measured in a subprocess.
 
 use std::{env, process::Command};
 
@@ -10,35 +10,35 @@ use openraft::{
 };
 use storage::Txn;
 
-use super::{put_op, suite::Fresh};
+use super::{put_op, suite::TempStoreBuilder};
 use crate::{
     TypeConfig,
     types::{Entry, LeaderId, LogId, Vote},
 };
 
-/// How many entries there are to apply, each of a mebibyte.
+/// The number of 1 MiB entries to apply.
 const ENTRIES: u64 = 200;
-/// How much memory the process may ever have taken: less than they have, though each is in memory several times while it is
+/// Limit on peak RSS. It is below the total size of the entries, although each is copied several times while it is
 /// applied.
-const BOUND: u64 = 150 << 20;
+const MAX_RSS: u64 = 150 << 20;
 
-/// The most memory that this process has ever taken.
-fn peak() -> u64 {
+/// Returns the peak RSS of this process.
+fn peak_rss() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "the process that the test below measures"]
-async fn applying() {
-    let (_folder, mut log, mut machine) = Fresh.build().await.unwrap();
+#[ignore = "run as a subprocess by the test below"]
+async fn apply_large_log() {
+    let (_dir, mut log, mut machine) = TempStoreBuilder.build().await.unwrap();
     let leader_id = LeaderId { term: 1, node_id: 1 };
     for index in 0..ENTRIES {
         let success = vec![put_op(format!("{index}"), "x".repeat(1 << 20), 0)];
         let payload = EntryPayload::Normal(storage::Command::Txn(Txn { success, ..Txn::default() }));
         log.append([Entry { log_id: LogId { leader_id, index }, payload }], IOFlushed::noop()).await.unwrap();
-        // It returns when all of it is on the disk.
+        // Saving a vote waits until all earlier appends are on disk.
         log.save_vote(&Vote::new(1, 1)).await.unwrap();
     }
     let mut reader = log.get_log_reader().await;
@@ -46,13 +46,13 @@ async fn applying() {
     let entries = entries.map_ok(|entry| -> EntryResponder<TypeConfig> { (entry, None) });
     machine.apply(Box::pin(entries)).await.unwrap();
     assert_eq!(machine.applied().map(|last| last.index), Some(ENTRIES - 1));
-    assert!(peak() < BOUND, "{} MB of memory were taken", peak() >> 20);
+    assert!(peak_rss() < MAX_RSS, "peak RSS was {} MB", peak_rss() >> 20);
 }
 
 #[test]
-fn a_server_that_has_much_to_apply_takes_little_memory() {
+fn applying_a_large_log_uses_bounded_memory() {
     let mut command = Command::new(env::current_exe().unwrap());
     let output =
-        command.args(["--exact", "tests::memory::applying", "--ignored", "--test-threads=1"]).output().unwrap();
+        command.args(["--exact", "tests::memory::apply_large_log", "--ignored", "--test-threads=1"]).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
 }

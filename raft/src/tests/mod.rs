@@ -1,12 +1,12 @@
-//! The store as a whole: openraft's own suite, random histories, crashes, damage, leases.
+//! Integration tests of the store: openraft's storage suite, random histories, crashes, corruption, leases and
+//! clusters.
 
-#[path = "connection_failures.rs"]
-mod broken;
 mod cluster;
+mod connection_failures;
+mod corruption;
 mod crash;
-#[path = "corruption.rs"]
-mod damage;
 mod guard;
+mod handshake;
 mod histories;
 mod identity;
 mod leases;
@@ -15,33 +15,32 @@ mod memory;
 mod servers;
 mod snapshots;
 mod speed;
-#[path = "handshake.rs"]
-mod strangers;
 mod suite;
 
 use std::{path::Path, sync::Arc, time::Duration};
 
 use storage::{KeyRange, Op, RangeRequest, Store, StoreError, Txn, TxnResponse};
 
-use crate::{Guard, NoPeers, Options, RaftStore, Server, store::Limits};
+use crate::{GuardOptions, NoPeers, Options, RaftStore, Server, store::Limits};
 
-/// So short that snapshots and purges happen in every test.
-const SHORT: Limits = Limits { per_snapshot: 40, kept: 5, history: Duration::from_secs(300), revisions: u64::MAX };
+/// Limits small enough that every test triggers snapshots and purges.
+const SMALL_LIMITS: Limits =
+    Limits { entries_per_snapshot: 40, retained_entries: 5, history: Duration::from_secs(300), revisions: u64::MAX };
 
-/// A server that begins a cluster and stays alone.
-fn alone() -> Options {
+/// Returns the options of a single server without peers.
+fn single_server() -> Options {
     Options {
         id: 1,
         cluster: "test".to_owned(),
         server: Server::default(),
         connect: Arc::new(NoPeers),
-        begin: true,
-        guard: Guard::default(),
+        bootstrap: true,
+        guard: GuardOptions::default(),
     }
 }
 
 async fn open(path: &Path) -> RaftStore {
-    RaftStore::open_limited(path, alone(), SHORT).await.unwrap()
+    RaftStore::open_with_limits(path, single_server(), SMALL_LIMITS).await.unwrap()
 }
 
 fn put_op(key: impl Into<String>, value: impl Into<String>, lease: i64) -> Op {
@@ -52,7 +51,7 @@ async fn put(store: &RaftStore, key: impl Into<String>, value: impl Into<String>
     store.txn(Txn { success: vec![put_op(key, value, 0)], ..Txn::default() }).await
 }
 
-/// All keys with their values and the revision that wrote them.
+/// Returns all keys with their values and mod revisions.
 async fn all(store: &RaftStore) -> Result<Vec<(String, String, u64)>, StoreError> {
     let found = store.range(RangeRequest::new(KeyRange::all())).await?;
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

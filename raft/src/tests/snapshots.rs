@@ -1,4 +1,4 @@
-//! A snapshot brings another server to the same state, or changes nothing when it is damaged.
+//! Snapshot installation in the state machine.
 
 use std::{
     fs::File,
@@ -12,30 +12,30 @@ use tokio_util::task::TaskTracker;
 
 use super::{open, put};
 use crate::{
-    Image,
+    SnapshotData,
     disk::Disk,
     error::Failure,
     log::LOG,
-    machine::{Published, StateMachine},
     records::RAFT,
+    state_machine::{SharedState, StateMachine},
 };
 
-fn received(bytes: &[u8]) -> Image {
+fn received(bytes: &[u8]) -> SnapshotData {
     let mut file: File = tempfile::tempfile().unwrap();
     file.write_all(bytes).unwrap();
     file.rewind().unwrap();
-    Image::Received(file)
+    SnapshotData::Received(file)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_replaces_another_state_and_a_damaged_one_leaves_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = open(folder.path()).await;
+async fn snapshot_replaces_state_unless_corrupt() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = open(dir.path()).await;
     for n in 0..20 {
         put(&store, format!("key/{}", n % 7), format!("{n}")).await.unwrap();
     }
-    let snapshot = store.raft.get_snapshot().await.unwrap().expect("there is always one");
-    // What comes later is not in it.
+    let snapshot = store.raft.get_snapshot().await.unwrap().expect("a snapshot is always available");
+    // Later writes are not part of the snapshot.
     let expected = store.keyspace.range(&RangeRequest::new(KeyRange::all())).unwrap();
     put(&store, "later", "x").await.unwrap();
     let mut bytes = Vec::new();
@@ -49,15 +49,15 @@ async fn a_snapshot_replaces_another_state_and_a_damaged_one_leaves_it() {
         mpsc::unbounded_channel().0,
         Disk::Real,
         failure,
-        Published::default(),
+        SharedState::default(),
         tracker.token(),
     )
     .unwrap();
     for at in (0..bytes.len()).step_by(bytes.len() / 23) {
-        let mut damaged = bytes.clone();
-        damaged[at] ^= 4;
-        let error = machine.install_snapshot(&snapshot.meta, received(&damaged)).await.unwrap_err().to_string();
-        assert!(error.starts_with("the snapshot that the leader sent is corrupt: "), "flipped at {at}: {error}");
+        let mut corrupted = bytes.clone();
+        corrupted[at] ^= 4;
+        let error = machine.install_snapshot(&snapshot.meta, received(&corrupted)).await.unwrap_err().to_string();
+        assert!(error.starts_with("the snapshot from the leader is corrupt: "), "flipped at {at}: {error}");
         assert_eq!((keyspace.revision(), machine.applied_state().await.unwrap().0), (1, None));
     }
     machine.install_snapshot(&snapshot.meta, received(&bytes)).await.unwrap();

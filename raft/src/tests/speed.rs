@@ -1,27 +1,28 @@
-//! How fast it is. Run it by name: `cargo nextest run -p raft --run-ignored only puts_per_second --no-capture`.
+//! A write throughput benchmark. Run it with `cargo nextest run -p raft --run-ignored only puts_per_second
+//! --no-capture`.
 
 use std::time::{Duration, Instant};
 
-use super::{alone, put};
+use super::{put, single_server};
 use crate::RaftStore;
 
 const RUN: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "a measurement, not a test"]
-#[expect(clippy::print_stderr, reason = "its output is what it is for")]
+#[expect(clippy::print_stderr, reason = "prints its measurements")]
 async fn puts_per_second() {
-    let folder = tempfile::tempdir_in(".").unwrap();
-    let store = RaftStore::open(folder.path(), alone()).await.unwrap();
+    let dir = tempfile::tempdir_in(".").unwrap();
+    let store = RaftStore::open(dir.path(), single_server()).await.unwrap();
     eprintln!("opened, {} MB resident", resident() >> 20);
     let value = "x".repeat(1024);
     for writers in [1_usize, 32, 256] {
-        let begin = Instant::now();
+        let started = Instant::now();
         let runs = (0..writers).map(|writer| {
             let (store, value) = (store.clone(), value.clone());
             tokio::spawn(async move {
                 let mut latencies = Vec::new();
-                while begin.elapsed() < RUN {
+                while started.elapsed() < RUN {
                     let start = Instant::now();
                     put(&store, format!("{writers}/{writer}/{}", latencies.len()), value.clone()).await.unwrap();
                     latencies.push(start.elapsed());
@@ -32,7 +33,7 @@ async fn puts_per_second() {
         let mut latencies: Vec<Duration> =
             futures::future::join_all(runs).await.into_iter().flat_map(Result::unwrap).collect();
         latencies.sort_unstable();
-        let rate = latencies.len() as f64 / begin.elapsed().as_secs_f64();
+        let rate = latencies.len() as f64 / started.elapsed().as_secs_f64();
         let at = |quantile: usize| latencies[latencies.len() * quantile / 100];
         eprintln!(
             "{writers:4} writers: {rate:7.0} puts/s, median {:?}, 99 % {:?}, {} MB resident",
@@ -43,9 +44,9 @@ async fn puts_per_second() {
     }
     store.close().await;
     drop(store);
-    let begin = Instant::now();
-    let store = RaftStore::open(folder.path(), alone()).await.unwrap();
-    eprintln!("opened again in {:?}, {} MB resident", begin.elapsed(), resident() >> 20);
+    let started = Instant::now();
+    let store = RaftStore::open(dir.path(), single_server()).await.unwrap();
+    eprintln!("opened again in {:?}, {} MB resident", started.elapsed(), resident() >> 20);
     store.close().await;
 }
 

@@ -1,4 +1,4 @@
-//! openraft's own suite for stores.
+//! Runs openraft's storage test suite.
 
 use openraft::{
     StorageError,
@@ -14,28 +14,29 @@ use crate::{
     disk::Disk,
     error::Failure,
     log::{LOG, LogStore},
-    machine::{Published, StateMachine},
     records::RAFT,
+    state_machine::{SharedState, StateMachine},
 };
 
-/// Makes a log and a state machine in a folder of their own.
-pub(super) struct Fresh;
+/// Builds a log store and a state machine in a temporary directory.
+pub(super) struct TempStoreBuilder;
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Fresh {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for TempStoreBuilder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().unwrap();
-        let database = open_database(folder.path(), &[LOG, RAFT]).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let database = open_database(dir.path(), &[LOG, RAFT]).unwrap();
         let keyspace = Keyspace::open(database.clone()).unwrap();
-        let (failure, published, open) = (Failure::default(), Published::default(), TaskTracker::new());
-        let log = LogStore::open(database, Disk::Real, failure.clone(), published.reach.clone(), open.token()).unwrap();
+        let (failure, published, open) = (Failure::default(), SharedState::default(), TaskTracker::new());
+        let log =
+            LogStore::open(database, Disk::Real, failure.clone(), published.log_end.clone(), open.token()).unwrap();
         let machine =
             StateMachine::open(keyspace, mpsc::unbounded_channel().0, Disk::Real, failure, published, open.token())
                 .unwrap();
-        Ok((folder, log, machine))
+        Ok((dir, log, machine))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_suite_of_openraft_passes() {
-    Suite::test_all(Fresh).await.unwrap();
+async fn openraft_storage_suite_passes() {
+    Suite::test_all(TempStoreBuilder).await.unwrap();
 }

@@ -38,7 +38,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Fails on any other store error.
 pub async fn bootstrap(core: &Arc<Core>) -> Result<(), StoreError> {
     match create(core).await {
-        Err(error @ (StoreError::NoSpace | StoreError::Disputed)) => {
+        Err(error @ (StoreError::NoSpace | StoreError::ClusterCorrupt)) => {
             tracing::error!(%error, "failed to create bootstrap objects; retrying until the store alarm is disarmed");
             let task_core = core.clone();
             core.tasks.spawn("bootstrap", async move {

@@ -227,7 +227,7 @@ pub fn store(error: &StoreError) -> Status {
         StoreError::UnknownOutcome(_) => status(504, "Timeout", error.to_string(), None),
         // kube-apiserver passes etcd errors through without a reason.
         StoreError::NoSpace => status(500, "", format!("etcdserver: {error}"), None),
-        StoreError::Disputed => status(500, "", format!("etcdserver: corrupt cluster: {error}"), None),
+        StoreError::ClusterCorrupt => status(500, "", format!("etcdserver: corrupt cluster: {error}"), None),
         StoreError::TooLarge { .. } => status(413, "RequestEntityTooLarge", error.to_string(), None),
         other => internal(other),
     }

@@ -48,8 +48,8 @@ impl Cluster {
             cluster: "test".into(),
             server: raft::Server::default(),
             connect: Arc::new(raft::NoPeers),
-            begin: true,
-            guard: raft::Guard::default(),
+            bootstrap: true,
+            guard: raft::GuardOptions::default(),
         };
         let store = raft::RaftStore::open(&dir.path().join("db"), options).await.unwrap();
         for alarm in alarms {
@@ -147,10 +147,10 @@ async fn create_get_list_patch_delete() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_completes_after_alarm_is_disarmed() {
-    let cluster = Cluster::start_with_alarms(&[Alarm::DISPUTED]).await;
+    let cluster = Cluster::start_with_alarms(&[Alarm::CLUSTER_CORRUPT]).await;
     let namespace = "/api/v1/namespaces/kube-system";
     assert_eq!(cluster.call("GET", namespace, None).await.0, StatusCode::NOT_FOUND);
-    cluster.store.set_alarm(Alarm::DISPUTED, false).await.unwrap();
+    cluster.store.set_alarm(Alarm::CLUSTER_CORRUPT, false).await.unwrap();
     let bootstrapped = async {
         while cluster.call("GET", namespace, None).await.0 != StatusCode::OK {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;

@@ -1,28 +1,29 @@
-//! Users and roles: there are none. Who may come in is told by client certificates.
+//! The `Auth` service, which responds like etcd with authentication disabled. Access is controlled by client
+//! certificates.
 
 use tonic::{Request, Response, Status};
 
 use crate::{
-    Door, fail,
+    EtcdServer, error,
     pb::{AuthRequest, AuthResponse, AuthStatusResponse, auth_server::Auth},
 };
 
 macro_rules! not_enabled {
     ($($method:ident)*) => {
         #[tonic::async_trait]
-        impl Auth for Door {
+        impl Auth for EtcdServer {
             async fn auth_status(&self, _: Request<AuthRequest>) -> Result<Response<AuthStatusResponse>, Status> {
-                let header = self.header_now();
+                let header = self.current_header();
                 Ok(Response::new(AuthStatusResponse { header, enabled: false, auth_revision: 1 }))
             }
 
-            /// It is not enabled, so there is nothing to do.
+            /// Authentication is already disabled, so this is a no-op.
             async fn auth_disable(&self, _: Request<AuthRequest>) -> Result<Response<AuthResponse>, Status> {
-                Ok(Response::new(AuthResponse { header: self.header_now() }))
+                Ok(Response::new(AuthResponse { header: self.current_header() }))
             }
 
             $(async fn $method(&self, _: Request<AuthRequest>) -> Result<Response<AuthResponse>, Status> {
-                Err(fail::authentication_not_enabled())
+                Err(error::authentication_not_enabled())
             })*
         }
     };

@@ -1,16 +1,16 @@
-//! Between the protocol's messages and the store's words.
+//! Conversions between protobuf messages and the store's types.
 
 use bytes::Bytes;
 use storage::{Event, EventKind, KeyRange, KeyValue};
 
-use crate::{door::signed, pb};
+use crate::{pb, server::signed};
 
-/// A range as the protocol writes it: no end is one key, a zero byte is no upper bound.
+/// Converts etcd's `key` and `range_end`. An empty end selects one key, and a single zero byte means no upper bound.
 pub(crate) fn key_range(start: Bytes, end: Bytes) -> KeyRange {
     KeyRange { start, end: (!end.is_empty()).then_some(end) }
 }
 
-/// A number of the protocol as the store has it; there are no negative ones.
+/// Converts a protobuf `int64` to `u64`, clamping negative values to 0.
 pub(crate) fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }
@@ -28,7 +28,7 @@ impl From<KeyValue> for pb::KeyValue {
     }
 }
 
-/// An event, with what was before if the watch wants it.
+/// Converts a watch event, including the previous version if `prev_kv` is set.
 pub(crate) fn event(event: &Event, prev_kv: bool) -> pb::Event {
     let kind = match event.kind {
         EventKind::Put => pb::event::EventType::Put,

@@ -1,11 +1,11 @@
-//! Errors in etcd's words.
+//! gRPC errors with etcd's codes and messages.
 
 use storage::StoreError;
 use tonic::{Code, Status};
 
 use crate::MemberError;
 
-/// An error of etcd 3.5: its gRPC code and text, which clients know by heart.
+/// Defines constructors for etcd 3.5's errors. Clients match on the exact code and message.
 macro_rules! errors {
     ($($name:ident $code:ident $text:literal)*) => {
         $(pub(crate) fn $name() -> Status { Status::new(Code::$code, concat!("etcdserver: ", $text)) })*
@@ -37,7 +37,7 @@ errors! {
     no_space ResourceExhausted "mvcc: database space exceeded"
 }
 
-/// What touches the API server's keys.
+/// Builds the error for a write to the API server's keys.
 pub(crate) fn read_only(prefix: &[u8]) -> Status {
     Status::permission_denied(format!(
         "etcdserver: permission denied: keys that begin with {} belong to the API server and are read-only here",
@@ -45,8 +45,8 @@ pub(crate) fn read_only(prefix: &[u8]) -> Status {
     ))
 }
 
-/// An error of the store.
-pub(crate) fn store(error: StoreError) -> Status {
+/// Converts a store error.
+pub(crate) fn from_store(error: StoreError) -> Status {
     match error {
         StoreError::Compacted { .. } => compacted(),
         StoreError::FutureRevision { .. } => future_revision(),
@@ -56,24 +56,24 @@ pub(crate) fn store(error: StoreError) -> Status {
         StoreError::KeyNotFound(_) => key_not_found(),
         StoreError::DuplicateKey(_) => duplicate_key(),
         StoreError::NoSpace => no_space(),
-        StoreError::Disputed => corrupt(),
+        StoreError::ClusterCorrupt => corrupt(),
         StoreError::Corrupt { .. } => {
-            tracing::error!(%error, "the store is damaged");
+            tracing::error!(%error, "the store is corrupt");
             corrupt()
         }
-        StoreError::Invalid(why) => Status::invalid_argument(format!("etcdserver: {why}")),
+        StoreError::Invalid(reason) => Status::invalid_argument(format!("etcdserver: {reason}")),
         other => Status::unavailable(format!("etcdserver: {other}")),
     }
 }
 
-/// An error of the membership.
-pub(crate) fn member(error: MemberError) -> Status {
+/// Converts a membership error.
+pub(crate) fn from_member(error: MemberError) -> Status {
     match error {
         MemberError::NotFound => member_not_found(),
         MemberError::NotLearner => member_not_learner(),
         MemberError::NotReady => learner_not_ready(),
         MemberError::NotLeader => not_leader(),
-        MemberError::Refused(why) => Status::failed_precondition(format!("etcdserver: {why}")),
-        MemberError::Store(error) => store(error),
+        MemberError::Rejected(reason) => Status::failed_precondition(format!("etcdserver: {reason}")),
+        MemberError::Store(error) => from_store(error),
     }
 }

@@ -1,4 +1,4 @@
-//! Leases.
+//! The `Lease` service.
 
 use std::{pin::Pin, time::Duration};
 
@@ -7,43 +7,43 @@ use storage::StoreError;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    Door,
+    EtcdServer,
     convert::unsigned,
-    door::signed,
-    fail,
+    error,
     pb::{
         LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
         LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
         LeaseTimeToLiveResponse, lease_server::Lease,
     },
+    server::signed,
 };
 
-/// The shortest life of a lease, as etcd gives it with its own timers: it has to outlive an election.
+/// The minimum TTL, which etcd derives from its default timers: a lease must outlast an election.
 const MIN_TTL_SECONDS: i64 = 2;
-/// The longest: the store's.
+/// The maximum TTL, which is the store's limit.
 const MAX_TTL_SECONDS: i64 = 366 * 24 * 3600;
 
 #[tonic::async_trait]
-impl Lease for Door {
+impl Lease for EtcdServer {
     async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> Result<Response<LeaseGrantResponse>, Status> {
         let LeaseGrantRequest { ttl, id } = request.into_inner();
         if ttl > MAX_TTL_SECONDS {
-            return Err(fail::lease_too_long());
+            return Err(error::lease_too_long());
         }
         let ttl = Duration::from_secs(unsigned(ttl.max(MIN_TTL_SECONDS)));
         let granted = if id != 0 {
-            self.store.lease_grant_as(id, ttl).await
+            self.store.lease_grant_with_id(id, ttl).await
         } else {
             loop {
-                // As etcd does, so that nobody hits another's lease by counting.
-                match self.store.lease_grant_as(self.random_id(), ttl).await {
+                // IDs are random so that, as with etcd, a client cannot guess another's lease by counting.
+                match self.store.lease_grant_with_id(self.random_id(), ttl).await {
                     Err(StoreError::LeaseExists(_)) => {}
                     other => break other,
                 }
             }
         };
-        let granted = granted.map_err(fail::store)?;
-        let (header, error) = (self.header_now(), String::new());
+        let granted = granted.map_err(error::from_store)?;
+        let (header, error) = (self.current_header(), String::new());
         Ok(Response::new(LeaseGrantResponse { header, id: granted.id, ttl: signed(granted.ttl_seconds), error }))
     }
 
@@ -52,9 +52,9 @@ impl Lease for Door {
         request: Request<LeaseRevokeRequest>,
     ) -> Result<Response<LeaseRevokeResponse>, Status> {
         let id = request.into_inner().id;
-        self.refuse_reserved_lease(id).await?;
-        self.store.lease_revoke(id).await.map_err(fail::store)?;
-        Ok(Response::new(LeaseRevokeResponse { header: self.header_now() }))
+        self.check_lease_not_reserved(id).await?;
+        self.store.lease_revoke(id).await.map_err(error::from_store)?;
+        Ok(Response::new(LeaseRevokeResponse { header: self.current_header() }))
     }
 
     type LeaseKeepAliveStream = Pin<Box<dyn Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send>>;
@@ -63,13 +63,13 @@ impl Lease for Door {
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        let door = self.clone();
-        let answers = request.into_inner().then(move |request| {
-            let door = door.clone();
-            async move { door.keep_alive(request?.id).await }
+        let server = self.clone();
+        let responses = request.into_inner().then(move |request| {
+            let server = server.clone();
+            async move { server.keep_alive(request?.id).await }
         });
         let stopping = self.tasks.stopping().cancelled_owned();
-        Ok(Response::new(Box::pin(answers.take_until(Box::pin(stopping)))))
+        Ok(Response::new(Box::pin(responses.take_until(Box::pin(stopping)))))
     }
 
     async fn lease_time_to_live(
@@ -80,7 +80,7 @@ impl Lease for Door {
         let remaining = match self.store.lease_remaining(id).await {
             Ok(remaining) => remaining,
             Err(StoreError::LeaseNotFound(_)) => {
-                let header = self.header_now();
+                let header = self.current_header();
                 return Ok(Response::new(LeaseTimeToLiveResponse {
                     header,
                     id,
@@ -89,13 +89,13 @@ impl Lease for Door {
                     keys: vec![],
                 }));
             }
-            Err(error) => return Err(fail::store(error)),
+            Err(error) => return Err(error::from_store(error)),
         };
         let (lease, keys) = self
-            .reading(move |keyspace| Ok((keyspace.lease(id)?, if keys { keyspace.lease_keys(id)? } else { vec![] })))
+            .read_local(move |keyspace| Ok((keyspace.lease(id)?, if keys { keyspace.lease_keys(id)? } else { vec![] })))
             .await?;
         Ok(Response::new(LeaseTimeToLiveResponse {
-            header: self.header_now(),
+            header: self.current_header(),
             id,
             ttl: signed(remaining.as_secs()),
             granted_ttl: lease.map_or(0, |lease| signed(lease.ttl_seconds)),
@@ -104,26 +104,26 @@ impl Lease for Door {
     }
 
     async fn lease_leases(&self, _: Request<LeaseLeasesRequest>) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let leases = self.reading(|keyspace| keyspace.leases()).await?;
+        let leases = self.read_local(|keyspace| keyspace.leases()).await?;
         let leases = leases.into_iter().map(|lease| LeaseStatus { id: lease.id }).collect();
-        Ok(Response::new(LeaseLeasesResponse { header: self.header_now(), leases }))
+        Ok(Response::new(LeaseLeasesResponse { header: self.current_header(), leases }))
     }
 }
 
-impl Door {
-    /// A lease that is gone is no error: its time is 0.
+impl EtcdServer {
+    /// Renews a lease. As in etcd, a missing lease is reported with a TTL of 0 rather than an error.
     async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        self.refuse_reserved_lease(id).await?;
+        self.check_lease_not_reserved(id).await?;
         let ttl = match self.store.lease_keep_alive(id).await {
-            // Begun anew a moment ago: a timer's fraction of a second too little or too much.
+            // Round to the nearest second: the timer was just reset, so it is only a fraction off.
             Ok(ttl) => signed((ttl + Duration::from_millis(500)).as_secs()),
             Err(StoreError::LeaseNotFound(_)) => 0,
-            Err(error) => return Err(fail::store(error)),
+            Err(error) => return Err(error::from_store(error)),
         };
-        Ok(LeaseKeepAliveResponse { header: self.header_now(), id, ttl })
+        Ok(LeaseKeepAliveResponse { header: self.current_header(), id, ttl })
     }
 
-    /// A number above those that the API server's leases have.
+    /// Returns a random lease ID above the sequential ones that the API server's leases get.
     fn random_id(&self) -> i64 {
         let mut bytes = [0; 8];
         self.entropy.fill(&mut bytes);

@@ -1,41 +1,38 @@
-//! etcd's v3 API on the keyspace that the API server uses: what tools made for etcd speak.
+//! etcd's v3 gRPC API on the API server's keyspace, for `etcdctl` and other etcd tooling.
 //!
 //! ```text
 //!  serve        TLS with client certificates, HTTP/2
-//!     └─ Door   what all services share: the store, who belongs to the cluster, which keys are read-only
+//!     └─ EtcdServer   shared state: the store, the membership and the read-only prefix
 //!         ├─ kv, watch, lease        the keyspace
-//!         ├─ cluster, maintenance    the servers; `Members` is what the server injects for that
-//!         └─ auth                    as etcd answers when authentication is not enabled
+//!         ├─ cluster, maintenance    the members, through the injected `Members` trait
+//!         └─ auth                    responds like etcd with authentication disabled
 //! ```
 //!
-//! Answers, error texts and codes are those of etcd 3.5. The differences are few and deliberate:
-//! - The keys of the API server can be read and watched; what would change them, or end a lease that they live by, is
-//!   refused with `PermissionDenied`: they obey rules that only the API server knows.
-//! - Who may come in at all is told by client certificates; there are no users and roles.
-//! - A lease lives a year at most, and its number is positive; transactions lie in one another 16 deep at most.
-//! - No transaction changes a key twice. etcd too refuses that, but overlooks two ways: a range without an end that deletes
-//!   what the transaction puts, and a transaction within that deletes what one beside it puts.
-//! - Members join with a token and not by `member add` on their own; see [`Members`].
-//! - A snapshot is a database file as etcd 3.5 writes it, made from the keyspace: see [`snapshot`].
+//! Responses, error messages and codes match etcd 3.5. There are a few deliberate differences:
+//! - The API server's keys can be read and watched. Changing them, or revoking or renewing their leases, fails with
+//!   `PermissionDenied`, because only the API server can enforce their invariants.
+//! - Access is controlled by client certificates alone. There are no users or roles.
+//! - A lease's TTL is at most one year, and its ID must be positive. Transactions nest at most 16 deep.
+//! - A transaction cannot change a key twice. etcd rejects that too, but misses two cases: an unbounded range delete
+//!   that covers a key which the transaction puts, and a nested transaction that deletes a key which a sibling puts.
+//! - Members join with a token, not with `member add` alone; see [`Members`].
+//! - A snapshot is an etcd 3.5 database file, generated from the keyspace; see [`snapshot`].
 //!
-//! The messages are generated at development time from `proto/rpc.proto`, by the program in `generate`, and checked in. No
-//! published crate has them in a usable form: `etcd-client` can build server traits, but keeps some of their messages
-//! private (those of `AuthStatus`), so that not all of them can be implemented; it needs `protoc`; and it copies every value.
+//! The protobuf code is generated from `proto/rpc.proto` by the tool in `generate`, and checked in. No published crate
+//! is usable instead: `etcd-client` can build server traits, but keeps some messages private (those of `AuthStatus`),
+//! so not all services can be implemented. It also needs `protoc` and copies every value.
 
 mod auth;
 mod cluster;
 mod convert;
-#[path = "server.rs"]
-mod door;
-#[path = "error.rs"]
-mod fail;
+mod error;
 mod kv;
 mod lease;
+mod listener;
 mod maintenance;
 mod members;
 pub mod pb;
-#[path = "listener.rs"]
-mod serve;
+mod server;
 pub mod snapshot;
 mod watch;
 
@@ -43,10 +40,10 @@ mod watch;
 mod tests;
 
 pub use self::{
-    door::Door,
-    members::{Alone, Member, MemberError, Members, Standing},
-    serve::{serve, server_config, serving},
+    listener::{dynamic_server_config, serve, server_config},
+    members::{Member, MemberError, MemberStatus, Members, SingleMember},
+    server::EtcdServer,
 };
 
-/// The version of etcd whose answers these are: the first whose progress notices never come before the events they speak of.
+/// The etcd version to report: the first whose progress notifications never overtake the events they cover.
 pub const ETCD_VERSION: &str = "3.5.8";

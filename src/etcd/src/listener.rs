@@ -1,4 +1,4 @@
-//! Connections: TLS with client certificates, HTTP/2.
+//! The gRPC listener: HTTP/2 over mutual TLS.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -17,64 +17,67 @@ use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
 
 use crate::{
-    Door,
+    EtcdServer,
     pb::{
         auth_server::AuthServer, cluster_server::ClusterServer, kv_server::KvServer, lease_server::LeaseServer,
         maintenance_server::MaintenanceServer, watch_server::WatchServer,
     },
 };
 
-/// How long a client may take to say who it is.
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// How long requests may take to end when the server stops.
-const DRAIN: Duration = Duration::from_secs(5);
-/// The largest message that is read: the largest request and half a mebibyte, as in etcd.
+/// Timeout of the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long running requests may take to finish during shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum inbound message size: the request limit plus 512 KiB, as in etcd.
 const MAX_MESSAGE_BYTES: usize = storage::MAX_REQUEST_BYTES + (512 << 10);
-/// How many requests a connection may have under way: clients put all of a process's watches on one.
-const STREAMS_MAX: u32 = 100_000;
-/// What gRPC is spoken over.
+/// Maximum concurrent streams per connection. Clients multiplex all of a process's watches on one connection.
+const MAX_STREAMS: u32 = 100_000;
+/// The ALPN protocols. gRPC requires HTTP/2.
 const PROTOCOLS: [&[u8]; 1] = [b"h2"];
 
-/// How the server identifies itself, and whose client certificates let in: without one nobody comes in. All PEM.
+/// Builds a TLS configuration that requires client certificates signed by `client_ca`. All arguments are PEM.
 ///
 /// # Errors
-/// When one of the three cannot be used.
-pub fn server_config(certificates: &str, key: &str, client_authority: &str) -> Result<Arc<ServerConfig>, ServingError> {
-    tls::server_config(certificates, key, client_authority, Strangers::StayOut, &PROTOCOLS)
+/// Fails if a certificate or the key is invalid.
+pub fn server_config(certificates: &str, key: &str, client_ca: &str) -> Result<Arc<ServerConfig>, ServingError> {
+    tls::server_config(certificates, key, client_ca, Strangers::StayOut, &PROTOCOLS)
 }
 
-/// The same for a server whose certificate changes while it runs.
+/// Like [`server_config`], but with a resolver for a serving certificate that is rotated at run time.
 ///
 /// # Errors
-/// When the authority cannot be used.
-pub fn serving(shown: Arc<dyn ResolvesServerCert>, client_authority: &str) -> Result<ServerConfig, ServingError> {
-    tls::serving(shown, client_authority, Strangers::StayOut, &PROTOCOLS)
+/// Fails if the CA certificate is invalid.
+pub fn dynamic_server_config(
+    resolver: Arc<dyn ResolvesServerCert>,
+    client_ca: &str,
+) -> Result<ServerConfig, ServingError> {
+    tls::serving(resolver, client_ca, Strangers::StayOut, &PROTOCOLS)
 }
 
-/// Serves `door` to whoever connects, until `tasks` are told to stop.
-pub async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, door: Door, tasks: Tasks) {
-    let (acceptor, routes, stopping) = (TlsAcceptor::from(tls), routes(&door), tasks.stopping());
-    let entered = |stream, from| {
+/// Serves etcd's API on `listener` until `tasks` stop.
+pub async fn serve(listener: TcpListener, tls: Arc<ServerConfig>, server: EtcdServer, tasks: Tasks) {
+    let (acceptor, routes, stopping) = (TlsAcceptor::from(tls), routes(&server), tasks.stopping());
+    let on_accept = |stream, from| {
         let served = connection(stream, acceptor.clone(), routes.clone(), tasks.clone());
         tasks.spawn_graceful("etcd-connection", async move {
             if let Err(error) = served.await {
-                tracing::debug!(%from, %error, "a connection ended");
+                tracing::debug!(%from, %error, "etcd client connection failed");
             }
         });
     };
     tokio::select! {
-        () = accept(listener, entered) => {}
+        () = accept(listener, on_accept) => {}
         () = stopping.cancelled() => {}
     }
 }
 
-fn routes(door: &Door) -> Routes {
-    Routes::new(KvServer::new(door.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
-        .add_service(WatchServer::new(door.clone()))
-        .add_service(LeaseServer::new(door.clone()))
-        .add_service(ClusterServer::new(door.clone()))
-        .add_service(MaintenanceServer::new(door.clone()))
-        .add_service(AuthServer::new(door.clone()))
+fn routes(server: &EtcdServer) -> Routes {
+    Routes::new(KvServer::new(server.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES))
+        .add_service(WatchServer::new(server.clone()))
+        .add_service(LeaseServer::new(server.clone()))
+        .add_service(ClusterServer::new(server.clone()))
+        .add_service(MaintenanceServer::new(server.clone()))
+        .add_service(AuthServer::new(server.clone()))
         .prepare()
 }
 
@@ -82,19 +85,19 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, routes: Routes, ta
     stream.set_nodelay(true)?;
     let stopping = tasks.stopping();
     let stream = tokio::select! {
-        accepted = tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)) => accepted??,
+        accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)) => accepted??,
         () = stopping.cancelled() => return Ok(()),
     };
     let mut builder = auto::Builder::new(TokioExecutor::new()).http2_only();
-    builder.http2().max_concurrent_streams(STREAMS_MAX);
+    builder.http2().max_concurrent_streams(MAX_STREAMS);
     let connection = builder.serve_connection(TokioIo::new(Gather::new(stream)), TowerToHyperService::new(routes));
     tokio::pin!(connection);
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
         () = stopping.cancelled() => {
             connection.as_mut().graceful_shutdown();
-            tokio::time::timeout(DRAIN, connection).await.unwrap_or(Ok(()))
+            tokio::time::timeout(DRAIN_TIMEOUT, connection).await.unwrap_or(Ok(()))
         }
     };
-    ended.map_err(io::Error::other)
+    result.map_err(io::Error::other)
 }

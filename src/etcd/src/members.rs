@@ -1,118 +1,118 @@
-//! Who belongs to the cluster, as the server tells it.
+//! The membership interface that the embedding server provides.
 
 use storage::StoreError;
 
-/// One server.
+/// A cluster member.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Its number.
+    /// The member ID.
     pub id: u64,
-    /// Its name; empty until it has introduced itself.
+    /// The member's name. It is empty until the member has published it.
     pub name: String,
-    /// Where other servers reach it, as URLs.
+    /// The URLs for Raft peers.
     pub peer_urls: Vec<String>,
-    /// Where clients of this API reach it, as URLs.
+    /// The URLs for clients of this API.
     pub client_urls: Vec<String>,
-    /// Whether it only learns and does not vote.
+    /// Whether the member is a non-voting learner.
     pub learner: bool,
 }
 
-/// How this server stands in the cluster.
+/// The local member's Raft status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
-    /// The number of the cluster.
+pub struct MemberStatus {
+    /// The cluster ID.
     pub cluster: u64,
-    /// The number of this server.
+    /// The local member ID.
     pub id: u64,
-    /// Who leads, as far as this server knows; 0 is nobody.
+    /// The leader's ID, or 0 if it is unknown.
     pub leader: u64,
-    /// Raft's term.
+    /// The current Raft term.
     pub term: u64,
-    /// The last log entry that is committed, as far as this server knows.
+    /// The last index known to be committed.
     pub index: u64,
-    /// The last log entry that is applied here.
+    /// The last index applied locally.
     pub applied: u64,
 }
 
-/// Why the members were not changed.
+/// An error from a membership operation.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum MemberError {
-    /// There is no such member.
-    #[error("there is no such member")]
+    /// The member does not exist.
+    #[error("member not found")]
     NotFound,
-    /// The member votes already.
-    #[error("the member votes already")]
+    /// The member is already a voter.
+    #[error("the member is already a voter")]
     NotLearner,
     /// The learner has not caught up.
     #[error("the learner has not caught up with the leader")]
     NotReady,
-    /// This server does not lead.
-    #[error("this server does not lead")]
+    /// This member is not the leader.
+    #[error("this server is not the leader")]
     NotLeader,
-    /// The cluster would lose its quorum, or another rule forbids it.
+    /// The change would lose the quorum or violates another rule.
     #[error("{0}")]
-    Refused(String),
-    /// The store cannot do it now.
+    Rejected(String),
+    /// The store failed or is unavailable.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// The servers of the cluster.
+/// Access to the cluster's membership.
 #[tonic::async_trait]
 pub trait Members: Send + Sync + 'static {
-    /// How this server stands now.
-    fn standing(&self) -> Standing;
+    /// Returns the local member's current status.
+    fn status(&self) -> MemberStatus;
 
-    /// All members; with `current` as the leader knows them.
-    async fn list(&self, current: bool) -> Result<Vec<Member>, MemberError>;
+    /// Lists all members. With `linearizable`, the list is as current as the leader's.
+    async fn list(&self, linearizable: bool) -> Result<Vec<Member>, MemberError>;
 
-    /// Takes a server into the cluster, which is reached at one of `peer_urls`.
+    /// Adds a member that is reachable at `peer_urls`.
     async fn add(&self, peer_urls: Vec<String>, learner: bool) -> Result<Member, MemberError>;
 
-    /// Removes a server for good.
+    /// Removes a member permanently.
     async fn remove(&self, id: u64) -> Result<(), MemberError>;
 
-    /// Changes where a server is reached.
+    /// Changes a member's peer URLs.
     async fn update(&self, id: u64, peer_urls: Vec<String>) -> Result<(), MemberError>;
 
-    /// Lets a learner vote.
+    /// Promotes a learner to a voter.
     async fn promote(&self, id: u64) -> Result<(), MemberError>;
 
-    /// Lets another server lead. Only the leader can.
+    /// Transfers leadership to member `id`.
     async fn transfer_leader(&self, id: u64) -> Result<(), MemberError>;
 
-    /// What is wrong with the server, if something is; empty is healthy.
-    fn complaints(&self) -> Vec<String>;
+    /// Returns the local member's health errors. It is healthy if there are none.
+    fn health_errors(&self) -> Vec<String>;
 }
 
-/// The members of a cluster that is one server and stays so.
-pub struct Alone<F> {
+/// A [`Members`] implementation for a fixed single-member cluster.
+pub struct SingleMember<F> {
     member: Member,
-    standing: F,
+    status: F,
 }
 
-impl<F: Fn() -> Standing + Send + Sync + 'static> Alone<F> {
-    /// A server that clients reach at `client_url` and that stands as `standing` says.
-    pub fn new(name: &str, client_url: &str, standing: F) -> Self {
+impl<F: Fn() -> MemberStatus + Send + Sync + 'static> SingleMember<F> {
+    /// Creates the member with its client URL and a callback that returns its status.
+    pub fn new(name: &str, client_url: &str, status: F) -> Self {
         let member = Member {
-            id: standing().id,
+            id: status().id,
             name: name.to_owned(),
             peer_urls: Vec::new(),
             client_urls: vec![client_url.to_owned()],
             learner: false,
         };
-        Self { member, standing }
+        Self { member, status }
     }
 
-    fn known(&self, id: u64) -> Result<(), MemberError> {
+    fn check_exists(&self, id: u64) -> Result<(), MemberError> {
         if id == self.member.id { Ok(()) } else { Err(MemberError::NotFound) }
     }
 }
 
 #[tonic::async_trait]
-impl<F: Fn() -> Standing + Send + Sync + 'static> Members for Alone<F> {
-    fn standing(&self) -> Standing {
-        (self.standing)()
+impl<F: Fn() -> MemberStatus + Send + Sync + 'static> Members for SingleMember<F> {
+    fn status(&self) -> MemberStatus {
+        (self.status)()
     }
 
     async fn list(&self, _: bool) -> Result<Vec<Member>, MemberError> {
@@ -120,30 +120,30 @@ impl<F: Fn() -> Standing + Send + Sync + 'static> Members for Alone<F> {
     }
 
     async fn add(&self, _: Vec<String>, _: bool) -> Result<Member, MemberError> {
-        Err(MemberError::Refused("this server was started to stay alone".to_owned()))
+        Err(MemberError::Rejected("this server runs as a fixed single-member cluster".to_owned()))
     }
 
     async fn remove(&self, id: u64) -> Result<(), MemberError> {
-        self.known(id)?;
-        Err(MemberError::Refused("the last member cannot be removed".to_owned()))
+        self.check_exists(id)?;
+        Err(MemberError::Rejected("the last member cannot be removed".to_owned()))
     }
 
     async fn update(&self, id: u64, _: Vec<String>) -> Result<(), MemberError> {
-        self.known(id)?;
-        Err(MemberError::Refused("this server was started to stay alone".to_owned()))
+        self.check_exists(id)?;
+        Err(MemberError::Rejected("this server runs as a fixed single-member cluster".to_owned()))
     }
 
     async fn promote(&self, id: u64) -> Result<(), MemberError> {
-        self.known(id)?;
+        self.check_exists(id)?;
         Err(MemberError::NotLearner)
     }
 
     async fn transfer_leader(&self, id: u64) -> Result<(), MemberError> {
-        // As etcd: to whom leads already there is nothing to do.
-        self.known(id)
+        // As in etcd, a transfer to the current leader is a no-op.
+        self.check_exists(id)
     }
 
-    fn complaints(&self) -> Vec<String> {
+    fn health_errors(&self) -> Vec<String> {
         Vec::new()
     }
 }

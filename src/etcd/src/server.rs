@@ -1,4 +1,4 @@
-//! What all services share.
+//! The state shared by all gRPC services.
 
 use std::sync::Arc;
 
@@ -7,25 +7,24 @@ use component_base::{SharedEntropy, Tasks};
 use storage::{KeyRange, Keyspace, SharedStore, StoreError};
 use tonic::Status;
 
-use crate::{Members, fail, pb::ResponseHeader};
+use crate::{Members, error, pb::ResponseHeader};
 
-/// A store and what is needed to show it as etcd.
+/// Implements etcd's gRPC services on top of a store.
 #[derive(Clone)]
-pub struct Door {
+pub struct EtcdServer {
     pub(crate) store: SharedStore,
-    /// The same store's keyspace on this server: for what etcd too answers of one member alone.
+    /// The store's local keyspace, for requests that etcd also serves from a single member.
     pub(crate) keyspace: Keyspace,
     pub(crate) members: Arc<dyn Members>,
     pub(crate) entropy: SharedEntropy,
-    /// What the read-only keys begin with, if there are any.
+    /// The prefix of the read-only keys, if any.
     reserved: Option<Bytes>,
     pub(crate) tasks: Tasks,
 }
 
-impl Door {
-    /// A door to `store`, whose keyspace on this server is `keyspace`. Keys that begin with `reserved` are read-only; `None`
-    /// is for a store without an API server.
-    /// Watches end when `tasks` are told to.
+impl EtcdServer {
+    /// Creates the services for `store`, whose local keyspace is `keyspace`. Keys with the prefix `reserved` are
+    /// read-only; pass `None` for a store without an API server. Watches end when `tasks` stop.
     pub fn new(
         store: SharedStore,
         keyspace: Keyspace,
@@ -44,27 +43,27 @@ impl Door {
         }
     }
 
-    /// The head of an answer.
+    /// Builds a response header for `revision`.
     pub(crate) fn header(&self, revision: u64) -> Option<ResponseHeader> {
-        let standing = self.members.standing();
+        let status = self.members.status();
         Some(ResponseHeader {
-            cluster_id: standing.cluster,
-            member_id: standing.id,
+            cluster_id: status.cluster,
+            member_id: status.id,
             revision: signed(revision),
-            raft_term: standing.term,
+            raft_term: status.term,
         })
     }
 
-    /// The head of an answer that shows no revision in particular.
-    pub(crate) fn header_now(&self) -> Option<ResponseHeader> {
+    /// Builds a response header with the current local revision.
+    pub(crate) fn current_header(&self) -> Option<ResponseHeader> {
         self.header(self.store.revision())
     }
 
-    /// Refuses to change a range that holds keys of the API server, or could.
-    pub(crate) fn refuse_reserved(&self, range: &KeyRange) -> Result<(), Status> {
+    /// Rejects a write to a range that overlaps the API server's keys.
+    pub(crate) fn check_not_reserved(&self, range: &KeyRange) -> Result<(), Status> {
         let Some(prefix) = &self.reserved else { return Ok(()) };
         let reserved = KeyRange::prefix(prefix.clone());
-        let touched = match &range.end {
+        let overlaps = match &range.end {
             None => reserved.contains(&range.start),
             Some(end) => {
                 let ends_before = end[..] != *KeyRange::UNBOUNDED && *end <= reserved.start;
@@ -73,40 +72,40 @@ impl Door {
                 !ends_before && !begins_after
             }
         };
-        if touched { Err(fail::read_only(prefix)) } else { Ok(()) }
+        if overlaps { Err(error::read_only(prefix)) } else { Ok(()) }
     }
 
-    /// Refuses to touch a lease that keys of the API server live by.
-    pub(crate) async fn refuse_reserved_lease(&self, id: i64) -> Result<(), Status> {
+    /// Rejects operations on a lease that has keys of the API server attached.
+    pub(crate) async fn check_lease_not_reserved(&self, id: i64) -> Result<(), Status> {
         if self.reserved.is_none() {
             return Ok(());
         }
-        let keys = self.reading(move |keyspace| keyspace.lease_keys(id)).await?;
-        keys.into_iter().try_for_each(|key| self.refuse_reserved(&KeyRange::key(key)))
+        let keys = self.read_local(move |keyspace| keyspace.lease_keys(id)).await?;
+        keys.into_iter().try_for_each(|key| self.check_not_reserved(&KeyRange::key(key)))
     }
 
-    /// Refuses to show this server's copy of the store while that is known to be wrong.
-    pub(crate) fn refuse_ailing(&self) -> Result<(), Status> {
-        match self.members.complaints().first() {
-            Some(why) => Err(Status::unavailable(format!("etcdserver: {why}"))),
+    /// Rejects local reads while this member is unhealthy, for example with a corrupt replica.
+    pub(crate) fn check_healthy(&self) -> Result<(), Status> {
+        match self.members.health_errors().first() {
+            Some(reason) => Err(Status::unavailable(format!("etcdserver: {reason}"))),
             None => Ok(()),
         }
     }
 
-    /// Reads this server's keyspace where it may wait for the disk.
-    pub(crate) async fn reading<T: Send + 'static>(
+    /// Reads the local keyspace on a blocking thread.
+    pub(crate) async fn read_local<T: Send + 'static>(
         &self,
         read: impl FnOnce(&Keyspace) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, Status> {
         let keyspace = self.keyspace.clone();
         match tokio::task::spawn_blocking(move || read(&keyspace)).await {
-            Ok(result) => result.map_err(fail::store),
-            Err(error) => Err(Status::internal(format!("etcdserver: a read was broken off: {error}"))),
+            Ok(result) => result.map_err(error::from_store),
+            Err(error) => Err(Status::internal(format!("etcdserver: read task failed: {error}"))),
         }
     }
 }
 
-/// A revision or count as the protocol has it.
+/// Converts a revision or count to a protobuf `int64`, saturating.
 pub(crate) fn signed(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }

@@ -156,7 +156,7 @@ pub fn unanswered(members: &[Member], server: &Server) -> Option<u64> {
 
 async fn list(State(cluster): State<Cluster>) -> Response<Body> {
     let Cluster { store, peers, .. } = &cluster;
-    let outdated = store.serves().err().map(|error| error.to_string());
+    let outdated = store.check_serving().err().map(|error| error.to_string());
     let mut members = store.members();
     // Only the leader hears from all. Whoever restarts one server after the other has to be told by any.
     let leads = store.leadership().borrow().is_some();

@@ -7,7 +7,7 @@ use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use auth::ClusterCa;
 use component_base::{Tasks, listen};
-use etcd::{Door, MemberError, Members, Standing};
+use etcd::{EtcdServer, MemberError, MemberStatus, Members};
 use futures::FutureExt;
 use raft::RaftStore;
 use storage::StoreError;
@@ -42,13 +42,13 @@ pub async fn serve(
     let serving = Renewed::new("of etcd's API", &config.clock, None, move |now| issuer.server("etcd", &names, now))?;
     let client =
         Renewed::new("of etcd's clients", &config.clock, None, move |now| authority.client("etcd-client", &[], now))?;
-    let mut tls = etcd::serving(serving, &believed)?;
+    let mut tls = etcd::dynamic_server_config(serving, &believed)?;
     tls.time_provider = Arc::new(ClockTime(config.clock.clone()));
     let client = EtcdClient { folder: config.data_dir.join("etcd"), authority: believed, client };
     or_as_before(client.write(), &client.folder.join("client.key"))?;
     tasks.spawn("etcd-client", client.keep(config.clock.clone()));
     let members = Arc::new(Standings { store: store.clone(), cluster: number(cluster), port: address.port() });
-    let door = Door::new(
+    let door = EtcdServer::new(
         Arc::new(store.clone()),
         store.keyspace().clone(),
         members,
@@ -93,17 +93,17 @@ impl Standings {
 
 fn refused(error: StoreError) -> MemberError {
     match error {
-        StoreError::Invalid(why) => MemberError::Refused(why),
+        StoreError::Invalid(why) => MemberError::Rejected(why),
         other => MemberError::Store(other),
     }
 }
 
 #[async_trait::async_trait]
 impl Members for Standings {
-    fn standing(&self) -> Standing {
+    fn status(&self) -> MemberStatus {
         let progress = self.store.progress();
         let leader = self.store.leader().borrow().as_ref().map_or(0, |leader| leader.id);
-        Standing {
+        MemberStatus {
             cluster: self.cluster,
             id: self.store.id(),
             leader,
@@ -121,7 +121,7 @@ impl Members for Standings {
     }
 
     async fn add(&self, _: Vec<String>, _: bool) -> Result<etcd::Member, MemberError> {
-        Err(MemberError::Refused(
+        Err(MemberError::Rejected(
             "a server joins with a token: `coracle member add NAME` makes one, and says what to run on the new machine"
                 .to_owned(),
         ))
@@ -134,7 +134,7 @@ impl Members for Standings {
 
     async fn update(&self, id: u64, _: Vec<String>) -> Result<(), MemberError> {
         self.known(id)?;
-        Err(MemberError::Refused("a server tells by itself where it is: start it with --advertise-host".to_owned()))
+        Err(MemberError::Rejected("a server tells by itself where it is: start it with --advertise-host".to_owned()))
     }
 
     async fn promote(&self, id: u64) -> Result<(), MemberError> {
@@ -149,7 +149,7 @@ impl Members for Standings {
         self.store.transfer_leader(id).await.map_err(refused)
     }
 
-    fn complaints(&self) -> Vec<String> {
+    fn health_errors(&self) -> Vec<String> {
         let failed = self.store.failed().now_or_never().map(|error| error.to_string());
         let out = self.store.out_of_service().borrow().as_ref().map(ToString::to_string);
         failed.into_iter().chain(out).collect()

@@ -265,11 +265,11 @@ impl Server {
                 ..raft::Server::default()
             },
             connect: peers.clone(),
-            begin: identity.began,
-            guard: raft::Guard {
+            bootstrap: identity.began,
+            guard: raft::GuardOptions {
                 quota_bytes: config.store_quota,
-                ballast_bytes: storage::Ballast::fitting(data_dir.path(), BALLAST_BYTES),
-                ..raft::Guard::default()
+                ballast_bytes: storage::Ballast::capped_size(data_dir.path(), BALLAST_BYTES),
+                ..raft::GuardOptions::default()
             },
         };
         let store = RaftStore::open(&data_dir.database(), options).await?;

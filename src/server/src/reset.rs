@@ -53,7 +53,7 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
     if !force && let Some(there) = join_all(others.iter().map(answers)).await.into_iter().flatten().next() {
         return Err(ResetError::Answers(there));
     }
-    survivor.go_on_alone()?;
+    survivor.force_new_cluster()?;
     Ok(others)
 }
 

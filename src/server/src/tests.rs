@@ -195,13 +195,13 @@ async fn a_server_that_was_not_answered_asks_again_and_leaves_no_member_that_nob
 async fn a_person_sees_alarms_and_takes_them_back() {
     let folder = tempfile::tempdir().unwrap();
     let server = Server::start(config(&folder, Arc::new(SystemClock), None)).await.unwrap();
-    server.store.set_alarm(Alarm::DISPUTED, true).await.unwrap();
+    server.store.set_alarm(Alarm::CLUSTER_CORRUPT, true).await.unwrap();
     let client = kube::Client::new(alarms::paths(server.store.clone()), "default");
     let ask = async |method: Method| {
         let request = Request::builder().method(method).uri("/coracle/v1/alarms").body(Vec::new()).unwrap();
         client.request::<Alarms>(request).await.unwrap()
     };
-    let disputed = Alarms::from_iter([Alarm::DISPUTED]);
+    let disputed = Alarms::from_iter([Alarm::CLUSTER_CORRUPT]);
     assert_eq!([ask(Method::GET).await, ask(Method::DELETE).await], [disputed.clone(), disputed]);
     assert!(ask(Method::GET).await.alarms.is_empty());
     server.stop().await;

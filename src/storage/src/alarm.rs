@@ -1,44 +1,45 @@
-//! What is wrong with the store as a whole, as all servers know it: raised and taken back by commands in the log.
+//! Cluster-wide alarms, as in etcd. Commands in the Raft log raise and disarm them, so all members agree on them.
 
 use std::collections::BTreeSet;
 
 use crate::{
-    CodecError, Command, Op, Refusal, Txn,
+    CodecError, Command, Op, Rejection, Txn,
     codec::{Reader, Writer},
 };
 
-/// What is wrong.
+/// The type of an alarm, matching etcd's `AlarmType`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AlarmKind {
-    /// There is no room: nothing is taken that needs some, while it can be deleted.
+    /// The quota or the disk is exhausted. Puts and lease grants are rejected; reads and deletes still work.
     NoSpace,
-    /// Of a server: its copy is not what it should be, it is out of service until it has that of another. Of
-    /// [`Alarm::CLUSTER`]: the copies differ, or the only one is damaged, and nobody can say what is right: nothing is
-    /// written.
+    /// For a member: its replica is corrupt, and it is out of service until it has installed a snapshot from a peer.
+    ///
+    /// For [`Alarm::CLUSTER`]: the replicas diverge without a majority, or the only replica is corrupt. All writes are
+    /// rejected.
     Corrupt,
 }
 
-/// An alarm that is raised.
+/// An active alarm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Alarm {
-    /// Which server it is about.
+    /// The ID of the affected member, or [`Alarm::CLUSTER`].
     pub member: u64,
-    /// What is wrong with it.
+    /// The alarm type.
     pub kind: AlarmKind,
 }
 
-/// All alarms that are raised.
+/// The set of active alarms.
 pub type Alarms = BTreeSet<Alarm>;
 
 impl Alarm {
-    /// In the place of a server's number: the cluster as a whole.
+    /// The member ID that stands for the whole cluster.
     pub const CLUSTER: u64 = 0;
-    /// That nobody knows whose copy is right.
-    pub const DISPUTED: Self = Self { member: Self::CLUSTER, kind: AlarmKind::Corrupt };
+    /// The cluster-wide `CORRUPT` alarm: no replica is known to be correct.
+    pub const CLUSTER_CORRUPT: Self = Self { member: Self::CLUSTER, kind: AlarmKind::Corrupt };
 }
 
 impl AlarmKind {
-    /// etcd's word for it.
+    /// Returns the name that etcd uses for this alarm type.
     pub fn name(self) -> &'static str {
         match self {
             Self::NoSpace => "NOSPACE",
@@ -46,7 +47,7 @@ impl AlarmKind {
         }
     }
 
-    /// Its number, etcd's too.
+    /// Returns the encoded value, which equals etcd's `AlarmType` number.
     pub fn number(self) -> u8 {
         match self {
             Self::NoSpace => 1,
@@ -54,11 +55,11 @@ impl AlarmKind {
         }
     }
 
-    /// The kind of that number.
+    /// The inverse of [`AlarmKind::number`].
     ///
     /// # Errors
-    /// When there is none.
-    pub fn of_number(number: u8) -> Result<Self, CodecError> {
+    /// Fails if the number is unknown.
+    pub fn from_number(number: u8) -> Result<Self, CodecError> {
         match number {
             1 => Ok(Self::NoSpace),
             2 => Ok(Self::Corrupt),
@@ -77,28 +78,28 @@ impl std::fmt::Display for Alarm {
     }
 }
 
-/// Why `command` is not done while `alarms` are raised, if it is not.
-pub(crate) fn refusal(alarms: &Alarms, command: &Command) -> Option<Refusal> {
+/// Returns the reason why the active `alarms` block `command`, if they do.
+pub(crate) fn rejection(alarms: &Alarms, command: &Command) -> Option<Rejection> {
     if alarms.is_empty() || matches!(command, Command::Alarm { .. }) {
         return None;
     }
-    if alarms.contains(&Alarm::DISPUTED) {
-        return Some(Refusal::Disputed);
+    if alarms.contains(&Alarm::CLUSTER_CORRUPT) {
+        return Some(Rejection::ClusterCorrupt);
     }
-    let needs_room = match command {
-        Command::Txn(txn) => puts(txn),
+    let needs_space = match command {
+        Command::Txn(txn) => contains_put(txn),
         Command::LeaseGrant { .. } => true,
         Command::LeaseRevoke { .. } | Command::Compact { .. } | Command::Alarm { .. } => false,
     };
-    let no_room = || alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
-    (needs_room && no_room()).then_some(Refusal::NoSpace)
+    let out_of_space = || alarms.iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
+    (needs_space && out_of_space()).then_some(Rejection::NoSpace)
 }
 
-/// Whether a transaction may write a key, on whichever branch: as etcd decides it, before anything is compared.
-fn puts(txn: &Txn) -> bool {
+/// Whether either branch contains a put. As in etcd, this is decided before the comparisons are evaluated.
+fn contains_put(txn: &Txn) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match op {
         Op::Put { .. } | Op::Update { .. } => true,
-        Op::Txn(inner) => puts(inner),
+        Op::Txn(inner) => contains_put(inner),
         Op::DeleteRange { .. } | Op::Range(_) => false,
     })
 }
@@ -109,14 +110,14 @@ pub(crate) fn encode(alarms: &Alarms) -> Vec<u8> {
         writer.u64(*member);
         writer.u8(kind.number());
     }
-    writer.done()
+    writer.finish()
 }
 
 pub(crate) fn decode(bytes: &[u8]) -> Result<Alarms, CodecError> {
     let mut alarms = Alarms::new();
     for record in bytes.chunks(9) {
         let mut reader = Reader::copied(record);
-        alarms.insert(Alarm { member: reader.u64()?, kind: AlarmKind::of_number(reader.u8()?)? });
+        alarms.insert(Alarm { member: reader.u64()?, kind: AlarmKind::from_number(reader.u8()?)? });
     }
     Ok(alarms)
 }

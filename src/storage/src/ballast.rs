@@ -1,12 +1,12 @@
-//! Room that is kept for when the disk is full.
+//! A ballast file that reserves disk space for use when the disk fills up.
 //!
-//! To delete something it has to be written down that it is deleted, and a database that cannot write any more stops. So some
-//! of the disk is taken beforehand, by a file that holds nothing. When the disk has less room than is good, the file is given
-//! up before the next write, and whoever watches is told: he sees to it that nothing more is written than has to be. The
-//! file is taken again before anything else when there is room again.
+//! Deleting data requires writing tombstones, and RocksDB stops once a write fails. The ballast file therefore reserves
+//! space in advance. When free space falls below a low watermark, the ballast is released before the next write and
+//! subscribers are notified, so that they can reject all but essential writes. Once space is available again, the
+//! ballast is restored first.
 //!
-//! Whoever filled the disk is likely to go on, and to take what is given up too. So only half of it goes at once, and of the rest
-//! what each write needs, just before it.
+//! The process that filled the disk is likely to consume the released space too. So only half of the ballast is
+//! released at once. The rest is released piece by piece, just before each write that needs it.
 
 use std::{
     fmt,
@@ -22,192 +22,194 @@ use tokio::sync::watch;
 
 use crate::StoreError;
 
-/// The file's name, in the folder of the database.
+/// The file name within the database directory.
 pub(crate) const NAME: &str = "ballast";
-/// Of a small disk at most this part.
-const PART: u64 = 8;
-/// When there is less room than this part of the file beside it, it is given up.
-const MARK: u64 = 4;
-/// What a write may need beside its own bytes: the rest of its last block, and those in which the file system notes it.
+/// The ballast takes at most the disk size divided by this.
+const MAX_DISK_DIVISOR: u64 = 8;
+/// The ballast is released when free space falls below its size divided by this.
+const WATERMARK_DIVISOR: u64 = 4;
+/// Space a write may need beyond its payload: the rest of its last block, and filesystem metadata.
 const OVERHEAD_BYTES: u64 = 16 << 10;
 
-/// The file; clones share it.
+/// A shared handle to the ballast file. The default value has no file.
 #[derive(Clone, Default)]
 pub struct Ballast {
-    kept: Option<Arc<Kept>>,
-    /// Whether it is given up; where there is none it never is.
-    given_up: watch::Sender<bool>,
+    file: Option<Arc<BallastFile>>,
+    /// Whether the ballast is released. Always `false` without a file.
+    released: watch::Sender<bool>,
 }
 
-struct Kept {
+struct BallastFile {
     path: PathBuf,
     bytes: u64,
-    /// How much room the disk has.
+    /// Returns the free space on the disk, in bytes.
     free: Box<dyn Fn() -> io::Result<u64> + Send + Sync>,
-    /// Whoever gives it up or takes it again.
-    changing: Mutex<()>,
-    given_up: watch::Sender<bool>,
+    /// Serializes releasing and restoring.
+    resize_lock: Mutex<()>,
+    released: watch::Sender<bool>,
 }
 
 impl fmt::Debug for Ballast {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.kept {
-            Some(kept) => write!(formatter, "Ballast({}, {} bytes)", kept.path.display(), kept.bytes),
+        match &self.file {
+            Some(file) => write!(formatter, "Ballast({}, {} bytes)", file.path.display(), file.bytes),
             None => formatter.write_str("Ballast(none)"),
         }
     }
 }
 
 impl Ballast {
-    /// `wanted` bytes, or an eighth of the disk that `folder` is on if that is less; 0 where that cannot be said.
-    pub fn fitting(folder: &Path, wanted: u64) -> u64 {
-        statvfs(folder).map_or(0, |disk| wanted.min(disk.f_blocks.saturating_mul(disk.f_frsize) / PART))
+    /// Caps `wanted` at an eighth of the disk that holds `dir`. Returns 0 if the disk size is unknown.
+    pub fn capped_size(dir: &Path, wanted: u64) -> u64 {
+        statvfs(dir).map_or(0, |disk| wanted.min(disk.f_blocks.saturating_mul(disk.f_frsize) / MAX_DISK_DIVISOR))
     }
 
-    /// Takes `bytes` in the folder of a database, before it is opened; none with 0. On a disk that is full it gives up what
-    /// was taken in an earlier run: opening needs room too.
+    /// Reserves `bytes` in the database directory; 0 disables the ballast. Call this before opening the database: on a
+    /// full disk it releases the ballast of the previous run, because opening needs space too.
     ///
     /// # Errors
-    /// When the disk refuses for another reason than that it is full.
-    pub fn hold(folder: &Path, bytes: u64) -> Result<Self, StoreError> {
-        let disk = folder.to_owned();
+    /// Fails on any I/O error other than a full disk.
+    pub fn reserve(dir: &Path, bytes: u64) -> Result<Self, StoreError> {
+        let disk = dir.to_owned();
         let free = move || {
             let disk = statvfs(&disk)?;
             Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
         };
-        Self::hold_on(folder, bytes, Box::new(free))
+        Self::reserve_with(dir, bytes, Box::new(free))
     }
 
-    fn hold_on(
-        folder: &Path,
+    fn reserve_with(
+        dir: &Path,
         bytes: u64,
         free: Box<dyn Fn() -> io::Result<u64> + Send + Sync>,
     ) -> Result<Self, StoreError> {
-        let path = folder.join(NAME);
+        let path = dir.join(NAME);
         if bytes == 0 {
             return match std::fs::remove_file(&path) {
-                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&path, &error)),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&path, &error)),
                 _ => Ok(Self::default()),
             };
         }
-        std::fs::create_dir_all(folder).map_err(|error| failed(folder, &error))?;
-        let given_up = watch::Sender::new(true);
-        let kept = Kept { path, bytes, free, changing: Mutex::new(()), given_up: given_up.clone() };
-        let there = kept.left();
-        let room = (kept.free)().map_err(|error| failed(&kept.path, &error))?;
-        if room >= kept.mark() && (there >= bytes || room - kept.mark() >= bytes - there) {
-            kept.take()?;
+        std::fs::create_dir_all(dir).map_err(|error| io_error(dir, &error))?;
+        let released = watch::Sender::new(true);
+        let file = BallastFile { path, bytes, free, resize_lock: Mutex::new(()), released: released.clone() };
+        let current_size = file.size();
+        let space = (file.free)().map_err(|error| io_error(&file.path, &error))?;
+        if space >= file.low_watermark()
+            && (current_size >= bytes || space - file.low_watermark() >= bytes - current_size)
+        {
+            file.allocate()?;
         } else {
-            kept.give_up(there);
+            file.release(current_size);
         }
-        Ok(Self { kept: Some(Arc::new(kept)), given_up })
+        Ok(Self { file: Some(Arc::new(file)), released })
     }
 
-    /// Whether it is given up: tells whenever that changes. Where there is none it never is.
-    pub fn given_up(&self) -> watch::Receiver<bool> {
-        self.given_up.subscribe()
+    /// Subscribes to whether the ballast is released. Always `false` if the ballast is disabled.
+    pub fn released(&self) -> watch::Receiver<bool> {
+        self.released.subscribe()
     }
 
-    /// Takes it again, if there is room for it and some more; whether it is there now.
+    /// Restores the ballast if it fits with some headroom. Returns whether it is now in place.
     ///
     /// # Errors
-    /// When the disk refuses for another reason than that it is full.
-    pub fn take_again(&self) -> Result<bool, StoreError> {
-        let Some(kept) = &self.kept else { return Ok(true) };
-        let _only = kept.changing.lock();
-        if !*kept.given_up.borrow() {
+    /// Fails on any I/O error other than a full disk.
+    pub fn try_restore(&self) -> Result<bool, StoreError> {
+        let Some(file) = &self.file else { return Ok(true) };
+        let _guard = file.resize_lock.lock();
+        if !*file.released.borrow() {
             return Ok(true);
         }
-        let room = (kept.free)().map_err(|error| failed(&kept.path, &error))?;
-        if room + kept.left() < kept.bytes + 2 * kept.mark() {
+        let space = (file.free)().map_err(|error| io_error(&file.path, &error))?;
+        if space + file.size() < file.bytes + 2 * file.low_watermark() {
             return Ok(false);
         }
-        kept.take()?;
-        Ok(!*kept.given_up.borrow())
+        file.allocate()?;
+        Ok(!*file.released.borrow())
     }
 
-    /// Called before `bytes` are written: gives it up when that could fail otherwise.
-    pub(crate) fn before(&self, bytes: usize) {
-        let Some(kept) = &self.kept else { return };
-        let margin = if *kept.given_up.borrow() { OVERHEAD_BYTES } else { kept.mark() };
-        // They are written to the log, later to a table, and while tables are merged to another.
-        self.make_room(margin + 3 * bytes as u64);
+    /// Releases ballast if a write of `bytes` might otherwise run out of space.
+    pub(crate) fn prepare_write(&self, bytes: usize) {
+        let Some(file) = &self.file else { return };
+        let margin = if *file.released.borrow() { OVERHEAD_BYTES } else { file.low_watermark() };
+        // The data is written three times: to the WAL, to an SST file, and to another one during compaction.
+        self.ensure_free_space(margin + 3 * bytes as u64);
     }
 
-    /// Gives up as much as the disk lacks to have `bytes` of room, as far as it goes.
-    pub(crate) fn make_room(&self, bytes: u64) {
-        let Some(kept) = &self.kept else { return };
-        // Whether there is room is said by the write itself where it cannot be asked.
-        let lacking = || (kept.free)().map_or(0, |room| bytes.saturating_sub(room));
-        if lacking() > 0 {
-            let _only = kept.changing.lock();
-            // Another writer may have seen to it meanwhile.
-            kept.give_up(lacking());
+    /// Releases ballast until `bytes` are free or none is left.
+    pub(crate) fn ensure_free_space(&self, bytes: u64) {
+        let Some(file) = &self.file else { return };
+        // If the free space is unknown, let the write itself report a full disk.
+        let shortfall = || (file.free)().map_or(0, |space| bytes.saturating_sub(space));
+        if shortfall() > 0 {
+            let _guard = file.resize_lock.lock();
+            // Check again: another writer may have released enough in the meantime.
+            file.release(shortfall());
         }
     }
 }
 
-impl Kept {
-    fn mark(&self) -> u64 {
-        self.bytes / MARK
+impl BallastFile {
+    fn low_watermark(&self) -> u64 {
+        self.bytes / WATERMARK_DIVISOR
     }
 
-    /// How much of the file there is.
-    fn left(&self) -> u64 {
+    /// Returns the current file size.
+    fn size(&self) -> u64 {
         std::fs::metadata(&self.path).map_or(0, |file| file.len())
     }
 
-    /// A disk that turns out to be full is no error: then it is given up.
-    fn take(&self) -> Result<(), StoreError> {
-        let taken = OpenOptions::new().create(true).truncate(false).write(true).open(&self.path).and_then(|file| {
+    /// Allocates the full ballast. If the disk turns out to be full, marks it as released instead of failing.
+    fn allocate(&self) -> Result<(), StoreError> {
+        let allocated = OpenOptions::new().create(true).truncate(false).write(true).open(&self.path).and_then(|file| {
             match fallocate(&file, FallocateFlags::empty(), 0, self.bytes) {
                 Ok(()) => {}
-                Err(rustix::io::Errno::OPNOTSUPP) => fill(&file, self.bytes)?,
+                Err(rustix::io::Errno::OPNOTSUPP) => write_zeros(&file, self.bytes)?,
                 Err(error) => return Err(error.into()),
             }
             file.sync_all()
         });
-        match taken {
+        match allocated {
             Ok(()) => {
-                self.given_up.send_replace(false);
+                self.released.send_replace(false);
                 Ok(())
             }
             Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-                self.give_up(0);
+                self.release(0);
                 Ok(())
             }
-            Err(error) => Err(failed(&self.path, &error)),
+            Err(error) => Err(io_error(&self.path, &error)),
         }
     }
 
-    /// Cuts `bytes` off the file, and at least what is more than half of it.
-    fn give_up(&self, bytes: u64) {
-        let left = self.left().saturating_sub(bytes).min(self.bytes / 2);
-        // It keeps its name: a folder may need room for one. When it cannot be cut the disk is broken, which whoever writes
-        // next is told.
-        if let Err(error) = OpenOptions::new().write(true).open(&self.path).and_then(|file| file.set_len(left))
+    /// Shrinks the file by `bytes`, and to at most half of its full size.
+    fn release(&self, bytes: u64) {
+        let size = self.size().saturating_sub(bytes).min(self.bytes / 2);
+        // Truncate rather than unlink: re-creating the directory entry may need space. If truncation fails, the disk is
+        // broken, and the next write reports that.
+        if let Err(error) = OpenOptions::new().write(true).open(&self.path).and_then(|file| file.set_len(size))
             && error.kind() != io::ErrorKind::NotFound
         {
-            tracing::error!(path = %self.path.display(), %error, "the room that was kept cannot be given up");
+            tracing::error!(path = %self.path.display(), %error, "failed to release ballast");
         }
-        self.given_up.send_replace(true);
+        self.released.send_replace(true);
     }
 }
 
-/// For file systems that cannot set room aside otherwise.
-fn fill(mut file: &File, bytes: u64) -> io::Result<()> {
-    const PIECE: usize = 1 << 20;
-    let zeros = vec![0; PIECE];
-    let mut left = bytes;
-    while left > 0 {
-        let piece = PIECE.min(usize::try_from(left).unwrap_or(PIECE));
-        file.write_all(&zeros[..piece])?;
-        left -= piece as u64;
+/// Writes zeros, for filesystems without `fallocate`.
+fn write_zeros(mut file: &File, bytes: u64) -> io::Result<()> {
+    const CHUNK: usize = 1 << 20;
+    let zeros = vec![0; CHUNK];
+    let mut remaining = bytes;
+    while remaining > 0 {
+        let chunk = CHUNK.min(usize::try_from(remaining).unwrap_or(CHUNK));
+        file.write_all(&zeros[..chunk])?;
+        remaining -= chunk as u64;
     }
     Ok(())
 }
 
-fn failed(path: &Path, error: &io::Error) -> StoreError {
+fn io_error(path: &Path, error: &io::Error) -> StoreError {
     StoreError::Io(format!("{}: {error}", path.display()))
 }
 
@@ -219,49 +221,49 @@ mod tests {
 
     const BYTES: u64 = 1 << 20;
 
-    /// A ballast on a disk whose room, without the ballast, is what the number says.
-    fn on_disk(folder: &Path, room: &Arc<AtomicU64>) -> Ballast {
-        let (room, path) = (room.clone(), folder.join(NAME));
+    /// Creates a ballast on a fake disk whose free space, not counting the ballast, is `space`.
+    fn on_disk(dir: &Path, space: &Arc<AtomicU64>) -> Ballast {
+        let (space, path) = (space.clone(), dir.join(NAME));
         let free = move || {
-            let taken = std::fs::metadata(&path).map_or(0, |file| file.len());
-            Ok(room.load(Ordering::Relaxed).saturating_sub(taken))
+            let allocated = std::fs::metadata(&path).map_or(0, |file| file.len());
+            Ok(space.load(Ordering::Relaxed).saturating_sub(allocated))
         };
-        Ballast::hold_on(folder, BYTES, Box::new(free)).unwrap()
+        Ballast::reserve_with(dir, BYTES, Box::new(free)).unwrap()
     }
 
-    fn length(folder: &Path) -> u64 {
-        std::fs::metadata(folder.join(NAME)).map_or(0, |file| file.len())
-    }
-
-    #[test]
-    fn it_is_given_up_before_a_write_that_could_fail_and_taken_again_when_there_is_room() {
-        let folder = tempfile::tempdir().unwrap();
-        let room = Arc::new(AtomicU64::new(10 * BYTES));
-        let ballast = on_disk(folder.path(), &room);
-        ballast.before(1000);
-        assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (BYTES, false));
-        room.store(BYTES + BYTES / MARK, Ordering::Relaxed);
-        ballast.before(1);
-        assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (BYTES / 2, true));
-        assert!(!ballast.take_again().unwrap(), "it would be given up again at once");
-        room.store(BYTES / 2, Ordering::Relaxed);
-        ballast.before(1000);
-        assert_eq!(length(folder.path()), BYTES / 2 - OVERHEAD_BYTES - 3000, "somebody else took the first half");
-        room.store(2 * BYTES, Ordering::Relaxed);
-        assert!(ballast.take_again().unwrap());
-        assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (BYTES, false));
+    fn length(dir: &Path) -> u64 {
+        std::fs::metadata(dir.join(NAME)).map_or(0, |file| file.len())
     }
 
     #[test]
-    fn a_start_on_a_full_disk_gives_up_what_an_earlier_run_took() {
-        let folder = tempfile::tempdir().unwrap();
-        let room = Arc::new(AtomicU64::new(10 * BYTES));
-        drop(on_disk(folder.path(), &room));
-        room.store(BYTES, Ordering::Relaxed);
-        let ballast = on_disk(folder.path(), &room);
-        assert_eq!((length(folder.path()), *ballast.given_up().borrow()), (0, true));
-        // Without one nothing stays.
-        let none = Ballast::hold(folder.path(), 0).unwrap();
-        assert!(!folder.path().join(NAME).exists() && !*none.given_up().borrow() && none.take_again().unwrap());
+    fn released_before_risky_write_and_restored_when_space_returns() {
+        let dir = tempfile::tempdir().unwrap();
+        let space = Arc::new(AtomicU64::new(10 * BYTES));
+        let ballast = on_disk(dir.path(), &space);
+        ballast.prepare_write(1000);
+        assert_eq!((length(dir.path()), *ballast.released().borrow()), (BYTES, false));
+        space.store(BYTES + BYTES / WATERMARK_DIVISOR, Ordering::Relaxed);
+        ballast.prepare_write(1);
+        assert_eq!((length(dir.path()), *ballast.released().borrow()), (BYTES / 2, true));
+        assert!(!ballast.try_restore().unwrap(), "no headroom to restore the ballast");
+        space.store(BYTES / 2, Ordering::Relaxed);
+        ballast.prepare_write(1000);
+        assert_eq!(length(dir.path()), BYTES / 2 - OVERHEAD_BYTES - 3000, "another process used the first half");
+        space.store(2 * BYTES, Ordering::Relaxed);
+        assert!(ballast.try_restore().unwrap());
+        assert_eq!((length(dir.path()), *ballast.released().borrow()), (BYTES, false));
+    }
+
+    #[test]
+    fn start_on_full_disk_releases_previous_ballast() {
+        let dir = tempfile::tempdir().unwrap();
+        let space = Arc::new(AtomicU64::new(10 * BYTES));
+        drop(on_disk(dir.path(), &space));
+        space.store(BYTES, Ordering::Relaxed);
+        let ballast = on_disk(dir.path(), &space);
+        assert_eq!((length(dir.path()), *ballast.released().borrow()), (0, true));
+        // Disabling the ballast removes the file.
+        let disabled = Ballast::reserve(dir.path(), 0).unwrap();
+        assert!(!dir.path().join(NAME).exists() && !*disabled.released().borrow() && disabled.try_restore().unwrap());
     }
 }

@@ -1,22 +1,22 @@
-//! What the log replicates: commands to the keyspace, and what each came to.
+//! The commands that Raft replicates to the keyspace, and their outcomes.
 //!
-//! A command that cannot be done is refused, not failed: the refusal is part of the deterministic outcome, the same on
-//! every node. Only a broken disk makes applying fail.
+//! A command that cannot be executed is rejected. The rejection is part of the deterministic outcome and is the same on
+//! every node. Applying a command only fails on a disk error.
 
 use std::{collections::BTreeSet, fmt};
 
 use crate::{Alarm, Compare, KeyRange, Lease, Op, Txn, TxnResponse};
 
-/// The largest transaction that is taken, as in etcd: keys and values together.
+/// Maximum size of a transaction's keys and values: 1.5 MiB, as in etcd.
 pub const MAX_REQUEST_BYTES: usize = 3 << 19;
 
-/// The most steps and comparisons that one transaction may have.
-const MAX_STEPS: usize = 4096;
+/// Maximum number of operations and comparisons in a transaction.
+const MAX_OPS: usize = 4096;
 
-/// How deep transactions may lie in one another.
+/// Maximum nesting depth of transactions.
 pub(crate) const MAX_DEPTH: usize = 16;
 
-/// The longest life of a lease: a year. Whoever wants more wants no lease.
+/// Maximum lease TTL: one year.
 const MAX_TTL_SECONDS: u64 = 366 * 24 * 3600;
 
 /// A change to the keyspace.
@@ -24,70 +24,70 @@ const MAX_TTL_SECONDS: u64 = 366 * 24 * 3600;
 pub enum Command {
     /// Runs a transaction.
     Txn(Txn),
-    /// Forgets history up to a revision.
+    /// Compacts the history before a revision.
     Compact {
-        /// The revision.
+        /// The oldest revision that stays readable.
         revision: u64,
     },
     /// Grants a lease.
     LeaseGrant {
-        /// Its number; 0 is the next free one.
+        /// The lease ID; 0 allocates the next free one.
         id: i64,
-        /// How long it lives.
+        /// The time to live.
         ttl_seconds: u64,
     },
-    /// Ends a lease and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     LeaseRevoke {
-        /// Its number.
+        /// The lease ID.
         id: i64,
     },
-    /// Raises an alarm, or takes it back.
+    /// Raises or disarms an alarm.
     Alarm {
-        /// The alarm.
+        /// The alarm to change.
         alarm: Alarm,
-        /// Whether it is raised.
+        /// `true` raises the alarm, `false` disarms it.
         raised: bool,
     },
 }
 
-/// What a command came to.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was done, at this revision.
+    /// The command was applied and has no further result.
     Done {
-        /// The revision of the store after it.
+        /// The store's revision after the command.
         revision: u64,
     },
     /// The transaction ran.
     Txn(TxnResponse),
     /// The lease was granted.
     Granted(Lease),
-    /// It was not done.
-    Refused(Refusal),
+    /// The command was rejected and changed nothing.
+    Rejected(Rejection),
 }
 
-/// Why a command was not done.
+/// The reason why a command was rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Refusal {
+pub enum Rejection {
     /// See [`StoreError::Compacted`](crate::StoreError::Compacted).
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: u64,
-        /// Up to where history is forgotten.
+        /// The compacted revision.
         compacted: u64,
     },
     /// See [`StoreError::FutureRevision`](crate::StoreError::FutureRevision).
     FutureRevision {
-        /// What was asked for.
+        /// The requested revision.
         requested: u64,
-        /// Where the store is.
+        /// The current revision.
         current: u64,
     },
     /// See [`StoreError::TooLarge`](crate::StoreError::TooLarge).
     TooLarge {
-        /// Its size.
+        /// The request size in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size in bytes.
         limit: usize,
     },
     /// See [`StoreError::Invalid`](crate::StoreError::Invalid).
@@ -96,8 +96,8 @@ pub enum Refusal {
     DuplicateKey(String),
     /// See [`StoreError::NoSpace`](crate::StoreError::NoSpace).
     NoSpace,
-    /// See [`StoreError::Disputed`](crate::StoreError::Disputed).
-    Disputed,
+    /// See [`StoreError::ClusterCorrupt`](crate::StoreError::ClusterCorrupt).
+    ClusterCorrupt,
     /// See [`StoreError::LeaseNotFound`](crate::StoreError::LeaseNotFound).
     LeaseNotFound(i64),
     /// See [`StoreError::LeaseExists`](crate::StoreError::LeaseExists).
@@ -109,12 +109,14 @@ pub enum Refusal {
 impl fmt::Display for Command {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Txn(txn) => write!(formatter, "transaction of {}+{} steps", txn.success.len(), txn.failure.len()),
+            Self::Txn(txn) => {
+                write!(formatter, "transaction of {}+{} operations", txn.success.len(), txn.failure.len())
+            }
             Self::Compact { revision } => write!(formatter, "compaction at {revision}"),
-            Self::LeaseGrant { ttl_seconds, .. } => write!(formatter, "grant of a lease for {ttl_seconds} s"),
-            Self::LeaseRevoke { id } => write!(formatter, "end of lease {id}"),
-            Self::Alarm { alarm, raised: true } => write!(formatter, "alarm {alarm}"),
-            Self::Alarm { alarm, raised: false } => write!(formatter, "end of the alarm {alarm}"),
+            Self::LeaseGrant { ttl_seconds, .. } => write!(formatter, "lease grant for {ttl_seconds} s"),
+            Self::LeaseRevoke { id } => write!(formatter, "revoke lease {id}"),
+            Self::Alarm { alarm, raised: true } => write!(formatter, "raise alarm {alarm}"),
+            Self::Alarm { alarm, raised: false } => write!(formatter, "disarm alarm {alarm}"),
         }
     }
 }
@@ -125,71 +127,71 @@ impl fmt::Display for Outcome {
             Self::Done { revision } => write!(formatter, "done at {revision}"),
             Self::Txn(response) => write!(formatter, "transaction at {}", response.revision),
             Self::Granted(lease) => write!(formatter, "lease {}", lease.id),
-            Self::Refused(refusal) => write!(formatter, "refused: {}", crate::StoreError::from(refusal.clone())),
+            Self::Rejected(rejection) => write!(formatter, "rejected: {}", crate::StoreError::from(rejection.clone())),
         }
     }
 }
 
 impl Command {
-    /// Checks what can be known of it without the state: the size of a transaction, and that it changes no key twice.
-    /// Applying it checks the same; asking before spares the log a command that will be refused.
+    /// Runs the checks that need no state: size limits, lease ID and TTL, and that no key is changed twice. Applying a
+    /// command repeats them; checking first keeps invalid commands out of the Raft log.
     ///
     /// # Errors
-    /// What is wrong with it.
-    pub fn check(&self) -> Result<(), Refusal> {
+    /// Returns the rejection that applying the command would produce.
+    pub fn check(&self) -> Result<(), Rejection> {
         match self {
             Self::Txn(txn) => check(txn),
             Self::LeaseGrant { id, .. } if *id < 0 => {
-                Err(Refusal::Invalid(format!("a lease's number is positive, not {id}")))
+                Err(Rejection::Invalid(format!("lease ID must be positive, got {id}")))
             }
             Self::LeaseGrant { ttl_seconds: 1..=MAX_TTL_SECONDS, .. } => Ok(()),
             Self::LeaseGrant { ttl_seconds, .. } => {
-                Err(Refusal::Invalid(format!("a lease lives from 1 to {MAX_TTL_SECONDS} seconds, not {ttl_seconds}")))
+                Err(Rejection::Invalid(format!("lease TTL must be 1 to {MAX_TTL_SECONDS} seconds, got {ttl_seconds}")))
             }
             Self::Compact { .. } | Self::LeaseRevoke { .. } | Self::Alarm { .. } => Ok(()),
         }
     }
 }
 
-fn check(txn: &Txn) -> Result<(), Refusal> {
-    let mut load = Load::default();
-    load.add(txn, 0)?;
-    if load.steps > MAX_STEPS {
-        return Err(Refusal::Invalid(format!("it has {} steps, at most {MAX_STEPS} are taken", load.steps)));
+fn check(txn: &Txn) -> Result<(), Rejection> {
+    let mut size = TxnSize::default();
+    size.add(txn, 0)?;
+    if size.ops > MAX_OPS {
+        return Err(Rejection::Invalid(format!("transaction has {} operations, the limit is {MAX_OPS}", size.ops)));
     }
-    if load.bytes > MAX_REQUEST_BYTES {
-        return Err(Refusal::TooLarge { size: load.bytes, limit: MAX_REQUEST_BYTES });
+    if size.bytes > MAX_REQUEST_BYTES {
+        return Err(Rejection::TooLarge { size: size.bytes, limit: MAX_REQUEST_BYTES });
     }
-    Written::by(&txn.success)?;
-    Written::by(&txn.failure)?;
+    WriteSet::from_ops(&txn.success)?;
+    WriteSet::from_ops(&txn.failure)?;
     Ok(())
 }
 
-/// How much a transaction is, with those within it.
+/// The size of a transaction, including nested transactions.
 #[derive(Default)]
-struct Load {
-    steps: usize,
+struct TxnSize {
+    ops: usize,
     bytes: usize,
 }
 
-impl Load {
-    fn add(&mut self, txn: &Txn, depth: usize) -> Result<(), Refusal> {
+impl TxnSize {
+    fn add(&mut self, txn: &Txn, depth: usize) -> Result<(), Rejection> {
         if depth > MAX_DEPTH {
-            return Err(Refusal::Invalid(format!("its transactions lie in one another more than {MAX_DEPTH} deep")));
+            return Err(Rejection::Invalid(format!("transactions are nested more than {MAX_DEPTH} deep")));
         }
-        self.steps += txn.compare.len() + txn.success.len() + txn.failure.len();
-        self.bytes += txn.compare.iter().map(weight).sum::<usize>();
+        self.ops += txn.compare.len() + txn.success.len() + txn.failure.len();
+        self.bytes += txn.compare.iter().map(compare_size).sum::<usize>();
         for op in txn.success.iter().chain(&txn.failure) {
             if let Op::Put { key, .. } | Op::Update { key, .. } = op
                 && key.is_empty()
             {
-                return Err(Refusal::Invalid("a key is empty".to_owned()));
+                return Err(Rejection::Invalid("key is empty".to_owned()));
             }
             let bytes = match op {
                 Op::Put { key, value, .. } => key.len() + value.len(),
                 Op::Update { key, value, .. } => key.len() + value.as_ref().map_or(0, bytes::Bytes::len),
-                Op::DeleteRange { range } => span(range),
-                Op::Range(request) => span(&request.range),
+                Op::DeleteRange { range } => range_size(range),
+                Op::Range(request) => range_size(&request.range),
                 Op::Txn(inner) => {
                     self.add(inner, depth + 1)?;
                     0
@@ -201,27 +203,27 @@ impl Load {
     }
 }
 
-fn weight(compare: &Compare) -> usize {
+fn compare_size(compare: &Compare) -> usize {
     let value = match compare {
         Compare::Value { value, .. } => value.len(),
-        Compare::Range { end, each } => end.len() + weight(each) - each.key().len(),
+        Compare::Range { end, each } => end.len() + compare_size(each) - each.key().len(),
         _ => 0,
     };
     compare.key().len() + value
 }
 
-fn span(range: &KeyRange) -> usize {
+fn range_size(range: &KeyRange) -> usize {
     range.start.len() + range.end.as_ref().map_or(0, bytes::Bytes::len)
 }
 
-/// What a list of steps may write. One revision holds one change of a key, whichever branches are taken.
-struct Written<'a> {
+/// The keys that a list of operations may write. A revision can change a key only once, whichever branches run.
+struct WriteSet<'a> {
     puts: BTreeSet<&'a [u8]>,
     deleted: Vec<&'a KeyRange>,
 }
 
-impl<'a> Written<'a> {
-    fn by(ops: &'a [Op]) -> Result<Self, Refusal> {
+impl<'a> WriteSet<'a> {
+    fn from_ops(ops: &'a [Op]) -> Result<Self, Rejection> {
         let deletion = |op: &'a Op| if let Op::DeleteRange { range } = op { Some(range) } else { None };
         let mut all = Self { puts: BTreeSet::new(), deleted: ops.iter().filter_map(deletion).collect() };
         for op in ops {
@@ -231,24 +233,24 @@ impl<'a> Written<'a> {
         }
         for op in ops {
             if let Op::Txn(inner) = op {
-                all.add_one_of(&Self::by(&inner.success)?, &Self::by(&inner.failure)?)?;
+                all.add_branches(&Self::from_ops(&inner.success)?, &Self::from_ops(&inner.failure)?)?;
             }
         }
         Ok(all)
     }
 
-    fn add(&mut self, key: &'a [u8]) -> Result<(), Refusal> {
+    fn add(&mut self, key: &'a [u8]) -> Result<(), Rejection> {
         if !self.puts.insert(key) || self.deleted.iter().any(|range| range.contains(key)) {
-            return Err(Refusal::DuplicateKey(String::from_utf8_lossy(key).into_owned()));
+            return Err(Rejection::DuplicateKey(String::from_utf8_lossy(key).into_owned()));
         }
         Ok(())
     }
 
-    /// Takes on what a transaction within writes: as only one of its branches is taken, both may write the same.
-    fn add_one_of(&mut self, success: &Self, failure: &Self) -> Result<(), Refusal> {
+    /// Merges the write sets of a nested transaction. Only one branch runs, so both may write the same key.
+    fn add_branches(&mut self, success: &Self, failure: &Self) -> Result<(), Rejection> {
         let deleted = success.deleted.iter().chain(&failure.deleted);
         if let Some(key) = self.puts.iter().find(|key| deleted.clone().any(|range| range.contains(key))) {
-            return Err(Refusal::DuplicateKey(String::from_utf8_lossy(key).into_owned()));
+            return Err(Rejection::DuplicateKey(String::from_utf8_lossy(key).into_owned()));
         }
         for key in &success.puts | &failure.puts {
             self.add(key)?;
@@ -268,41 +270,41 @@ mod tests {
         Op::Put { key: key.into(), value: Bytes::from(vec![0; size]), lease: 0 }
     }
 
-    fn delete_of(key: &'static str) -> Op {
+    fn delete_key(key: &'static str) -> Op {
         Op::DeleteRange { range: KeyRange::key(key) }
     }
 
-    fn of(success: Vec<Op>) -> Txn {
+    fn txn(success: Vec<Op>) -> Txn {
         Txn { success, ..Txn::default() }
     }
 
     #[test]
-    fn a_transaction_may_not_change_a_key_twice() {
-        assert!(check(&of(vec![put("a", 1), put("b", 1)])).is_ok());
-        let refused = |ops| matches!(check(&of(ops)), Err(Refusal::DuplicateKey(_)));
-        assert!(refused(vec![put("a", 1), put("a", 1)]));
+    fn transaction_cannot_change_a_key_twice() {
+        assert!(check(&txn(vec![put("a", 1), put("b", 1)])).is_ok());
+        let rejected = |ops| matches!(check(&txn(ops)), Err(Rejection::DuplicateKey(_)));
+        assert!(rejected(vec![put("a", 1), put("a", 1)]));
         let delete = || Op::DeleteRange { range: KeyRange::prefix("a") };
-        assert!(refused(vec![put("ab", 1), delete()]));
-        assert!(refused(vec![put("a", 1), Op::Update { key: "a".into(), value: None, lease: Some(0) }]));
-        let within = |success, failure| Op::Txn(Txn { compare: vec![], success, failure });
-        assert!(!refused(vec![within(vec![put("a", 1)], vec![put("a", 1)]), put("b", 1)]));
-        assert!(!refused(vec![within(vec![put("a", 1)], vec![delete()]), delete_of("c")]));
-        assert!(refused(vec![within(vec![put("a", 1)], vec![]), put("a", 1)]));
-        assert!(refused(vec![within(vec![], vec![put("a", 1)]), delete()]));
-        assert!(refused(vec![within(vec![put("a", 1)], vec![]), within(vec![], vec![delete()])]));
+        assert!(rejected(vec![put("ab", 1), delete()]));
+        assert!(rejected(vec![put("a", 1), Op::Update { key: "a".into(), value: None, lease: Some(0) }]));
+        let nested = |success, failure| Op::Txn(Txn { compare: vec![], success, failure });
+        assert!(!rejected(vec![nested(vec![put("a", 1)], vec![put("a", 1)]), put("b", 1)]));
+        assert!(!rejected(vec![nested(vec![put("a", 1)], vec![delete()]), delete_key("c")]));
+        assert!(rejected(vec![nested(vec![put("a", 1)], vec![]), put("a", 1)]));
+        assert!(rejected(vec![nested(vec![], vec![put("a", 1)]), delete()]));
+        assert!(rejected(vec![nested(vec![put("a", 1)], vec![]), nested(vec![], vec![delete()])]));
     }
 
     #[test]
-    fn transactions_lie_in_one_another_only_so_deep() {
-        let deep = |depth: usize| (0..depth).fold(of(vec![put("a", 1)]), |inner, _| of(vec![Op::Txn(inner)]));
+    fn transaction_nesting_depth_is_limited() {
+        let deep = |depth: usize| (0..depth).fold(txn(vec![put("a", 1)]), |inner, _| txn(vec![Op::Txn(inner)]));
         assert!(check(&deep(MAX_DEPTH)).is_ok());
-        assert!(matches!(check(&deep(MAX_DEPTH + 1)), Err(Refusal::Invalid(_))));
+        assert!(matches!(check(&deep(MAX_DEPTH + 1)), Err(Rejection::Invalid(_))));
     }
 
     #[test]
-    fn a_transaction_that_is_too_large_is_refused_with_its_size() {
-        let refusal = check(&of(vec![put("a", MAX_REQUEST_BYTES)])).unwrap_err();
-        assert_eq!(refusal, Refusal::TooLarge { size: MAX_REQUEST_BYTES + 1, limit: MAX_REQUEST_BYTES });
-        assert!(check(&of(vec![put("a", MAX_REQUEST_BYTES - 1)])).is_ok());
+    fn oversized_transaction_is_rejected_with_its_size() {
+        let rejection = check(&txn(vec![put("a", MAX_REQUEST_BYTES)])).unwrap_err();
+        assert_eq!(rejection, Rejection::TooLarge { size: MAX_REQUEST_BYTES + 1, limit: MAX_REQUEST_BYTES });
+        assert!(check(&txn(vec![put("a", MAX_REQUEST_BYTES - 1)])).is_ok());
     }
 }

@@ -1,9 +1,8 @@
-//! The directory that one process at a time keeps its state in.
+//! The data directory, which one process at a time holds locked.
 //!
 //! ```text
-//! FORMAT   what wrote it: one line, `coracle-store N`
-//! LOCK     held by the process that uses it; its pid inside, for people
-//! db/      RocksDB
+//! FORMAT   the format version: one line, `coracle-store N`
+//! LOCK     locked by the owning process; contains its PID, for operators
 //! ```
 
 use std::{
@@ -17,59 +16,59 @@ use component_base::{
     pid_file::{Holder, PidFile, PidFileError},
 };
 
-/// The format that this version writes. The second has the generations of the keyspace: an older version could not open it.
+/// The format version that this build writes. Version 2 added keyspace generations, which older builds cannot open.
 const FORMAT: u32 = 2;
 const FORMAT_NAME: &str = "coracle-store";
 
-/// Why a data directory cannot be used.
+/// An error opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another process uses it.
+    /// Another process holds the lock.
     #[error("{} is in use by {holder}: stop that first, or choose another data directory", path.display())]
     Locked {
         /// The directory.
         path: PathBuf,
-        /// Who holds it.
+        /// The process that holds the lock.
         holder: Holder,
     },
-    /// A newer version wrote it.
+    /// A newer version of Coracle wrote the directory.
     #[error("{} has format {found}, this version reads up to {supported}: start a newer version", path.display())]
-    Newer {
-        /// The file that says so.
+    UnsupportedFormat {
+        /// The `FORMAT` file.
         path: PathBuf,
-        /// Its format.
+        /// The format version in the file.
         found: u32,
-        /// What this version knows.
+        /// The newest format version that this build reads.
         supported: u32,
     },
-    /// The file that names the format does not name one.
-    #[error("{} is corrupt: {found:?} names no format", path.display())]
+    /// The `FORMAT` file cannot be parsed.
+    #[error("{} is corrupt: {found:?} is not a format version", path.display())]
     Format {
-        /// The file.
+        /// The `FORMAT` file.
         path: PathBuf,
-        /// What it holds.
+        /// The start of the file's content.
         found: String,
     },
-    /// The directory holds a database but not the file that names its format.
-    #[error("{} is missing, though there is a database beside it", path.display())]
-    Lost {
+    /// The directory contains a database but no `FORMAT` file.
+    #[error("{} is missing, but the directory contains a database", path.display())]
+    MissingFormat {
         /// The missing file.
         path: PathBuf,
     },
-    /// The disk refused.
-    #[error("cannot {action} {}", path.display())]
+    /// A filesystem operation failed.
+    #[error("failed to {action} {}", path.display())]
     Io {
-        /// What was tried.
+        /// The operation, as a verb.
         action: &'static str,
-        /// On which file.
+        /// The file or directory operated on.
         path: PathBuf,
-        /// What came of it.
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
-/// A data directory that this process holds until it is dropped.
+/// A data directory that stays locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -77,30 +76,30 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Takes hold of the directory, and makes it when it is not there.
+    /// Locks the directory, creating it if needed.
     ///
     /// # Errors
-    /// When another process holds it, a newer version wrote it, or the disk refuses.
+    /// Fails if another process holds the lock, the format is unsupported, or on an I/O error.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, DataDirError> {
         let path = path.into();
-        files::make_private_folder(&path).map_err(failed("create", &path))?;
+        files::make_private_folder(&path).map_err(io_error("create", &path))?;
         let lock = lock(&path)?;
         check_format(&path)?;
         Ok(Self { path, _lock: lock })
     }
 
-    /// Where the database is.
+    /// Returns the path of the RocksDB database.
     pub fn database(&self) -> PathBuf {
         self.path.join("db")
     }
 
-    /// The directory itself.
+    /// Returns the path of the data directory.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
+fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> DataDirError {
     move |source| DataDirError::Io { action, path: path.to_owned(), source }
 }
 
@@ -108,7 +107,7 @@ fn lock(directory: &Path) -> Result<PidFile, DataDirError> {
     let path = directory.join("LOCK");
     PidFile::take(&path).map_err(|error| match error {
         PidFileError::Held(holder) => DataDirError::Locked { path: directory.to_owned(), holder },
-        PidFileError::Io(source) => failed("lock", &path)(source),
+        PidFileError::Io(source) => io_error("lock", &path)(source),
     })
 }
 
@@ -117,32 +116,32 @@ fn check_format(directory: &Path) -> Result<(), DataDirError> {
     let text = match fs::read(&path) {
         Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // The file is made before the database, so a database without it did not come about here.
+            // `FORMAT` is written before the database, so this database was not created here.
             if directory.join("db").join("CURRENT").exists() {
-                return Err(DataDirError::Lost { path });
+                return Err(DataDirError::MissingFormat { path });
             }
             return write_format(directory, &path);
         }
-        Err(source) => return Err(failed("read", &path)(source)),
+        Err(source) => return Err(io_error("read", &path)(source)),
     };
     let found = text.trim().strip_prefix(FORMAT_NAME).and_then(|number| number.trim().parse::<u32>().ok());
     match found {
         None => Err(DataDirError::Format { path, found: text.chars().take(64).collect() }),
-        Some(found) if found > FORMAT => Err(DataDirError::Newer { path, found, supported: FORMAT }),
+        Some(found) if found > FORMAT => Err(DataDirError::UnsupportedFormat { path, found, supported: FORMAT }),
         Some(FORMAT) => Ok(()),
-        // What an older version wrote is read as it is, and written further in the new format.
+        // An older format is readable as is. From now on the new format is written.
         Some(_) => write_format(directory, &path),
     }
 }
 
-/// Durable before anything else is written: first under another name, so that a crash leaves no half of it.
+/// Writes `FORMAT` durably, through a temporary file so that a crash cannot leave it partly written.
 fn write_format(directory: &Path, path: &Path) -> Result<(), DataDirError> {
     let temporary = directory.join("FORMAT.new");
-    let mut file = File::create(&temporary).map_err(failed("create", &temporary))?;
-    writeln!(file, "{FORMAT_NAME} {FORMAT}").map_err(failed("write", &temporary))?;
-    file.sync_all().map_err(failed("sync", &temporary))?;
-    fs::rename(&temporary, path).map_err(failed("rename", &temporary))?;
-    File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed("sync", directory))
+    let mut file = File::create(&temporary).map_err(io_error("create", &temporary))?;
+    writeln!(file, "{FORMAT_NAME} {FORMAT}").map_err(io_error("write", &temporary))?;
+    file.sync_all().map_err(io_error("sync", &temporary))?;
+    fs::rename(&temporary, path).map_err(io_error("rename", &temporary))?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(io_error("sync", directory))
 }
 
 #[cfg(test)]
@@ -150,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_second_opener_is_told_who_holds_it_and_may_follow() {
+    fn second_open_reports_lock_holder_and_succeeds_after_release() {
         let directory = tempfile::tempdir().unwrap();
         let first = DataDir::open(directory.path()).unwrap();
         let error = DataDir::open(directory.path()).unwrap_err();
@@ -161,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_newer_format_is_refused_by_its_number() {
+    fn newer_format_is_rejected_with_its_version() {
         let directory = tempfile::tempdir().unwrap();
         drop(DataDir::open(directory.path()).unwrap());
         fs::write(directory.path().join("FORMAT"), "coracle-store 7\n").unwrap();
@@ -170,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_format_becomes_the_present_one() {
+    fn older_format_is_upgraded() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("FORMAT"), "coracle-store 1\n").unwrap();
         drop(DataDir::open(directory.path()).unwrap());
@@ -178,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_or_lost_format_file_is_named() {
+    fn corrupt_or_missing_format_file_is_reported() {
         let directory = tempfile::tempdir().unwrap();
         drop(DataDir::open(directory.path()).unwrap());
         let file = directory.path().join("FORMAT");
@@ -188,6 +187,6 @@ mod tests {
         fs::remove_file(&file).unwrap();
         fs::create_dir(directory.path().join("db")).unwrap();
         fs::write(directory.path().join("db/CURRENT"), "").unwrap();
-        assert!(matches!(DataDir::open(directory.path()), Err(DataDirError::Lost { .. })));
+        assert!(matches!(DataDir::open(directory.path()), Err(DataDirError::MissingFormat { .. })));
     }
 }

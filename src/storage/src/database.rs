@@ -1,9 +1,9 @@
-//! RocksDB, tuned for a small machine, with errors that name the file.
+//! RocksDB, tuned for small hosts, with errors that name the affected file.
 //!
-//! One database holds the keyspace and the Raft log in column families, so that one write-ahead log orders everything:
-//! whatever survives a crash is a prefix of what was written. A torn tail of that log is what `kill -9` or a power cut
-//! leaves and is dropped (nothing in it was acknowledged), also where something of it is missing before something that is
-//! there; damage anywhere else refuses to open, also where RocksDB alone would take it for such a tail, see [`tail`].
+//! One database holds both the keyspace and the Raft log in column families, so a single write-ahead log (WAL) orders
+//! all writes: the state after a crash is always a prefix of what was written. `kill -9` or a power loss can leave a
+//! torn WAL tail, possibly with holes. That tail was never acknowledged and is dropped. Corruption anywhere else makes
+//! opening fail, even where RocksDB alone would mistake it for a torn tail; see [`wal`].
 
 use std::{
     fs,
@@ -23,48 +23,50 @@ use rocksdb::{
     DEFAULT_COLUMN_FAMILY_NAME, IngestExternalFileOptions, LogLevel, Options, WriteBatch,
 };
 
-use crate::{Ballast, StoreError, tail};
+use crate::{Ballast, StoreError, wal};
 
-/// Memory for blocks read from disk, of all column families together. Little is read: the API server keeps the present.
+/// Block cache size, shared by all column families. Reads are rare because the API server has a watch cache.
 const BLOCK_CACHE_BYTES: usize = 8 << 20;
-/// What is compressed and read as one. Of RocksDB's 4 KiB each would hold one object, and gain nothing from its like beside it.
+/// The unit of compression and reads. RocksDB's default of 4 KiB holds about one object, so compression could not
+/// exploit the similarity between objects.
 const BLOCK_BYTES: usize = 16 << 10;
-/// One memtable of one column family.
+/// Size of one memtable.
 const WRITE_BUFFER_BYTES: usize = 4 << 20;
-/// All memtables together.
+/// Total size of all memtables.
 const ALL_WRITE_BUFFERS_BYTES: usize = 12 << 20;
-/// How large the write-ahead log grows before what holds it back is flushed: a start has to read it.
+/// WAL size at which memtables are flushed. This bounds the replay at startup.
 const WAL_BYTES: u64 = 24 << 20;
-/// How long a write waits for RocksDB to go on after it found no room for a table: every five seconds it looks for some.
-const TABLE_ROOM_MAX: Duration = Duration::from_secs(20);
-/// How often such a write asks whether it does.
-const TABLE_ROOM_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a write waits for RocksDB to recover from running out of space for an SST file. RocksDB checks for free
+/// space every five seconds.
+const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval at which such a write is retried.
+const NO_SPACE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// An open database.
+/// A shared handle to an open RocksDB database.
 #[derive(Clone)]
 pub struct Database {
     db: Arc<DB>,
-    /// Up to which sequence number everything is durable, at least. Every write says so.
+    /// A lower bound of the durable sequence number. Every write records it in its sync marker.
     synced: Arc<AtomicU64>,
-    /// Held by whoever writes; and alone by whoever takes up sequence numbers otherwise.
-    numbering: Arc<RwLock<()>>,
+    /// Held shared by writes, and exclusively by SST ingestion, which also consumes sequence numbers.
+    sequence_lock: Arc<RwLock<()>>,
     ballast: Ballast,
-    /// Only in a simulation.
+    /// Set only in simulations.
     disk: Option<Arc<dyn SimulatedDisk>>,
 }
 
-/// The disk below a real database, where a simulation decides what it takes and what of it outlives a power cut.
+/// A hook through which a simulation injects write failures and decides which writes survive a power loss.
 pub trait SimulatedDisk: Send + Sync {
-    /// Whether the disk takes a write now.
+    /// Called before every write.
     ///
     /// # Errors
-    /// What the write is to fail with.
+    /// An error fails the write.
     fn write(&self) -> Result<(), StoreError>;
 
-    /// Makes everything written so far durable, in place of the system.
+    /// Called instead of `fsync` to make all previous writes durable.
     ///
     /// # Errors
-    /// What the sync is to fail with.
+    /// An error fails the sync.
     fn sync(&self) -> Result<(), StoreError>;
 }
 
@@ -74,24 +76,25 @@ impl std::fmt::Debug for Database {
     }
 }
 
-/// Opens the database at `path` with the keyspace's column families and `more`, and makes it when it is not there.
+/// Opens or creates the database at `path`, with the keyspace's column families and `extra_families`.
 ///
 /// # Errors
-/// When the disk refuses, or what is there is damaged; then the error names the file.
-pub fn open_database(path: &Path, more: &[&str]) -> Result<Database, StoreError> {
-    // RocksDB makes it too, but leaves it to chance whether its name outlives a loss of power.
+/// Fails on an I/O error or corruption. The error names the affected file.
+pub fn open_database(path: &Path, extra_families: &[&str]) -> Result<Database, StoreError> {
+    // RocksDB would create the directory too, but would not make its entry durable.
     files::make_private_folder(path).map_err(|error| StoreError::Io(format!("{}: {error}", path.display())))?;
-    tail::mend(path)?;
-    let families = crate::keyspace::column_families().map(|name| name as &str).chain(more.iter().copied());
+    wal::repair(path)?;
+    let families = crate::keyspace::column_families().map(|name| name as &str).chain(extra_families.iter().copied());
     let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
-    // After a table found no room RocksDB wants as much of it as the largest write buffer of any column family: also of the one
-    // that is always there, and would have one of 64 MB.
+    // To recover from a full disk, RocksDB requires as much free space as the largest write buffer of any column
+    // family. That includes the default family, whose buffer would otherwise be 64 MB.
     let families = families.chain([DEFAULT_COLUMN_FAMILY_NAME]);
     let descriptors = families.map(|name| ColumnFamilyDescriptor::new(name, family_options(&cache)));
-    let db = DB::open_cf_descriptors(&database_options(), path, descriptors).map_err(|error| explain(path, &error))?;
-    // What was there is durable: `mend` has seen to the logs, and RocksDB to tables.
+    let db =
+        DB::open_cf_descriptors(&database_options(), path, descriptors).map_err(|error| map_error(path, &error))?;
+    // Everything that exists is durable: `repair` synced the WAL, and RocksDB syncs SST files.
     let synced = Arc::new(AtomicU64::new(db.latest_sequence_number()));
-    Ok(Database { db: Arc::new(db), synced, numbering: Arc::default(), ballast: Ballast::default(), disk: None })
+    Ok(Database { db: Arc::new(db), synced, sequence_lock: Arc::default(), ballast: Ballast::default(), disk: None })
 }
 
 fn database_options() -> Options {
@@ -106,12 +109,12 @@ fn database_options() -> Options {
     options.set_max_background_jobs(2);
     options.set_max_open_files(256);
     options.set_max_file_opening_threads(1);
-    // There are two writers, log and keyspace, and few cores: neither spins for the other, and keys that come in order are put
-    // behind the last without a search.
+    // There are only two writers (Raft log and keyspace) and few cores. Neither should spin for the other, and without
+    // concurrent memtable writes, sequential keys are appended without a search.
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_skip_stats_update_on_db_open(true);
-    // An idle store writes and wakes for nothing.
+    // An idle store must not write or wake up.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
     options.set_keep_log_file_num(2);
@@ -120,9 +123,9 @@ fn database_options() -> Options {
     options
 }
 
-/// How a table is written that is to become one of a column family's.
+/// Options for writing SST files that will be ingested into a column family.
 pub(crate) fn table_options() -> Options {
-    // Writing reads nothing.
+    // Writing needs no block cache.
     family_options(&Cache::new_lru_cache(0))
 }
 
@@ -131,7 +134,8 @@ fn family_options(cache: &Cache) -> Options {
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // No Bloom filter: index and log are sought in, which asks none, and a version is fetched where it is known to be.
+    // No Bloom filter: the index and the log are read by seeks, which do not use it, and point reads only fetch keys
+    // that are known to exist.
     table.set_block_size(BLOCK_BYTES);
     let mut options = Options::default();
     options.set_block_based_table_factory(&table);
@@ -143,140 +147,139 @@ fn family_options(cache: &Cache) -> Options {
 }
 
 impl Database {
-    /// The same database above a simulated disk.
+    /// Routes writes and syncs through a simulated disk.
     #[must_use]
-    pub fn above(self, disk: Arc<dyn SimulatedDisk>) -> Self {
+    pub fn with_simulated_disk(self, disk: Arc<dyn SimulatedDisk>) -> Self {
         Self { disk: Some(disk), ..self }
     }
 
-    /// The same database with room that is given up when its disk is full.
+    /// Attaches a ballast, which is released when the disk fills up.
     #[must_use]
     pub fn with_ballast(self, ballast: Ballast) -> Self {
         Self { ballast, ..self }
     }
 
-    /// The room that is given up when the disk is full.
+    /// Returns the attached ballast.
     pub fn ballast(&self) -> &Ballast {
         &self.ballast
     }
 
-    /// The handle itself.
+    /// Returns the underlying RocksDB handle.
     pub fn raw(&self) -> &Arc<DB> {
         &self.db
     }
 
-    /// Where it is.
+    /// Returns the database directory.
     pub fn path(&self) -> &Path {
         self.db.path()
     }
 
-    /// A column family that it was opened with.
+    /// Returns the handle of a column family. Panics if the database was opened without it.
     pub fn family(&self, name: &str) -> &ColumnFamily {
-        self.db.cf_handle(name).expect("every column family in use is named when the database is opened")
+        self.db.cf_handle(name).expect("database was opened with this column family")
     }
 
     /// Reads one key.
     ///
     /// # Errors
-    /// When the disk fails or is damaged.
+    /// Fails on an I/O error or corruption.
     pub fn get(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        self.db.get_cf(self.family(family), key).map_err(|error| self.explain(&error))
+        self.db.get_cf(self.family(family), key).map_err(|error| self.map_error(&error))
     }
 
-    /// Writes a batch, all of it or nothing. It survives a crash of the process, but not one of the machine before the
-    /// next [`Database::sync`].
+    /// Writes a batch atomically. The write survives a process crash, but survives a host crash only after the next
+    /// [`Database::sync`].
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails on an I/O error.
     pub fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
-        self.ballast.before(batch.size_in_bytes());
+        self.ballast.prepare_write(batch.size_in_bytes());
         self.disk.as_ref().map_or(Ok(()), |disk| disk.write())?;
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
-            let _numbering = self.numbering.read();
-            let marked = tail::marked(&batch, self.synced.load(Ordering::Relaxed));
-            match self.db.write(marked) {
-                // The disk was filled while tables were written in the background, and RocksDB takes nothing until it has
-                // written them after all. This write has not begun.
-                Err(error) if lacks_room_for_table(&error) && begun.elapsed() < TABLE_ROOM_MAX => {
-                    self.ballast.make_room(ALL_WRITE_BUFFERS_BYTES as u64);
+            let _guard = self.sequence_lock.read();
+            let marked_batch = wal::with_sync_marker(&batch, self.synced.load(Ordering::Relaxed));
+            match self.db.write(marked_batch) {
+                // The disk filled up during a background flush or compaction, and RocksDB rejects writes until that has
+                // succeeded. This write has had no effect and can be retried.
+                Err(error) if is_sst_out_of_space(&error) && started.elapsed() < NO_SPACE_TIMEOUT => {
+                    self.ballast.ensure_free_space(ALL_WRITE_BUFFERS_BYTES as u64);
                 }
-                written => return written.map_err(|error| self.explain(&error)),
+                written => return written.map_err(|error| self.map_error(&error)),
             }
-            thread::sleep(TABLE_ROOM_INTERVAL);
+            thread::sleep(NO_SPACE_RETRY_INTERVAL);
         }
     }
 
-    /// Writes a batch and everything before it durably.
+    /// Writes a batch and syncs it, along with all earlier writes.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails on an I/O error.
     pub fn write_synced(&self, batch: WriteBatch) -> Result<(), StoreError> {
         self.write(batch)?;
         self.sync()
     }
 
-    /// Takes in tables that were written beside the database, durably. Nothing is written meanwhile: sequence numbers go to the
-    /// tables, and the next write has to say that what seems to be missing before it is not.
+    /// Ingests external SST files durably. Writes are blocked meanwhile: ingestion consumes sequence numbers, and the
+    /// next write's sync marker must show that the resulting gap in the WAL is not data loss.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails on an I/O error.
     pub(crate) fn ingest(
         &self,
         family: &str,
         options: &IngestExternalFileOptions,
         tables: Vec<PathBuf>,
     ) -> Result<(), StoreError> {
-        let _numbering = self.numbering.write();
+        let _guard = self.sequence_lock.write();
         let ingested = self.db.ingest_external_file_cf_opts(self.family(family), options, tables);
-        ingested.map_err(|error| self.explain(&error))?;
+        ingested.map_err(|error| self.map_error(&error))?;
         self.sync()
     }
 
-    /// Makes everything written so far durable.
+    /// Syncs the WAL, making all previous writes durable.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails on an I/O error.
     pub fn sync(&self) -> Result<(), StoreError> {
         let synced = self.db.latest_sequence_number();
         match &self.disk {
             Some(disk) => disk.sync()?,
-            None => self.db.flush_wal(true).map_err(|error| self.explain(&error))?,
+            None => self.db.flush_wal(true).map_err(|error| self.map_error(&error))?,
         }
         self.synced.fetch_max(synced, Ordering::Relaxed);
         Ok(())
     }
 
-    /// The error in words that name the damaged file.
-    pub fn explain(&self, error: &rocksdb::Error) -> StoreError {
-        explain(self.db.path(), error)
+    /// Converts a RocksDB error into one that names the affected file.
+    pub fn map_error(&self, error: &rocksdb::Error) -> StoreError {
+        map_error(self.db.path(), error)
     }
 }
 
-/// RocksDB names the file in the message for most damage; for a damaged write-ahead log only in its own log.
-fn explain(path: &Path, error: &rocksdb::Error) -> StoreError {
+/// RocksDB's message names the file for most corruption. For a corrupt WAL, the name appears only in its `LOG` file.
+fn map_error(path: &Path, error: &rocksdb::Error) -> StoreError {
     let message = error.to_string();
-    if error.kind() != rocksdb::ErrorKind::Corruption && !names_missing(&message) {
-        let advice =
-            if message.contains("No space left") { "; free some space and start the server again" } else { "" };
-        return StoreError::Io(format!("{}: {message}{advice}", path.display()));
+    if error.kind() != rocksdb::ErrorKind::Corruption && !reports_missing_file(&message) {
+        let hint = if message.contains("No space left") { "; free some space and restart the server" } else { "" };
+        return StoreError::Io(format!("{}: {message}{hint}", path.display()));
     }
-    let named = find_file(&message).or_else(|| find_file(&last_complaint(path)?));
-    let file = named.map_or_else(|| path.to_owned(), |name| path.join(name));
+    let file_name = find_file(&message).or_else(|| find_file(&last_dropped_bytes_message(path)?));
+    let file = file_name.map_or_else(|| path.to_owned(), |name| path.join(name));
     StoreError::Corrupt { file: file.display().to_string(), message }
 }
 
-fn lacks_room_for_table(error: &rocksdb::Error) -> bool {
+fn is_sst_out_of_space(error: &rocksdb::Error) -> bool {
     let message = error.to_string();
     message.contains("No space left") && message.contains(".sst")
 }
 
-/// A file that belongs to the database and is gone, or an invalid one.
-fn names_missing(message: &str) -> bool {
+/// Whether the message reports a missing or invalid database file.
+fn reports_missing_file(message: &str) -> bool {
     find_file(message).is_some() && (message.contains("No such file") || message.starts_with("Invalid argument"))
 }
 
-/// The first word in `text` that is the name of a database file.
+/// Returns the first word of `text` that is the name of a database file.
 fn find_file(text: &str) -> Option<PathBuf> {
     text.split(|c: char| c.is_whitespace() || matches!(c, ',' | ';' | '"' | '\'' | '(' | ')' | '[' | ']'))
         .map(|word| word.trim_end_matches([':', '.']))
@@ -290,12 +293,12 @@ fn find_file(text: &str) -> Option<PathBuf> {
         .map(PathBuf::from)
 }
 
-/// What RocksDB last wrote into its own log about dropped bytes.
-fn last_complaint(path: &Path) -> Option<String> {
+/// Returns the last message about dropped bytes in RocksDB's `LOG` file.
+fn last_dropped_bytes_message(path: &Path) -> Option<String> {
     let log = fs::read(path.join("LOG")).ok()?;
     let log = String::from_utf8_lossy(&log);
     log.lines().rev().find(|line| line.contains("dropping")).map(|line| {
-        // The source position in front of the message ends in `.cc:NNN]`.
+        // Strip the source location, which ends in `.cc:NNN]`.
         line.split_once("] ").map_or(line, |(_, message)| message).to_owned()
     })
 }
@@ -311,20 +314,20 @@ mod tests {
 
     use super::*;
 
-    /// A file system in memory, in a namespace of its own: nobody needs privileges to make it.
+    /// A tmpfs in its own user and mount namespace, so that creating it needs no privileges.
     struct SmallDisk {
         path: PathBuf,
         holder: Child,
-        _folder: tempfile::TempDir,
+        _dir: tempfile::TempDir,
     }
 
     impl SmallDisk {
         fn new() -> Self {
-            let folder = tempfile::tempdir().unwrap();
+            let dir = tempfile::tempdir().unwrap();
             let mount = "mount -t tmpfs -o size=32m none \"$0\" && echo mounted && exec cat";
             let mut holder = Command::new("unshare")
                 .args(["--user", "--map-root-user", "--mount", "sh", "-c", mount])
-                .arg(folder.path())
+                .arg(dir.path())
                 .stdin(Stdio::piped())
                 .stdout(Stdio::piped())
                 .spawn()
@@ -333,38 +336,38 @@ mod tests {
             BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
             assert_eq!(line, "mounted\n");
             let root = Path::new("/proc").join(holder.id().to_string()).join("root");
-            Self { path: root.join(folder.path().strip_prefix("/").unwrap()), holder, _folder: folder }
+            Self { path: root.join(dir.path().strip_prefix("/").unwrap()), holder, _dir: dir }
         }
 
         fn database(&self) -> Database {
             let path = self.path.join("db");
-            let ballast = Ballast::hold(&path, 8 << 20).unwrap();
+            let ballast = Ballast::reserve(&path, 8 << 20).unwrap();
             open_database(&path, &["more"]).unwrap().with_ballast(ballast)
         }
 
-        /// Takes all the room that there is.
+        /// Uses up all free space.
         fn fill(&self) {
             let mut filler = fs::File::options().create(true).append(true).open(self.path.join("filler")).unwrap();
-            for piece in [64 << 10, 4 << 10, 1] {
-                while filler.write_all(&vec![7; piece]).is_ok() {}
+            for chunk in [64 << 10, 4 << 10, 1] {
+                while filler.write_all(&vec![7; chunk]).is_ok() {}
             }
         }
     }
 
     impl Drop for SmallDisk {
         fn drop(&mut self) {
-            // Waiting closes its input, with which it ends.
+            // `wait` closes stdin, which makes `cat` exit.
             self.holder.wait().unwrap();
         }
     }
 
-    /// Found by the nemesis: the room that was given up went to whoever was filling the disk, and the server ended.
+    /// The process that fills the disk also takes the released ballast. The server must keep running.
     #[test]
-    fn writes_go_on_beside_one_who_takes_all_room_that_is_given_up() {
+    fn writes_continue_while_another_process_takes_released_space() {
         let disk = SmallDisk::new();
         let database = disk.database();
         disk.fill();
-        database.ballast().before(0);
+        database.ballast().prepare_write(0);
         for key in 0..100_u32 {
             disk.fill();
             let mut batch = WriteBatch::default();
@@ -377,37 +380,37 @@ mod tests {
         assert!((0..100_u32).all(|key| database.get("more", &key.to_le_bytes()).unwrap().is_some()));
     }
 
-    /// A table that finds no room stops all writes in RocksDB: what is kept for that is given up, and they go on.
+    /// A flush that runs out of space stops all writes in RocksDB. Releasing the ballast lets them resume.
     #[test]
-    fn a_disk_that_is_full_when_a_table_is_written_costs_time_and_no_write() {
+    fn full_disk_during_flush_delays_writes_but_loses_none() {
         let disk = SmallDisk::new();
         let database = disk.database();
         let batch_of = |key: u32| {
             let mut batch = WriteBatch::default();
-            // Nothing that could be compressed.
+            // Incompressible data.
             let value: Vec<u8> = (0..1000).flat_map(|i| (i ^ key).wrapping_mul(0x9E37_79B1).to_le_bytes()).collect();
             batch.put_cf(database.family("more"), key.to_le_bytes(), value);
             batch
         };
-        // Past the log, which reserves room and gives it back when a table is written.
-        let mut past_log = WriteOptions::default();
-        past_log.disable_wal(true);
-        (0..500).for_each(|key| database.raw().write_opt(batch_of(key), &past_log).unwrap());
+        // Bypass the WAL, which preallocates space and frees it on flush.
+        let mut no_wal = WriteOptions::default();
+        no_wal.disable_wal(true);
+        (0..500).for_each(|key| database.raw().write_opt(batch_of(key), &no_wal).unwrap());
         disk.fill();
-        let refused = database.raw().flush_cf(database.family("more")).unwrap_err();
-        assert!(lacks_room_for_table(&refused), "{refused}");
-        assert!(!*database.ballast().given_up().borrow(), "nobody has noticed yet");
+        let error = database.raw().flush_cf(database.family("more")).unwrap_err();
+        assert!(is_sst_out_of_space(&error), "{error}");
+        assert!(!*database.ballast().released().borrow(), "the full disk is not detected yet");
 
-        // The room that is left is taken before a write is tried.
+        // No free space is left when this write starts.
         database.write(batch_of(500)).unwrap();
-        assert!(*database.ballast().given_up().borrow());
+        assert!(*database.ballast().released().borrow());
         drop(database);
         let database = disk.database();
         assert!((0..=500_u32).all(|key| database.get("more", &key.to_le_bytes()).unwrap().is_some()));
     }
 
     #[test]
-    fn a_file_is_found_in_what_rocksdb_says() {
+    fn file_name_is_extracted_from_rocksdb_messages() {
         let sst =
             "Corruption: block checksum mismatch: stored = 1, computed = 2 in /data/db/000012.sst offset 0 size 9";
         assert_eq!(find_file(sst), Some(PathBuf::from("000012.sst")));

@@ -1,75 +1,75 @@
-//! What can go wrong in the store.
+//! Errors of the store.
 
-use crate::{CodecError, Refusal};
+use crate::{CodecError, Rejection};
 
-/// Why the store did not do what was asked.
+/// An error returned by the store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum StoreError {
-    /// The revision is forgotten.
+    /// The requested revision has been compacted.
     #[error("revision {requested} has been compacted, history begins after {compacted}")]
     Compacted {
-        /// What was asked for.
+        /// The requested revision.
         requested: u64,
-        /// Up to where history is forgotten.
+        /// The compacted revision: the oldest one that is still readable.
         compacted: u64,
     },
-    /// The revision has not happened yet.
+    /// The requested revision does not exist yet.
     #[error("revision {requested} is in the future, the store is at {current}")]
     FutureRevision {
-        /// What was asked for.
+        /// The requested revision.
         requested: u64,
-        /// Where the store is.
+        /// The current revision.
         current: u64,
     },
-    /// The store cannot answer now; trying again may help.
+    /// The store is temporarily unavailable. The request had no effect and can be retried.
     #[error("the store is unavailable: {0}")]
     Unavailable(String),
-    /// The change was sent on its way and it is not known whether it happened: only reading tells. Trying again blindly
-    /// may do it twice.
+    /// The write was proposed, but it is unknown whether it was committed. Only a read can tell; a blind retry may
+    /// apply it twice.
     #[error("the outcome is unknown: {0}")]
     UnknownOutcome(String),
-    /// The request is larger than the store takes.
-    #[error("the request has {size} bytes, the store takes at most {limit}")]
+    /// The request exceeds the size limit.
+    #[error("the request has {size} bytes, the limit is {limit}")]
     TooLarge {
-        /// Its size.
+        /// The request size in bytes.
         size: usize,
-        /// The limit.
+        /// The maximum size in bytes.
         limit: usize,
     },
-    /// The request contradicts itself or names something that is not there.
-    #[error("the request is not valid: {0}")]
+    /// The request is malformed.
+    #[error("invalid request: {0}")]
     Invalid(String),
-    /// One revision holds one change of a key.
-    #[error("the request is not valid: key {0:?} is changed twice")]
+    /// A transaction changes the same key twice.
+    #[error("invalid request: key {0:?} is changed twice")]
     DuplicateKey(String),
-    /// There is no such lease.
-    #[error("there is no lease {0}")]
+    /// The lease does not exist.
+    #[error("lease {0} not found")]
     LeaseNotFound(i64),
-    /// There is such a lease already.
-    #[error("there is a lease {0} already")]
+    /// A lease with this ID already exists.
+    #[error("lease {0} already exists")]
     LeaseExists(i64),
-    /// Only a key that exists can be updated.
-    #[error("there is no key {0:?}")]
+    /// The key to update does not exist.
+    #[error("key {0:?} not found")]
     KeyNotFound(String),
-    /// The store has no room for more: its quota is used up, or the disk. What is there can be read and deleted.
+    /// The quota or the disk is exhausted (the `NOSPACE` alarm). Reads and deletes still work.
     #[error("mvcc: database space exceeded")]
     NoSpace,
-    /// The servers' copies differ, or the only one is damaged, and nobody can say what is right.
+    /// The replicas diverge without a majority, or the only replica is corrupt (the cluster-wide `CORRUPT` alarm).
     #[error(
-        "the copies of the store differ, or the only one is damaged, and nobody can say what is right: nothing is written \
-         until the alarm CORRUPT is taken back, by `coracle alarm disarm`"
+        "the store's replicas diverge, or its only replica is corrupt: writes are rejected until the CORRUPT alarm is \
+        cleared with `coracle alarm disarm`"
     )]
-    Disputed,
-    /// What is on disk is not what was written.
+    ClusterCorrupt,
+    /// Data on disk is corrupt.
     #[error("{file} is corrupt: {message}")]
     Corrupt {
-        /// The file, or the record and the directory that holds it.
+        /// The corrupt file, or the record and its directory.
         file: String,
-        /// What is wrong with it.
+        /// A description of the corruption.
         message: String,
     },
-    /// The disk failed.
-    #[error("the store's disk failed: {0}")]
+    /// An I/O operation failed.
+    #[error("store I/O error: {0}")]
     Io(String),
 }
 
@@ -85,23 +85,23 @@ impl From<rocksdb::Error> for StoreError {
 
 impl From<CodecError> for StoreError {
     fn from(error: CodecError) -> Self {
-        Self::Corrupt { file: "a record of the database".to_owned(), message: error.to_string() }
+        Self::Corrupt { file: "a database record".to_owned(), message: error.to_string() }
     }
 }
 
-impl From<Refusal> for StoreError {
-    fn from(refusal: Refusal) -> Self {
-        match refusal {
-            Refusal::Compacted { requested, compacted } => Self::Compacted { requested, compacted },
-            Refusal::FutureRevision { requested, current } => Self::FutureRevision { requested, current },
-            Refusal::TooLarge { size, limit } => Self::TooLarge { size, limit },
-            Refusal::Invalid(message) => Self::Invalid(message),
-            Refusal::DuplicateKey(key) => Self::DuplicateKey(key),
-            Refusal::LeaseNotFound(id) => Self::LeaseNotFound(id),
-            Refusal::LeaseExists(id) => Self::LeaseExists(id),
-            Refusal::KeyNotFound(key) => Self::KeyNotFound(key),
-            Refusal::NoSpace => Self::NoSpace,
-            Refusal::Disputed => Self::Disputed,
+impl From<Rejection> for StoreError {
+    fn from(rejection: Rejection) -> Self {
+        match rejection {
+            Rejection::Compacted { requested, compacted } => Self::Compacted { requested, compacted },
+            Rejection::FutureRevision { requested, current } => Self::FutureRevision { requested, current },
+            Rejection::TooLarge { size, limit } => Self::TooLarge { size, limit },
+            Rejection::Invalid(message) => Self::Invalid(message),
+            Rejection::DuplicateKey(key) => Self::DuplicateKey(key),
+            Rejection::LeaseNotFound(id) => Self::LeaseNotFound(id),
+            Rejection::LeaseExists(id) => Self::LeaseExists(id),
+            Rejection::KeyNotFound(key) => Self::KeyNotFound(key),
+            Rejection::NoSpace => Self::NoSpace,
+            Rejection::ClusterCorrupt => Self::ClusterCorrupt,
         }
     }
 }

@@ -1,20 +1,20 @@
-//! The multi-version keyspace that holds the cluster's state.
+//! The MVCC key-value store that holds the cluster's state.
 //!
-//! It has the shape of etcd's: every committed transaction that changes something gets the next *revision*; a key
-//! remembers the revision that created it, the one that changed it last, and how often it changed. Old versions stay
-//! readable until they are compacted, which is what makes lists consistent across pages and watches resumable.
+//! It follows etcd's data model: every transaction that changes something creates a new *revision*, and each key
+//! records its create revision, mod revision and version. Old versions stay readable until they are compacted, which
+//! makes paginated lists consistent and watches resumable.
 //!
 //! ```text
-//!  trait Store          what the API server sees
-//!     │   implemented by `raft`, which puts consensus before it
+//!  trait Store          the interface that the API server uses
+//!     │   implemented by `raft`, which replicates writes
 //!  Keyspace             apply(Command) -> Outcome, deterministic; range at a revision; history; compaction; leases
-//!     │        └─ Hub   tells watches what each revision changed
-//!  Database             RocksDB, tuned small; column families; errors that name the file
+//!     │        └─ Hub   publishes each revision's events to watches
+//!  Database             RocksDB, tuned for small hosts; column families; errors that name the file
 //! ```
 //!
 //! Guarantees:
-//! - [`Session`](keyspace::Session) writes everything a command changes in one atomic batch, together with whatever its
-//!   user adds (the applied log index), so that a crash leaves either all of it or nothing.
+//! - [`Session`](keyspace::Session) commits a command's changes in one atomic batch, together with any records that the
+//!   caller adds (the applied log index), so a crash leaves either all of them or none.
 //! - Nothing here reads the clock or randomness: the same commands give the same state on every node.
 
 mod alarm;
@@ -26,9 +26,8 @@ mod database;
 mod error;
 pub mod keyspace;
 mod store;
-#[path = "wal.rs"]
-mod tail;
 mod types;
+mod wal;
 mod watch;
 
 pub use rocksdb;
@@ -37,7 +36,7 @@ pub use self::{
     alarm::{Alarm, AlarmKind, Alarms},
     ballast::Ballast,
     codec::CodecError,
-    command::{Command, MAX_REQUEST_BYTES, Outcome, Refusal},
+    command::{Command, MAX_REQUEST_BYTES, Outcome, Rejection},
     data_dir::{DataDir, DataDirError},
     database::{Database, SimulatedDisk, open_database},
     error::StoreError,

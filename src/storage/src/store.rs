@@ -1,4 +1,4 @@
-//! The one trait that the layers above know the store by.
+//! The [`Store`] trait, through which the higher layers access the store.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
@@ -17,7 +17,7 @@ pub type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchBatch, StoreError>>
 /// A store that many components share.
 pub type SharedStore = Arc<dyn Store>;
 
-/// A multi-version key-value store.
+/// An MVCC key-value store.
 ///
 /// An acknowledged write is durable. A read that begins after a write was acknowledged sees it.
 #[async_trait]
@@ -28,56 +28,57 @@ pub trait Store: Send + Sync + 'static {
     /// Reads a range.
     async fn range(&self, request: RangeRequest) -> Result<RangeResponse, StoreError>;
 
-    /// Watches a range. History is replayed from the database, then live events follow; a first progress notice says
-    /// when the watch has caught up.
+    /// Watches a range. History is replayed from the database, then live events follow. The first progress notification
+    /// marks the point where the watch has caught up.
     fn watch(&self, request: WatchRequest) -> Result<WatchStream, StoreError>;
 
-    /// Whether this server serves: it does not while its copy turned out to be wrong and is being replaced, nor while it
-    /// belongs to no quorum.
+    /// Checks that this member is in service. It is not while its corrupt replica is being replaced, or while it has no
+    /// quorum.
     ///
     /// # Errors
-    /// [`StoreError::Unavailable`] with the reason, while it does not.
-    fn serves(&self) -> Result<(), StoreError> {
+    /// Returns [`StoreError::Unavailable`] with the reason.
+    fn check_serving(&self) -> Result<(), StoreError> {
         Ok(())
     }
 
-    /// Cancelled as soon as this server does not serve any more: whoever watches then has to ask another.
+    /// Returns a token that is cancelled when this member goes out of service. Watch clients must then reconnect to
+    /// another member.
     fn serving(&self) -> CancellationToken {
         CancellationToken::new()
     }
 
-    /// Forgets all versions that are not visible at `revision` or later.
+    /// Discards all versions that are not visible at `revision` or later.
     async fn compact(&self, revision: u64) -> Result<(), StoreError>;
 
-    /// The revision of the last change that this server has; 1 of an empty store. Where other servers serve as well, see
+    /// Returns this member's local revision, which is 1 for an empty store. It may lag behind the cluster; see
     /// [`Store::current_revision`].
     fn revision(&self) -> u64;
 
-    /// The revision of the last change that was acknowledged anywhere before the call, or a later one; this server has
-    /// it when the call returns.
+    /// Returns a linearizable revision: it includes every write acknowledged by any member before the call, and this
+    /// member has applied it when the call returns.
     async fn current_revision(&self) -> Result<u64, StoreError> {
-        let nothing = RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::key("")) };
-        Ok(self.range(nothing).await?.revision)
+        let empty_read = RangeRequest { count_only: true, ..RangeRequest::new(KeyRange::key("")) };
+        Ok(self.range(empty_read).await?.revision)
     }
 
-    /// The revision up to which history is forgotten: reads before it fail, and watches cannot start before it.
+    /// Returns the compacted revision. Reads and watches at older revisions fail.
     fn compacted_revision(&self) -> u64;
 
-    /// Grants a lease: keys written under its number are deleted when `ttl` is over, in one revision.
+    /// Grants a lease and returns its ID. When `ttl` expires, the attached keys are deleted in one revision.
     async fn lease_grant(&self, ttl: Duration) -> Result<i64, StoreError>;
 
-    /// Grants a lease under a number that the caller chose. Fails when there is such a lease.
-    async fn lease_grant_as(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError>;
+    /// Grants a lease with a caller-chosen ID. Fails if the ID is in use.
+    async fn lease_grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError>;
 
-    /// Begins the time of a lease anew; how long it lives from the call on.
+    /// Renews a lease and returns its TTL, counted from this call.
     async fn lease_keep_alive(&self, id: i64) -> Result<Duration, StoreError>;
 
-    /// How long a lease lives yet.
+    /// Returns the remaining TTL of a lease.
     async fn lease_remaining(&self, id: i64) -> Result<Duration, StoreError>;
 
-    /// Ends a lease now, and deletes its keys.
+    /// Revokes a lease and deletes its keys.
     async fn lease_revoke(&self, id: i64) -> Result<(), StoreError>;
 
-    /// Raises an alarm, or takes it back. The store does so by itself; a person may have reason to.
+    /// Raises or disarms an alarm on an operator's request. The store also does both automatically.
     async fn set_alarm(&self, alarm: Alarm, raised: bool) -> Result<(), StoreError>;
 }

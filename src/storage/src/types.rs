@@ -1,4 +1,4 @@
-//! The words of the store: keys, transactions, ranges, events.
+//! The store's data types: key-values, ranges, transactions and events. They mirror etcd's v3 API.
 
 use std::sync::Arc;
 
@@ -9,15 +9,15 @@ use bytes::Bytes;
 pub struct KeyValue {
     /// The key.
     pub key: Bytes,
-    /// Its value; empty where only keys were asked for, and of a deletion.
+    /// The value. Empty in keys-only reads and in tombstones.
     pub value: Bytes,
     /// The revision that created the key.
     pub create_revision: u64,
     /// The revision of this version.
     pub mod_revision: u64,
-    /// How many times the key was written since it was created; 0 of a deletion.
+    /// The number of writes since the key was created; 0 in a tombstone.
     pub version: u64,
-    /// The lease that the key lives by; 0 is none.
+    /// The ID of the attached lease, or 0.
     pub lease: i64,
 }
 
@@ -26,20 +26,21 @@ pub struct KeyValue {
 pub struct KeyRange {
     /// The first key.
     pub start: Bytes,
-    /// The key after the last one. `None` is `start` alone; [`KeyRange::UNBOUNDED`] is no upper bound, as in etcd.
+    /// The exclusive upper bound. `None` selects only `start`; [`KeyRange::UNBOUNDED`] means no upper bound, as in
+    /// etcd.
     pub end: Option<Bytes>,
 }
 
 impl KeyRange {
-    /// The `end` that bounds nothing.
+    /// The `end` value that means no upper bound.
     pub const UNBOUNDED: &'static [u8] = b"\0";
 
-    /// One key.
+    /// Selects a single key.
     pub fn key(key: impl Into<Bytes>) -> Self {
         Self { start: key.into(), end: None }
     }
 
-    /// All keys that begin with `prefix`.
+    /// Selects all keys that start with `prefix`.
     pub fn prefix(prefix: impl Into<Bytes>) -> Self {
         let start: Bytes = prefix.into();
         let mut end = start.to_vec();
@@ -53,12 +54,12 @@ impl KeyRange {
         Self { start, end: Some(Bytes::from_static(Self::UNBOUNDED)) }
     }
 
-    /// All keys.
+    /// Selects all keys.
     pub fn all() -> Self {
         Self { start: Bytes::new(), end: Some(Bytes::from_static(Self::UNBOUNDED)) }
     }
 
-    /// The upper bound, if there is one; of a single key it is the key itself with a zero byte.
+    /// Whether the range has no upper bound.
     pub(crate) fn is_unbounded(&self) -> bool {
         self.end.as_deref() == Some(Self::UNBOUNDED)
     }
@@ -76,13 +77,13 @@ impl KeyRange {
 /// How a [`Compare`] compares the stored value with the given one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum CompareOp {
-    /// They are the same.
+    /// `stored == given`.
     Equal,
-    /// They differ.
+    /// `stored != given`.
     NotEqual,
-    /// The stored one is greater.
+    /// `stored > given`.
     Greater,
-    /// The stored one is less.
+    /// `stored < given`.
     Less,
 }
 
@@ -97,65 +98,65 @@ impl CompareOp {
     }
 }
 
-/// A condition of a transaction. A key that does not exist has zeros for numbers and fails every comparison of values.
+/// A condition of a transaction. For a missing key, all numeric fields are 0 and every value comparison fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Compare {
-    /// On the revision that changed the key last.
+    /// Compares the key's mod revision.
     ModRevision {
         /// The key.
         key: Bytes,
-        /// The relation.
+        /// The comparison operator.
         op: CompareOp,
         /// The right-hand side.
         value: u64,
     },
-    /// On the revision that created the key.
+    /// Compares the key's create revision.
     CreateRevision {
         /// The key.
         key: Bytes,
-        /// The relation.
+        /// The comparison operator.
         op: CompareOp,
         /// The right-hand side.
         value: u64,
     },
-    /// On the number of changes since the key was created.
+    /// Compares the key's version.
     Version {
         /// The key.
         key: Bytes,
-        /// The relation.
+        /// The comparison operator.
         op: CompareOp,
         /// The right-hand side.
         value: u64,
     },
-    /// On the value.
+    /// Compares the key's value.
     Value {
         /// The key.
         key: Bytes,
-        /// The relation.
+        /// The comparison operator.
         op: CompareOp,
         /// The right-hand side.
         value: Bytes,
     },
-    /// On the lease that the key lives by.
+    /// Compares the ID of the key's lease.
     Lease {
         /// The key.
         key: Bytes,
-        /// The relation.
+        /// The comparison operator.
         op: CompareOp,
         /// The right-hand side.
         value: i64,
     },
-    /// On every key of a range; of an empty one it holds if it holds of an absent key.
+    /// Applies a comparison to every key in a range. An empty range is compared like a missing key.
     Range {
-        /// The key after the last one, as in [`KeyRange`].
+        /// The exclusive upper bound, as in [`KeyRange`].
         end: Bytes,
-        /// The comparison, with the first key; never itself one of a range.
+        /// The comparison, whose key is the start of the range. Must not be another `Range`.
         each: Box<Compare>,
     },
 }
 
 impl Compare {
-    /// The key it looks at, of a range the first one.
+    /// Returns the compared key, or the start of the compared range.
     pub fn key(&self) -> &Bytes {
         match self {
             Self::ModRevision { key, .. }
@@ -167,7 +168,7 @@ impl Compare {
         }
     }
 
-    /// The range it looks at, if it is not a single key.
+    /// Returns the compared range, or `None` for a single key.
     pub(crate) fn range(&self) -> Option<KeyRange> {
         match self {
             Self::Range { end, each } => Some(KeyRange { start: each.key().clone(), end: Some(end.clone()) }),
@@ -175,14 +176,14 @@ impl Compare {
         }
     }
 
-    /// Whether it holds of all that its range holds.
-    pub(crate) fn holds_of_all(&self, present: &[KeyValue]) -> bool {
+    /// Evaluates the comparison against all key-values of its range.
+    pub(crate) fn holds_for_all(&self, present: &[KeyValue]) -> bool {
         if present.is_empty() { self.holds(None) } else { present.iter().all(|kv| self.holds(Some(kv))) }
     }
 
-    /// Whether it holds of the present version of its key.
+    /// Evaluates the comparison against the latest version of its key.
     pub(crate) fn holds(&self, present: Option<&KeyValue>) -> bool {
-        let number = |of: fn(&KeyValue) -> u64| present.map_or(0, of);
+        let number = |field: fn(&KeyValue) -> u64| present.map_or(0, field);
         match self {
             Self::Lease { op, value, .. } => op.holds(&present.map_or(0, |kv| kv.lease), value),
             Self::Range { each, .. } => each.holds(present),
@@ -194,47 +195,47 @@ impl Compare {
     }
 }
 
-/// One step of a transaction.
+/// An operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Op {
     /// Writes a key.
     Put {
         /// The key.
         key: Bytes,
-        /// Its new value.
+        /// The new value.
         value: Bytes,
-        /// The lease it lives by; 0 is none.
+        /// The ID of the lease to attach, or 0.
         lease: i64,
     },
     /// Deletes all keys of a range.
     DeleteRange {
-        /// The range.
+        /// The keys to delete.
         range: KeyRange,
     },
-    /// Reads a range, as the steps before it left it.
+    /// Reads a range, including the effects of earlier operations in the transaction.
     Range(RangeRequest),
-    /// Changes only the value or only the lease of a key that exists. Refused when it does not.
+    /// Updates an existing key, like etcd's put with `ignore_value` or `ignore_lease`. Rejected if the key does not
+    /// exist.
     Update {
         /// The key.
         key: Bytes,
-        /// Its new value; `None` keeps the one it has.
+        /// The new value; `None` keeps the current one.
         value: Option<Bytes>,
-        /// The lease it lives by, 0 is none; `None` keeps the one it has.
+        /// The ID of the lease to attach, or 0 to detach; `None` keeps the current one.
         lease: Option<i64>,
     },
-    /// A transaction within this one. What its conditions are compared with is, as in etcd, the state before the
-    /// outermost one.
+    /// A nested transaction. As in etcd, its comparisons see the state before the outermost transaction.
     Txn(Txn),
 }
 
-/// A transaction: if all comparisons hold the one list of steps, else the other; all of it at one revision.
+/// An atomic if/then/else transaction. All its changes share one revision.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Txn {
     /// The conditions.
     pub compare: Vec<Compare>,
-    /// The steps when all conditions hold.
+    /// The operations to run if all conditions hold.
     pub success: Vec<Op>,
-    /// The steps when one does not.
+    /// The operations to run otherwise.
     pub failure: Vec<Op>,
 }
 
@@ -248,25 +249,25 @@ impl Txn {
         })
     }
 
-    /// The steps that are taken.
+    /// Returns the operations of the selected branch.
     pub(crate) fn branch(&self, succeeded: bool) -> &[Op] {
         if succeeded { &self.success } else { &self.failure }
     }
 }
 
-/// What a transaction did.
+/// The result of a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TxnResponse {
     /// Whether the conditions held.
     pub succeeded: bool,
-    /// The revision of the store after it.
+    /// The store's revision after the transaction.
     pub revision: u64,
-    /// One answer for each step.
+    /// One response per executed operation.
     pub responses: Vec<OpResponse>,
 }
 
 impl TxnResponse {
-    /// Says at which revision it, and what is within it, came to its end.
+    /// Sets the final revision on this response and all nested ones.
     pub(crate) fn set_revision(&mut self, revision: u64) {
         self.revision = revision;
         for response in &mut self.responses {
@@ -277,105 +278,105 @@ impl TxnResponse {
     }
 }
 
-/// What one step of a transaction did.
+/// The result of one operation in a transaction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum OpResponse {
     /// The key was written.
     Put {
-        /// The version before.
+        /// The previous version, if the key existed.
         prev_kv: Option<KeyValue>,
     },
     /// The keys were deleted.
     DeleteRange {
-        /// The versions before, in the order of keys.
+        /// The deleted key-values, ordered by key.
         prev_kvs: Vec<KeyValue>,
     },
-    /// The answer to a read.
+    /// The result of a read.
     Range(RangeResponse),
-    /// What the transaction within did; its revision is that of the outermost one.
+    /// The result of a nested transaction. Its revision is that of the outermost transaction.
     Txn(TxnResponse),
 }
 
 /// A read of a range.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeRequest {
-    /// Which keys.
+    /// The keys to read.
     pub range: KeyRange,
-    /// As of which revision; `None` is the present.
+    /// The revision to read at; `None` means the current one.
     pub revision: Option<u64>,
-    /// At most this many keys; 0 is all.
+    /// The maximum number of keys to return; 0 means no limit.
     pub limit: usize,
-    /// Without values.
+    /// Omits the values.
     pub keys_only: bool,
-    /// Only the number of keys.
+    /// Returns only the count.
     pub count_only: bool,
 }
 
 impl RangeRequest {
-    /// All of `range` with values, at the present revision.
+    /// Reads all keys and values in `range` at the current revision.
     pub fn new(range: KeyRange) -> Self {
         Self { range, revision: None, limit: 0, keys_only: false, count_only: false }
     }
 }
 
-/// The answer to a [`RangeRequest`].
+/// The response to a [`RangeRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RangeResponse {
-    /// The revision that the answer shows.
+    /// The revision at which the range was read.
     pub revision: u64,
     /// The keys, in order.
     pub kvs: Vec<KeyValue>,
-    /// Whether the limit cut some off.
+    /// Whether the limit truncated the result.
     pub more: bool,
-    /// How many keys the range has, whatever the limit.
+    /// The number of keys in the range, regardless of the limit.
     pub count: u64,
 }
 
-/// What happened to a key.
+/// The type of a watch event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EventKind {
-    /// It was created or changed.
+    /// The key was created or modified.
     Put,
-    /// It was deleted.
+    /// The key was deleted.
     Delete,
 }
 
-/// One change of one key.
+/// A change to one key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// What happened.
+    /// The event type.
     pub kind: EventKind,
-    /// The version it made. Of a deletion: key and `mod_revision`.
+    /// The new version. For a delete, only the key and `mod_revision` are set.
     pub kv: KeyValue,
-    /// The version before, if there was one and its revision is not forgotten.
+    /// The previous version, if the key existed and that revision is not compacted.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// All changes of one revision that a watch asked for. Without events it is a progress notice: the watch has seen
+/// The events of one revision that match a watch. A batch without events is a progress notification: the watch has seen
 /// everything up to `revision`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchBatch {
-    /// The revision.
+    /// The revision of the events.
     pub revision: u64,
-    /// Its events, in the order of the transaction's steps.
+    /// The events, in the order of the transaction's operations.
     pub events: Arc<[Event]>,
 }
 
-/// What to watch.
+/// The parameters of a watch.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WatchRequest {
-    /// Which keys.
+    /// The keys to watch.
     pub range: KeyRange,
-    /// The first revision of interest; `None` or 0 is the next one.
+    /// The first revision to report; `None` or 0 starts after the current revision.
     pub start_revision: Option<u64>,
 }
 
-/// A lease: keys written under it go when it ends.
+/// A lease. Its attached keys are deleted when it expires or is revoked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// Its number, never 0. The store never chooses one twice.
+    /// The lease ID, never 0. The store never allocates the same ID twice.
     pub id: i64,
-    /// How long it was granted for. The keyspace only records it; the leader measures the time.
+    /// The granted TTL. The keyspace only records it; the Raft leader tracks expiry.
     pub ttl_seconds: u64,
 }
 
@@ -384,7 +385,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_prefix_holds_exactly_the_keys_that_begin_with_it() {
+    fn prefix_range_contains_exactly_the_prefixed_keys() {
         let range = KeyRange::prefix("/pods/");
         assert!(range.contains(b"/pods/"));
         assert!(range.contains(b"/pods/\xff\xff"));

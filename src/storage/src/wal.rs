@@ -1,23 +1,22 @@
-//! The ends of write-ahead logs: what a power cut leaves of them, and damage that looks like that.
+//! WAL recovery: distinguishes a torn tail after a power loss from corruption of synced data.
 //!
-//! A disk writes what was not synced in any order, or not at all. So of all that came after the last sync anything may be
-//! missing: a log ends too early, in the middle of a record or not; or it has a *hole*, a sector that reads as zeros, before
-//! something that is there; and all the while the log that follows it may be whole. RocksDB would drop what it sees to be
-//! missing and read on, and so have later writes without earlier ones. None of it was ever acknowledged: everything from
-//! the first thing that is missing on is cut off, in that log and in all that follow.
+//! A disk may persist unsynced writes in any order, or not at all. Anything after the last sync can be missing: a WAL
+//! file can end early, even mid-record, or contain a *hole* (a zeroed sector followed by data), while the next WAL file
+//! is intact. RocksDB would skip the missing part and continue, recovering later writes without earlier ones. None of
+//! these writes was acknowledged, so this module truncates everything from the first gap on, in that file and all later
+//! ones.
 //!
-//! What was synced is not lost that way. So that the two can be told apart, every write says at its end up to where
-//! everything was synced before it ([`marked`]): when that is beyond what is missing, the disk has damaged what it held, and
-//! nothing is cut. Only of the very last writes, behind which there is none, nobody can say so.
+//! Synced data is never lost this way. To distinguish the two cases, every write ends with a marker that holds the last
+//! synced sequence number ([`with_sync_marker`]). If a later marker covers the gap, the disk has corrupted synced data,
+//! and nothing is truncated. Only the final writes, which no marker follows, cannot be checked.
 //!
-//! And a record whose *length* was damaged, so that it seems to reach beyond the file's end, looks as if it were cut off. But
-//! of one that was cut off the end is missing; of one whose length alone is wrong everything is there, and its checksum,
-//! which does not cover the length, is right for some shorter one.
+//! A record whose *length* field is corrupt can appear to extend past the end of the file, like a torn record. But its
+//! payload is complete, so its checksum, which does not cover the length, matches for some shorter length.
 //!
 //! ```text
-//! log, and manifest     blocks of 32 KiB: record, record, …
-//! record                checksum u32 │ length u16 │ type u8 │ bytes      (little-endian; the type says which part of a write)
-//! write                 sequence number u64 │ how many it takes u32 │ changes │ mark
+//! WAL and manifest      32 KiB blocks: record, record, …
+//! record                checksum u32 │ length u16 │ type u8 │ payload    (little-endian; the type marks fragments)
+//! write batch           sequence number u64 │ count u32 │ changes │ sync marker
 //! ```
 
 use std::{
@@ -32,124 +31,120 @@ use rocksdb::WriteBatch;
 use crate::StoreError;
 
 const BLOCK: usize = 32 << 10;
-const HEAD: usize = 7;
-/// What a disk writes whole or not at all.
+const HEADER: usize = 7;
+/// The unit that a disk writes atomically.
 const SECTOR: usize = 512;
 
-/// The types of records: a whole write, or its first, middle and last parts.
+/// Record types: a complete write batch, or its first or last fragment. Middle fragments have type 3.
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const LAST: u8 = 4;
 
-/// The numbers that a write begins with.
-const NUMBERS: usize = 12;
-/// What a mark begins with: how RocksDB notes something in a write that stands in the log and nowhere else, and how long it is.
-/// The number follows, inverted: zeros at the end of a write would look as if they were missing.
-const MARK: &[u8] = b"\x03\x0esynced";
+/// Size of a write batch's header: sequence number and count.
+const BATCH_HEADER: usize = 12;
+/// Prefix of a sync marker: RocksDB's tag for WAL-only log data, the length, and a label. The sequence number follows,
+/// inverted, because trailing zeros would look like a hole.
+const SYNC_MARKER: &[u8] = b"\x03\x0esynced";
 
-/// The same write, with the mark that everything up to the sequence number `synced` was synced before.
-pub(crate) fn marked(batch: &WriteBatch, synced: u64) -> WriteBatch {
-    WriteBatch::from_data(&[batch.data(), MARK, &(!synced).to_le_bytes()].concat())
+/// Returns `batch` with a marker stating that everything up to sequence number `synced` is durable.
+pub(crate) fn with_sync_marker(batch: &WriteBatch, synced: u64) -> WriteBatch {
+    WriteBatch::from_data(&[batch.data(), SYNC_MARKER, &(!synced).to_le_bytes()].concat())
 }
 
-/// Looks at the manifest and every write-ahead log of the database at `path`, and cuts off what a power cut left of writes
-/// that were not synced. What is there after it is durable.
+/// Checks the manifest and all WAL files of the database at `path`, and truncates the torn remains of unsynced writes.
+/// Everything that remains is durable.
 ///
 /// # Errors
-/// When something is missing that was synced, a file ends with a record whose length is damaged, or one cannot be read or
-/// cut.
-pub(crate) fn mend(path: &Path) -> Result<(), StoreError> {
+/// Fails if synced data is missing, a file ends in a record with a corrupt length, or on an I/O error.
+pub(crate) fn repair(path: &Path) -> Result<(), StoreError> {
     if !path.exists() {
         return Ok(());
     }
     let mut logs = BTreeMap::new();
-    for file in fs::read_dir(path).map_err(failed(path))? {
-        let file = file.map_err(failed(path))?.path();
+    for file in fs::read_dir(path).map_err(io_error(path))? {
+        let file = file.map_err(io_error(path))?.path();
         let name = file.file_name().unwrap_or_default().to_string_lossy().into_owned();
         if let Some(number) = name.strip_suffix(".log").and_then(|number| number.parse::<u64>().ok()) {
             logs.insert(number, file);
         } else if name.starts_with("MANIFEST-") {
             let contents = read(&file)?;
-            if contents.rest == Rest::Lost {
-                cut(&file, contents.end)?;
+            if contents.tail == Tail::Torn {
+                truncate(&file, contents.end)?;
             }
         }
     }
-    mend_logs(&logs.into_values().collect::<Vec<PathBuf>>())
+    repair_logs(&logs.into_values().collect::<Vec<PathBuf>>())
 }
 
-/// Mends the logs, which are in their order.
-fn mend_logs(logs: &[PathBuf]) -> Result<(), StoreError> {
+/// Repairs the WAL files, given oldest first.
+fn repair_logs(logs: &[PathBuf]) -> Result<(), StoreError> {
     let mut next: Option<u64> = None;
     for (number, log) in logs.iter().enumerate() {
         let contents = read(log)?;
-        // The log before may have lost its end exactly from a write on. Numbers are missing too where older logs are deleted, or
-        // tables were taken in: then everything before was synced.
+        // The previous file may have lost its tail exactly at a batch boundary. Deleted WAL files and SST ingestion
+        // also leave gaps in the sequence numbers, but in those cases everything before the gap was synced.
         if let (Some(next), Some(first)) = (next, contents.first)
             && first > next
-            && Behind::read(&logs[number..], 0)?.synced.is_some_and(|synced| synced < next)
+            && AfterGap::read(&logs[number..], 0)?.synced.is_some_and(|synced| synced < next)
         {
-            return cut_from(&logs[number..], 0);
+            return truncate_from(&logs[number..], 0);
         }
         next = contents.next.or(next);
-        match contents.rest {
-            Rest::Nothing => {}
-            Rest::Wrong | Rest::Long { .. } => return Ok(()),
-            Rest::Lost => {
-                let behind = Behind::read(&logs[number..], contents.end)?;
-                if behind.synced.zip(next.or(behind.first)).is_some_and(|(synced, missing)| synced >= missing) {
-                    let message = format!(
-                        "what stood behind byte {} was synced and is not there any more, while later writes are: the disk has \
-                         damaged it",
-                        contents.end
-                    );
+        match contents.tail {
+            Tail::Clean => {}
+            Tail::Corrupt | Tail::BadLength { .. } => return Ok(()),
+            Tail::Torn => {
+                let after_gap = AfterGap::read(&logs[number..], contents.end)?;
+                if after_gap.synced.zip(next.or(after_gap.first)).is_some_and(|(synced, missing)| synced >= missing) {
+                    let message =
+                        format!("synced data after byte {} is missing, but later writes are present", contents.end);
                     return Err(StoreError::Corrupt { file: log.display().to_string(), message });
                 }
-                return cut_from(&logs[number..], contents.end);
+                return truncate_from(&logs[number..], contents.end);
             }
         }
     }
     Ok(())
 }
 
-/// What a file holds.
+/// The result of parsing a WAL or manifest file.
 #[derive(Debug, Default)]
 struct Contents {
-    /// The sequence number of its first write, if it has one.
+    /// The sequence number of the first batch, if any.
     first: Option<u64>,
-    /// The one that follows its last whole write.
+    /// The sequence number after the last complete batch.
     next: Option<u64>,
-    /// Where that write ends.
+    /// The offset at which the last complete batch ends.
     end: u64,
-    /// What comes then.
-    rest: Rest,
-    /// The numbers of a write that is not whole yet.
-    begun: Option<Vec<u8>>,
+    /// The state of the file after that offset.
+    tail: Tail,
+    /// The header bytes of a batch whose last fragment has not been read yet.
+    batch_header: Option<Vec<u8>>,
 }
 
-/// What comes behind the last whole write.
+/// The state of a file after its last complete batch.
 #[derive(Debug, Default, PartialEq, Eq)]
-enum Rest {
+enum Tail {
     #[default]
-    Nothing,
-    /// It is missing, or part of it is.
-    Lost,
-    /// It is wrong, which is RocksDB's to tell.
-    Wrong,
-    /// A whole record whose length is damaged.
-    Long { at: u64, length: usize, true_length: usize },
+    Clean,
+    /// Data is missing: the file is cut short or has a hole.
+    Torn,
+    /// A record is corrupt. RocksDB reports that itself.
+    Corrupt,
+    /// A complete record has a corrupt length field.
+    BadLength { at: u64, length: usize, true_length: usize },
 }
 
-/// Reads a file, and makes durable what is in it: a process that was killed may have left it to the system, and when nothing
-/// can be lost of it any more, nobody has to tell that from damage later.
+/// Syncs and parses a file. A killed process may have left data in the page cache; syncing it now means that a later
+/// recovery never has to distinguish its loss from corruption.
 fn read(path: &Path) -> Result<Contents, StoreError> {
-    let mut file = File::open(path).map_err(failed(path))?;
-    file.sync_all().map_err(failed(path))?;
-    let contents = Contents::read(&mut file).map_err(failed(path))?;
-    let Rest::Long { at, length, true_length } = contents.rest else { return Ok(contents) };
+    let mut file = File::open(path).map_err(io_error(path))?;
+    file.sync_all().map_err(io_error(path))?;
+    let contents = Contents::read(&mut file).map_err(io_error(path))?;
+    let Tail::BadLength { at, length, true_length } = contents.tail else { return Ok(contents) };
     let message = format!(
-        "the record at byte {at} says that it has {length} bytes, which is more than the file has; its checksum is right for \
-         {true_length}"
+        "the record at byte {at} has length {length}, which exceeds the file, but its checksum matches length \
+        {true_length}"
     );
     Err(StoreError::Corrupt { file: path.display().to_string(), message })
 }
@@ -164,29 +159,29 @@ impl Contents {
             from.by_ref().take(BLOCK as u64).read_to_end(&mut block)?;
             let is_last = block.len() < BLOCK;
             let mut at = 0;
-            while let Some(head) = block.get(at..at + HEAD) {
-                let end = at + HEAD + length(head);
-                let record = block.get(at + HEAD..end);
-                if let Some(record) = record.filter(|record| is_right(head, record)) {
-                    if !contents.add(head[6], record, start + end as u64) {
-                        contents.rest = Rest::Wrong;
+            while let Some(header) = block.get(at..at + HEADER) {
+                let end = at + HEADER + length(header);
+                let record = block.get(at + HEADER..end);
+                if let Some(record) = record.filter(|record| checksum_matches(header, record)) {
+                    if !contents.add(header[6], record, start + end as u64) {
+                        contents.tail = Tail::Corrupt;
                         return Ok(contents);
                     }
                     at = end;
                     continue;
                 }
-                let cut_off = record.is_none() && is_last;
-                let true_length = cut_off.then(|| whole(head, &block[at + HEAD..])).flatten();
-                contents.rest = match true_length {
-                    Some(true_length) => Rest::Long { at: start + at as u64, length: length(head), true_length },
-                    None if cut_off || is_unwritten(&block, at, end) => Rest::Lost,
-                    None => Rest::Wrong,
+                let is_torn = record.is_none() && is_last;
+                let true_length = is_torn.then(|| find_true_length(header, &block[at + HEADER..])).flatten();
+                contents.tail = match true_length {
+                    Some(true_length) => Tail::BadLength { at: start + at as u64, length: length(header), true_length },
+                    None if is_torn || has_hole(&block, at, end) => Tail::Torn,
+                    None => Tail::Corrupt,
                 };
                 return Ok(contents);
             }
             if is_last {
-                if at < block.len() || contents.begun.is_some() {
-                    contents.rest = Rest::Lost;
+                if at < block.len() || contents.batch_header.is_some() {
+                    contents.tail = Tail::Torn;
                 }
                 return Ok(contents);
             }
@@ -194,117 +189,117 @@ impl Contents {
         }
     }
 
-    /// Adds a record that ends at `end`; whether it fits to the one before.
+    /// Adds a record that ends at offset `end`. Returns `false` for a continuation fragment without a first fragment.
     fn add(&mut self, kind: u8, record: &[u8], end: u64) -> bool {
         if matches!(kind, FULL | FIRST) {
-            self.begun = Some(Vec::with_capacity(NUMBERS));
+            self.batch_header = Some(Vec::with_capacity(BATCH_HEADER));
         }
-        let Some(begun) = &mut self.begun else { return false };
-        begun.extend_from_slice(&record[..record.len().min(NUMBERS - begun.len())]);
+        let Some(batch_header) = &mut self.batch_header else { return false };
+        batch_header.extend_from_slice(&record[..record.len().min(BATCH_HEADER - batch_header.len())]);
         if matches!(kind, FULL | LAST) {
-            if let Some((first, next)) = numbers(begun) {
+            if let Some((first, next)) = sequence_range(batch_header) {
                 self.first.get_or_insert(first);
                 self.next = Some(next);
             }
-            (self.begun, self.end) = (None, end);
+            (self.batch_header, self.end) = (None, end);
         }
         true
     }
 }
 
-/// What can still be read behind something that is missing.
+/// The data that is still readable after a gap.
 #[derive(Debug, Default)]
-struct Behind {
-    /// The sequence number of the first write that begins there.
+struct AfterGap {
+    /// The sequence number of the first batch after the gap.
     first: Option<u64>,
-    /// The furthest mark.
+    /// The highest sync marker after the gap.
     synced: Option<u64>,
 }
 
-impl Behind {
-    /// Looks behind byte `from` of the first of `logs`, and in the others.
+impl AfterGap {
+    /// Scans the first of `logs` from byte `from`, and the others completely.
     fn read(logs: &[PathBuf], from: u64) -> Result<Self, StoreError> {
-        let mut behind = Self::default();
+        let mut after_gap = Self::default();
         let mut skipped = usize::try_from(from).unwrap_or(0);
         for log in logs {
-            let bytes = fs::read(log).map_err(failed(log))?;
+            let bytes = fs::read(log).map_err(io_error(log))?;
             for (number, block) in bytes.chunks(BLOCK).enumerate() {
-                behind.add(block, skipped.saturating_sub(number * BLOCK));
+                after_gap.add(block, skipped.saturating_sub(number * BLOCK));
             }
             skipped = 0;
         }
-        Ok(behind)
+        Ok(after_gap)
     }
 
-    /// Finds the records of a block wherever they begin: where one is missing nothing says where the next is.
+    /// Searches a block for valid records at every offset, since record boundaries are unknown after a gap.
     fn add(&mut self, block: &[u8], mut at: usize) {
-        while let Some(head) = block.get(at..at + HEAD) {
-            let end = at + HEAD + length(head);
-            let record = block.get(at + HEAD..end).filter(|_| (FULL..=LAST).contains(&head[6]));
-            let Some(record) = record.filter(|record| is_right(head, record)) else {
+        while let Some(header) = block.get(at..at + HEADER) {
+            let end = at + HEADER + length(header);
+            let record = block.get(at + HEADER..end).filter(|_| (FULL..=LAST).contains(&header[6]));
+            let Some(record) = record.filter(|record| checksum_matches(header, record)) else {
                 at += 1;
                 continue;
             };
             at = end;
-            if self.first.is_none() && matches!(head[6], FULL | FIRST) {
-                self.first = numbers(record).map(|(first, _)| first);
+            if self.first.is_none() && matches!(header[6], FULL | FIRST) {
+                self.first = sequence_range(record).map(|(first, _)| first);
             }
-            if matches!(head[6], FULL | LAST) {
-                self.synced = self.synced.max(mark(record));
+            if matches!(header[6], FULL | LAST) {
+                self.synced = self.synced.max(sync_marker(record));
             }
         }
     }
 }
 
-/// The first sequence number of a write, and the one behind its last.
-fn numbers(write: &[u8]) -> Option<(u64, u64)> {
+/// Returns a batch's first sequence number and the one after its last.
+fn sequence_range(write: &[u8]) -> Option<(u64, u64)> {
     let (first, rest) = write.split_first_chunk()?;
     let first = u64::from_le_bytes(*first);
     Some((first, first.saturating_add(u32::from_le_bytes(*rest.first_chunk()?).into())))
 }
 
-/// What the mark at the end of a write says.
-fn mark(write: &[u8]) -> Option<u64> {
+/// Returns the sequence number in a batch's sync marker.
+fn sync_marker(write: &[u8]) -> Option<u64> {
     let (rest, synced) = write.split_last_chunk()?;
-    rest.ends_with(MARK).then(|| !u64::from_le_bytes(*synced))
+    rest.ends_with(SYNC_MARKER).then(|| !u64::from_le_bytes(*synced))
 }
 
-/// Whether zeros stand from the beginning of a record to the end of its sector, or in a whole sector of it: what was synced
-/// before ends where a record begins.
-fn is_unwritten(block: &[u8], at: usize, end: usize) -> bool {
+/// Whether the record contains a hole: zeros from its start to the end of that sector, or in any later sector. The
+/// first case arises because previously synced data ends at a record boundary.
+fn has_hole(block: &[u8], at: usize, end: usize) -> bool {
     let zeros = |from: usize, to: usize| block[from..to.min(block.len())].iter().all(|byte| *byte == 0);
     let next = (at / SECTOR + 1) * SECTOR;
     zeros(at, next) || (next..end.min(block.len())).step_by(SECTOR).any(|sector| zeros(sector, sector + SECTOR))
 }
 
-/// Cuts off everything from byte `at` of the first of `logs` on. The newest goes first, so that whenever the power goes again
-/// the next start finds the same missing, and goes on.
-fn cut_from(logs: &[PathBuf], at: u64) -> Result<(), StoreError> {
-    logs.iter().enumerate().rev().try_for_each(|(number, log)| cut(log, if number == 0 { at } else { 0 }))
+/// Truncates the first of `logs` at byte `at` and empties the others. Works newest first, so that after another power
+/// loss the next start finds the same gap and resumes.
+fn truncate_from(logs: &[PathBuf], at: u64) -> Result<(), StoreError> {
+    logs.iter().enumerate().rev().try_for_each(|(number, log)| truncate(log, if number == 0 { at } else { 0 }))
 }
 
-/// Cuts a file off, durably.
-fn cut(path: &Path, at: u64) -> Result<(), StoreError> {
-    let file = OpenOptions::new().write(true).open(path).map_err(failed(path))?;
-    let length = file.metadata().map_err(failed(path))?.len();
+/// Truncates a file durably.
+fn truncate(path: &Path, at: u64) -> Result<(), StoreError> {
+    let file = OpenOptions::new().write(true).open(path).map_err(io_error(path))?;
+    let length = file.metadata().map_err(io_error(path))?.len();
     if length > at {
-        file.set_len(at).and_then(|()| file.sync_all()).map_err(failed(path))?;
-        tracing::warn!(file = %path.display(), at, length, "the end of a file is lost that was not synced when the power went");
+        file.set_len(at).and_then(|()| file.sync_all()).map_err(io_error(path))?;
+        tracing::warn!(file = %path.display(), at, length, "truncated unsynced data left by a power loss");
     }
     Ok(())
 }
 
-fn failed(path: &Path) -> impl Fn(io::Error) -> StoreError {
+fn io_error(path: &Path) -> impl Fn(io::Error) -> StoreError {
     move |error| StoreError::Io(format!("{}: {error}", path.display()))
 }
 
-/// How long a record really is whose head says that it is longer than `rest`, if it is whole: its checksum is right for a
-/// shorter length, behind which the block ends or another record stands. For a record that was cut off, one of its at most
-/// 32,768 beginnings would have to have the right 32 bits by chance.
-fn whole(head: &[u8], rest: &[u8]) -> Option<usize> {
-    let mut sum = crc32c::crc32c(&head[6..]);
+/// For a record whose header claims more bytes than `rest` has, finds a shorter length at which the checksum matches
+/// and the block ends or another record starts. A false match for a torn record needs a 32-bit collision in one of at
+/// most 32,768 prefixes.
+fn find_true_length(header: &[u8], rest: &[u8]) -> Option<usize> {
+    let mut sum = crc32c::crc32c(&header[6..]);
     for true_length in 0..=rest.len() {
-        if masked(sum) == checksum(head) && begins_with_a_record(&rest[true_length..]) {
+        if masked(sum) == checksum(header) && starts_with_record(&rest[true_length..]) {
             return Some(true_length);
         }
         sum = crc32c::crc32c_append(sum, rest.get(true_length..=true_length).unwrap_or_default());
@@ -312,26 +307,26 @@ fn whole(head: &[u8], rest: &[u8]) -> Option<usize> {
     None
 }
 
-/// Whether nothing more is there, or a whole record, or the beginning of one that was cut off.
-fn begins_with_a_record(bytes: &[u8]) -> bool {
-    let Some((head, rest)) = bytes.split_at_checked(HEAD) else { return true };
-    rest.get(..length(head)).is_none_or(|record| is_right(head, record))
+/// Whether `bytes` is empty or starts with a valid or torn record.
+fn starts_with_record(bytes: &[u8]) -> bool {
+    let Some((header, rest)) = bytes.split_at_checked(HEADER) else { return true };
+    rest.get(..length(header)).is_none_or(|record| checksum_matches(header, record))
 }
 
-/// Whether a record's checksum is right.
-fn is_right(head: &[u8], record: &[u8]) -> bool {
-    masked(crc32c::crc32c_append(crc32c::crc32c(&head[6..]), record)) == checksum(head)
+/// Whether a record's checksum matches.
+fn checksum_matches(header: &[u8], record: &[u8]) -> bool {
+    masked(crc32c::crc32c_append(crc32c::crc32c(&header[6..]), record)) == checksum(header)
 }
 
-fn checksum(head: &[u8]) -> u32 {
-    u32::from_le_bytes([head[0], head[1], head[2], head[3]])
+fn checksum(header: &[u8]) -> u32 {
+    u32::from_le_bytes([header[0], header[1], header[2], header[3]])
 }
 
-fn length(head: &[u8]) -> usize {
-    usize::from(u16::from_le_bytes([head[4], head[5]]))
+fn length(header: &[u8]) -> usize {
+    usize::from(u16::from_le_bytes([header[4], header[5]]))
 }
 
-/// How RocksDB writes a CRC-32C down.
+/// Applies RocksDB's CRC-32C masking.
 fn masked(sum: u32) -> u32 {
     sum.rotate_right(15).wrapping_add(0xa282_ead8)
 }
@@ -344,16 +339,16 @@ mod tests {
 
     const MIDDLE: u8 = 3;
 
-    /// Adds a write as RocksDB does: in a record for each block that it reaches into.
+    /// Appends a batch as RocksDB does, with one record for each block that it spans.
     fn add(log: &mut Vec<u8>, write: &[u8]) {
         let (mut kind, mut write) = (FULL, write);
         loop {
             let left = BLOCK - log.len() % BLOCK;
-            if left < HEAD {
+            if left < HEADER {
                 log.resize(log.len() + left, 0);
                 continue;
             }
-            let (part, rest) = write.split_at(write.len().min(left - HEAD));
+            let (part, rest) = write.split_at(write.len().min(left - HEADER));
             kind = match (kind, rest.is_empty()) {
                 (FULL, true) => FULL,
                 (FULL, false) => FIRST,
@@ -370,26 +365,26 @@ mod tests {
         }
     }
 
-    /// A write that takes one sequence number, and says up to which all was synced.
+    /// Builds a batch with one sequence number and a sync marker.
     fn write(number: u64, bytes: &[u8], synced: u64) -> Vec<u8> {
-        [&number.to_le_bytes()[..], &1_u32.to_le_bytes(), bytes, MARK, &(!synced).to_le_bytes()].concat()
+        [&number.to_le_bytes()[..], &1_u32.to_le_bytes(), bytes, SYNC_MARKER, &(!synced).to_le_bytes()].concat()
     }
 
-    fn keep(folder: &Path, logs: &[Vec<u8>]) {
+    fn write_logs(dir: &Path, logs: &[Vec<u8>]) {
         for (number, log) in logs.iter().enumerate() {
-            fs::write(folder.join(format!("{number:06}.log")), log).unwrap();
+            fs::write(dir.join(format!("{number:06}.log")), log).unwrap();
         }
     }
 
-    fn kept(folder: &Path, logs: &[Vec<u8>]) -> Vec<Vec<u8>> {
-        (0..logs.len()).map(|number| fs::read(folder.join(format!("{number:06}.log"))).unwrap()).collect()
+    fn read_logs(dir: &Path, logs: &[Vec<u8>]) -> Vec<Vec<u8>> {
+        (0..logs.len()).map(|number| fs::read(dir.join(format!("{number:06}.log"))).unwrap()).collect()
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn of_what_a_power_cut_leaves_a_beginning_stays_with_all_that_was_synced(
+        fn recovery_keeps_a_prefix_that_includes_all_synced_writes(
             writes in prop::collection::vec((0..6000_usize, prop::bool::weighted(0.15), prop::bool::weighted(0.3)), 1..50),
             lengths in prop::collection::vec(any::<prop::sample::Index>(), 50),
             whole in any::<bool>(),
@@ -397,8 +392,8 @@ mod tests {
         ) {
             let (mut logs, mut ends) = (vec![Vec::new()], Vec::new());
             let (mut synced, mut durable) = (0, Vec::new());
-            for (at, (length, another, sync)) in writes.into_iter().enumerate() {
-                if another {
+            for (at, (length, new_file, sync)) in writes.into_iter().enumerate() {
+                if new_file {
                     logs.push(Vec::new());
                 }
                 let number = at as u64 + 1;
@@ -406,7 +401,7 @@ mod tests {
                 add(log, &write(number, &vec![7; length], synced));
                 let end = log.len();
                 ends.push((logs.len() - 1, end));
-                // The first write to a database is.
+                // The first write to a database is always synced.
                 if sync || at == 0 {
                     (synced, durable) = (number, logs.iter().map(Vec::len).collect());
                 }
@@ -425,24 +420,24 @@ mod tests {
                     }
                 }
             }
-            let folder = tempfile::tempdir().unwrap();
-            keep(folder.path(), &left);
-            mend(folder.path()).unwrap();
-            let found = kept(folder.path(), &logs);
+            let dir = tempfile::tempdir().unwrap();
+            write_logs(dir.path(), &left);
+            repair(dir.path()).unwrap();
+            let found = read_logs(dir.path(), &logs);
             for (found, log) in found.iter().zip(&logs) {
                 prop_assert!(log.starts_with(found));
             }
-            let there: Vec<bool> = ends.iter().map(|(log, end)| found[*log].len() >= *end).collect();
-            let count = there.iter().take_while(|there| **there).count();
-            prop_assert!(!there[count..].contains(&true), "{there:?}");
+            let present: Vec<bool> = ends.iter().map(|(log, end)| found[*log].len() >= *end).collect();
+            let count = present.iter().take_while(|present| **present).count();
+            prop_assert!(!present[count..].contains(&true), "{present:?}");
             prop_assert!(count as u64 >= synced, "{count} of {synced}");
-            // Once more changes nothing.
-            mend(folder.path()).unwrap();
-            prop_assert_eq!(kept(folder.path(), &logs), found);
+            // Repair is idempotent.
+            repair(dir.path()).unwrap();
+            prop_assert_eq!(read_logs(dir.path(), &logs), found);
         }
 
         #[test]
-        fn a_damaged_length_is_found_and_a_cut_file_is_none(
+        fn corrupt_length_is_distinguished_from_truncation(
             writes in prop::collection::vec(prop::collection::vec(1..=u8::MAX, 0..300), 1..20),
             victim: prop::sample::Index,
             bit in 0..16_usize,
@@ -453,71 +448,71 @@ mod tests {
                 heads.push(log.len());
                 add(&mut log, &write(number as u64, bytes, 0));
             }
-            let rest = |mut log: &[u8]| Contents::read(&mut log).unwrap().rest;
+            let tail = |mut log: &[u8]| Contents::read(&mut log).unwrap().tail;
             let torn = &log[..cut.index(log.len())];
-            let expected = if heads.contains(&torn.len()) { Rest::Nothing } else { Rest::Lost };
-            prop_assert_eq!(rest(torn), expected);
+            let expected = if heads.contains(&torn.len()) { Tail::Clean } else { Tail::Torn };
+            prop_assert_eq!(tail(torn), expected);
             let at = heads[victim.index(heads.len())];
             let true_length = length(&log[at..]);
             log[at + 4 + bit / 8] ^= 1 << (bit % 8);
             let length = length(&log[at..]);
-            // A length that stays within the file makes RocksDB see a wrong checksum.
-            if at + HEAD + length > log.len() {
-                prop_assert_eq!(rest(&log), Rest::Long { at: at as u64, length, true_length });
+            // If the length stays within the file, RocksDB sees a checksum mismatch.
+            if at + HEADER + length > log.len() {
+                prop_assert_eq!(tail(&log), Tail::BadLength { at: at as u64, length, true_length });
             } else {
-                prop_assert_ne!(rest(&log), Rest::Nothing);
+                prop_assert_ne!(tail(&log), Tail::Clean);
             }
         }
     }
 
-    /// What a start says when the last of `logs` was damaged; nothing may be cut then.
-    fn refused(logs: &[Vec<u8>]) -> String {
-        let folder = tempfile::tempdir().unwrap();
-        keep(folder.path(), logs);
-        let error = mend(folder.path()).unwrap_err().to_string();
-        assert_eq!(kept(folder.path(), logs), logs);
+    /// Returns the repair error for corrupt `logs`, and asserts that nothing was truncated.
+    fn repair_error(logs: &[Vec<u8>]) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        write_logs(dir.path(), logs);
+        let error = repair(dir.path()).unwrap_err().to_string();
+        assert_eq!(read_logs(dir.path(), logs), logs);
         error
     }
 
     #[test]
-    fn what_was_synced_and_is_missing_is_damage_and_nothing_is_cut() {
+    fn missing_synced_data_is_corruption_and_nothing_is_truncated() {
         let (mut first, mut second) = (Vec::new(), Vec::new());
         for number in 1..=3 {
             add(&mut first, &write(number, &[0; 3000], 0));
         }
         add(&mut second, &write(4, b"after a sync", 3));
-        // A sector that cannot be read any more; a bit that fell over in a write that holds zeros; an end that is gone.
+        // A zeroed sector, a bit flip in a batch of zeros, and a truncated file.
         let mut sector = first.clone();
         sector[3000..3500].fill(0);
         let mut bit = first.clone();
         bit[4000] ^= 1;
         let end = first[..first.len() - 100].to_vec();
         for damaged in [sector, bit, end] {
-            let error = refused(&[damaged.clone(), second.clone()]);
-            assert!(error.contains("000000.log is corrupt: what stood behind byte "), "{error}");
-            // Without a later write that knows of the sync nobody can say that it was one.
-            let folder = tempfile::tempdir().unwrap();
-            keep(folder.path(), &[damaged]);
-            mend(folder.path()).unwrap();
+            let error = repair_error(&[damaged.clone(), second.clone()]);
+            assert!(error.contains("000000.log is corrupt: synced data after byte "), "{error}");
+            // Without a later sync marker, this is indistinguishable from a torn tail.
+            let dir = tempfile::tempdir().unwrap();
+            write_logs(dir.path(), &[damaged]);
+            repair(dir.path()).unwrap();
         }
     }
 
     #[test]
-    fn numbers_that_are_missing_between_logs_are_no_loss_where_everything_before_was_synced() {
-        let folder = tempfile::tempdir().unwrap();
+    fn sequence_gap_between_files_is_accepted_if_synced() {
+        let dir = tempfile::tempdir().unwrap();
         let (mut first, mut second) = (Vec::new(), Vec::new());
         add(&mut first, &write(1, b"first", 0));
-        add(&mut second, &write(9, b"after tables were taken in", 8));
+        add(&mut second, &write(9, b"after SST ingestion", 8));
         let logs = [first, second];
-        keep(folder.path(), &logs);
-        mend(folder.path()).unwrap();
-        assert_eq!(kept(folder.path(), &logs), logs);
+        write_logs(dir.path(), &logs);
+        repair(dir.path()).unwrap();
+        assert_eq!(read_logs(dir.path(), &logs), logs);
     }
 
     #[test]
-    fn rocksdb_keeps_the_marks_in_its_log() {
-        let folder = tempfile::tempdir().unwrap();
-        let database = crate::open_database(folder.path(), &[]).unwrap();
+    fn rocksdb_preserves_sync_markers_in_the_wal() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = crate::open_database(dir.path(), &[]).unwrap();
         let family = database.family("generation");
         for key in ["a", "b", "c"] {
             let mut batch = WriteBatch::default();
@@ -526,16 +521,16 @@ mod tests {
             database.write_synced(batch).unwrap();
         }
         let last = database.raw().latest_sequence_number();
-        let mut logs: Vec<PathBuf> = fs::read_dir(folder.path())
+        let mut logs: Vec<PathBuf> = fs::read_dir(dir.path())
             .unwrap()
             .map(|file| file.unwrap().path())
             .filter(|path| path.extension().is_some_and(|extension| extension == "log"))
             .collect();
         logs.sort();
         let contents = read(logs.last().unwrap()).unwrap();
-        assert_eq!((contents.next, contents.rest), (Some(last + 1), Rest::Nothing));
-        // The last write knows of the one before it.
-        assert_eq!(Behind::read(&logs, 0).unwrap().synced, Some(last - 2));
+        assert_eq!((contents.next, contents.tail), (Some(last + 1), Tail::Clean));
+        // The last batch's marker covers the batch before it.
+        assert_eq!(AfterGap::read(&logs, 0).unwrap().synced, Some(last - 2));
         assert_eq!(database.get("generation", b"last").unwrap().unwrap(), b"c");
     }
 }

@@ -1,8 +1,8 @@
 //! Watches: history from the database, then live events from the hub.
 //!
-//! A watch first replays what happened since its start. When it has seen everything it joins the hub, under the hub's
-//! lock, so that no revision falls between. A watch that does not take its events in time is let go by the hub and
-//! replays from where it was: slow watches cost reads and little memory, and nobody waits for them.
+//! A watch first replays history from its start revision. Once it has caught up, it subscribes to the hub under the
+//! hub's lock, so no revision is missed. The hub drops a subscriber that falls behind, which then replays from where it
+//! was. Slow watches therefore cost reads, use bounded memory and never block the writer.
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -21,12 +21,12 @@ use tokio::{
 
 use crate::{Event, KeyRange, Keyspace, StoreError, WatchBatch, WatchRequest, WatchStream};
 
-/// How many batches wait for a watch before it is let go.
+/// Maximum queued batches per watch. Beyond this, the hub drops the subscriber.
 const QUEUED_BATCHES: usize = 1024;
-/// How many bytes of keys and values may wait for it so that it is still given more.
+/// Maximum queued bytes of keys and values per watch, not counting the batch being added.
 const QUEUED_BYTES: usize = 8 << 20;
 
-/// Tells watches what each revision changed.
+/// Publishes each revision's events to the subscribed watches.
 #[derive(Debug)]
 pub(crate) struct Hub {
     state: Mutex<State>,
@@ -34,71 +34,74 @@ pub(crate) struct Hub {
 
 #[derive(Debug)]
 struct State {
-    /// The last revision that was told.
+    /// The last published revision.
     revision: u64,
     next_id: u64,
-    watches: HashMap<u64, Watch>,
-    /// How often what was told turned out to be wrong.
-    expired: u64,
+    watches: HashMap<u64, Subscriber>,
+    /// The number of times that all watches were expired.
+    expiry_count: u64,
     closed: bool,
 }
 
 #[derive(Debug)]
-struct Watch {
+struct Subscriber {
     range: KeyRange,
     queue: mpsc::Sender<WatchBatch>,
-    /// How many bytes wait in the queue.
-    waiting: Arc<AtomicUsize>,
+    /// The number of bytes in the queue.
+    queued_bytes: Arc<AtomicUsize>,
 }
 
-impl Watch {
-    /// Tells it what happened; whether it took that.
-    fn tell(&self, batch: WatchBatch) -> bool {
-        self.waiting.fetch_add(weight(&batch), Ordering::Relaxed) <= QUEUED_BYTES && self.queue.try_send(batch).is_ok()
+impl Subscriber {
+    /// Queues a batch. Returns `false` if the queue is full or closed.
+    fn try_send(&self, batch: WatchBatch) -> bool {
+        self.queued_bytes.fetch_add(batch_size(&batch), Ordering::Relaxed) <= QUEUED_BYTES
+            && self.queue.try_send(batch).is_ok()
     }
 }
 
-/// A place in the hub, given up when dropped.
+/// A watch's subscription to the hub. Dropping it unsubscribes.
 #[derive(Debug)]
-struct Seat {
+struct Subscription {
     hub: Arc<Hub>,
     id: u64,
     queue: mpsc::Receiver<WatchBatch>,
-    waiting: Arc<AtomicUsize>,
+    queued_bytes: Arc<AtomicUsize>,
 }
 
-impl Seat {
-    /// What happened next; nothing more when the hub has let the watch go.
+impl Subscription {
+    /// Returns the next batch, or `None` once the hub has dropped this subscriber.
     async fn next(&mut self) -> Option<WatchBatch> {
         let batch = self.queue.recv().await?;
-        self.waiting.fetch_sub(weight(&batch), Ordering::Relaxed);
+        self.queued_bytes.fetch_sub(batch_size(&batch), Ordering::Relaxed);
         Some(batch)
     }
 }
 
-impl Drop for Seat {
+impl Drop for Subscription {
     fn drop(&mut self) {
         self.hub.state.lock().watches.remove(&self.id);
     }
 }
 
-/// What came of asking for a place.
-enum Joined {
-    /// The place, and the revision that the store is at.
-    Seat(Seat, u64),
-    /// There is history to read first.
+/// The result of [`Hub::subscribe`].
+enum SubscribeResult {
+    /// The subscription and the current revision.
+    Subscribed(Subscription, u64),
+    /// The watch must replay history first.
     Behind,
-    /// What it was told cannot be relied on; the revision that the store is at.
+    /// The events delivered so far may be incorrect. Contains the current revision.
     Expired(u64),
     Closed,
 }
 
 impl Hub {
     pub(crate) fn new(revision: u64) -> Self {
-        Self { state: Mutex::new(State { revision, next_id: 0, watches: HashMap::new(), expired: 0, closed: false }) }
+        Self {
+            state: Mutex::new(State { revision, next_id: 0, watches: HashMap::new(), expiry_count: 0, closed: false }),
+        }
     }
 
-    /// Tells all watches; never waits.
+    /// Sends batches to all matching watches without blocking.
     pub(crate) fn publish(&self, batches: &[WatchBatch]) {
         let Some(last) = batches.last() else { return };
         let events = batches.iter().flat_map(|batch| &*batch.events);
@@ -107,29 +110,29 @@ impl Hub {
         let mut state = self.state.lock();
         state.revision = last.revision;
         state.watches.retain(|_, watch| {
-            // Most watches are of something else: the API server has one for every kind.
-            !holds_any(&watch.range, &keys)
-                || batches.iter().filter_map(|batch| select(batch, &watch.range)).all(|batch| watch.tell(batch))
+            // Most watches do not match, since the API server has one per resource type.
+            !contains_any(&watch.range, &keys)
+                || batches.iter().filter_map(|batch| select(batch, &watch.range)).all(|batch| watch.try_send(batch))
         });
     }
 
-    /// Sends all watches back to the database: what it holds was replaced.
+    /// Drops all subscribers after a snapshot was installed, so that they replay from the new keyspace.
     pub(crate) fn reset(&self, revision: u64) {
         let mut state = self.state.lock();
         state.revision = revision;
         state.watches.clear();
     }
 
-    /// Ends all watches there are, with the error that makes whoever watches read everything anew.
+    /// Terminates all existing watches with a compaction error, which makes clients relist.
     pub(crate) fn expire(&self) {
         let mut state = self.state.lock();
-        state.expired += 1;
+        state.expiry_count += 1;
         state.watches.clear();
     }
 
-    /// Counts how often watches were ended so.
-    fn expired(&self) -> u64 {
-        self.state.lock().expired
+    /// Returns the number of calls of [`Hub::expire`].
+    fn expiry_count(&self) -> u64 {
+        self.state.lock().expiry_count
     }
 
     /// Ends all watches.
@@ -139,39 +142,41 @@ impl Hub {
         state.watches.clear();
     }
 
-    /// The last revision that was told: watches that have seen all that waits for them have seen everything up to it.
-    pub(crate) fn told(&self) -> u64 {
+    /// Returns the last published revision. A watch that has drained its queue has seen everything up to it.
+    pub(crate) fn published_revision(&self) -> u64 {
         self.state.lock().revision
     }
 
-    /// Takes a place for a watch that has seen everything before `next`.
-    fn join(self: &Arc<Self>, range: &KeyRange, next: u64, expired: u64) -> Joined {
+    /// Subscribes a watch that has seen everything before revision `next`.
+    fn subscribe(self: &Arc<Self>, range: &KeyRange, next: u64, expiry_count: u64) -> SubscribeResult {
         let mut state = self.state.lock();
         if state.closed {
-            return Joined::Closed;
+            return SubscribeResult::Closed;
         }
-        if state.expired != expired {
-            return Joined::Expired(state.revision);
+        if state.expiry_count != expiry_count {
+            return SubscribeResult::Expired(state.revision);
         }
         if next <= state.revision {
-            return Joined::Behind;
+            return SubscribeResult::Behind;
         }
         let id = state.next_id;
         state.next_id += 1;
-        let ((sender, queue), waiting) = (mpsc::channel(QUEUED_BATCHES), Arc::<AtomicUsize>::default());
-        state.watches.insert(id, Watch { range: range.clone(), queue: sender, waiting: waiting.clone() });
-        Joined::Seat(Seat { hub: self.clone(), id, queue, waiting }, state.revision)
+        let ((sender, queue), queued_bytes) = (mpsc::channel(QUEUED_BATCHES), Arc::<AtomicUsize>::default());
+        state
+            .watches
+            .insert(id, Subscriber { range: range.clone(), queue: sender, queued_bytes: queued_bytes.clone() });
+        SubscribeResult::Subscribed(Subscription { hub: self.clone(), id, queue, queued_bytes }, state.revision)
     }
 }
 
-/// How many bytes of keys and values a batch has.
-fn weight(batch: &WatchBatch) -> usize {
+/// Returns the total size of a batch's keys and values.
+fn batch_size(batch: &WatchBatch) -> usize {
     let versions = batch.events.iter().flat_map(|event| [Some(&event.kv), event.prev_kv.as_ref()]);
     versions.flatten().map(|kv| kv.key.len() + kv.value.len()).sum()
 }
 
-/// Reads where other tasks need not wait for it: there may be much history in which nothing concerns a watch.
-fn aside<T>(read: impl FnOnce() -> T) -> T {
+/// Runs a read without starving other tasks: a replay may scan a long history that contains no matching event.
+fn run_blocking<T>(read: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => block_in_place(read),
         _ => read(),
@@ -179,12 +184,12 @@ fn aside<T>(read: impl FnOnce() -> T) -> T {
 }
 
 /// Whether one of the `sorted` keys lies in `range`.
-fn holds_any(range: &KeyRange, sorted: &[&[u8]]) -> bool {
+fn contains_any(range: &KeyRange, sorted: &[&[u8]]) -> bool {
     let first = sorted.partition_point(|key| *key < &range.start[..]);
     sorted.get(first).is_some_and(|key| range.contains(key))
 }
 
-/// The part of a batch that lies in `range`.
+/// Returns the events of a batch that lie in `range`, or `None` if there are none.
 fn select(batch: &WatchBatch, range: &KeyRange) -> Option<WatchBatch> {
     let within = |event: &&Event| range.contains(&event.kv.key);
     let count = batch.events.iter().filter(within).count();
@@ -195,20 +200,20 @@ fn select(batch: &WatchBatch, range: &KeyRange) -> Option<WatchBatch> {
         .then(|| WatchBatch { revision: batch.revision, events: batch.events.iter().filter(within).cloned().collect() })
 }
 
-/// One watch on its way.
-struct Follower {
+/// The state of a running watch.
+struct Watcher {
     keyspace: Keyspace,
     range: KeyRange,
-    /// The first revision that it has not seen.
+    /// The first revision not yet delivered.
     next: u64,
-    /// How often watches had expired when it began.
-    expired: u64,
+    /// The hub's expiry count when the watch started.
+    expiry_count: u64,
     replayed: VecDeque<WatchBatch>,
-    seat: Option<Seat>,
+    subscription: Option<Subscription>,
     failed: bool,
 }
 
-/// The stream of a watch.
+/// Starts a watch.
 pub(crate) fn stream(keyspace: Keyspace, request: WatchRequest) -> Result<WatchStream, StoreError> {
     let next = match request.start_revision {
         None | Some(0) => keyspace.revision() + 1,
@@ -218,16 +223,17 @@ pub(crate) fn stream(keyspace: Keyspace, request: WatchRequest) -> Result<WatchS
     if next < compacted {
         return Err(StoreError::Compacted { requested: next, compacted });
     }
-    let (expired, range) = (keyspace.hub().expired(), request.range);
-    let follower = Follower { keyspace, range, next, expired, replayed: VecDeque::new(), seat: None, failed: false };
-    Ok(Box::pin(futures::stream::unfold(follower, |mut follower| async move {
-        let item = follower.next().await?;
-        follower.failed = item.is_err();
-        Some((item, follower))
+    let (expiry_count, range) = (keyspace.hub().expiry_count(), request.range);
+    let watcher =
+        Watcher { keyspace, range, next, expiry_count, replayed: VecDeque::new(), subscription: None, failed: false };
+    Ok(Box::pin(futures::stream::unfold(watcher, |mut watcher| async move {
+        let item = watcher.next().await?;
+        watcher.failed = item.is_err();
+        Some((item, watcher))
     })))
 }
 
-impl Follower {
+impl Watcher {
     async fn next(&mut self) -> Option<Result<WatchBatch, StoreError>> {
         if self.failed {
             return None;
@@ -236,26 +242,26 @@ impl Follower {
             if let Some(batch) = self.replayed.pop_front() {
                 return Some(Ok(batch));
             }
-            match &mut self.seat {
-                Some(seat) => match seat.next().await {
-                    // A watch may begin in the future.
+            match &mut self.subscription {
+                Some(subscription) => match subscription.next().await {
+                    // The start revision may be in the future.
                     Some(batch) if batch.revision < self.next => {}
                     Some(batch) => {
                         self.next = batch.revision + 1;
                         return Some(Ok(batch));
                     }
-                    None => self.seat = None,
+                    None => self.subscription = None,
                 },
-                None => match self.keyspace.hub().join(&self.range, self.next, self.expired) {
-                    Joined::Closed => return None,
-                    Joined::Expired(compacted) => {
+                None => match self.keyspace.hub().subscribe(&self.range, self.next, self.expiry_count) {
+                    SubscribeResult::Closed => return None,
+                    SubscribeResult::Expired(compacted) => {
                         return Some(Err(StoreError::Compacted { requested: self.next, compacted }));
                     }
-                    Joined::Seat(seat, revision) => {
-                        self.seat = Some(seat);
+                    SubscribeResult::Subscribed(subscription, revision) => {
+                        self.subscription = Some(subscription);
                         return Some(Ok(WatchBatch { revision, events: Arc::from([]) }));
                     }
-                    Joined::Behind => match aside(|| self.keyspace.replay(&self.range, self.next)) {
+                    SubscribeResult::Behind => match run_blocking(|| self.keyspace.replay(&self.range, self.next)) {
                         Ok(replay) => {
                             self.next = replay.next;
                             self.replayed = replay.batches.into();
@@ -290,7 +296,7 @@ mod tests {
         write(keyspace, key, "v");
     }
 
-    async fn take(stream: &mut WatchStream, revision: u64, keys: &[&str]) {
+    async fn expect_batch(stream: &mut WatchStream, revision: u64, keys: &[&str]) {
         let batch = stream.next().await.unwrap().unwrap();
         assert_eq!(batch.revision, revision);
         let found: Vec<_> = batch.events.iter().map(|event| event.kv.key.clone()).collect();
@@ -299,39 +305,39 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_watch_is_passed_over_exactly_when_no_key_concerns_it(
+        fn watch_is_skipped_only_if_no_key_matches(
             keys in vec(vec(0u8..3, 0..3), 0..6), start in vec(0u8..3, 0..3), end in option::of(vec(0u8..3, 0..3)),
         ) {
             let range = KeyRange { start: start.into(), end: end.map(Into::into) };
             let mut keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
             keys.sort_unstable();
-            prop_assert_eq!(holds_any(&range, &keys), keys.iter().any(|key| range.contains(key)));
+            prop_assert_eq!(contains_any(&range, &keys), keys.iter().any(|key| range.contains(key)));
         }
     }
 
     #[tokio::test]
-    async fn a_watch_replays_history_says_so_and_goes_on_live() {
+    async fn watch_replays_history_then_reports_progress_then_streams() {
         let (_directory, keyspace) = open();
         put(&keyspace, "a/1");
         put(&keyspace, "b/1");
         put(&keyspace, "a/2");
         let request = WatchRequest { range: KeyRange::prefix("a/"), start_revision: Some(2) };
         let mut stream = keyspace.watch(request).unwrap();
-        take(&mut stream, 2, &["a/1"]).await;
-        take(&mut stream, 4, &["a/2"]).await;
-        take(&mut stream, 4, &[]).await;
+        expect_batch(&mut stream, 2, &["a/1"]).await;
+        expect_batch(&mut stream, 4, &["a/2"]).await;
+        expect_batch(&mut stream, 4, &[]).await;
         put(&keyspace, "b/2");
         put(&keyspace, "a/1");
-        take(&mut stream, 6, &["a/1"]).await;
+        expect_batch(&mut stream, 6, &["a/1"]).await;
         keyspace.hub().close();
         assert!(stream.next().await.is_none());
     }
 
     #[tokio::test]
-    async fn a_slow_watch_misses_nothing_and_holds_nobody_up() {
+    async fn slow_watch_misses_nothing_and_does_not_block_writes() {
         let (_directory, keyspace) = open();
         let mut stream = keyspace.watch(WatchRequest { range: KeyRange::all(), start_revision: None }).unwrap();
-        take(&mut stream, 1, &[]).await;
+        expect_batch(&mut stream, 1, &[]).await;
         let count = QUEUED_BATCHES as u64 + 500;
         for _ in 0..count {
             put(&keyspace, "k");
@@ -347,22 +353,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_slow_watch_of_large_values_costs_little_memory_and_misses_nothing() {
+    async fn slow_watch_of_large_values_is_bounded_and_misses_nothing() {
         let (_directory, keyspace) = open();
         let mut stream = keyspace.watch(WatchRequest { range: KeyRange::all(), start_revision: None }).unwrap();
-        take(&mut stream, 1, &[]).await;
+        expect_batch(&mut stream, 1, &[]).await;
         let large = "v".repeat(1 << 20);
         for _ in 0..20 {
             write(&keyspace, "k", &large);
         }
-        assert!(keyspace.hub().state.lock().watches.is_empty(), "all of it waits in memory");
+        assert!(keyspace.hub().state.lock().watches.is_empty(), "the slow watch is still buffering");
         for revision in 2..22 {
-            take(&mut stream, revision, &["k"]).await;
+            expect_batch(&mut stream, revision, &["k"]).await;
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-    async fn a_watch_that_reads_much_history_does_not_keep_others_from_running() {
+    async fn long_replay_does_not_starve_other_tasks() {
         let (_directory, keyspace) = open();
         for _ in 0..20 {
             let ops = (0..2000).map(|n| Op::Put { key: format!("{n}").into(), value: "v".into(), lease: 0 }).collect();
@@ -380,17 +386,17 @@ mod tests {
         });
         let quiet = WatchRequest { range: KeyRange::prefix("quiet/"), start_revision: Some(2) };
         let mut stream = keyspace.watch(quiet).unwrap();
-        let watching = tokio::spawn(async move {
+        let watch_task = tokio::spawn(async move {
             let before = turns.load(Ordering::Relaxed);
-            take(&mut stream, 21, &[]).await;
+            expect_batch(&mut stream, 21, &[]).await;
             turns.load(Ordering::Relaxed) - before
         });
-        assert!(watching.await.unwrap() > 0, "the only thread was taken for itself");
+        assert!(watch_task.await.unwrap() > 0, "the replay blocked the only worker thread");
         others.abort();
     }
 
     #[tokio::test]
-    async fn a_watch_that_falls_behind_compaction_ends_with_that_error() {
+    async fn watch_behind_compaction_fails_with_compacted() {
         let (_directory, keyspace) = open();
         let mut stream = keyspace.watch(WatchRequest { range: KeyRange::all(), start_revision: Some(2) }).unwrap();
         for _ in 0..3 {
@@ -405,14 +411,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_watch_may_begin_in_the_future_and_leaves_the_hub_when_dropped() {
+    async fn watch_can_start_in_the_future_and_unsubscribes_on_drop() {
         let (_directory, keyspace) = open();
         let mut stream = keyspace.watch(WatchRequest { range: KeyRange::all(), start_revision: Some(4) }).unwrap();
-        take(&mut stream, 1, &[]).await;
+        expect_batch(&mut stream, 1, &[]).await;
         for _ in 0..3 {
             put(&keyspace, "k");
         }
-        take(&mut stream, 4, &["k"]).await;
+        expect_batch(&mut stream, 4, &["k"]).await;
         assert_eq!(keyspace.hub().state.lock().watches.len(), 1);
         drop(stream);
         assert!(keyspace.hub().state.lock().watches.is_empty());

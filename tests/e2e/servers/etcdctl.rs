@@ -86,7 +86,7 @@ fn it_moves_the_lead_and_changes_the_members_by_the_rules_of_the_cluster() {
     refused(&["member", "promote", "4"], "an even number");
     refused(&["member", "promote", "2"], "can only promote a learner");
     refused(&["member", "remove", "9"], "member not found");
-    refused(&["move-leader", "4"], "does not vote yet");
+    refused(&["move-leader", "4"], "is a learner");
 
     servers.wait(|| cluster.etcdctl(&["move-leader", "3"]));
     servers.until("the third leads", |members| members.get(2).is_some_and(|third| third["leader"] == true));

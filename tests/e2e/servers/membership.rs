@@ -42,7 +42,7 @@ fn one_server_becomes_three_and_five_and_one_again() {
     let token = servers.token("server");
     servers.add(Some(&token));
     servers.wait(|| match servers.member(1, &["promote", "4"]).expect_err("four are no better than three") {
-        why if why.contains("4 servers would vote: an even number") => Ok(()),
+        why if why.contains("there would be 4 voters: an even number") => Ok(()),
         why => Err(why),
     });
     servers.change(1, &["promote", "4", "--force"]);
@@ -75,7 +75,7 @@ fn a_lost_server_is_missed_by_all_and_no_empty_one_joins_under_its_name() {
     fs::remove_dir_all(servers.data(lost)).expect("wiped");
     servers.ports[lost] = free_port();
     let why = refusal(servers.command(lost, Some(&token)));
-    assert!(why.contains(&format!("is the name of server {}, which does not answer", lost + 1)), "{why}");
+    assert!(why.contains(&format!("is the name of server {}, which is unreachable", lost + 1)), "{why}");
     servers.change((lost + 1) % 3, &["remove", &(lost + 1).to_string()]);
     servers.start(lost, Some(&token));
     servers.until_advertised();
@@ -122,12 +122,12 @@ fn the_log_tells_once_of_a_lost_server_and_a_lost_quorum_and_of_their_return() {
         });
         assert!(log.matches(line).count() == 1 && !log.contains("WARN openraft"), "{log}");
     };
-    let missed = format!("server {} does not answer", first + 1);
+    let missed = format!("server {} is unreachable", first + 1);
     servers.kill(first);
     says_once(&servers, &missed);
     servers.kill(second);
-    says_once(&servers, "has no quorum");
+    says_once(&servers, "has lost quorum");
     says_once(&servers, &missed);
     servers.start(first, None);
-    says_once(&servers, "has a quorum again");
+    says_once(&servers, "has regained quorum");
 }

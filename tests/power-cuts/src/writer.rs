@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use raft::{Guard, Limits, NoPeers, Options, RaftStore, Server};
+use raft::{GuardOptions, Limits, NoPeers, Options, RaftStore, Server};
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use storage::{DataDir, KeyRange, KeyValue, Op as StoreOp, RangeRequest, Store, StoreError, Txn};
 
@@ -59,11 +59,16 @@ async fn serve(orders: &Orders) -> Result<(), WriterError> {
         cluster: "power-cuts".to_owned(),
         server: Server::default(),
         connect: Arc::new(NoPeers),
-        begin: true,
-        guard: Guard::default(),
+        bootstrap: true,
+        guard: GuardOptions::default(),
     };
-    let limits = Limits { per_snapshot: orders.log.0, kept: orders.log.1, history: HISTORY, revisions: u64::MAX };
-    let store = RaftStore::open_limited(&folder.database(), options, limits).await?;
+    let limits = Limits {
+        entries_per_snapshot: orders.log.0,
+        retained_entries: orders.log.1,
+        history: HISTORY,
+        revisions: u64::MAX,
+    };
+    let store = RaftStore::open_with_limits(&folder.database(), options, limits).await?;
     let (keys, leases) = tell(&store, orders).await?;
     let stop = Arc::new(AtomicBool::new(false));
     let writers: Vec<_> = (0..orders.writers)
@@ -191,7 +196,7 @@ impl Writer {
                 keys.iter().map(put).collect()
             }
             Op::Delete { key } => vec![StoreOp::DeleteRange { range: KeyRange::key(key.clone()) }],
-            Op::Grant { id } => return self.store.lease_grant_as(*id, LEASE).await.map(|_| None),
+            Op::Grant { id } => return self.store.lease_grant_with_id(*id, LEASE).await.map(|_| None),
             Op::Revoke { id } => return self.store.lease_revoke(*id).await.map(|()| None),
             Op::Compact { revision } => return self.store.compact(*revision).await.map(|()| None),
         };

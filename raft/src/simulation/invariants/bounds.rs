@@ -1,4 +1,5 @@
-//! Purged, snapshot, applied, committed and last entry of a server never overtake one another. (openraft's `RaftState`:
+//! A server's purged, snapshot, applied, committed and last indexes stay ordered. (openraft's `RaftState`: `purged <=
+//! snapshot <= applied <= committed <= last`.)
 //! `purged <= snapshot <= applied <= committed <= last`.)
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -12,9 +13,9 @@ pub(super) fn check(store: &RaftStore) -> Check {
     let index = |id: Option<crate::types::LogId>| id.map(|id| id.index);
     let (purged, snapshot) = (index(data.purged), index(data.snapshot));
     let (applied, committed, last) = (index(data.last_applied), index(data.local_committed), index(data.last_log));
-    // What is applied but was not said to be committed since the start is committed all the same.
+    // An applied entry is committed, even if no leader has confirmed that since the restart.
     let committed = committed.max(applied);
-    // Whatever is applied is a snapshot here, also before Raft has asked for one.
+    // Any applied state can serve as a snapshot here, so `purged` is only bounded by `applied`.
     if purged <= applied && snapshot <= applied && committed <= last {
         return Ok(());
     }

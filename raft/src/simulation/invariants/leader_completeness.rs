@@ -1,4 +1,4 @@
-//! Who leads has everything that was applied anywhere before it led. (Raft, section 5.4: leader completeness.)
+//! A leader has every entry that was committed in an earlier term. (Raft, section 5.4: leader completeness.)
 
 use openraft::{ServerState, async_runtime::watch::WatchReceiver};
 
@@ -9,29 +9,29 @@ use crate::{
     types::LeaderId,
 };
 
-/// As which leader it was looked at last.
+/// The leadership that was checked last.
 #[derive(Default)]
-pub(in crate::simulation) struct Memory(Option<LeaderId>);
+pub(in crate::simulation) struct State(Option<LeaderId>);
 
-pub(super) fn check(observer: &Observer, store: &RaftStore, memory: &mut Memory) -> Check {
-    let led = {
+pub(super) fn check(observer: &Observer, store: &RaftStore, state: &mut State) -> Check {
+    let leader_id = {
         let server = store.raft.server_metrics();
         let server = server.borrow_watched();
         (server.state == ServerState::Leader && server.vote.committed).then_some(server.vote.leader_id)
     };
-    if led.is_none() || memory.0 == led {
-        memory.0 = led;
+    if leader_id.is_none() || state.0 == leader_id {
+        state.0 = leader_id;
         return Ok(());
     }
-    memory.0 = led;
+    state.0 = leader_id;
     let server = server_of(store.keyspace().database().path());
-    let Some((log, leader)) = observer.servers.get(&server).zip(led) else { return Ok(()) };
-    let reach = log.purged.max(log.applied);
+    let Some((log, leader)) = observer.servers.get(&server).zip(leader_id) else { return Ok(()) };
+    let log_end = log.purged.max(log.applied);
     for (index, applied) in &observer.applied {
-        let has = reach.is_some_and(|reach| *index <= reach.index) || log.entries.get(index) == Some(&applied.id);
-        // What a later leader decided this one need not have: it is told so at once.
-        if !has && applied.decided_by < leader {
-            return Err(format!("{leader} leads without {}, which was applied", applied.id));
+        let has = log_end.is_some_and(|log_end| *index <= log_end.index) || log.entries.get(index) == Some(&applied.id);
+        // This leader may lack entries that a later leader committed; it is about to be deposed.
+        if !has && applied.committed_by < leader {
+            return Err(format!("{leader} is the leader but lacks the applied entry {}", applied.id));
         }
     }
     Ok(())

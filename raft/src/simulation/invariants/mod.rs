@@ -1,56 +1,53 @@
-//! What must hold at every moment, one file each.
+//! Safety invariants, one per file.
 //!
-//! Those about logs and state are checked at every deed of a server, those about servers at every step of the time, and
-//! those about clients at the end, when it is known what was decided.
+//! Invariants of the log and state machine are checked on every storage event, and those of a server on every step. The
+//! client history is checked at the end, when the committed log is known.
 
 mod applied_in_order;
 mod bounds;
-#[path = "committed_durability.rs"]
-mod committed_stays;
+mod committed_durability;
 mod leader_completeness;
 mod log_matching;
-#[path = "monotonic_revisions.rs"]
-mod revisions_only_rise;
+mod monotonic_revisions;
+mod monotonic_votes;
 mod state_machine_safety;
-#[path = "monotonic_votes.rs"]
-mod votes_only_rise;
 
 use super::{
     host::Host,
-    observer::{Deed, Observer},
+    observer::{Observer, StorageEvent},
 };
 
 type Check = Result<(), String>;
 
-/// Checks what a server is about to do to its log or state.
-pub(super) fn check_deed(observer: &Observer, server: &str, deed: &Deed<'_>) -> Check {
-    log_matching::check(observer, server, deed)?;
-    committed_stays::check(observer, server, deed)?;
-    applied_in_order::check(observer, server, deed)?;
-    state_machine_safety::check(observer, deed)
+/// Checks a storage event before it is recorded.
+pub(super) fn check_event(observer: &Observer, server: &str, event: &StorageEvent<'_>) -> Check {
+    log_matching::check(observer, server, event)?;
+    committed_durability::check(observer, server, event)?;
+    applied_in_order::check(observer, server, event)?;
+    state_machine_safety::check(observer, event)
 }
 
-/// What is remembered of one process between two steps.
+/// The state that the per-step invariants keep for one host.
 #[derive(Default)]
-pub(super) struct Memory {
-    votes: votes_only_rise::Memory,
-    revisions: revisions_only_rise::Memory,
-    leads: leader_completeness::Memory,
+pub(super) struct InvariantState {
+    votes: monotonic_votes::State,
+    revisions: monotonic_revisions::State,
+    leadership: leader_completeness::State,
 }
 
-impl Memory {
-    /// A new process begins; what it may forget is forgotten.
+impl InvariantState {
+    /// Resets the state that does not survive a process restart.
     pub(super) fn restarted(&mut self) {
-        self.revisions = revisions_only_rise::Memory::default();
-        self.leads = leader_completeness::Memory::default();
+        self.revisions = monotonic_revisions::State::default();
+        self.leadership = leader_completeness::State::default();
     }
 }
 
-/// Checks a server that runs.
+/// Checks a running server.
 pub(super) fn check_host(observer: &Observer, host: &mut Host) -> Check {
     let Some(store) = host.store() else { return Ok(()) };
     bounds::check(&store)?;
-    votes_only_rise::check(&store, &mut host.memory.votes)?;
-    revisions_only_rise::check(&store, &mut host.memory.revisions)?;
-    leader_completeness::check(observer, &store, &mut host.memory.leads)
+    monotonic_votes::check(&store, &mut host.invariants.votes)?;
+    monotonic_revisions::check(&store, &mut host.invariants.revisions)?;
+    leader_completeness::check(observer, &store, &mut host.invariants.leadership)
 }

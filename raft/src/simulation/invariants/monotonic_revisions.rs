@@ -1,19 +1,19 @@
-//! The revision of a server only rises while it runs. (etcd's API guarantees: revisions are monotonic.)
+//! A running server's revision never decreases. (etcd's API guarantees: revisions are monotonic.)
 
 use super::Check;
 use crate::RaftStore;
 
-/// The last revision, and of which process.
+/// The last revision seen in the current process.
 #[derive(Default)]
-pub(in crate::simulation) struct Memory {
+pub(in crate::simulation) struct State {
     pub(in crate::simulation) revision: u64,
 }
 
-pub(super) fn check(store: &RaftStore, memory: &mut Memory) -> Check {
+pub(super) fn check(store: &RaftStore, state: &mut State) -> Check {
     let revision = store.keyspace().revision();
-    if revision < memory.revision {
-        return Err(format!("the revision goes back from {} to {revision}", memory.revision));
+    if revision < state.revision {
+        return Err(format!("the revision decreased from {} to {revision}", state.revision));
     }
-    memory.revision = revision;
+    state.revision = revision;
     Ok(())
 }

@@ -1,20 +1,20 @@
-//! A server never goes back behind the vote that it gave. (Raft, section 5.2; openraft's total order of votes.)
+//! A server's vote never decreases. (Raft, section 5.2; openraft's total order of votes.)
 
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::Check;
 use crate::{RaftStore, types::Vote};
 
-/// The greatest vote of a server; it outlives its processes, as the vote does.
+/// A server's highest vote. Like the vote itself, it survives restarts.
 #[derive(Default)]
-pub(in crate::simulation) struct Memory(Option<Vote>);
+pub(in crate::simulation) struct State(Option<Vote>);
 
-pub(super) fn check(store: &RaftStore, memory: &mut Memory) -> Check {
+pub(super) fn check(store: &RaftStore, state: &mut State) -> Check {
     let vote = store.raft.server_metrics().borrow_watched().vote;
-    match memory.0 {
-        Some(before) if vote < before => Err(format!("the vote goes back from {before} to {vote}")),
+    match state.0 {
+        Some(before) if vote < before => Err(format!("the vote decreased from {before} to {vote}")),
         _ => {
-            memory.0 = Some(vote);
+            state.0 = Some(vote);
             Ok(())
         }
     }

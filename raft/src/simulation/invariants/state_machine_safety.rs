@@ -1,17 +1,16 @@
-//! All servers apply the same entry at an index, and it comes to the same everywhere. (Raft, section 5.4.3; and applying is
-//! deterministic.)
+//! All servers apply the same entry at each index, with the same outcome. (Raft, section 5.4.3, plus determinism.)
 
 use super::Check;
-use crate::simulation::observer::{Deed, Observer};
+use crate::simulation::observer::{Observer, StorageEvent};
 
-pub(super) fn check(observer: &Observer, deed: &Deed<'_>) -> Check {
-    let Deed::Applied { entry, hash, outcome } = deed else { return Ok(()) };
+pub(super) fn check(observer: &Observer, event: &StorageEvent<'_>) -> Check {
+    let StorageEvent::Applied { entry, hash, outcome } = event else { return Ok(()) };
     let Some(first) = observer.applied.get(&entry.index) else { return Ok(()) };
     if first.id != *entry || first.hash != *hash {
-        return Err(format!("{entry} is applied, elsewhere {} was", first.id));
+        return Err(format!("{entry} was applied, but another server applied {}", first.id));
     }
     if first.outcome != **outcome {
-        return Err(format!("{entry} comes to {outcome:?}, elsewhere it came to {:?}", first.outcome));
+        return Err(format!("{entry} resulted in {outcome:?}, but in {:?} on another server", first.outcome));
     }
     Ok(())
 }

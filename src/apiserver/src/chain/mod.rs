@@ -151,7 +151,7 @@ async fn filter_and_route(
     };
     if info.is_resource {
         // If the local replica of the store is not serving, the watch cache may be just as wrong.
-        core.store.serves().map_err(|error| fail::store(&error))?;
+        core.store.check_serving().map_err(|error| fail::store(&error))?;
     }
     let requested = attributes(&info, &user);
     if authorize::require(&core, &requested).is_err() {

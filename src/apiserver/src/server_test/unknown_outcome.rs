@@ -41,8 +41,8 @@ impl Store for LossyStore {
         self.0.lease_grant(ttl).await
     }
 
-    async fn lease_grant_as(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
-        self.0.lease_grant_as(id, ttl).await
+    async fn lease_grant_with_id(&self, id: i64, ttl: Duration) -> Result<Lease, StoreError> {
+        self.0.lease_grant_with_id(id, ttl).await
     }
 
     async fn lease_keep_alive(&self, id: i64) -> Result<Duration, StoreError> {

@@ -1,7 +1,7 @@
-//! Writes `src/pb/etcdserverpb.rs` from `proto/rpc.proto`:
+//! Generates `src/pb/etcdserverpb.rs` from `proto/rpc.proto`:
 //! `cargo run --manifest-path src/etcd/generate/Cargo.toml`.
 //!
-//! Byte strings become `Bytes`, so that a value goes from the store to the socket without being copied.
+//! `bytes` fields become `Bytes`, so that values are not copied on their way from the store to the socket.
 
 use std::path::Path;
 

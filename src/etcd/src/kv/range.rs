@@ -1,39 +1,39 @@
-//! Ranges: what is asked of the store, and what is done with its answer.
+//! Conversion of range requests, and filtering and sorting of their results.
 //!
-//! The store reads in the order of keys, up to a limit. Filters and other orders are applied to all that a range holds, as
-//! etcd does too; the count is that of the range, whatever is filtered out.
+//! The store reads in key order, up to a limit. As in etcd, revision filters and other sort orders are applied to the
+//! whole range, and the count ignores the filters.
 
 use storage::KeyValue;
 use tonic::Status;
 
 use crate::{
     convert::{key_range, unsigned},
-    door::signed,
-    fail,
+    error,
     pb::{
         self, RangeRequest, RangeResponse,
         range_request::{SortOrder, SortTarget},
     },
+    server::signed,
 };
 
-/// Refuses what etcd refuses.
+/// Validates a request as etcd does.
 pub(super) fn check(request: &RangeRequest) -> Result<(), Status> {
     if request.key.is_empty() {
-        return Err(fail::empty_key());
+        return Err(error::empty_key());
     }
     let valid = SortOrder::try_from(request.sort_order).is_ok() && SortTarget::try_from(request.sort_target).is_ok();
-    if valid { Ok(()) } else { Err(fail::invalid_sort_option()) }
+    if valid { Ok(()) } else { Err(error::invalid_sort_option()) }
 }
 
-/// Whether the order of keys and the store's own limit will do.
+/// Whether the request has no sort order and no filters, so that the store can apply the limit.
 fn is_plain(request: &RangeRequest) -> bool {
     let bounds =
         [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
     request.sort_order() == SortOrder::None && bounds == [0; 4]
 }
 
-/// What is asked of the store.
-pub(super) fn wanted(request: &RangeRequest) -> storage::RangeRequest {
+/// Converts a request for the store.
+pub(super) fn to_store_request(request: &RangeRequest) -> storage::RangeRequest {
     let limit = usize::try_from(request.limit).unwrap_or(0);
     storage::RangeRequest {
         range: key_range(request.key.clone(), request.range_end.clone()),
@@ -41,7 +41,7 @@ pub(super) fn wanted(request: &RangeRequest) -> storage::RangeRequest {
         limit: match (is_plain(request), request.sort_target()) {
             (false, _) => 0,
             (true, SortTarget::Key) => limit,
-            // Another target without an order: etcd sorts the keys up to the limit and one, then cuts.
+            // With a sort target but no order, etcd reads one key more than the limit, sorts, and then truncates.
             (true, _) if limit > 0 => limit + 1,
             (true, _) => 0,
         },
@@ -50,8 +50,8 @@ pub(super) fn wanted(request: &RangeRequest) -> storage::RangeRequest {
     }
 }
 
-/// The answer, without its head.
-pub(super) fn shaped(request: &RangeRequest, found: storage::RangeResponse) -> RangeResponse {
+/// Filters, sorts and truncates the store's result. The response has no header yet.
+pub(super) fn to_response(request: &RangeRequest, found: storage::RangeResponse) -> RangeResponse {
     let storage::RangeResponse { mut kvs, mut more, count, .. } = found;
     let within = |number: u64, min: i64, max: i64| {
         let number = signed(number);
@@ -105,13 +105,13 @@ mod tests {
     }
 
     #[test]
-    fn filters_and_orders_are_applied_before_the_limit_and_never_to_the_count() {
+    fn filters_and_sorting_apply_before_the_limit_and_not_to_the_count() {
         let all = || vec![kv("a", 2, 9, 5), kv("b", 3, 3, 1), kv("c", 4, 7, 2), kv("d", 5, 8, 3)];
-        let ask = |request: RangeRequest| {
-            let limit = wanted(&request).limit;
+        let query = |request: RangeRequest| {
+            let limit = to_store_request(&request).limit;
             let kvs = if limit > 0 { all()[..limit].to_vec() } else { all() };
             let more = limit > 0;
-            let found = shaped(&request, storage::RangeResponse { revision: 9, kvs, more, count: 4 });
+            let found = to_response(&request, storage::RangeResponse { revision: 9, kvs, more, count: 4 });
             let keys = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect::<String>();
             (keys, found.more, found.count)
         };
@@ -122,13 +122,13 @@ mod tests {
             limit,
             ..request.clone()
         };
-        assert_eq!(ask(sorted(SortOrder::None, SortTarget::Key, 2)), ("ab".to_owned(), true, 4));
-        assert_eq!(ask(sorted(SortOrder::Descend, SortTarget::Key, 3)), ("dcb".to_owned(), true, 4));
-        assert_eq!(ask(sorted(SortOrder::Ascend, SortTarget::Mod, 0)), ("bcda".to_owned(), false, 4));
-        assert_eq!(ask(sorted(SortOrder::Descend, SortTarget::Version, 2)), ("ad".to_owned(), true, 4));
-        assert_eq!(ask(sorted(SortOrder::None, SortTarget::Version, 2)), ("bc".to_owned(), true, 4));
+        assert_eq!(query(sorted(SortOrder::None, SortTarget::Key, 2)), ("ab".to_owned(), true, 4));
+        assert_eq!(query(sorted(SortOrder::Descend, SortTarget::Key, 3)), ("dcb".to_owned(), true, 4));
+        assert_eq!(query(sorted(SortOrder::Ascend, SortTarget::Mod, 0)), ("bcda".to_owned(), false, 4));
+        assert_eq!(query(sorted(SortOrder::Descend, SortTarget::Version, 2)), ("ad".to_owned(), true, 4));
+        assert_eq!(query(sorted(SortOrder::None, SortTarget::Version, 2)), ("bc".to_owned(), true, 4));
         let filtered = RangeRequest { min_mod_revision: 7, max_create_revision: 4, limit: 2, ..request.clone() };
-        assert_eq!(ask(filtered), ("ac".to_owned(), false, 4));
+        assert_eq!(query(filtered), ("ac".to_owned(), false, 4));
         let unknown = RangeRequest { sort_order: 9, ..request };
         assert_eq!(check(&unknown).unwrap_err().message(), "etcdserver: invalid sort option");
     }

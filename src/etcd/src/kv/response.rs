@@ -1,40 +1,41 @@
-//! Answers of transactions, step by step beside what was asked.
+//! Builds transaction responses by pairing each requested operation with its result.
 
 use storage::{OpResponse, TxnResponse};
 
-use super::{any_changes, changes, range};
+use super::{has_writes, is_write, range};
 use crate::{
-    door::signed,
     pb::{
         self, DeleteRangeResponse, PutResponse, RangeRequest, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
         request_op, response_op,
     },
+    server::signed,
 };
 
-/// A way through a transaction's steps, which knows at which revision each of them came.
-pub(super) struct Walk {
+/// Walks a transaction's operations and tracks the revision to report for each.
+pub(super) struct ResponseBuilder {
     revision: u64,
 }
 
-impl Walk {
-    pub(super) fn new(done: &TxnResponse) -> Self {
-        // Steps before the first change still show the revision before.
-        Self { revision: done.revision - u64::from(any_changes(done)) }
+impl ResponseBuilder {
+    pub(super) fn new(result: &TxnResponse) -> Self {
+        // Operations before the first change report the previous revision.
+        Self { revision: result.revision - u64::from(has_writes(result)) }
     }
 
-    /// The answer to a transaction. Its head says only at which revision it ended.
-    pub(super) fn txn(&mut self, request: &TxnRequest, done: TxnResponse) -> pb::TxnResponse {
-        let ops = if done.succeeded { &request.success } else { &request.failure };
-        let end = done.revision;
-        let responses = ops.iter().zip(done.responses).map(|(op, response)| self.step(op, response, end)).collect();
-        pb::TxnResponse { header: head(end), succeeded: done.succeeded, responses }
+    /// Builds the transaction's response. Its header contains only the final revision.
+    pub(super) fn txn(&mut self, request: &TxnRequest, result: TxnResponse) -> pb::TxnResponse {
+        let ops = if result.succeeded { &request.success } else { &request.failure };
+        let end = result.revision;
+        let responses =
+            ops.iter().zip(result.responses).map(|(op, response)| self.op_response(op, response, end)).collect();
+        pb::TxnResponse { header: revision_header(end), succeeded: result.succeeded, responses }
     }
 
-    fn step(&mut self, op: &RequestOp, response: OpResponse, end: u64) -> ResponseOp {
-        if !matches!(response, OpResponse::Txn(_)) && changes(&response) {
+    fn op_response(&mut self, op: &RequestOp, response: OpResponse, end: u64) -> ResponseOp {
+        if !matches!(response, OpResponse::Txn(_)) && is_write(&response) {
             self.revision = end;
         }
-        let header = head(self.revision);
+        let header = revision_header(self.revision);
         let response = match (&op.request, response) {
             (Some(request_op::Request::RequestPut(put)), OpResponse::Put { prev_kv }) => {
                 let prev_kv = prev_kv.filter(|_| put.prev_kv).map(Into::into);
@@ -45,31 +46,31 @@ impl Walk {
                 let prev_kvs = if delete.prev_kv { prev_kvs.into_iter().map(Into::into).collect() } else { Vec::new() };
                 response_op::Response::ResponseDeleteRange(DeleteRangeResponse { header, deleted, prev_kvs })
             }
-            (Some(request_op::Request::RequestTxn(inner)), OpResponse::Txn(done)) => {
-                let mut response = self.txn(inner, done);
+            (Some(request_op::Request::RequestTxn(inner)), OpResponse::Txn(result)) => {
+                let mut response = self.txn(inner, result);
                 response.header = Some(ResponseHeader::default());
                 response_op::Response::ResponseTxn(response)
             }
             (Some(request_op::Request::RequestRange(request)), OpResponse::Range(found)) => {
-                ranged(request, found, header)
+                range_response(request, found, header)
             }
-            // The store answers every step with its like.
+            // Unreachable: the store's response type always matches the operation.
             (_, _) => return ResponseOp { response: None },
         };
         ResponseOp { response: Some(response) }
     }
 }
 
-fn ranged(
+fn range_response(
     request: &RangeRequest,
     found: storage::RangeResponse,
     header: Option<ResponseHeader>,
 ) -> response_op::Response {
-    let mut response = range::shaped(request, found);
+    let mut response = range::to_response(request, found);
     response.header = header;
     response_op::Response::ResponseRange(response)
 }
 
-fn head(revision: u64) -> Option<ResponseHeader> {
+fn revision_header(revision: u64) -> Option<ResponseHeader> {
     Some(ResponseHeader { revision: signed(revision), ..ResponseHeader::default() })
 }

@@ -1,9 +1,10 @@
-//! Snapshots: the keyspace as a database file of etcd 3.5.
+//! Exports the keyspace as an etcd 3.5 snapshot.
 //!
-//! What a client gets is a bbolt file, made on the way from the keyspace as it is at one moment, with all changes that are
-//! not forgotten, the leases, and etcd's own few records; then zeros up to the next page, and the SHA-256 of everything
-//! before. `etcdutl snapshot status` checks it, and `etcdutl snapshot restore` makes an etcd of it that holds the same keys
-//! at the same revisions. It is a way out of Coracle and a thing to look at: Coracle restores from its own images.
+//! The client receives a bbolt file that is generated on the fly from a point-in-time view. It contains all uncompacted
+//! changes, the leases and etcd's metadata records, padded to a whole page and followed by its SHA-256. `etcdutl
+//! snapshot status` verifies it, and `etcdutl snapshot restore` creates an etcd with the same keys at the same
+//! revisions. It is meant for migrating away and for inspection; Coracle itself restores only from its own snapshot
+//! format.
 
 mod bolt;
 
@@ -14,40 +15,40 @@ use prost::Message;
 use sha2::{Digest, Sha256};
 use storage::{
     Keyspace, StoreError,
-    keyspace::{Dump, Recorded},
+    keyspace::{Dump, DumpEntry},
 };
 
-use crate::{door::signed, pb};
+use crate::{pb, server::signed};
 
-/// The bucket of all changes.
+/// The bucket that holds the MVCC history.
 pub(crate) const KEY: &[u8] = b"key";
-/// All buckets that etcd 3.5 makes, in their order.
+/// All buckets that etcd 3.5 creates, in sorted order.
 const BUCKETS: [&[u8]; 10] =
     [b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", KEY, b"lease", b"members", b"members_removed", b"meta"];
 
-/// Why a snapshot could not be written.
+/// An error writing a snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The store cannot be read.
+    /// Reading the store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// It could not be handed on.
-    #[error("the snapshot could not be handed on: {0}")]
+    /// Sending the snapshot failed.
+    #[error("failed to send snapshot: {0}")]
     Io(#[from] io::Error),
 }
 
-/// Takes the records of a database, bucket by bucket, in order.
+/// Consumes the records of a database, bucket by bucket, in key order.
 pub(crate) trait Sink {
-    /// Why it cannot.
+    /// The sink's error type.
     type Error: From<StoreError>;
-    /// A bucket begins.
+    /// Starts a bucket.
     fn bucket(&mut self, name: &'static [u8]) -> Result<(), Self::Error>;
-    /// One of its records.
+    /// Adds a record to the current bucket.
     fn record(&mut self, key: &[u8], value: &[u8]) -> Result<(), Self::Error>;
 }
 
-/// A change's key in etcd's database.
-pub(crate) fn key(change: &Recorded) -> Vec<u8> {
+/// Returns a change's key in etcd's `key` bucket.
+pub(crate) fn key(change: &DumpEntry) -> Vec<u8> {
     let mut key = revision_key(change.kv.mod_revision, change.number).to_vec();
     if change.deleted {
         key.push(b't');
@@ -62,12 +63,12 @@ fn revision_key(revision: u64, number: u32) -> [u8; 17] {
     key
 }
 
-/// A change's value there; of a deletion only the key.
-pub(crate) fn value(change: Recorded) -> pb::KeyValue {
+/// Returns a change's value in etcd's `key` bucket. A tombstone contains only the key.
+pub(crate) fn value(change: DumpEntry) -> pb::KeyValue {
     if change.deleted { pb::KeyValue { key: change.kv.key, ..pb::KeyValue::default() } } else { change.kv.into() }
 }
 
-/// Hands on what a database of etcd would hold.
+/// Feeds the records of the equivalent etcd database to `sink`.
 pub(crate) fn write_buckets<S: Sink>(dump: &Dump<'_>, sink: &mut S) -> Result<(), S::Error> {
     for name in BUCKETS {
         sink.bucket(name)?;
@@ -93,63 +94,64 @@ pub(crate) fn write_buckets<S: Sink>(dump: &Dump<'_>, sink: &mut S) -> Result<()
     Ok(())
 }
 
-/// Writes a snapshot in pieces of `size` bytes; `send` gets each with the number of bytes that follow.
+/// Writes a snapshot in chunks of `size` bytes. `send` receives each chunk and the number of bytes remaining after it.
 pub(crate) fn write(
     keyspace: &Keyspace,
     size: usize,
     send: impl FnMut(Bytes, u64) -> io::Result<()>,
 ) -> Result<(), SnapshotError> {
     let dump = keyspace.dump();
-    // A page's place depends on all before it, and the first page names the last: the tree is laid out, then written.
+    // The meta pages come first but refer to the last page, so a dry run computes the layout before the real pass.
     let mut layout = bolt::Writer::new(io::sink());
     write_buckets(&dump, &mut layout)?;
     let layout = layout.finish()?;
     let total = layout.bytes() + 32;
-    let mut out = Pieces { send, size, piece: BytesMut::with_capacity(size), left: total, sum: Sha256::new() };
+    let mut out =
+        ChunkWriter { send, size, chunk: BytesMut::with_capacity(size), remaining: total, hasher: Sha256::new() };
     layout.write_head(&mut out)?;
     let mut tree = bolt::Writer::new(&mut out);
     write_buckets(&dump, &mut tree)?;
     tree.finish()?;
-    let sum = out.sum.clone().finalize();
-    out.write_all(&sum)?;
+    let checksum = out.hasher.clone().finalize();
+    out.write_all(&checksum)?;
     Ok(out.flush()?)
 }
 
-/// Cuts what is written into pieces.
-struct Pieces<F> {
+/// A writer that hashes its input and sends it in chunks.
+struct ChunkWriter<F> {
     send: F,
     size: usize,
-    piece: BytesMut,
-    left: u64,
-    sum: Sha256,
+    chunk: BytesMut,
+    remaining: u64,
+    hasher: Sha256,
 }
 
-impl<F: FnMut(Bytes, u64) -> io::Result<()>> Write for Pieces<F> {
+impl<F: FnMut(Bytes, u64) -> io::Result<()>> Write for ChunkWriter<F> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let taken = &bytes[..bytes.len().min(self.size - self.piece.len())];
-        self.sum.update(taken);
-        self.piece.extend_from_slice(taken);
-        if self.piece.len() == self.size {
+        let taken = &bytes[..bytes.len().min(self.size - self.chunk.len())];
+        self.hasher.update(taken);
+        self.chunk.extend_from_slice(taken);
+        if self.chunk.len() == self.size {
             self.flush()?;
         }
         Ok(taken.len())
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        if self.piece.is_empty() {
+        if self.chunk.is_empty() {
             return Ok(());
         }
-        self.left = self.left.saturating_sub(self.piece.len() as u64);
-        (self.send)(self.piece.split().freeze(), self.left)
+        self.remaining = self.remaining.saturating_sub(self.chunk.len() as u64);
+        (self.send)(self.chunk.split().freeze(), self.remaining)
     }
 }
 
-/// etcd's hash of a database: CRC-32C over names, keys and values.
+/// etcd's database hash: CRC-32C over bucket names, keys and values.
 #[derive(Default)]
 pub(crate) struct Hasher(u32);
 
 impl Hasher {
-    /// Of one bucket.
+    /// Starts the hash of a single bucket.
     pub(crate) fn new(name: &[u8]) -> Self {
         Self(crc32c::crc32c(name))
     }

@@ -1,5 +1,5 @@
-//! The same requests to ours and to a real etcd have the same answers: whole messages, error codes and texts, and in the
-//! end the hash of the history.
+//! Differential tests: the same requests to Coracle and to a real etcd must produce the same responses, error codes and
+//! messages, and the same history hash.
 
 use std::{
     net::TcpListener,
@@ -11,7 +11,7 @@ use std::{
 use proptest::{collection::vec, option, prelude::*, strategy::ValueTree, test_runner::TestRunner};
 use tonic::{Status, transport::Channel};
 
-use super::{Ours, tool};
+use super::{TestServer, tool};
 use crate::pb::{
     CompactionRequest, Compare, DeleteRangeRequest, HashKvRequest, KeyValue, LeaseGrantRequest, LeaseRevokeRequest,
     LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, ResponseHeader, ResponseOp, TxnRequest,
@@ -19,7 +19,7 @@ use crate::pb::{
     request_op, response_op, watch_client::WatchClient,
 };
 
-/// All clients of one server.
+/// The gRPC clients for one server.
 pub(super) struct Clients {
     pub(super) kv: KvClient<Channel>,
     pub(super) lease: LeaseClient<Channel>,
@@ -38,7 +38,7 @@ impl Clients {
     }
 }
 
-/// A real etcd.
+/// A real etcd process.
 pub(super) struct Etcd {
     child: Child,
     clients: Clients,
@@ -66,28 +66,28 @@ impl Drop for Etcd {
 }
 
 impl Etcd {
-    pub(super) async fn start(folder: &Path) -> Self {
-        // Both are held until both are known, so that they differ.
+    pub(super) async fn start(dir: &Path) -> Self {
+        // Bind both ports before releasing either, so that they differ.
         let free = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
         let [client, peer] = free.map(|free| format!("http://{}", free.local_addr().unwrap()));
         let mut command = Command::new(tool("etcd"));
-        command.arg("--data-dir").arg(folder).args(["--unsafe-no-fsync", "--log-level=error", "--name=default"]);
+        command.arg("--data-dir").arg(dir).args(["--unsafe-no-fsync", "--log-level=error", "--name=default"]);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer]);
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
-        let begun = Instant::now();
+        let started = Instant::now();
         let channel = loop {
             match Channel::from_shared(client.clone()).unwrap().connect().await {
                 Ok(channel) => break channel,
-                Err(error) => assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not serve: {error}"),
+                Err(error) => assert!(started.elapsed() < Duration::from_secs(30), "etcd is not listening: {error}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
         let mut etcd = Self { child, clients: Clients::new(&channel) };
         let all = RangeRequest { key: "a".into(), ..RangeRequest::default() };
-        // It listens before it has elected itself.
+        // etcd listens before it has elected itself.
         while etcd.kv.range(all.clone()).await.is_err() {
-            assert!(begun.elapsed() < Duration::from_secs(30), "etcd does not answer");
+            assert!(started.elapsed() < Duration::from_secs(30), "etcd is not responding");
         }
         etcd
     }
@@ -121,7 +121,7 @@ fn lease() -> impl Strategy<Value = i64> {
     prop_oneof![6 => Just(0), 2 => Just(100), 1 => Just(101), 1 => Just(102)]
 }
 
-/// Revisions around those that come about.
+/// Generates revisions in the range that a run reaches.
 fn revision() -> impl Strategy<Value = i64> {
     prop_oneof![3 => Just(0), 2 => 1..60i64, 1 => 0..3i64]
 }
@@ -144,7 +144,7 @@ fn range() -> impl Strategy<Value = RangeRequest> {
                 key,
                 range_end,
                 revision,
-                // Which of those that are alike come first is etcd's own business.
+                // The order of ties is unspecified, so a limit could select different keys.
                 limit: if sort_target == 0 { limit } else { 0 },
                 sort_order,
                 sort_target,
@@ -180,11 +180,11 @@ fn delete() -> impl Strategy<Value = DeleteRangeRequest> {
 
 fn compare() -> impl Strategy<Value = Compare> {
     let target = prop_oneof![
-        (-1..3i64).prop_map(|of| (0, TargetUnion::Version(of))),
-        (-3..40i64).prop_map(|of| (1, TargetUnion::CreateRevision(of))),
-        (-3..40i64).prop_map(|of| (2, TargetUnion::ModRevision(of))),
-        prop_oneof![Just(""), Just("x")].prop_map(|of| (3, TargetUnion::Value(of.into()))),
-        lease().prop_map(|of| (4, TargetUnion::Lease(of))),
+        (-1..3i64).prop_map(|n| (0, TargetUnion::Version(n))),
+        (-3..40i64).prop_map(|n| (1, TargetUnion::CreateRevision(n))),
+        (-3..40i64).prop_map(|n| (2, TargetUnion::ModRevision(n))),
+        prop_oneof![Just(""), Just("x")].prop_map(|n| (3, TargetUnion::Value(n.into()))),
+        lease().prop_map(|n| (4, TargetUnion::Lease(n))),
     ];
     (0..4i32, target, key(), end(), proptest::bool::weighted(0.9)).prop_map(
         |(result, (target, union), key, range_end, given)| Compare {
@@ -201,7 +201,7 @@ fn op() -> impl Strategy<Value = RequestOp> {
     let op = prop_oneof![
         3 => range().prop_map(request_op::Request::RequestRange),
         3 => put().prop_map(request_op::Request::RequestPut),
-        // That a key is put and deleted by a range without an end is a difference that is meant: etcd overlooks it.
+        // Exclude a deliberate difference: etcd allows a put and an unbounded delete of the same key.
         2 => delete().prop_filter("bounded", |delete| delete.range_end != "\0")
             .prop_map(request_op::Request::RequestDeleteRange),
     ];
@@ -214,7 +214,7 @@ fn txn() -> impl Strategy<Value = TxnRequest> {
             (vec(compare(), 0..3), vec(op(), 0..4), vec(op(), 0..3))
                 .prop_map(|(compare, success, failure)| TxnRequest { compare, success, failure })
         };
-    // One at most: what one beside another may delete is a difference that is meant.
+    // At most one nested transaction, because conflicts between siblings are a deliberate difference.
     (flat(), option::weighted(0.3, flat())).prop_map(|(mut outer, inner)| {
         outer.success.extend(inner.map(|inner| RequestOp { request: Some(request_op::Request::RequestTxn(inner)) }));
         outer
@@ -237,15 +237,15 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// Takes away what differs between any two clusters.
+/// Clears the header fields that differ between any two clusters.
 fn strip(header: &mut Option<ResponseHeader>) {
     if let Some(header) = header {
         (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
     }
 }
 
-/// Those that an order does not tell apart, in the order of keys.
-fn settle(request: &RangeRequest, kvs: &mut [KeyValue]) {
+/// Sorts ties by key, since their order is unspecified.
+fn sort_ties(request: &RangeRequest, kvs: &mut [KeyValue]) {
     let rank = |kv: &KeyValue| match request.sort_target {
         1 => kv.version,
         2 => kv.create_revision,
@@ -254,84 +254,84 @@ fn settle(request: &RangeRequest, kvs: &mut [KeyValue]) {
     };
     let by_value = request.sort_target == 4;
     kvs.chunk_by_mut(|a, b| rank(a) == rank(b) && (!by_value || a.value == b.value || request.keys_only))
-        .for_each(|alike| alike.sort_by(|a, b| a.key.cmp(&b.key)));
+        .for_each(|ties| ties.sort_by(|a, b| a.key.cmp(&b.key)));
 }
 
-fn settle_txn(request: &TxnRequest, succeeded: bool, responses: &mut [ResponseOp]) {
+fn sort_txn_ties(request: &TxnRequest, succeeded: bool, responses: &mut [ResponseOp]) {
     let ops = if succeeded { &request.success } else { &request.failure };
     for (op, response) in ops.iter().zip(responses) {
         match (&op.request, &mut response.response) {
             (Some(request_op::Request::RequestRange(range)), Some(response_op::Response::ResponseRange(found))) => {
-                settle(range, &mut found.kvs);
+                sort_ties(range, &mut found.kvs);
             }
             (Some(request_op::Request::RequestTxn(inner)), Some(response_op::Response::ResponseTxn(done))) => {
-                settle_txn(inner, done.succeeded, &mut done.responses);
+                sort_txn_ties(inner, done.succeeded, &mut done.responses);
             }
             _ => {}
         }
     }
 }
 
-/// What a server answers, in words that can be compared.
-async fn answer(to: &mut Clients, step: &Step) -> String {
-    macro_rules! said {
-        ($client:ident.$method:ident($request:expr) $(, $settle:expr)?) => {
+/// Runs a step and returns the normalized response as a string.
+async fn execute(to: &mut Clients, step: &Step) -> String {
+    macro_rules! call {
+        ($client:ident.$method:ident($request:expr) $(, $sort_ties:expr)?) => {
             match to.$client.$method($request.clone()).await {
                 Ok(response) => {
                     #[allow(unused_mut)]
                     let mut response = response.into_inner();
                     strip(&mut response.header);
-                    $($settle(&mut response);)?
+                    $($sort_ties(&mut response);)?
                     format!("{response:#?}")
                 }
-                Err(status) => refusal(&status),
+                Err(status) => format_status(&status),
             }
         };
     }
     match step {
         Step::Range(request) => {
-            said!(kv.range(request), |found: &mut crate::pb::RangeResponse| settle(request, &mut found.kvs))
+            call!(kv.range(request), |found: &mut crate::pb::RangeResponse| sort_ties(request, &mut found.kvs))
         }
-        Step::Put(request) => said!(kv.put(request)),
-        Step::Delete(request) => said!(kv.delete_range(request)),
-        Step::Txn(request) => said!(kv.txn(request), |done: &mut crate::pb::TxnResponse| settle_txn(
+        Step::Put(request) => call!(kv.put(request)),
+        Step::Delete(request) => call!(kv.delete_range(request)),
+        Step::Txn(request) => call!(kv.txn(request), |done: &mut crate::pb::TxnResponse| sort_txn_ties(
             request,
             done.succeeded,
             &mut done.responses
         )),
-        Step::Compact(request) => said!(kv.compact(request)),
-        Step::Grant(request) => said!(lease.lease_grant(request)),
-        Step::Revoke(request) => said!(lease.lease_revoke(request)),
+        Step::Compact(request) => call!(kv.compact(request)),
+        Step::Grant(request) => call!(lease.lease_grant(request)),
+        Step::Revoke(request) => call!(lease.lease_revoke(request)),
         Step::TimeToLive(request) => {
-            said!(lease.lease_time_to_live(request), |life: &mut crate::pb::LeaseTimeToLiveResponse| {
-                life.ttl = life.ttl.signum();
-                life.keys.sort();
+            call!(lease.lease_time_to_live(request), |ttl_response: &mut crate::pb::LeaseTimeToLiveResponse| {
+                ttl_response.ttl = ttl_response.ttl.signum();
+                ttl_response.keys.sort();
             })
         }
-        Step::HashKv(request) => said!(maintenance.hash_kv(request)),
+        Step::HashKv(request) => call!(maintenance.hash_kv(request)),
     }
 }
 
-fn refusal(status: &Status) -> String {
+fn format_status(status: &Status) -> String {
     format!("{:?}: {}", status.code(), status.message())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn ours_answers_as_etcd_does() {
-    let folder = tempfile::tempdir().unwrap();
+async fn responses_match_etcd() {
+    let dir = tempfile::tempdir().unwrap();
     let mut runner = TestRunner::deterministic();
-    // Fresh ones again and again: small revisions are where most happens.
+    // Start fresh servers for each round, because most edge cases occur at small revisions.
     for round in 0..8 {
-        let ours = Ours::start_reserving(None).await;
-        let mut here = Clients::new(&ours.channel().await);
-        let mut etcd = Etcd::start(&folder.path().join(format!("etcd-{round}"))).await;
+        let coracle = TestServer::start_with_reserved(None).await;
+        let mut coracle_clients = Clients::new(&coracle.channel().await);
+        let mut etcd = Etcd::start(&dir.path().join(format!("etcd-{round}"))).await;
         for number in 0..150 {
             let step = step().new_tree(&mut runner).unwrap().current();
-            let (expected, found) = tokio::join!(answer(&mut etcd, &step), answer(&mut here, &step));
+            let (expected, found) = tokio::join!(execute(&mut etcd, &step), execute(&mut coracle_clients, &step));
             assert_eq!(found, expected, "round {round}, step {number}: {step:#?}");
         }
         let hash = Step::HashKv(HashKvRequest { revision: 0 });
-        assert_eq!(answer(&mut here, &hash).await, answer(&mut etcd, &hash).await);
-        ours.stop().await;
+        assert_eq!(execute(&mut coracle_clients, &hash).await, execute(&mut etcd, &hash).await);
+        coracle.stop().await;
     }
 }

@@ -1,10 +1,8 @@
-//! The whole crate over a real store: by etcd's own command line, and beside a real etcd.
+//! Integration tests over a real store, using `etcdctl` and comparisons with a real etcd.
 
+mod differential;
 mod etcdctl;
-#[path = "rejections.rs"]
-mod refused;
-#[path = "differential.rs"]
-mod same;
+mod rejections;
 mod snapshots;
 mod watches;
 
@@ -17,7 +15,7 @@ use std::{
 
 use component_base::{OsEntropy, Tasks};
 use hyper_util::rt::TokioIo;
-use raft::{Guard, NoPeers, Options, RaftStore, Server};
+use raft::{GuardOptions, NoPeers, Options, RaftStore, Server};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use rustls::{
     ClientConfig, RootCertStore,
@@ -29,20 +27,20 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 use tower::service_fn;
 
-use crate::{Alone, Door, Standing, serve, server_config};
+use crate::{EtcdServer, MemberStatus, SingleMember, serve, server_config};
 
 const RESERVED: &str = "/registry/";
 
-/// A program of etcd's that `scripts/setup.sh test` fetches.
+/// Returns the path of an etcd binary that `scripts/setup.sh test` downloads.
 fn tool(name: &str) -> PathBuf {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../.tools/bin").join(name);
-    assert!(path.exists(), "{} is not there: run scripts/setup.sh test", path.display());
+    assert!(path.exists(), "{} is missing: run scripts/setup.sh test", path.display());
     path
 }
 
-/// An authority and what it signed: a server, and a client that may come in.
+/// A CA, and a server and a client certificate signed by it.
 struct Certificates {
-    authority: String,
+    ca: String,
     server: (String, String),
     client: (String, String),
 }
@@ -52,19 +50,19 @@ impl Certificates {
         let mut params = CertificateParams::new(Vec::new()).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let key = KeyPair::generate().unwrap();
-        let authority = params.self_signed(&key).unwrap().pem();
+        let ca = params.self_signed(&key).unwrap().pem();
         let issuer = Issuer::new(params, key);
         let signed = |name: &str| {
             let key = KeyPair::generate().unwrap();
             let params = CertificateParams::new(vec![name.to_owned(), "127.0.0.1".to_owned()]).unwrap();
             (params.signed_by(&key, &issuer).unwrap().pem(), key.serialize_pem())
         };
-        Self { authority, server: signed("localhost"), client: signed("client") }
+        Self { ca, server: signed("localhost"), client: signed("client") }
     }
 
     fn client_config(&self, client: &(String, String)) -> ClientConfig {
         let mut roots = RootCertStore::empty();
-        roots.add(CertificateDer::from_pem_slice(self.authority.as_bytes()).unwrap()).unwrap();
+        roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes()).unwrap()).unwrap();
         let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -79,60 +77,61 @@ impl Certificates {
     }
 }
 
-/// Ours: a store with its door open.
-struct Ours {
-    folder: TempDir,
+/// A single-member Coracle store that serves etcd's API.
+struct TestServer {
+    dir: TempDir,
     store: RaftStore,
     port: u16,
     certificates: Certificates,
     tasks: Tasks,
 }
 
-impl Ours {
+impl TestServer {
     async fn start() -> Self {
-        Self::start_reserving(Some(RESERVED)).await
+        Self::start_with_reserved(Some(RESERVED)).await
     }
 
-    async fn start_reserving(reserved: Option<&str>) -> Self {
-        Self::start_guarded(reserved, Guard::default()).await
+    async fn start_with_reserved(reserved: Option<&str>) -> Self {
+        Self::start_with_guard(reserved, GuardOptions::default()).await
     }
 
-    async fn start_guarded(reserved: Option<&str>, guard: Guard) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+    async fn start_with_guard(reserved: Option<&str>, guard: GuardOptions) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let server = Server { name: "ours".to_owned(), ..Server::default() };
         let options =
-            Options { id: 1, cluster: "test".to_owned(), server, connect: Arc::new(NoPeers), begin: true, guard };
-        let store = RaftStore::open(&folder.path().join("store"), options).await.unwrap();
+            Options { id: 1, cluster: "test".to_owned(), server, connect: Arc::new(NoPeers), bootstrap: true, guard };
+        let store = RaftStore::open(&dir.path().join("store"), options).await.unwrap();
         let certificates = Certificates::new();
-        let tls = server_config(&certificates.server.0, &certificates.server.1, &certificates.authority).unwrap();
+        let tls = server_config(&certificates.server.0, &certificates.server.1, &certificates.ca).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
-        let standing = {
+        let status = {
             let store = store.clone();
             move || {
                 let progress = store.progress();
                 let (term, index, applied) = (progress.term, progress.committed, progress.applied);
-                Standing { cluster: 7, id: store.id(), leader: store.id(), term, index, applied }
+                MemberStatus { cluster: 7, id: store.id(), leader: store.id(), term, index, applied }
             }
         };
-        let members = Arc::new(Alone::new("ours", &format!("https://127.0.0.1:{port}"), standing));
+        let members = Arc::new(SingleMember::new("ours", &format!("https://127.0.0.1:{port}"), status));
         let tasks = Tasks::new();
         let keyspace = store.keyspace().clone();
-        let door = Door::new(Arc::new(store.clone()), keyspace, members, Arc::new(OsEntropy), reserved, tasks.clone());
-        tasks.spawn("etcd", serve(listener, tls, door, tasks.clone()));
+        let etcd =
+            EtcdServer::new(Arc::new(store.clone()), keyspace, members, Arc::new(OsEntropy), reserved, tasks.clone());
+        tasks.spawn("etcd", serve(listener, tls, etcd, tasks.clone()));
         for (name, text) in
-            [("ca", &certificates.authority), ("cert", &certificates.client.0), ("key", &certificates.client.1)]
+            [("ca", &certificates.ca), ("cert", &certificates.client.0), ("key", &certificates.client.1)]
         {
-            fs::write(folder.path().join(name), text).unwrap();
+            fs::write(dir.path().join(name), text).unwrap();
         }
-        Self { folder, store, port, certificates, tasks }
+        Self { dir, store, port, certificates, tasks }
     }
 
     fn file(&self, name: &str) -> String {
-        self.folder.path().join(name).display().to_string()
+        self.dir.path().join(name).display().to_string()
     }
 
-    /// etcd's command line, pointed at ours.
+    /// Builds an `etcdctl` command for this server.
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(tool("etcdctl"));
         let endpoint = format!("--endpoints=https://127.0.0.1:{}", self.port);
@@ -147,14 +146,14 @@ impl Ours {
         tokio::task::spawn_blocking(move || command.output().unwrap()).await.unwrap()
     }
 
-    /// What the command line says; it has to succeed.
+    /// Runs `etcdctl`, asserts success and returns its stdout.
     async fn ctl(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments).await;
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// What the command line complains of; it has to fail.
+    /// Runs `etcdctl`, asserts failure and returns its stderr.
     async fn fails(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments).await;
         assert!(!output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stdout));
@@ -169,7 +168,7 @@ impl Ours {
             async move {
                 let stream = TcpStream::connect(("127.0.0.1", port)).await?;
                 stream.set_nodelay(true)?;
-                let name = ServerName::try_from("localhost").expect("a name");
+                let name = ServerName::try_from("localhost").expect("valid server name");
                 connector.connect(name, stream).await.map(TokioIo::new)
             }
         });

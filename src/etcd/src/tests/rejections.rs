@@ -1,4 +1,4 @@
-//! Who and what is refused.
+//! Requests and clients that are rejected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -6,9 +6,9 @@ use component_base::OsEntropy;
 use storage::{Op, Store, Txn};
 use tonic::Code;
 
-use super::{Certificates, Ours, RESERVED, same::Clients};
+use super::{Certificates, RESERVED, TestServer, differential::Clients};
 use crate::{
-    Door, Member, MemberError, Members, Standing,
+    EtcdServer, Member, MemberError, MemberStatus, Members,
     pb::{
         DeleteRangeRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
         SnapshotRequest, TxnRequest, kv_server::Kv, maintenance_server::Maintenance, request_op::Request,
@@ -16,13 +16,13 @@ use crate::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_keys_of_the_api_server_are_read_only() {
-    let ours = Ours::start().await;
-    let mut clients = Clients::new(&ours.channel().await);
-    let lease = ours.store.lease_grant(Duration::from_secs(600)).await.unwrap();
+async fn api_server_keys_are_read_only() {
+    let coracle = TestServer::start().await;
+    let mut clients = Clients::new(&coracle.channel().await);
+    let lease = coracle.store.lease_grant(Duration::from_secs(600)).await.unwrap();
     let key = format!("{RESERVED}core/pods/default/x");
     let op = Op::Put { key: key.clone().into(), value: "pod".into(), lease };
-    ours.store.txn(Txn { success: vec![op], ..Txn::default() }).await.unwrap();
+    coracle.store.txn(Txn { success: vec![op], ..Txn::default() }).await.unwrap();
 
     let found = clients.kv.range(RangeRequest { key: key.clone().into(), ..RangeRequest::default() }).await.unwrap();
     assert_eq!(found.into_inner().kvs[0].value, "pod");
@@ -32,10 +32,10 @@ async fn the_keys_of_the_api_server_are_read_only() {
         range_end: end.to_owned().into(),
         prev_kv: false,
     };
-    let mut refusals = vec![clients.kv.put(put(&key)).await.unwrap_err()];
+    let mut errors = vec![clients.kv.put(put(&key)).await.unwrap_err()];
     for (start, end) in [(&key[..], ""), ("\0", "\0"), ("/", "0"), ("/registry/z", "/registry0"), ("/r", "/registry/a")]
     {
-        refusals.push(clients.kv.delete_range(delete(start, end)).await.unwrap_err());
+        errors.push(clients.kv.delete_range(delete(start, end)).await.unwrap_err());
     }
     let op = |request| RequestOp { request: Some(request) };
     let inner = TxnRequest { failure: vec![op(Request::RequestPut(put(&key)))], ..TxnRequest::default() };
@@ -43,32 +43,32 @@ async fn the_keys_of_the_api_server_are_read_only() {
         success: vec![op(Request::RequestPut(put("a"))), op(Request::RequestTxn(inner))],
         ..TxnRequest::default()
     };
-    refusals.push(clients.kv.txn(outer).await.unwrap_err());
-    refusals.push(clients.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap_err());
+    errors.push(clients.kv.txn(outer).await.unwrap_err());
+    errors.push(clients.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap_err());
     let alive = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
-    let mut kept = clients.lease.lease_keep_alive(alive).await.unwrap().into_inner();
-    refusals.push(kept.message().await.unwrap_err());
-    for refusal in refusals {
-        assert_eq!(refusal.code(), Code::PermissionDenied, "{refusal:?}");
-        assert!(refusal.message().contains("keys that begin with /registry/ belong to the API server"), "{refusal:?}");
+    let mut responses = clients.lease.lease_keep_alive(alive).await.unwrap().into_inner();
+    errors.push(responses.message().await.unwrap_err());
+    for error in errors {
+        assert_eq!(error.code(), Code::PermissionDenied, "{error:?}");
+        assert!(error.message().contains("keys that begin with /registry/ belong to the API server"), "{error:?}");
     }
-    // What lies beside them is nobody's.
+    // Keys next to the reserved prefix are writable.
     for (start, end) in [("/registry", ""), ("/registry0", "\0"), ("\0", "/registry/")] {
         clients.kv.delete_range(delete(start, end)).await.unwrap();
     }
     clients.kv.put(put("/registry")).await.unwrap();
-    assert_eq!(ours.store.keyspace().lease_keys(lease).unwrap(), [key.as_bytes()]);
-    ours.stop().await;
+    assert_eq!(coracle.store.keyspace().lease_keys(lease).unwrap(), [key.as_bytes()]);
+    coracle.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_comes_in_without_a_certificate_of_the_authority() {
-    let mut ours = Ours::start().await;
+async fn client_certificate_from_the_ca_is_required() {
+    let mut coracle = TestServer::start().await;
     let others = Certificates::new();
-    ours.certificates.client = others.client;
-    let channel = std::panic::AssertUnwindSafe(ours.channel());
-    // TLS 1.3 tells the client only when it reads.
-    let refused = match futures::FutureExt::catch_unwind(channel).await {
+    coracle.certificates.client = others.client;
+    let channel = std::panic::AssertUnwindSafe(coracle.channel());
+    // With TLS 1.3, the client only sees the rejection on its first read.
+    let rejected = match futures::FutureExt::catch_unwind(channel).await {
         Err(_) => true,
         Ok(channel) => Clients::new(&channel)
             .kv
@@ -76,20 +76,20 @@ async fn nobody_comes_in_without_a_certificate_of_the_authority() {
             .await
             .is_err_and(|status| status.code() != Code::NotFound),
     };
-    assert!(refused);
+    assert!(rejected);
     let without = std::process::Command::new(super::tool("etcdctl"))
-        .args([format!("--endpoints=https://127.0.0.1:{}", ours.port), format!("--cacert={}", ours.file("ca"))])
+        .args([format!("--endpoints=https://127.0.0.1:{}", coracle.port), format!("--cacert={}", coracle.file("ca"))])
         .args(["--command-timeout=2s", "get", "a"])
         .output()
         .unwrap();
     assert!(!without.status.success());
-    ours.stop().await;
+    coracle.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_is_too_large_or_too_long_is_refused_in_etcds_words() {
-    let ours = Ours::start().await;
-    let mut clients = Clients::new(&ours.channel().await);
+async fn oversized_requests_are_rejected_with_etcd_errors() {
+    let coracle = TestServer::start().await;
+    let mut clients = Clients::new(&coracle.channel().await);
     let value = vec![0; storage::MAX_REQUEST_BYTES + 1];
     let put = PutRequest { key: "a".into(), value: value.into(), ..PutRequest::default() };
     let large = clients.kv.put(put).await.unwrap_err();
@@ -98,16 +98,16 @@ async fn a_request_that_is_too_large_or_too_long_is_refused_in_etcds_words() {
     let success = (0..129).map(|number| RequestOp { request: Some(Request::RequestPut(put(number))) }).collect();
     let long = clients.kv.txn(TxnRequest { success, ..TxnRequest::default() }).await.unwrap_err();
     assert_eq!(long.message(), "etcdserver: too many operations in txn request");
-    ours.stop().await;
+    coracle.stop().await;
 }
 
-/// The members as a server tells of them whose copy of the store is wrong.
-struct Ailing;
+/// A [`Members`] stub that reports a corrupt replica.
+struct CorruptMember;
 
 #[tonic::async_trait]
-impl Members for Ailing {
-    fn standing(&self) -> Standing {
-        Standing { cluster: 7, id: 1, leader: 1, term: 1, index: 1, applied: 1 }
+impl Members for CorruptMember {
+    fn status(&self) -> MemberStatus {
+        MemberStatus { cluster: 7, id: 1, leader: 1, term: 1, index: 1, applied: 1 }
     }
 
     async fn list(&self, _: bool) -> Result<Vec<Member>, MemberError> {
@@ -134,27 +134,28 @@ impl Members for Ailing {
         Err(MemberError::NotFound)
     }
 
-    fn complaints(&self) -> Vec<String> {
-        vec!["its copy is wrong".to_owned()]
+    fn health_errors(&self) -> Vec<String> {
+        vec!["replica is corrupt".to_owned()]
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_that_is_known_to_be_wrong_is_not_shown() {
-    let ours = Ours::start().await;
-    let (store, keyspace) = (Arc::new(ours.store.clone()), ours.store.keyspace().clone());
-    let door = Door::new(store, keyspace, Arc::new(Ailing), Arc::new(OsEntropy), None, ours.tasks.clone());
+async fn corrupt_replica_rejects_local_reads() {
+    let coracle = TestServer::start().await;
+    let (store, keyspace) = (Arc::new(coracle.store.clone()), coracle.store.keyspace().clone());
+    let server =
+        EtcdServer::new(store, keyspace, Arc::new(CorruptMember), Arc::new(OsEntropy), None, coracle.tasks.clone());
     let range = RangeRequest { key: "a".into(), serializable: true, ..RangeRequest::default() };
     let success = vec![RequestOp { request: Some(Request::RequestRange(range.clone())) }];
     let txn = TxnRequest { success, ..TxnRequest::default() };
-    let refusals = [
-        door.range(tonic::Request::new(range)).await.map(drop),
-        door.txn(tonic::Request::new(txn)).await.map(drop),
-        door.snapshot(tonic::Request::new(SnapshotRequest {})).await.map(drop),
+    let errors = [
+        server.range(tonic::Request::new(range)).await.map(drop),
+        server.txn(tonic::Request::new(txn)).await.map(drop),
+        server.snapshot(tonic::Request::new(SnapshotRequest {})).await.map(drop),
     ];
-    for refused in refusals {
-        let refused = refused.unwrap_err();
-        assert_eq!((refused.code(), refused.message()), (Code::Unavailable, "etcdserver: its copy is wrong"));
+    for rejected in errors {
+        let rejected = rejected.unwrap_err();
+        assert_eq!((rejected.code(), rejected.message()), (Code::Unavailable, "etcdserver: replica is corrupt"));
     }
-    ours.stop().await;
+    coracle.stop().await;
 }

@@ -1,4 +1,4 @@
-//! Watches, beside those of a real etcd.
+//! Watch tests, including comparisons with a real etcd.
 
 use std::time::Duration;
 
@@ -8,50 +8,50 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 
 use super::{
-    Ours,
-    same::{Clients, Etcd},
+    TestServer,
+    differential::{Clients, Etcd},
 };
 use crate::pb::{
     CompactionRequest, DeleteRangeRequest, PutRequest, WatchCancelRequest, WatchCreateRequest, WatchProgressRequest,
     WatchRequest, WatchResponse, watch_request::RequestUnion,
 };
 
-/// One stream of watches.
-struct Watching {
+/// A client's watch stream.
+struct WatchClientStream {
     requests: mpsc::Sender<WatchRequest>,
-    answers: Streaming<WatchResponse>,
+    responses: Streaming<WatchResponse>,
 }
 
-impl Watching {
-    /// etcd says nothing before it is asked something.
+impl WatchClientStream {
+    /// Opens the stream with a first request, because etcd sends no response headers before one.
     async fn start(clients: &mut Clients, first: WatchCreateRequest) -> Self {
         let (requests, stream) = mpsc::channel(16);
         let first = WatchRequest { request_union: Some(RequestUnion::CreateRequest(first)) };
         requests.send(first).await.unwrap();
-        let answers = clients.watch.watch(ReceiverStream::new(stream)).await.unwrap().into_inner();
-        Self { requests, answers }
+        let responses = clients.watch.watch(ReceiverStream::new(stream)).await.unwrap().into_inner();
+        Self { requests, responses }
     }
 
-    async fn ask(&self, request: RequestUnion) {
+    async fn send(&self, request: RequestUnion) {
         self.requests.send(WatchRequest { request_union: Some(request) }).await.unwrap();
     }
 
     async fn next(&mut self) -> WatchResponse {
-        let mut answer = timeout(Duration::from_secs(20), self.answers.message()).await.unwrap().unwrap().unwrap();
-        if let Some(header) = &mut answer.header {
+        let mut response = timeout(Duration::from_secs(20), self.responses.message()).await.unwrap().unwrap().unwrap();
+        if let Some(header) = &mut response.header {
             (header.cluster_id, header.member_id, header.raft_term) = (0, 0, 0);
         }
-        answer
+        response
     }
 
-    /// Answers until one has events up to `revision`, without heads and with all events in one.
+    /// Reads responses up to an event at `revision`, and merges them into one without a header.
     async fn events(&mut self, revision: i64) -> WatchResponse {
         let mut all = WatchResponse::default();
         loop {
-            let answer = self.next().await;
-            let last = answer.events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
-            all.watch_id = answer.watch_id;
-            all.events.extend(answer.events);
+            let response = self.next().await;
+            let last = response.events.last().and_then(|event| event.kv.as_ref()).map_or(0, |kv| kv.mod_revision);
+            all.watch_id = response.watch_id;
+            all.events.extend(response.events);
             if last >= revision {
                 return all;
             }
@@ -73,53 +73,55 @@ async fn write(clients: &mut Clients) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_are_made_answered_and_ended_as_by_etcd() {
-    let folder = tempfile::tempdir().unwrap();
-    let ours = Ours::start_reserving(None).await;
-    let (mut here, mut etcd) = (Clients::new(&ours.channel().await), Etcd::start(&folder.path().join("etcd")).await);
+async fn watch_create_progress_and_cancel_match_etcd() {
+    let dir = tempfile::tempdir().unwrap();
+    let coracle = TestServer::start_with_reserved(None).await;
+    let (mut coracle_clients, mut etcd) =
+        (Clients::new(&coracle.channel().await), Etcd::start(&dir.path().join("etcd")).await);
     let mut found = Vec::new();
-    for clients in [&mut here, &mut *etcd] {
+    for clients in [&mut coracle_clients, &mut *etcd] {
         write(clients).await;
-        let mut said = Vec::new();
-        // Two that go on, one with a number of its own; then those that cannot be.
-        let mut watching = Watching::start(clients, create("x", "", 0)).await;
-        said.push(watching.next().await);
+        let mut received = Vec::new();
+        // Two valid watches, one with a client-chosen ID, followed by invalid ones.
+        let mut watch_stream = WatchClientStream::start(clients, create("x", "", 0)).await;
+        received.push(watch_stream.next().await);
         for request in [
             WatchCreateRequest { watch_id: 7, ..create("x", "z", 0) },
             WatchCreateRequest { watch_id: 7, ..create("y", "", 0) },
             create("z", "x", 0),
             create("x", "x", 0),
         ] {
-            watching.ask(RequestUnion::CreateRequest(request)).await;
-            said.push(watching.next().await);
+            watch_stream.send(RequestUnion::CreateRequest(request)).await;
+            received.push(watch_stream.next().await);
         }
         let put = PutRequest { key: "x".into(), value: "live".into(), ..PutRequest::default() };
         clients.kv.put(put).await.unwrap();
-        let mut both = [watching.next().await, watching.next().await];
-        both.sort_by_key(|answer| answer.watch_id);
-        said.extend(both);
-        watching.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
-        said.push(watching.next().await);
-        watching.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 99 })).await;
-        watching.ask(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 })).await;
-        said.push(watching.next().await);
+        let mut both = [watch_stream.next().await, watch_stream.next().await];
+        both.sort_by_key(|response| response.watch_id);
+        received.extend(both);
+        watch_stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+        received.push(watch_stream.next().await);
+        watch_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 99 })).await;
+        watch_stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 7 })).await;
+        received.push(watch_stream.next().await);
         clients.kv.compact(CompactionRequest { revision: 5, physical: true }).await.unwrap();
-        watching.ask(RequestUnion::CreateRequest(create("a", "z", 3))).await;
-        said.push(watching.next().await);
-        said.push(watching.next().await);
-        found.push(said);
+        watch_stream.send(RequestUnion::CreateRequest(create("a", "z", 3))).await;
+        received.push(watch_stream.next().await);
+        received.push(watch_stream.next().await);
+        found.push(received);
     }
-    for (number, (ours, theirs)) in found[0].iter().zip(&found[1]).enumerate() {
-        assert_eq!(ours, theirs, "answer {number}");
+    for (number, (actual, expected)) in found[0].iter().zip(&found[1]).enumerate() {
+        assert_eq!(actual, expected, "response {number}");
     }
-    ours.stop().await;
+    coracle.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_are_those_of_etcd() {
-    let folder = tempfile::tempdir().unwrap();
-    let ours = Ours::start_reserving(None).await;
-    let (mut here, mut etcd) = (Clients::new(&ours.channel().await), Etcd::start(&folder.path().join("etcd")).await);
+async fn watch_events_match_etcd() {
+    let dir = tempfile::tempdir().unwrap();
+    let coracle = TestServer::start_with_reserved(None).await;
+    let (mut coracle_clients, mut etcd) =
+        (Clients::new(&coracle.channel().await), Etcd::start(&dir.path().join("etcd")).await);
     let requests = [
         create("a", "", 2),
         create("a", "\0", 1),
@@ -129,66 +131,70 @@ async fn events_are_those_of_etcd() {
         WatchCreateRequest { filters: vec![1], fragment: true, ..create("\0", "\0", 2) },
     ];
     let mut found = Vec::new();
-    for clients in [&mut here, &mut *etcd] {
+    for clients in [&mut coracle_clients, &mut *etcd] {
         write(clients).await;
-        let mut said = Vec::new();
+        let mut received = Vec::new();
         for request in &requests {
-            let mut watching = Watching::start(clients, request.clone()).await;
-            assert!(watching.next().await.created);
+            let mut watch_stream = WatchClientStream::start(clients, request.clone()).await;
+            assert!(watch_stream.next().await.created);
             let last = if request.filters == [1] { 5 } else { 6 };
-            said.push(watching.events(last).await);
+            received.push(watch_stream.events(last).await);
         }
-        found.push(said);
+        found.push(received);
     }
-    for (request, (ours, theirs)) in requests.iter().zip(found[0].iter().zip(&found[1])) {
-        assert_eq!(ours, theirs, "{request:?}");
+    for (request, (actual, expected)) in requests.iter().zip(found[0].iter().zip(&found[1])) {
+        assert_eq!(actual, expected, "{request:?}");
     }
-    ours.stop().await;
+    coracle.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_progress_notice_comes_after_all_events_that_it_speaks_of() {
-    let ours = Ours::start_reserving(None).await;
-    let mut clients = Clients::new(&ours.channel().await);
-    let mut watching = Watching::start(&mut clients, create("k", "", 0)).await;
-    watching.ask(RequestUnion::CreateRequest(create("l", "", 0))).await;
-    assert!(watching.next().await.created && watching.next().await.created);
-    let mut writer = Clients::new(&ours.channel().await);
+async fn progress_notification_follows_all_events_it_covers() {
+    let coracle = TestServer::start_with_reserved(None).await;
+    let mut clients = Clients::new(&coracle.channel().await);
+    let mut watch_stream = WatchClientStream::start(&mut clients, create("k", "", 0)).await;
+    watch_stream.send(RequestUnion::CreateRequest(create("l", "", 0))).await;
+    assert!(watch_stream.next().await.created && watch_stream.next().await.created);
+    let mut writer = Clients::new(&coracle.channel().await);
     let writing = tokio::spawn(async move {
         for number in 0..500 {
             let key = if number % 2 == 0 { "k" } else { "l" };
             writer.kv.put(PutRequest { key: key.into(), ..PutRequest::default() }).await.unwrap();
         }
     });
-    let (mut last, mut notices) = (1, 0);
-    watching.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+    let (mut last, mut notifications) = (1, 0);
+    watch_stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
     while last < 501 {
-        let answer = watching.next().await;
-        let revision = answer.header.unwrap().revision;
-        if answer.watch_id == -1 {
-            assert!(answer.events.is_empty());
+        let response = watch_stream.next().await;
+        let revision = response.header.unwrap().revision;
+        if response.watch_id == -1 {
+            assert!(response.events.is_empty());
             last = revision;
-            notices += 1;
-            watching.ask(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+            notifications += 1;
+            watch_stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
         } else {
-            let told = answer.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
-            assert!(told.min().unwrap() > last, "an event of {revision} came after the notice of {last}");
+            let revisions = response.events.iter().filter_map(|event| event.kv.as_ref()).map(|kv| kv.mod_revision);
+            assert!(
+                revisions.min().unwrap() > last,
+                "an event of {revision} came after the progress notification of {last}"
+            );
         }
     }
-    assert!(notices > 1);
+    assert!(notifications > 1);
     writing.await.unwrap();
-    ours.stop().await;
+    coracle.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn watches_end_where_the_server_does_not_serve_any_more() {
-    let ours = Ours::start().await;
-    let mut clients = Clients::new(&ours.channel().await);
-    let mut watching = Watching::start(&mut clients, create("k", "", 0)).await;
-    assert!(watching.next().await.created);
-    // As when no leader was heard for a while.
-    ours.store.serving().cancel();
-    let ended = timeout(Duration::from_secs(20), watching.answers.message()).await.expect("it is told").unwrap_err();
+async fn watches_end_when_the_member_becomes_unavailable() {
+    let coracle = TestServer::start().await;
+    let mut clients = Clients::new(&coracle.channel().await);
+    let mut watch_stream = WatchClientStream::start(&mut clients, create("k", "", 0)).await;
+    assert!(watch_stream.next().await.created);
+    // This is what losing contact with the leader does.
+    coracle.store.serving().cancel();
+    let ended =
+        timeout(Duration::from_secs(20), watch_stream.responses.message()).await.expect("the stream ends").unwrap_err();
     assert_eq!((ended.code(), ended.message()), (tonic::Code::Unavailable, "etcdserver: no leader"));
-    ours.stop().await;
+    coracle.stop().await;
 }

@@ -1,26 +1,26 @@
-//! The binary form of a [`Command`].
+//! Binary encoding of [`Command`].
 
 use super::{CodecError, Reader, Writer, begin_in, open};
 use crate::{Alarm, AlarmKind, Command, Compare, CompareOp, KeyRange, Op, RangeRequest, Txn, command::MAX_DEPTH};
 
-/// Stands before a comparison of a whole range.
-const OF_RANGE: u8 = 6;
+/// Tag that precedes a comparison over a key range.
+const RANGE_COMPARE_TAG: u8 = 6;
 
 impl Command {
-    /// Its binary form.
+    /// Encodes the command as it is stored in the Raft log.
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         self.encode_into(&mut bytes);
         bytes
     }
 
-    /// Appends its binary form to `bytes`.
+    /// Appends the encoded command to `bytes`.
     pub fn encode_into(&self, bytes: &mut Vec<u8>) {
         let mut writer = begin_in(std::mem::take(bytes));
         match self {
             Self::Txn(inner) => {
                 writer.u8(1);
-                txn(&mut writer, inner);
+                write_txn(&mut writer, inner);
             }
             Self::Compact { revision } => {
                 writer.u8(2);
@@ -46,13 +46,13 @@ impl Command {
                 writer.bool(*raised);
             }
         }
-        *bytes = writer.done();
+        *bytes = writer.finish();
     }
 
-    /// Reads it back.
+    /// Decodes the output of [`Command::encode`].
     ///
     /// # Errors
-    /// When the bytes are not what [`Command::encode`] wrote.
+    /// Fails if the input is truncated, has trailing bytes or contains an unknown tag.
     pub fn decode(bytes: &[u8]) -> Result<Self, CodecError> {
         let mut reader = open(bytes)?;
         let command = match reader.u8()? {
@@ -62,26 +62,26 @@ impl Command {
             4 => Self::LeaseRevoke { id: reader.i64()? },
             5 => Self::LeaseGrant { id: reader.i64()?, ttl_seconds: reader.u64()? },
             6 => Self::Alarm {
-                alarm: Alarm { member: reader.u64()?, kind: AlarmKind::of_number(reader.u8()?)? },
+                alarm: Alarm { member: reader.u64()?, kind: AlarmKind::from_number(reader.u8()?)? },
                 raised: reader.bool()?,
             },
             found => return Err(CodecError::Unknown { what: "command", found }),
         };
-        reader.done()?;
+        reader.finish()?;
         Ok(command)
     }
 }
 
-fn txn(writer: &mut Writer, txn: &Txn) {
-    writer.list(&txn.compare, compare);
-    writer.list(&txn.success, op);
-    writer.list(&txn.failure, op);
+fn write_txn(writer: &mut Writer, txn: &Txn) {
+    writer.list(&txn.compare, write_compare);
+    writer.list(&txn.success, write_op);
+    writer.list(&txn.failure, write_op);
 }
 
 fn read_txn(reader: &mut Reader, depth: usize) -> Result<Txn, CodecError> {
-    // Deeper ones are never proposed: a broken record must not use up the stack.
+    // Deeper transactions are never proposed. The limit keeps a corrupt record from overflowing the stack.
     if depth > MAX_DEPTH {
-        return Err(CodecError::Unknown { what: "depth of transactions", found: u8::MAX });
+        return Err(CodecError::Unknown { what: "transaction nesting depth", found: u8::MAX });
     }
     Ok(Txn {
         compare: reader.list(read_compare)?,
@@ -90,17 +90,17 @@ fn read_txn(reader: &mut Reader, depth: usize) -> Result<Txn, CodecError> {
     })
 }
 
-fn compare(writer: &mut Writer, of: &Compare) {
-    let (target, relation) = match of {
+fn write_compare(writer: &mut Writer, compare: &Compare) {
+    let (target, relation) = match compare {
         Compare::ModRevision { op, .. } => (1, op),
         Compare::CreateRevision { op, .. } => (2, op),
         Compare::Version { op, .. } => (3, op),
         Compare::Value { op, .. } => (4, op),
         Compare::Lease { op, .. } => (5, op),
         Compare::Range { end, each } => {
-            writer.u8(OF_RANGE);
+            writer.u8(RANGE_COMPARE_TAG);
             writer.bytes(end);
-            return compare(writer, each);
+            return write_compare(writer, each);
         }
     };
     writer.u8(target);
@@ -110,8 +110,8 @@ fn compare(writer: &mut Writer, of: &Compare) {
         CompareOp::Greater => 3,
         CompareOp::Less => 4,
     });
-    writer.bytes(of.key());
-    match of {
+    writer.bytes(compare.key());
+    match compare {
         Compare::ModRevision { value, .. } | Compare::CreateRevision { value, .. } | Compare::Version { value, .. } => {
             writer.u64(*value)
         }
@@ -123,7 +123,7 @@ fn compare(writer: &mut Writer, of: &Compare) {
 
 fn read_compare(reader: &mut Reader) -> Result<Compare, CodecError> {
     match reader.u8()? {
-        OF_RANGE => {
+        RANGE_COMPARE_TAG => {
             let end = reader.bytes()?;
             let target = reader.u8()?;
             Ok(Compare::Range { end, each: Box::new(read_single(reader, target)?) })
@@ -138,7 +138,7 @@ fn read_single(reader: &mut Reader, target: u8) -> Result<Compare, CodecError> {
         2 => CompareOp::NotEqual,
         3 => CompareOp::Greater,
         4 => CompareOp::Less,
-        found => return Err(CodecError::Unknown { what: "relation", found }),
+        found => return Err(CodecError::Unknown { what: "comparison operator", found }),
     };
     let key = reader.bytes()?;
     Ok(match target {
@@ -147,11 +147,11 @@ fn read_single(reader: &mut Reader, target: u8) -> Result<Compare, CodecError> {
         3 => Compare::Version { key, op, value: reader.u64()? },
         4 => Compare::Value { key, op, value: reader.bytes()? },
         5 => Compare::Lease { key, op, value: reader.i64()? },
-        found => return Err(CodecError::Unknown { what: "comparison", found }),
+        found => return Err(CodecError::Unknown { what: "comparison target", found }),
     })
 }
 
-fn range(writer: &mut Writer, range: &KeyRange) {
+fn write_range(writer: &mut Writer, range: &KeyRange) {
     writer.bytes(&range.start);
     writer.option(range.end.as_ref(), |writer, end| writer.bytes(end));
 }
@@ -160,7 +160,7 @@ fn read_range(reader: &mut Reader) -> Result<KeyRange, CodecError> {
     Ok(KeyRange { start: reader.bytes()?, end: reader.option(Reader::bytes)? })
 }
 
-fn op(writer: &mut Writer, op: &Op) {
+fn write_op(writer: &mut Writer, op: &Op) {
     match op {
         Op::Put { key, value, lease } => {
             writer.u8(1);
@@ -170,11 +170,11 @@ fn op(writer: &mut Writer, op: &Op) {
         }
         Op::DeleteRange { range: keys } => {
             writer.u8(2);
-            range(writer, keys);
+            write_range(writer, keys);
         }
         Op::Range(request) => {
             writer.u8(3);
-            range(writer, &request.range);
+            write_range(writer, &request.range);
             writer.option(request.revision, Writer::u64);
             writer.u64(request.limit as u64);
             writer.bool(request.keys_only);
@@ -188,7 +188,7 @@ fn op(writer: &mut Writer, op: &Op) {
         }
         Op::Txn(inner) => {
             writer.u8(5);
-            txn(writer, inner);
+            write_txn(writer, inner);
         }
     }
 }
@@ -210,6 +210,6 @@ fn read_op(reader: &mut Reader, depth: usize) -> Result<Op, CodecError> {
             lease: reader.option(Reader::i64)?,
         },
         5 => Op::Txn(read_txn(reader, depth + 1)?),
-        found => return Err(CodecError::Unknown { what: "step", found }),
+        found => return Err(CodecError::Unknown { what: "operation", found }),
     })
 }

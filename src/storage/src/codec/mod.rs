@@ -1,7 +1,7 @@
-//! The binary form of commands and outcomes, as the log and the peers hold them.
+//! Binary encoding of commands and outcomes, used in the Raft log and between peers.
 //!
-//! Fixed-width big-endian numbers and length-prefixed bytes behind a version byte: values are opaque bytes that a text
-//! format would inflate, and the form has to stay readable for as long as a log entry may lie on a disk.
+//! A version byte is followed by fixed-width big-endian integers and length-prefixed byte strings. A text format would
+//! inflate the opaque values. The format must stay readable for as long as a log entry can remain on disk.
 
 mod command;
 mod outcome;
@@ -12,26 +12,26 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 pub(crate) use self::wire::{Reader, Writer};
 use crate::{Command, Outcome};
 
-/// Bytes that do not decode.
+/// An error decoding a binary record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CodecError {
-    /// They end too early.
-    #[error("it ends after {have} bytes, {need} more were expected")]
-    Short {
-        /// How many there are.
+    /// The input is truncated.
+    #[error("truncated input: {have} bytes left, {need} more expected")]
+    Truncated {
+        /// The number of bytes available.
         have: usize,
-        /// How many are missing.
+        /// The number of bytes missing.
         need: usize,
     },
-    /// There are bytes behind the end.
-    #[error("{0} bytes follow its end")]
-    Long(usize),
-    /// A number stands for nothing known; perhaps a newer version wrote it.
+    /// The input has this many trailing bytes.
+    #[error("{0} trailing bytes")]
+    TrailingBytes(usize),
+    /// A tag is unknown, possibly because a newer version wrote it.
     #[error("unknown {what} {found}")]
     Unknown {
-        /// What the number was read for.
+        /// The field being decoded.
         what: &'static str,
-        /// The number.
+        /// The unknown tag.
         found: u8,
     },
 }
@@ -57,7 +57,7 @@ fn open(bytes: &[u8]) -> Result<Reader, CodecError> {
     }
 }
 
-macro_rules! encoded {
+macro_rules! impl_serde_via_codec {
     ($type:ty) => {
         impl Serialize for $type {
             fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
@@ -73,10 +73,10 @@ macro_rules! encoded {
     };
 }
 
-encoded!(Command);
-encoded!(Outcome);
+impl_serde_via_codec!(Command);
+impl_serde_via_codec!(Outcome);
 
-/// Takes bytes in whatever form a serde format has for them.
+/// Accepts bytes in any representation that a serde format uses for them.
 struct OwnedBytes;
 
 impl<'de> de::Visitor<'de> for OwnedBytes {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
     use crate::{
         Alarm, AlarmKind, Compare, CompareOp, KeyRange, KeyValue, Lease, Op, OpResponse, RangeRequest, RangeResponse,
-        Refusal, Txn, TxnResponse,
+        Rejection, Txn, TxnResponse,
     };
 
     fn example() -> Command {
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_and_outcomes_come_back_as_they_were() {
+    fn commands_and_outcomes_round_trip() {
         let commands = [
             example(),
             Command::Compact { revision: 9 },
@@ -152,7 +152,7 @@ mod tests {
             Command::LeaseGrant { id: 77, ttl_seconds: 5 },
             Command::LeaseRevoke { id: 1 },
             Command::Alarm { alarm: Alarm { member: 3, kind: AlarmKind::NoSpace }, raised: true },
-            Command::Alarm { alarm: Alarm::DISPUTED, raised: false },
+            Command::Alarm { alarm: Alarm::CLUSTER_CORRUPT, raised: false },
         ];
         for command in commands {
             assert_eq!(Command::decode(&command.encode()), Ok(command.clone()));
@@ -173,16 +173,16 @@ mod tests {
             Outcome::Done { revision: 1 },
             Outcome::Granted(Lease { id: 3, ttl_seconds: 5 }),
             Outcome::Txn(TxnResponse { succeeded: true, revision: 2, responses }),
-            Outcome::Refused(Refusal::Compacted { requested: 1, compacted: 2 }),
-            Outcome::Refused(Refusal::FutureRevision { requested: 2, current: 1 }),
-            Outcome::Refused(Refusal::TooLarge { size: 2, limit: 1 }),
-            Outcome::Refused(Refusal::Invalid("no".to_owned())),
-            Outcome::Refused(Refusal::LeaseNotFound(1)),
-            Outcome::Refused(Refusal::LeaseExists(2)),
-            Outcome::Refused(Refusal::KeyNotFound("k".to_owned())),
-            Outcome::Refused(Refusal::DuplicateKey("k".to_owned())),
-            Outcome::Refused(Refusal::NoSpace),
-            Outcome::Refused(Refusal::Disputed),
+            Outcome::Rejected(Rejection::Compacted { requested: 1, compacted: 2 }),
+            Outcome::Rejected(Rejection::FutureRevision { requested: 2, current: 1 }),
+            Outcome::Rejected(Rejection::TooLarge { size: 2, limit: 1 }),
+            Outcome::Rejected(Rejection::Invalid("no".to_owned())),
+            Outcome::Rejected(Rejection::LeaseNotFound(1)),
+            Outcome::Rejected(Rejection::LeaseExists(2)),
+            Outcome::Rejected(Rejection::KeyNotFound("k".to_owned())),
+            Outcome::Rejected(Rejection::DuplicateKey("k".to_owned())),
+            Outcome::Rejected(Rejection::NoSpace),
+            Outcome::Rejected(Rejection::ClusterCorrupt),
         ];
         for outcome in outcomes {
             assert_eq!(Outcome::decode(&outcome.encode()), Ok(outcome));
@@ -190,22 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_or_lengthened_command_is_an_error() {
+    fn truncated_or_padded_command_fails_to_decode() {
         let bytes = example().encode();
         for end in 0..bytes.len() {
             assert!(Command::decode(&bytes[..end]).is_err(), "cut at {end}");
         }
-        assert_eq!(Command::decode(&[&bytes[..], &[0]].concat()), Err(CodecError::Long(1)));
+        assert_eq!(Command::decode(&[&bytes[..], &[0]].concat()), Err(CodecError::TrailingBytes(1)));
     }
 
     #[test]
-    fn what_was_written_before_leases_could_be_given_a_number_is_still_read() {
+    fn lease_grant_without_id_still_decodes() {
         let written = [&[VERSION, 3][..], &5_u64.to_be_bytes()].concat();
         assert_eq!(Command::decode(&written), Ok(Command::LeaseGrant { id: 0, ttl_seconds: 5 }));
     }
 
     #[test]
-    fn transactions_in_one_another_do_not_use_up_the_stack() {
+    fn deeply_nested_transactions_do_not_overflow_the_stack() {
         let none = 0_u64.to_be_bytes();
         let mut bytes = vec![VERSION, 1];
         for _ in 0..100_000 {
@@ -219,7 +219,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_decoder_panic(bytes: Vec<u8>) {
+        fn decoding_arbitrary_bytes_never_panics(bytes: Vec<u8>) {
             let _ = Command::decode(&bytes);
             let _ = Command::decode(&[&[VERSION], &bytes[..]].concat());
             let _ = Outcome::decode(&[&[VERSION], &bytes[..]].concat());

@@ -1,15 +1,15 @@
-//! The primitives of the binary form.
+//! Primitives of the binary encoding.
 
 use bytes::{Buf, BufMut, Bytes};
 
 use super::CodecError;
 
-/// Appends primitives.
+/// Appends encoded primitives to a buffer.
 #[derive(Debug, Default)]
 pub(crate) struct Writer(Vec<u8>);
 
 impl From<Vec<u8>> for Writer {
-    /// Appends to these.
+    /// Continues writing at the end of `bytes`.
     fn from(bytes: Vec<u8>) -> Self {
         Self(bytes)
     }
@@ -41,7 +41,7 @@ impl Writer {
     }
 
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
-        // Nothing that is written comes near 4 GiB: requests are bounded, answers are of what requests wrote.
+        // Nothing comes near 4 GiB: requests are size-limited, and responses contain only what requests wrote.
         self.0.put_u32(u32::try_from(bytes.len()).unwrap_or(u32::MAX));
         self.raw(bytes);
     }
@@ -60,12 +60,12 @@ impl Writer {
         }
     }
 
-    pub(crate) fn done(self) -> Vec<u8> {
+    pub(crate) fn finish(self) -> Vec<u8> {
         self.0
     }
 }
 
-/// Takes primitives off the front; byte strings share the one buffer.
+/// Decodes primitives from the front of a buffer. Returned byte strings share that buffer.
 #[derive(Debug)]
 pub(crate) struct Reader(Bytes);
 
@@ -74,13 +74,13 @@ impl Reader {
         Self(Bytes::copy_from_slice(bytes))
     }
 
-    fn need(&self, count: usize) -> Result<(), CodecError> {
+    fn ensure(&self, count: usize) -> Result<(), CodecError> {
         let have = self.0.len();
-        if have < count { Err(CodecError::Short { have, need: count - have }) } else { Ok(()) }
+        if have < count { Err(CodecError::Truncated { have, need: count - have }) } else { Ok(()) }
     }
 
     pub(crate) fn u8(&mut self) -> Result<u8, CodecError> {
-        self.need(1)?;
+        self.ensure(1)?;
         Ok(self.0.get_u8())
     }
 
@@ -88,33 +88,33 @@ impl Reader {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            found => Err(CodecError::Unknown { what: "truth value", found }),
+            found => Err(CodecError::Unknown { what: "boolean", found }),
         }
     }
 
     pub(crate) fn u32(&mut self) -> Result<u32, CodecError> {
-        self.need(4)?;
+        self.ensure(4)?;
         Ok(self.0.get_u32())
     }
 
     pub(crate) fn u64(&mut self) -> Result<u64, CodecError> {
-        self.need(8)?;
+        self.ensure(8)?;
         Ok(self.0.get_u64())
     }
 
     pub(crate) fn u128(&mut self) -> Result<u128, CodecError> {
-        self.need(16)?;
+        self.ensure(16)?;
         Ok(self.0.get_u128())
     }
 
     pub(crate) fn i64(&mut self) -> Result<i64, CodecError> {
-        self.need(8)?;
+        self.ensure(8)?;
         Ok(self.0.get_i64())
     }
 
     pub(crate) fn bytes(&mut self) -> Result<Bytes, CodecError> {
         let length = self.u32()? as usize;
-        self.need(length)?;
+        self.ensure(length)?;
         Ok(self.0.split_to(length))
     }
 
@@ -133,13 +133,13 @@ impl Reader {
         &mut self,
         mut read: impl FnMut(&mut Self) -> Result<T, CodecError>,
     ) -> Result<Vec<T>, CodecError> {
-        // Every item takes a byte at least, so a length from a broken record cannot make this reserve or loop for long.
+        // Each item takes at least one byte, so this bounds the allocation and the loop when the count is corrupt.
         let count = self.u64()?;
-        self.need(usize::try_from(count).unwrap_or(usize::MAX))?;
+        self.ensure(usize::try_from(count).unwrap_or(usize::MAX))?;
         (0..count).map(|_| read(self)).collect()
     }
 
-    pub(crate) fn done(self) -> Result<(), CodecError> {
-        if self.0.is_empty() { Ok(()) } else { Err(CodecError::Long(self.0.len())) }
+    pub(crate) fn finish(self) -> Result<(), CodecError> {
+        if self.0.is_empty() { Ok(()) } else { Err(CodecError::TrailingBytes(self.0.len())) }
     }
 }

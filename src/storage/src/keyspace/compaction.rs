@@ -1,12 +1,12 @@
-//! Forgetting history.
+//! MVCC compaction.
 //!
-//! Compaction is a command that only moves a number: from then on older revisions are refused, on every node alike.
-//! Taking the forgotten versions off the disk is each node's own business and happens in small steps afterwards.
+//! The compaction command only advances the compacted revision, so every node rejects older revisions from the same log
+//! index on. Each node then reclaims the obsolete versions from its own disk, in small batches.
 //!
-//! A version is forgotten when a later version of its key exists up to the compacted revision; a deletion, when it lies
-//! before it: the changes of the compacted revision itself stay, so that a watch may begin there. So the changes since the
-//! last compaction, in order, name everything there is to delete: each one ends its predecessor. The cost is that of what
-//! happened, not of what there is.
+//! A version is obsolete once its key has a newer version at or below the compacted revision. A tombstone is obsolete
+//! once it is below the compacted revision; changes at that revision stay, so that a watch can start there. Each change
+//! since the previous compaction therefore identifies one version to delete, its predecessor. The cost is proportional
+//! to the number of changes, not to the size of the keyspace.
 
 use std::collections::HashSet;
 
@@ -14,21 +14,21 @@ use rocksdb::WriteBatch;
 
 use super::{
     Keyspace,
+    checksums::ReclaimTotals,
     layout::{self, Change, Families, Position, state},
-    sums::Reclaimed,
     view::View,
 };
 use crate::{Database, StoreError};
 
 impl Keyspace {
-    /// Deletes about `at_most` forgotten versions; whether there are more. What a snapshot from another server has replaced
-    /// is deleted before.
+    /// Deletes roughly `at_most` obsolete versions and returns whether more remain. First clears the generation that an
+    /// installed snapshot has replaced.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on an I/O error.
     pub fn reclaim(&self, at_most: usize) -> Result<bool, StoreError> {
-        let _only = self.inner.reclaiming.lock();
-        self.clear_replaced()?;
+        let _guard = self.inner.reclaim_lock.lock();
+        self.clear_inactive_generation()?;
         let database = &self.inner.database;
         let compacted = self.compacted_revision();
         let view = View::new(self);
@@ -36,7 +36,7 @@ impl Keyspace {
         if reclaimed >= compacted {
             return Ok(false);
         }
-        let mut gone = Gone {
+        let mut deletions = ReclaimBatch {
             database,
             families: view.families(),
             batch: WriteBatch::default(),
@@ -45,52 +45,53 @@ impl Keyspace {
         };
         let mut visited = 0;
         let mut upto = compacted;
-        // Deletions of the last compacted revision were kept until now.
+        // The previous compaction retained the tombstones at its revision, so start there.
         let mut cursor = view.changes(Position::first(reclaimed));
         while let Some((key, value)) = cursor.item() {
             let position = Position::read(key)?;
             if position.revision > compacted {
                 break;
             }
-            // Only whole revisions, so that a number says how far it came.
+            // Stop only between revisions, so that a revision number can record the progress.
             if visited >= at_most && position.number == 0 {
                 upto = position.revision - 1;
                 break;
             }
             let change = Change::decode(position.revision, value)?;
-            if let Some(before) = view.version(&change.kv.key, position.revision - 1)? {
-                gone.forget(before.position, || view.value(before.position))?;
+            if let Some(previous) = view.version(&change.kv.key, position.revision - 1)? {
+                deletions.delete(previous.position, || view.value(previous.position))?;
             }
             if change.deleted && position.revision < compacted {
-                gone.forget(position, || Ok(change))?;
+                deletions.delete(position, || Ok(change))?;
             }
-            // What was kept of the last time is not counted: every step has to come further.
+            // Changes retained by the previous batch do not count, so that every batch makes progress.
             visited += usize::from(position.revision > reclaimed);
             cursor.next();
         }
-        view.ended(&cursor)?;
-        let family = database.family(gone.families.state);
-        gone.batch.put_cf(family, state::RECLAIMED, upto.to_be_bytes());
-        gone.batch.put_cf(family, state::SUMS_RECLAIMED, gone.reclaimed.encode());
-        database.write(gone.batch)?;
-        *self.inner.reclaimed.lock() = gone.reclaimed;
-        self.tell_size();
+        view.check_status(&cursor)?;
+        let family = database.family(deletions.families.state);
+        deletions.batch.put_cf(family, state::RECLAIMED, upto.to_be_bytes());
+        deletions.batch.put_cf(family, state::RECLAIM_TOTALS, deletions.reclaimed.encode());
+        database.write(deletions.batch)?;
+        *self.inner.reclaimed.lock() = deletions.reclaimed;
+        self.publish_size();
         Ok(upto < compacted)
     }
 }
 
-/// What goes from the disk together.
-struct Gone<'a> {
+/// Versions that are deleted in one write batch.
+struct ReclaimBatch<'a> {
     database: &'a Database,
     families: &'static Families,
     batch: WriteBatch,
-    reclaimed: Reclaimed,
-    /// A deletion goes by itself, and again as what was before the next version of its key: it is subtracted once.
+    reclaimed: ReclaimTotals,
+    /// A tombstone is visited twice, by itself and as the predecessor of its key's next version, but must be subtracted
+    /// from the checksum only once.
     positions: HashSet<Position>,
 }
 
-impl Gone<'_> {
-    fn forget(
+impl ReclaimBatch<'_> {
+    fn delete(
         &mut self,
         position: Position,
         change: impl FnOnce() -> Result<Change, StoreError>,
@@ -99,7 +100,7 @@ impl Gone<'_> {
             return Ok(());
         }
         let change = change()?;
-        self.reclaimed.forget(&change);
+        self.reclaimed.add(&change);
         let (database, families) = (self.database, self.families);
         self.batch.delete_cf(database.family(families.revisions), position.key());
         self.batch.delete_cf(database.family(families.index), layout::version_key(&change.kv.key, position.revision));

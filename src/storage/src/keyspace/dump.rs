@@ -1,4 +1,4 @@
-//! Everything that a keyspace holds at one moment, change by change; what its files take.
+//! Point-in-time dumps of the keyspace, disk usage and defragmentation.
 
 use std::fs;
 
@@ -10,42 +10,42 @@ use super::{
 };
 use crate::{KeyValue, Lease, StoreError, ballast};
 
-/// A keyspace as it was at one moment: whatever is written meanwhile is not in it.
+/// A point-in-time view of the keyspace. Later writes are not visible in it.
 pub struct Dump<'a> {
     view: View<'a>,
-    /// The revision that it shows.
+    /// The revision of the dump.
     pub revision: u64,
-    /// Up to where history is forgotten.
+    /// The compacted revision.
     pub compacted: u64,
 }
 
 /// One change of a [`Dump`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Recorded {
-    /// Which change of its revision it is, from 0.
+pub struct DumpEntry {
+    /// The index of the change within its revision (etcd's sub-revision).
     pub number: u32,
-    /// Whether it is a deletion: then the key and its `mod_revision` say all.
+    /// Whether this is a tombstone. If so, only the key and `mod_revision` are set.
     pub deleted: bool,
-    /// The version it made.
+    /// The version that the change wrote.
     pub kv: KeyValue,
 }
 
-/// What a store takes on its disk.
+/// The disk usage of a store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Size {
-    /// Bytes of all its files, without the room that is kept for a full disk.
+    /// Total size of the database files in bytes, excluding the ballast.
     pub files: u64,
-    /// About how many bytes of them are needed, as RocksDB estimates it.
-    pub needed: u64,
+    /// RocksDB's estimate of the live data, in bytes.
+    pub in_use: u64,
 }
 
 impl Keyspace {
-    /// Takes hold of everything as it is now.
+    /// Takes a point-in-time view of the keyspace.
     pub fn dump(&self) -> Dump<'_> {
         loop {
             let revision = self.revision();
             let view = View::new(self);
-            // As for any read: what is forgotten by now may be missing in the view.
+            // As in every read, check compaction after taking the view: compacted versions may be missing from it.
             let compacted = self.compacted_revision();
             if revision >= compacted {
                 return Dump { view, revision, compacted };
@@ -53,33 +53,33 @@ impl Keyspace {
         }
     }
 
-    /// What the store takes on its disk, the log included.
+    /// Returns the disk usage of the store, including the Raft log.
     ///
     /// # Errors
-    /// When its folder cannot be read.
+    /// Fails if the database directory cannot be read.
     pub fn size(&self) -> Result<Size, StoreError> {
         let database = &self.inner.database;
-        let failed = |error: std::io::Error| StoreError::Io(format!("{}: {error}", database.path().display()));
+        let io_error = |error: std::io::Error| StoreError::Io(format!("{}: {error}", database.path().display()));
         let mut files = 0;
-        for file in fs::read_dir(database.path()).map_err(failed)? {
-            let file = file.map_err(failed)?;
+        for file in fs::read_dir(database.path()).map_err(io_error)? {
+            let file = file.map_err(io_error)?;
             if file.file_name() != ballast::NAME {
                 // RocksDB may just have deleted it.
                 files += file.metadata().map_or(0, |data| data.len());
             }
         }
-        let mut needed = 0;
+        let mut in_use = 0;
         for name in self.families().all() {
             for property in ["rocksdb.estimate-live-data-size", "rocksdb.cur-size-all-mem-tables"] {
                 let value = database.raw().property_int_value_cf(database.family(name), property);
-                needed += value.map_err(|error| database.explain(&error))?.unwrap_or(0);
+                in_use += value.map_err(|error| database.map_error(&error))?.unwrap_or(0);
             }
         }
-        Ok(Size { files, needed })
+        Ok(Size { files, in_use })
     }
 
-    /// Rewrites the keyspace's files without what is deleted: the space is given back at once, and not in due time. Reads
-    /// and writes go on meanwhile.
+    /// Runs a manual RocksDB compaction, which frees the space of deleted data immediately. Does not block reads or
+    /// writes.
     pub fn defragment(&self) {
         let database = &self.inner.database;
         for name in self.families().all() {
@@ -89,16 +89,16 @@ impl Keyspace {
 }
 
 impl Dump<'_> {
-    /// Calls `visit` with the changes up to the revision `until`, in their order. Of those up to where history is forgotten
-    /// only the versions that are visible at `visible_at`: the others may or may not be on the disk yet.
+    /// Calls `visit` for each change up to revision `until`, in order. At or below the compacted revision, only
+    /// versions that are visible at `visible_at` are included, because the others may already have been reclaimed.
     ///
     /// # Errors
-    /// When the disk fails, or `visit` does.
+    /// Fails on an I/O error, or if `visit` fails.
     pub fn changes<E: From<StoreError>>(
         &self,
         until: u64,
         visible_at: u64,
-        mut visit: impl FnMut(Recorded) -> Result<(), E>,
+        mut visit: impl FnMut(DumpEntry) -> Result<(), E>,
     ) -> Result<(), E> {
         let mut cursor = self.view.changes(Position::first(0));
         while let Some((key, value)) = cursor.item() {
@@ -112,17 +112,17 @@ impl Dump<'_> {
                 Ok::<_, StoreError>(!change.deleted && newest.is_some_and(|newest| newest.position == position))
             };
             if position.revision > self.compacted || visible()? {
-                visit(Recorded { number: position.number, deleted: change.deleted, kv: change.kv })?;
+                visit(DumpEntry { number: position.number, deleted: change.deleted, kv: change.kv })?;
             }
             cursor.next();
         }
-        Ok(self.view.ended(&cursor)?)
+        Ok(self.view.check_status(&cursor)?)
     }
 
-    /// All leases, by their number.
+    /// Returns all leases, ordered by ID.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on an I/O error.
     pub fn leases(&self) -> Result<Vec<Lease>, StoreError> {
         leases::all(&self.view)
     }

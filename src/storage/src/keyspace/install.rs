@@ -1,14 +1,14 @@
-//! Replacing the keyspace by an image, whole or not at all, in little memory, while the old one still serves.
+//! Installs a snapshot atomically and in bounded memory, while the old keyspace keeps serving.
 //!
 //! ```text
-//! 1  the generation of column families that is not used is emptied
-//! 2  the records of the image go into tables beside the database, in the order they come; then all tables into that generation
-//! 3  one durable write says that it is used from now on, and up to where Raft's log is in it
-//! 4  readers follow; the old generation is emptied when there is time
+//! 1  Clear the inactive generation of column families.
+//! 2  Stream the snapshot's records into external SST files, then ingest them into that generation.
+//! 3  In one synced write, activate the generation and record its last applied Raft log index.
+//! 4  Readers switch over. The old generation is cleared in the background.
 //! ```
 //!
-//! A crash before 3 leaves the old keyspace, one after it the new; what is left of the other goes with the next start. A
-//! session waits only for 3.
+//! A crash before step 3 leaves the old keyspace, and a crash after it the new one. The next start deletes the
+//! leftovers of the other. Only step 3 blocks write sessions.
 
 use std::{
     fs, io,
@@ -20,21 +20,21 @@ use std::{
 use rocksdb::{IngestExternalFileOptions, Options, SstFileWriter, WriteBatch};
 
 use super::{
-    Keyspace, Known,
-    filter::Filter,
-    image::{FAMILIES, ImageError, read_records},
+    Keyspace, StoredState,
+    checksums::{Checksums, ReclaimTotals},
+    filter::BloomFilter,
     layout::{CURRENT, Families, GENERATION, GENERATIONS, state},
-    sums::{Reclaimed, Sums},
+    snapshot::{FAMILIES, SnapshotError, read_records},
     view::View,
 };
 use crate::{Database, StoreError, database::table_options};
 
-/// The folder of tables that are being written, below the database's.
-const FOLDER: &str = "installing";
-/// How large a table grows.
+/// Staging directory for SST files, inside the database directory.
+const STAGING_DIR: &str = "installing";
+/// Target size of an SST file.
 const TABLE_BYTES: u64 = 64 << 20;
 
-/// How far an installation is.
+/// The last completed step of an installation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Emptied,
@@ -43,33 +43,33 @@ pub(super) enum Step {
     Switched,
 }
 
-/// Which generation of the column families is used, where that was ever written.
-pub(super) fn current(database: &Database) -> Result<Option<u8>, StoreError> {
+/// Returns the active generation, or `None` if it was never recorded.
+pub(super) fn active_generation(database: &Database) -> Result<Option<u8>, StoreError> {
     let Some(record) = database.get(GENERATION, CURRENT)? else { return Ok(None) };
     match record[..] {
         [number] if usize::from(number) < GENERATIONS.len() => Ok(Some(number)),
         _ => Err(StoreError::Corrupt {
-            file: format!("the record of the generation in {}", database.path().display()),
-            message: format!("{record:02x?} is none"),
+            file: format!("the generation record in {}", database.path().display()),
+            message: format!("invalid generation {record:02x?}"),
         }),
     }
 }
 
-/// Forgets what was being written when the process ended.
-pub(super) fn clear_folder(database: &Database) -> Result<(), StoreError> {
-    let folder = database.path().join(FOLDER);
-    match fs::remove_dir_all(&folder) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(failed(&folder, &error)),
+/// Deletes the SST files of an interrupted installation.
+pub(super) fn clear_staging_dir(database: &Database) -> Result<(), StoreError> {
+    let dir = database.path().join(STAGING_DIR);
+    match fs::remove_dir_all(&dir) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error(&dir, &error)),
         _ => Ok(()),
     }
 }
 
-fn failed(path: &Path, error: &io::Error) -> StoreError {
+fn io_error(path: &Path, error: &io::Error) -> StoreError {
     StoreError::Io(format!("{}: {error}", path.display()))
 }
 
-/// Deletes all records of a generation; whether there were any.
-fn empty(database: &Database, families: &Families) -> Result<bool, StoreError> {
+/// Deletes all records of a generation and returns whether there were any.
+fn clear_generation(database: &Database, families: &Families) -> Result<bool, StoreError> {
     let mut batch = WriteBatch::default();
     for name in families.all() {
         let family = database.family(name);
@@ -78,7 +78,7 @@ fn empty(database: &Database, families: &Families) -> Result<bool, StoreError> {
         if let Some(last) = cursor.key() {
             batch.delete_range_cf(family, &[][..], &[last, &[0]].concat()[..]);
         }
-        cursor.status().map_err(|error| database.explain(&error))?;
+        cursor.status().map_err(|error| database.map_error(&error))?;
     }
     let any = !batch.is_empty();
     if any {
@@ -88,155 +88,158 @@ fn empty(database: &Database, families: &Families) -> Result<bool, StoreError> {
 }
 
 impl Keyspace {
-    /// Replaces everything by an image, and adds with `with_meta` what belongs to it to the write that does so.
+    /// Replaces the keyspace with a snapshot. `with_meta` receives the snapshot's metadata and may add to the write
+    /// batch that activates it.
     ///
     /// # Errors
-    /// When the image is damaged or the disk refuses; then nothing has changed.
+    /// Fails if the snapshot is corrupt or on an I/O error. The keyspace is then unchanged.
     pub fn restore(
         &self,
         from: impl Read,
         with_meta: impl FnOnce(&[u8], &mut WriteBatch) -> Result<(), StoreError>,
-    ) -> Result<(), ImageError> {
+    ) -> Result<(), SnapshotError> {
         self.restore_stepwise(from, with_meta, |_| Ok(()))
     }
 
-    /// As [`Keyspace::restore`]; `after` is told of each step, and may end it there.
+    /// Like [`Keyspace::restore`], but calls `after` at each step, which can abort the installation.
     pub(super) fn restore_stepwise(
         &self,
         from: impl Read,
         with_meta: impl FnOnce(&[u8], &mut WriteBatch) -> Result<(), StoreError>,
         mut after: impl FnMut(Step) -> Result<(), StoreError>,
-    ) -> Result<(), ImageError> {
+    ) -> Result<(), SnapshotError> {
         let inner = &self.inner;
-        let _no_reclaimer = inner.reclaiming.lock();
+        let _reclaim_guard = inner.reclaim_lock.lock();
         let database = &inner.database;
-        let other = 1 - inner.generation.load(Ordering::Acquire);
-        let families = &GENERATIONS[other];
-        // Also when nothing comes of it.
-        inner.replaced.store(true, Ordering::Release);
-        empty(database, families)?;
+        let inactive = 1 - inner.generation.load(Ordering::Acquire);
+        let families = &GENERATIONS[inactive];
+        // Set this first, so that a failed installation is cleaned up too.
+        inner.inactive_dirty.store(true, Ordering::Release);
+        clear_generation(database, families)?;
         after(Step::Emptied)?;
 
         let options = table_options();
-        let mut tables = Tables::begin(database, &options)?;
+        let mut tables = StagedTables::create(database, &options)?;
         let meta = read_records(from, |number, key, value| tables.put(number, &key, &value))?;
         after(Step::Written)?;
         tables.ingest(families)?;
         after(Step::Ingested)?;
-        let view = View::of(database, families);
-        let Known { revision, compacted, alarms, sums, reclaimed } = Known::read(&view)?;
-        let (sums, reclaimed) = match sums {
-            Some(sums) => (sums, reclaimed),
-            // It is from a server of an older version.
-            None => (Sums::count(&view)?, Reclaimed::default()),
+        let view = View::with_families(database, families);
+        let StoredState { revision, compacted, alarms, checksums, reclaimed } = StoredState::read(&view)?;
+        let (checksums, reclaimed) = match checksums {
+            Some(checksums) => (checksums, reclaimed),
+            // The snapshot comes from an older version without checksums.
+            None => (Checksums::compute(&view)?, ReclaimTotals::default()),
         };
-        let filter = Filter::of(&view)?;
+        let filter = BloomFilter::build(&view)?;
         drop(view);
 
-        let mut no_session = inner.writing.lock();
+        let mut write_guard = inner.write_lock.lock();
         let mut batch = WriteBatch::default();
-        let number = u8::try_from(other).expect("there are two generations");
+        let number = u8::try_from(inactive).expect("there are two generations");
         batch.put_cf(database.family(GENERATION), CURRENT, [number]);
         let family = database.family(families.state);
-        batch.put_cf(family, state::SUMS, sums.encode());
-        batch.put_cf(family, state::SUMS_RECLAIMED, reclaimed.encode());
+        batch.put_cf(family, state::CHECKSUMS, checksums.encode());
+        batch.put_cf(family, state::RECLAIM_TOTALS, reclaimed.encode());
         with_meta(&meta, &mut batch)?;
         database.write_synced(batch)?;
         after(Step::Switched)?;
 
-        // Before the generation: whoever reads in the new one knows what is forgotten there.
+        // Publish this before the generation, so that readers of the new generation see its compacted revision.
         inner.compacted.send_replace(compacted);
-        inner.generation.store(other, Ordering::Release);
+        inner.generation.store(inactive, Ordering::Release);
         inner.revision.store(revision, Ordering::Release);
-        *inner.sums.lock() = sums;
+        *inner.checksums.lock() = checksums;
         *inner.reclaimed.lock() = reclaimed;
-        *no_session = filter;
+        *write_guard = filter;
         inner.alarms.send_replace(alarms);
         inner.hub.reset(revision);
-        drop(no_session);
-        self.tell_size();
+        drop(write_guard);
+        self.publish_size();
         Ok(())
     }
 
-    /// Deletes what an image has replaced, or what is left of one that did not arrive, and gives its space back.
-    pub(super) fn clear_replaced(&self) -> Result<(), StoreError> {
-        if !self.inner.replaced.load(Ordering::Acquire) {
+    /// Clears the inactive generation and frees its space. It holds the replaced keyspace or a failed installation.
+    pub(super) fn clear_inactive_generation(&self) -> Result<(), StoreError> {
+        if !self.inner.inactive_dirty.load(Ordering::Acquire) {
             return Ok(());
         }
         let database = &self.inner.database;
-        let replaced = &GENERATIONS[1 - self.inner.generation.load(Ordering::Acquire)];
-        if empty(database, replaced)? {
-            for name in replaced.all() {
+        let inactive = &GENERATIONS[1 - self.inner.generation.load(Ordering::Acquire)];
+        if clear_generation(database, inactive)? {
+            for name in inactive.all() {
                 database.raw().compact_range_cf(database.family(name), None::<&[u8]>, None::<&[u8]>);
             }
         }
-        // Only now: a full disk may have refused, and is asked again. Whoever installs waits for whoever reclaims.
-        self.inner.replaced.store(false, Ordering::Release);
+        // Reset the flag last, so that a failure on a full disk is retried. An installation cannot race with this: it
+        // takes the reclaim lock too.
+        self.inner.inactive_dirty.store(false, Ordering::Release);
         Ok(())
     }
 
-    /// Ends all watches with the error that makes whoever watches read everything anew: for when what they were told may
-    /// have been wrong.
+    /// Terminates all watches with [`StoreError::Compacted`], which makes clients relist. Use this when they may have
+    /// received incorrect events.
     pub fn expire_watches(&self) {
         self.inner.hub.expire();
     }
 }
 
-/// Tables on their way into a generation. Dropped, they are gone.
-struct Tables<'a> {
+/// SST files staged for ingestion. Dropping this deletes them.
+struct StagedTables<'a> {
     database: &'a Database,
-    folder: PathBuf,
+    dir: PathBuf,
     writer: SstFileWriter<'a>,
-    /// The family that is being written, its last key, and whether a table of it is open.
-    writing: Option<(usize, Vec<u8>)>,
+    /// The column family being written and its last key.
+    last_record: Option<(usize, Vec<u8>)>,
+    /// Whether `writer` has an unfinished file.
     open: bool,
-    /// The tables of each family.
+    /// The files of each column family.
     tables: [Vec<PathBuf>; FAMILIES],
 }
 
-impl Drop for Tables<'_> {
+impl Drop for StagedTables<'_> {
     fn drop(&mut self) {
-        // What stays goes at the next start.
-        let _ = fs::remove_dir_all(&self.folder);
+        // The next start deletes any leftovers.
+        let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
-impl<'a> Tables<'a> {
-    fn begin(database: &'a Database, options: &'a Options) -> Result<Self, StoreError> {
-        clear_folder(database)?;
-        let folder = database.path().join(FOLDER);
-        fs::create_dir_all(&folder).map_err(|error| failed(&folder, &error))?;
+impl<'a> StagedTables<'a> {
+    fn create(database: &'a Database, options: &'a Options) -> Result<Self, StoreError> {
+        clear_staging_dir(database)?;
+        let dir = database.path().join(STAGING_DIR);
+        fs::create_dir_all(&dir).map_err(|error| io_error(&dir, &error))?;
         let writer = SstFileWriter::create(options);
-        Ok(Self { database, folder, writer, writing: None, open: false, tables: Default::default() })
+        Ok(Self { database, dir, writer, last_record: None, open: false, tables: Default::default() })
     }
 
-    fn put(&mut self, family: usize, key: &[u8], value: &[u8]) -> Result<(), ImageError> {
-        if let Some((before, last)) = &self.writing
-            && (*before > family || (*before == family && last[..] >= *key))
+    fn put(&mut self, family: usize, key: &[u8], value: &[u8]) -> Result<(), SnapshotError> {
+        if let Some((last_family, last)) = &self.last_record
+            && (*last_family > family || (*last_family == family && last[..] >= *key))
         {
-            return Err(ImageError::Damaged("its records are out of order"));
+            return Err(SnapshotError::Corrupt("records out of order"));
         }
-        let another = self.writing.as_ref().is_none_or(|(before, _)| *before != family);
-        if another || self.writer.file_size() > TABLE_BYTES {
+        let new_family = self.last_record.as_ref().is_none_or(|(last_family, _)| *last_family != family);
+        if new_family || self.writer.file_size() > TABLE_BYTES {
             self.finish()?;
-            let path = self.folder.join(format!("{family}-{}.sst", self.tables[family].len()));
-            self.writer.open(&path).map_err(|error| self.database.explain(&error))?;
+            let path = self.dir.join(format!("{family}-{}.sst", self.tables[family].len()));
+            self.writer.open(&path).map_err(|error| self.database.map_error(&error))?;
             self.open = true;
             self.tables[family].push(path);
         }
-        self.writer.put(key, value).map_err(|error| self.database.explain(&error))?;
-        self.writing = Some((family, key.to_vec()));
+        self.writer.put(key, value).map_err(|error| self.database.map_error(&error))?;
+        self.last_record = Some((family, key.to_vec()));
         Ok(())
     }
 
     fn finish(&mut self) -> Result<(), StoreError> {
         if std::mem::take(&mut self.open) {
-            self.writer.finish().map_err(|error| self.database.explain(&error))?;
+            self.writer.finish().map_err(|error| self.database.map_error(&error))?;
         }
         Ok(())
     }
 
-    /// Puts all tables into the families of a generation, durably.
+    /// Ingests all files durably into the column families of a generation.
     fn ingest(mut self, families: &Families) -> Result<(), StoreError> {
         self.finish()?;
         let mut options = IngestExternalFileOptions::default();

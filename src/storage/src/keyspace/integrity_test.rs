@@ -1,21 +1,21 @@
-//! What guards the keyspace: sums, the reading of the disk, alarms, and images that come whole or not at all.
+//! Integrity of the keyspace: checksums, scrubbing, alarms and atomic snapshot installation.
 
 use std::io::Read;
 
 use super::{
-    Damage, Keyspace, Scrubbed,
-    image::ImageError,
+    ChecksumMismatch, Keyspace, ScrubStats,
     install::Step,
     layout::{self, GENERATIONS, Position},
+    snapshot::SnapshotError,
     tests::{apply, get, leased, list, open, pair, put, reopen, txn},
 };
-use crate::{Alarm, AlarmKind, Command, KeyRange, Op, Outcome, Refusal, StoreError, Txn};
+use crate::{Alarm, AlarmKind, Command, KeyRange, Op, Outcome, Rejection, StoreError, Txn};
 
-fn scrubbed(keyspace: &Keyspace) -> Result<Scrubbed, Damage> {
+fn scrub(keyspace: &Keyspace) -> Result<ScrubStats, ChecksumMismatch> {
     keyspace.scrub(|_| true).unwrap().unwrap()
 }
 
-/// Something of everything.
+/// Writes keys, tombstones and leases.
 fn fill(keyspace: &Keyspace) {
     apply(keyspace, &Command::LeaseGrant { id: 7, ttl_seconds: 60 });
     apply(keyspace, &Command::LeaseGrant { id: 8, ttl_seconds: 60 });
@@ -27,47 +27,47 @@ fn fill(keyspace: &Keyspace) {
 }
 
 #[test]
-fn a_value_that_is_changed_behind_the_store_is_found_by_reading_the_disk() {
+fn scrub_detects_records_modified_on_disk() {
     for generation in [0, 1] {
         let (_directory, keyspace) = open();
         fill(&keyspace);
         let families = &GENERATIONS[generation];
         if generation == 1 {
-            let mut image = Vec::new();
-            keyspace.pin(Vec::new()).write_to(&mut image).unwrap();
-            keyspace.restore(&image[..], |_, _| Ok(())).unwrap();
+            let mut snapshot = Vec::new();
+            keyspace.pin(Vec::new()).write_to(&mut snapshot).unwrap();
+            keyspace.restore(&snapshot[..], |_, _| Ok(())).unwrap();
         }
-        let before = scrubbed(&keyspace).unwrap();
+        let before = scrub(&keyspace).unwrap();
         assert!(before.records > 10 && before.bytes > 100);
         let database = keyspace.database().clone();
         let newest = get(&keyspace, "a").unwrap();
-        let meddle = |family: &str, key: &[u8], value: &[u8]| {
+        let tamper = |family: &str, key: &[u8], value: &[u8]| {
             let family = database.family(family);
             let old = database.raw().get_cf(family, key).unwrap().unwrap();
             database.raw().put_cf(family, key, value).unwrap();
-            let found = scrubbed(&keyspace).unwrap_err();
+            let found = scrub(&keyspace).unwrap_err();
             database.raw().put_cf(family, key, old).unwrap();
-            assert_eq!(scrubbed(&keyspace), Ok(before));
+            assert_eq!(scrub(&keyspace), Ok(before));
             found.what
         };
         let position = Position { revision: newest.mod_revision, number: 0 };
         let mut value = database.raw().get_cf(database.family(families.revisions), position.key()).unwrap().unwrap();
         *value.last_mut().unwrap() ^= 1;
-        assert_eq!(meddle(families.revisions, &position.key(), &value), "the versions of keys");
+        assert_eq!(tamper(families.revisions, &position.key(), &value), "key versions");
         let key = layout::version_key(b"a", newest.mod_revision);
         let mut value = database.raw().get_cf(database.family(families.index), &key).unwrap().unwrap();
         value[12] ^= 1;
-        assert_eq!(meddle(families.index, &key, &value), "the records of the index");
+        assert_eq!(tamper(families.index, &key, &value), "index records");
         let lease = [&b"L"[..], &7_u64.to_be_bytes()].concat();
         let value = [7_u64.to_be_bytes(), 61_u64.to_be_bytes()].concat();
-        assert_eq!(meddle(families.leases, &lease, &value), "the leases");
+        assert_eq!(tamper(families.leases, &lease, &value), "leases");
         let attached = [&b"K"[..], &7_u64.to_be_bytes(), b"b"].concat();
-        assert_eq!(meddle(families.leases, &attached, b"x"), "the keys of leases");
+        assert_eq!(tamper(families.leases, &attached, b"x"), "lease attachments");
     }
 }
 
 #[test]
-fn the_digest_tells_keyspaces_apart_and_not_how_far_they_are_with_deleting() {
+fn digest_reflects_content_but_not_reclaim_progress() {
     let (one_directory, one) = open();
     let (_two_directory, two) = open();
     for keyspace in [&one, &two] {
@@ -75,19 +75,19 @@ fn the_digest_tells_keyspaces_apart_and_not_how_far_they_are_with_deleting() {
         apply(keyspace, &Command::Compact { revision: 6 });
     }
     assert_eq!(one.digest(), two.digest());
-    let before = *one.bytes().borrow();
+    let before = *one.size_changes().borrow();
     while one.reclaim(2).unwrap() {}
-    assert!(*one.bytes().borrow() < before);
+    assert!(*one.size_changes().borrow() < before);
     assert_eq!(one.digest(), two.digest());
-    assert!(scrubbed(&one).is_ok() && scrubbed(&two).is_ok());
+    assert!(scrub(&one).is_ok() && scrub(&two).is_ok());
     drop(one);
     let one = reopen(one_directory.path());
     assert_eq!(one.digest(), two.digest());
-    assert!(*one.bytes().borrow() < before);
+    assert!(*one.size_changes().borrow() < before);
     txn(&one, vec![put("a", "other")]);
     txn(&two, vec![put("a", "values")]);
     assert_ne!(one.digest(), two.digest());
-    // What differs in the past alone differs no more.
+    // A difference in history alone does not affect the digest.
     for keyspace in [&one, &two] {
         txn(keyspace, vec![put("a", "same")]);
     }
@@ -97,7 +97,7 @@ fn the_digest_tells_keyspaces_apart_and_not_how_far_they_are_with_deleting() {
 }
 
 #[test]
-fn damage_that_was_not_read_yet_shows_when_it_is_replaced() {
+fn undetected_corruption_changes_digest_when_key_is_overwritten() {
     let (_one_directory, one) = open();
     let (_two_directory, two) = open();
     for keyspace in [&one, &two] {
@@ -116,42 +116,42 @@ fn damage_that_was_not_read_yet_shows_when_it_is_replaced() {
 }
 
 #[test]
-fn what_an_older_version_wrote_is_counted_once() {
+fn missing_checksums_are_computed_on_open() {
     let (directory, keyspace) = open();
     fill(&keyspace);
     apply(&keyspace, &Command::Compact { revision: 6 });
     while keyspace.reclaim(2).unwrap() {}
-    let (digest, bytes) = (keyspace.digest(), *keyspace.bytes().borrow());
+    let (digest, bytes) = (keyspace.digest(), *keyspace.size_changes().borrow());
     let family = keyspace.database().family(GENERATIONS[0].state);
-    for name in [layout::state::SUMS, layout::state::SUMS_RECLAIMED] {
+    for name in [layout::state::CHECKSUMS, layout::state::RECLAIM_TOTALS] {
         keyspace.database().raw().delete_cf(family, name).unwrap();
     }
     drop(keyspace);
     for _ in 0..2 {
         let keyspace = reopen(directory.path());
-        assert_eq!((keyspace.digest(), *keyspace.bytes().borrow()), (digest, bytes));
-        scrubbed(&keyspace).unwrap();
+        assert_eq!((keyspace.digest(), *keyspace.size_changes().borrow()), (digest, bytes));
+        scrub(&keyspace).unwrap();
     }
 }
 
 #[test]
-fn sums_that_an_older_version_took_over_and_did_not_keep_are_counted_anew() {
+fn stale_checksums_from_older_version_are_recomputed() {
     let (directory, keyspace) = open();
     let family = keyspace.database().family(GENERATIONS[0].state);
-    let old = keyspace.database().raw().get_cf(family, layout::state::SUMS).unwrap().unwrap();
+    let old = keyspace.database().raw().get_cf(family, layout::state::CHECKSUMS).unwrap().unwrap();
     fill(&keyspace);
     let digest = keyspace.digest();
-    keyspace.database().raw().put_cf(family, layout::state::SUMS, old).unwrap();
+    keyspace.database().raw().put_cf(family, layout::state::CHECKSUMS, old).unwrap();
     let generation = keyspace.database().family(layout::GENERATION);
     keyspace.database().raw().delete_cf(generation, layout::CURRENT).unwrap();
     drop(keyspace);
     let keyspace = reopen(directory.path());
     assert_eq!(keyspace.digest(), digest);
-    scrubbed(&keyspace).unwrap();
+    scrub(&keyspace).unwrap();
 }
 
 #[test]
-fn damage_can_be_accepted_where_there_is_no_other_copy() {
+fn resetting_checksums_accepts_corrupt_data() {
     let (directory, keyspace) = open();
     fill(&keyspace);
     let position = Position { revision: get(&keyspace, "a").unwrap().mod_revision, number: 0 };
@@ -159,30 +159,30 @@ fn damage_can_be_accepted_where_there_is_no_other_copy() {
     let mut value = keyspace.database().raw().get_cf(family, position.key()).unwrap().unwrap();
     *value.last_mut().unwrap() ^= 1;
     keyspace.database().raw().put_cf(family, position.key(), value).unwrap();
-    assert!(scrubbed(&keyspace).is_err());
-    keyspace.accept().unwrap();
-    scrubbed(&keyspace).unwrap();
+    assert!(scrub(&keyspace).is_err());
+    keyspace.reset_checksums().unwrap();
+    scrub(&keyspace).unwrap();
     drop(keyspace);
-    scrubbed(&reopen(directory.path())).unwrap();
+    scrub(&reopen(directory.path())).unwrap();
 }
 
 #[test]
-fn a_scrub_can_be_stopped_and_is_told_how_far_it_is() {
+fn scrub_reports_progress_and_can_be_cancelled() {
     let (_directory, keyspace) = open();
     for n in 0..20 {
         txn(&keyspace, vec![put(&format!("{n}"), &"x".repeat(20_000))]);
     }
-    let mut told = Vec::new();
-    let stopped = keyspace.scrub(|so_far| {
-        told.push(so_far.bytes);
-        told.len() < 3
+    let mut reported = Vec::new();
+    let stopped = keyspace.scrub(|stats| {
+        reported.push(stats.bytes);
+        reported.len() < 3
     });
     assert_eq!(stopped.unwrap(), None);
-    assert!(told.len() == 3 && told.is_sorted() && told[0] >= 64 << 10);
+    assert!(reported.len() == 3 && reported.is_sorted() && reported[0] >= 64 << 10);
 }
 
 #[test]
-fn while_there_is_no_room_nothing_is_put_and_everything_can_be_deleted() {
+fn nospace_alarm_rejects_puts_but_allows_deletes() {
     let (directory, keyspace) = open();
     fill(&keyspace);
     let alarm = Alarm { member: 3, kind: AlarmKind::NoSpace };
@@ -191,10 +191,10 @@ fn while_there_is_no_room_nothing_is_put_and_everything_can_be_deleted() {
     let keyspace = reopen(directory.path());
     assert!(keyspace.is_alarmed(alarm));
     let create = Txn { failure: vec![put("new", "1")], ..Txn::default() };
-    let within = Txn { success: vec![Op::Txn(create.clone())], ..Txn::default() };
-    for refused in [Command::Txn(create), Command::Txn(within), Command::LeaseGrant { id: 0, ttl_seconds: 9 }] {
-        assert!(matches!(keyspace.admits(&refused), Err(StoreError::NoSpace)));
-        assert_eq!(apply(&keyspace, &refused), Outcome::Refused(Refusal::NoSpace));
+    let nested = Txn { success: vec![Op::Txn(create.clone())], ..Txn::default() };
+    for command in [Command::Txn(create), Command::Txn(nested), Command::LeaseGrant { id: 0, ttl_seconds: 9 }] {
+        assert!(matches!(keyspace.check_alarms(&command), Err(StoreError::NoSpace)));
+        assert_eq!(apply(&keyspace, &command), Outcome::Rejected(Rejection::NoSpace));
     }
     txn(&keyspace, vec![Op::DeleteRange { range: KeyRange::key("a") }]);
     assert!(matches!(apply(&keyspace, &Command::LeaseRevoke { id: 7 }), Outcome::Done { .. }));
@@ -203,66 +203,66 @@ fn while_there_is_no_room_nothing_is_put_and_everything_can_be_deleted() {
     while keyspace.reclaim(100).unwrap() {}
     apply(&keyspace, &Command::Alarm { alarm, raised: false });
     txn(&keyspace, vec![put("a", "again")]);
-    scrubbed(&keyspace).unwrap();
+    scrub(&keyspace).unwrap();
 }
 
 #[test]
-fn while_nobody_knows_what_is_right_nothing_is_written() {
+fn cluster_corrupt_alarm_rejects_all_writes() {
     let (_directory, keyspace) = open();
     fill(&keyspace);
-    // That of a server alone keeps nobody from writing.
-    let of_one = Alarm { member: 2, kind: AlarmKind::Corrupt };
-    apply(&keyspace, &Command::Alarm { alarm: of_one, raised: true });
+    // A single member's alarm does not block writes.
+    let member_alarm = Alarm { member: 2, kind: AlarmKind::Corrupt };
+    apply(&keyspace, &Command::Alarm { alarm: member_alarm, raised: true });
     let revision = txn(&keyspace, vec![put("a", "1")]).revision;
-    apply(&keyspace, &Command::Alarm { alarm: Alarm::DISPUTED, raised: true });
+    apply(&keyspace, &Command::Alarm { alarm: Alarm::CLUSTER_CORRUPT, raised: true });
     let delete = Txn { success: vec![Op::DeleteRange { range: KeyRange::all() }], ..Txn::default() };
-    for refused in [Command::Txn(delete), Command::Compact { revision }, Command::LeaseRevoke { id: 7 }] {
-        assert_eq!(apply(&keyspace, &refused), Outcome::Refused(Refusal::Disputed));
+    for command in [Command::Txn(delete), Command::Compact { revision }, Command::LeaseRevoke { id: 7 }] {
+        assert_eq!(apply(&keyspace, &command), Outcome::Rejected(Rejection::ClusterCorrupt));
     }
     assert_eq!(list(&keyspace, "a", None), [pair("a", "1")]);
-    apply(&keyspace, &Command::Alarm { alarm: Alarm::DISPUTED, raised: false });
-    assert_eq!(keyspace.alarms().into_iter().collect::<Vec<_>>(), [of_one]);
+    apply(&keyspace, &Command::Alarm { alarm: Alarm::CLUSTER_CORRUPT, raised: false });
+    assert_eq!(keyspace.alarms().into_iter().collect::<Vec<_>>(), [member_alarm]);
     txn(&keyspace, vec![put("a", "2")]);
 }
 
 #[test]
-fn an_installation_that_is_broken_off_leaves_the_old_keyspace_or_the_new_one() {
+fn interrupted_snapshot_install_is_atomic() {
     let (_source_directory, source) = open();
     fill(&source);
-    let mut image = Vec::new();
-    source.pin(b"meta".to_vec()).write_to(&mut image).unwrap();
+    let mut snapshot = Vec::new();
+    source.pin(b"meta".to_vec()).write_to(&mut snapshot).unwrap();
     for step in [Step::Emptied, Step::Written, Step::Ingested, Step::Switched] {
         let (directory, mut keyspace) = open();
         txn(&keyspace, vec![put("old", "1")]);
         let old = keyspace.digest();
-        let broken = keyspace.restore_stepwise(
-            &image[..],
+        let result = keyspace.restore_stepwise(
+            &snapshot[..],
             |_, _| Ok(()),
-            |now| if now == step { Err(StoreError::Io("broken off".to_owned())) } else { Ok(()) },
+            |now| if now == step { Err(StoreError::Io("interrupted".to_owned())) } else { Ok(()) },
         );
-        assert!(matches!(broken, Err(ImageError::Store(_))), "{broken:?}");
+        assert!(matches!(result, Err(SnapshotError::Store(_))), "{result:?}");
         let expected = if step == Step::Switched { source.digest() } else { old };
-        // As after a crash, and again once what was left is deleted.
+        // Check once as after a crash, and again after the leftovers have been reclaimed.
         for _ in 0..2 {
             drop(keyspace);
             keyspace = reopen(directory.path());
             assert_eq!(keyspace.digest(), expected, "after {step:?}");
-            scrubbed(&keyspace).unwrap();
+            scrub(&keyspace).unwrap();
             while keyspace.reclaim(100).unwrap() {}
         }
         assert!(!directory.path().join("installing").exists());
-        // Nothing of it is in the way of the next one.
+        // Leftovers do not interfere with the next installation.
         for _ in 0..3 {
-            keyspace.restore(&image[..], |_, _| Ok(())).unwrap();
+            keyspace.restore(&snapshot[..], |_, _| Ok(())).unwrap();
             assert_eq!(keyspace.digest(), source.digest());
             txn(&keyspace, vec![put("more", "x")]);
-            scrubbed(&keyspace).unwrap();
+            scrub(&keyspace).unwrap();
         }
     }
 }
 
 #[test]
-fn damage_is_not_passed_on_by_an_image() {
+fn snapshot_of_corrupt_keyspace_is_rejected() {
     let (_source_directory, source) = open();
     fill(&source);
     let position = Position { revision: get(&source, "a").unwrap().mod_revision, number: 0 };
@@ -270,30 +270,30 @@ fn damage_is_not_passed_on_by_an_image() {
     let mut value = source.database().raw().get_cf(family, position.key()).unwrap().unwrap();
     *value.last_mut().unwrap() ^= 1;
     source.database().raw().put_cf(family, position.key(), value).unwrap();
-    let mut image = Vec::new();
-    source.pin(Vec::new()).write_to(&mut image).unwrap();
+    let mut snapshot = Vec::new();
+    source.pin(Vec::new()).write_to(&mut snapshot).unwrap();
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("old", "1")]);
-    let error = keyspace.restore(&image[..], |_, _| Ok(())).unwrap_err().to_string();
-    assert!(error.ends_with("its versions are not those that were written where it was taken"), "{error}");
+    let error = keyspace.restore(&snapshot[..], |_, _| Ok(())).unwrap_err().to_string();
+    assert!(error.ends_with("key versions do not match the sender's checksum"), "{error}");
     assert_eq!(list(&keyspace, "", None), [pair("old", "1")]);
 }
 
 #[test]
-fn reads_go_on_while_an_image_is_installed_and_see_one_keyspace_or_the_other() {
+fn reads_during_snapshot_install_see_old_or_new_keyspace() {
     let (_source_directory, source) = open();
     for n in 0..300 {
         txn(&source, vec![put(&format!("new/{n:03}"), &"y".repeat(2000))]);
     }
-    let mut image = Vec::new();
-    source.pin(Vec::new()).write_to(&mut image).unwrap();
+    let mut snapshot = Vec::new();
+    source.pin(Vec::new()).write_to(&mut snapshot).unwrap();
     let (_directory, keyspace) = open();
     for n in 0..300 {
         txn(&keyspace, vec![put(&format!("old/{n:03}"), "x")]);
     }
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let reading = scope.spawn(|| {
+        let reader = scope.spawn(|| {
             let mut read = 0;
             while !stop.load(std::sync::atomic::Ordering::Relaxed) || read == 0 {
                 let all = list(&keyspace, "", None);
@@ -302,11 +302,11 @@ fn reads_go_on_while_an_image_is_installed_and_see_one_keyspace_or_the_other() {
             }
         });
         for _ in 0..3 {
-            let mut slow = &image[..];
-            keyspace.restore(slow.by_ref(), |_, _| Ok(())).unwrap();
+            let mut input = &snapshot[..];
+            keyspace.restore(input.by_ref(), |_, _| Ok(())).unwrap();
             while keyspace.reclaim(100).unwrap() {}
         }
         stop.store(true, std::sync::atomic::Ordering::Relaxed);
-        reading.join().unwrap();
+        reader.join().unwrap();
     });
 }

@@ -1,4 +1,4 @@
-//! How the keyspace lies in the database: the encodings of keys and records.
+//! The on-disk layout of the keyspace: key and record encodings.
 //!
 //! Keys of `index` must sort as the user's keys do, and all versions of a key must lie together. So a zero byte within a
 //! key becomes `00 FF`, and `00 01` ends it: a key that is a prefix of another sorts before it, whatever follows. The
@@ -19,37 +19,37 @@ pub(super) struct Families {
 }
 
 impl Families {
-    /// All of them, in the order in which an image has them.
+    /// Returns the column families in the order in which a snapshot contains them.
     pub(super) fn all(&self) -> [&'static str; 4] {
         [self.revisions, self.index, self.leases, self.state]
     }
 }
 
-/// There are two generations: the one that is used, and the one that a snapshot from another server is put into, until one
-/// write changes from the one to the other.
+/// The two generations. One is active, and a snapshot from a peer is installed into the other. A single write then
+/// switches between them.
 pub(super) const GENERATIONS: [Families; 2] = [
     Families { revisions: "revisions", index: "index", leases: "leases", state: "state" },
     Families { revisions: "revisions-2", index: "index-2", leases: "leases-2", state: "state-2" },
 ];
 
-/// The column family that says which generation is used, in its only record.
+/// The column family whose only record names the active generation.
 pub(super) const GENERATION: &str = "generation";
-/// That record's key; the value is the number of the generation, one byte. Where there is none it is the first, and
-/// an older version wrote it.
+/// The key of that record. Its value is the generation number, one byte. If it is absent, an older version wrote the
+/// database and generation 0 is active.
 pub(super) const CURRENT: &[u8] = b"current";
 
-/// The few records that say where the keyspace is.
+/// Keys of the `state` column family.
 pub(super) mod state {
     pub(in super::super) const REVISION: &[u8] = b"revision";
     pub(in super::super) const COMPACTED: &[u8] = b"compacted";
     pub(in super::super) const RECLAIMED: &[u8] = b"reclaimed";
     pub(in super::super) const LAST_LEASE: &[u8] = b"lease";
-    pub(in super::super) const SUMS: &[u8] = b"sums";
-    pub(in super::super) const SUMS_RECLAIMED: &[u8] = b"sums-reclaimed";
+    pub(in super::super) const CHECKSUMS: &[u8] = b"sums";
+    pub(in super::super) const RECLAIM_TOTALS: &[u8] = b"sums-reclaimed";
     pub(in super::super) const ALARMS: &[u8] = b"alarms";
 }
 
-/// The position of a change: its revision, and which change of that revision it is.
+/// The position of a change: its revision and its index within that revision (etcd's sub-revision).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Position {
     pub revision: u64,
@@ -71,12 +71,12 @@ impl Position {
     pub(super) fn read(key: &[u8]) -> Result<Self, CodecError> {
         let mut reader = Reader::copied(key);
         let position = Self { revision: reader.u64()?, number: reader.u32()? };
-        reader.done()?;
+        reader.finish()?;
         Ok(position)
     }
 }
 
-/// A key with its zero bytes escaped: where the versions of this and all greater keys begin.
+/// Escapes the zero bytes of a key. The result is a lower bound for the index keys of this key and all greater ones.
 pub(super) fn escaped(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 10);
     for byte in key {
@@ -88,14 +88,14 @@ pub(super) fn escaped(key: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Where the versions of a key begin.
+/// Returns the lower bound of a key's versions in the index.
 pub(super) fn versions_begin(key: &[u8]) -> Vec<u8> {
     let mut out = escaped(key);
     out.extend_from_slice(&[0, 1]);
     out
 }
 
-/// Behind the last version of a key.
+/// Returns the exclusive upper bound of a key's versions in the index.
 pub(super) fn versions_end(key: &[u8]) -> Vec<u8> {
     let mut out = escaped(key);
     out.extend_from_slice(&[0, 2]);
@@ -109,17 +109,17 @@ pub(super) fn version_key(key: &[u8], revision: u64) -> Vec<u8> {
     out
 }
 
-/// Splits an index key into the escaped user key (with its end mark) and the revision.
+/// Splits an index key into the escaped user key (with its terminator) and the revision.
 pub(super) fn split_version_key(index_key: &[u8]) -> Result<(&[u8], u64), CodecError> {
     let (key, revision) =
-        index_key.split_last_chunk::<8>().ok_or(CodecError::Short { have: index_key.len(), need: 8 })?;
+        index_key.split_last_chunk::<8>().ok_or(CodecError::Truncated { have: index_key.len(), need: 8 })?;
     Ok((key, !u64::from_be_bytes(*revision)))
 }
 
-/// The user's key out of an escaped one with its end mark.
-pub(super) fn unescape(marked: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(marked.len());
-    let mut bytes = marked.iter();
+/// Recovers the user key from an escaped key with its terminator.
+pub(super) fn unescape(escaped_key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(escaped_key.len());
+    let mut bytes = escaped_key.iter();
     while let Some(byte) = bytes.next() {
         if *byte == 0 && bytes.next() == Some(&1) {
             break;
@@ -129,7 +129,7 @@ pub(super) fn unescape(marked: &[u8]) -> Vec<u8> {
     out
 }
 
-/// What the index knows of a version.
+/// An index record: the metadata of one version of a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Version {
     pub position: Position,
@@ -140,7 +140,7 @@ pub(super) struct Version {
 }
 
 impl Version {
-    pub(super) fn of(kv: &KeyValue, number: u32, deleted: bool) -> Self {
+    pub(super) fn new(kv: &KeyValue, number: u32, deleted: bool) -> Self {
         Self {
             position: Position { revision: kv.mod_revision, number },
             deleted,
@@ -157,7 +157,7 @@ impl Version {
         writer.u64(self.create_revision);
         writer.u64(self.version);
         writer.i64(self.lease);
-        writer.done()
+        writer.finish()
     }
 
     pub(super) fn decode(revision: u64, value: &[u8]) -> Result<Self, CodecError> {
@@ -169,11 +169,11 @@ impl Version {
             version: reader.u64()?,
             lease: reader.i64()?,
         };
-        reader.done()?;
+        reader.finish()?;
         Ok(version)
     }
 
-    /// The key-value it stands for, without the value.
+    /// Builds a [`KeyValue`] with an empty value.
     pub(super) fn key_value(&self, key: Vec<u8>) -> KeyValue {
         KeyValue {
             key: key.into(),
@@ -186,7 +186,7 @@ impl Version {
     }
 }
 
-/// A change as `revisions` holds it.
+/// A record of the `revisions` column family.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Change {
     pub deleted: bool,
@@ -202,7 +202,7 @@ impl Change {
         writer.i64(kv.lease);
         writer.bytes(&kv.key);
         writer.raw(&kv.value);
-        writer.done()
+        writer.finish()
     }
 
     pub(super) fn decode(revision: u64, value: &[u8]) -> Result<Self, CodecError> {
@@ -225,21 +225,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn index_keys_sort_as_keys_do_and_newest_first(a: Vec<u8>, b: Vec<u8>, x: u64, y: u64) {
+        fn index_keys_sort_by_key_then_newest_first(a: Vec<u8>, b: Vec<u8>, x: u64, y: u64) {
             let expected = a.cmp(&b).then(y.cmp(&x));
             prop_assert_eq!(version_key(&a, x).cmp(&version_key(&b, y)), expected);
         }
 
         #[test]
-        fn an_index_key_gives_back_key_and_revision(key in proptest::collection::vec(0u8..3, 0..6), revision: u64) {
+        fn index_key_round_trips(key in proptest::collection::vec(0u8..3, 0..6), revision: u64) {
             let encoded = version_key(&key, revision);
-            let (marked, found) = split_version_key(&encoded).unwrap();
-            prop_assert_eq!(unescape(marked), key);
+            let (escaped_key, found) = split_version_key(&encoded).unwrap();
+            prop_assert_eq!(unescape(escaped_key), key);
             prop_assert_eq!(found, revision);
         }
 
         #[test]
-        fn a_bound_cuts_where_the_key_would(key in proptest::collection::vec(0u8..3, 0..6),
+        fn escaped_bound_orders_like_the_user_key(key in proptest::collection::vec(0u8..3, 0..6),
                                             bound in proptest::collection::vec(0u8..3, 0..6)) {
             prop_assert_eq!(version_key(&key, 1) >= escaped(&bound), key >= bound);
         }

@@ -1,7 +1,7 @@
-//! Leases as data: which there are, and which keys live by them.
+//! Persistent lease state: the granted leases and their attached keys.
 //!
-//! The store never ends a lease by itself, since it has no clock: the leader proposes the end, and it is applied
-//! everywhere alike.
+//! The keyspace has no clock and never expires a lease. The Raft leader proposes the revocation, and all members apply
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,20 +17,20 @@ use crate::{
     codec::{Reader, Writer},
 };
 
-/// Begins the records of leases.
+/// Key prefix of lease records.
 pub(super) const GRANTED: u8 = b'L';
-/// Begins the records of keys that live by a lease.
+/// Key prefix of the records that attach a key to a lease.
 pub(super) const ATTACHED: u8 = b'K';
 
 fn lease_key(id: i64) -> [u8; 9] {
-    numbered(GRANTED, id)
+    prefixed_id(GRANTED, id)
 }
 
 pub(super) fn attached_key(id: i64, key: &[u8]) -> Vec<u8> {
-    [&numbered(ATTACHED, id)[..], key].concat()
+    [&prefixed_id(ATTACHED, id)[..], key].concat()
 }
 
-fn numbered(kind: u8, id: i64) -> [u8; 9] {
+fn prefixed_id(kind: u8, id: i64) -> [u8; 9] {
     let mut key = [kind; 9];
     key[1..].copy_from_slice(&id.to_be_bytes());
     key
@@ -40,17 +40,17 @@ pub(super) fn encode(lease: &Lease) -> Vec<u8> {
     let mut writer = Writer::default();
     writer.i64(lease.id);
     writer.u64(lease.ttl_seconds);
-    writer.done()
+    writer.finish()
 }
 
 pub(super) fn decode(bytes: &[u8]) -> Result<Lease, CodecError> {
     let mut reader = Reader::copied(bytes);
     let lease = Lease { id: reader.i64()?, ttl_seconds: reader.u64()? };
-    reader.done()?;
+    reader.finish()?;
     Ok(lease)
 }
 
-/// Calls `visit` with every record that begins with `prefix`.
+/// Calls `visit` for each record whose key starts with `prefix`.
 fn scan(
     view: &View<'_>,
     prefix: &[u8],
@@ -64,10 +64,10 @@ fn scan(
         visit(key, value)?;
         cursor.next();
     }
-    view.ended(&cursor)
+    view.check_status(&cursor)
 }
 
-/// All leases.
+/// Returns all leases.
 pub(super) fn all(view: &View<'_>) -> Result<Vec<Lease>, StoreError> {
     let mut leases = Vec::new();
     scan(view, &[GRANTED], |_, value| {
@@ -77,14 +77,14 @@ pub(super) fn all(view: &View<'_>) -> Result<Vec<Lease>, StoreError> {
     Ok(leases)
 }
 
-/// One lease.
+/// Looks up a lease by ID.
 pub(super) fn get(view: &View<'_>, id: i64) -> Result<Option<Lease>, StoreError> {
     Ok(view.record(view.families().leases, &lease_key(id))?.map(|bytes| decode(&bytes)).transpose()?)
 }
 
-/// The keys that live by a lease, in order.
+/// Returns the keys attached to a lease.
 pub(super) fn keys(view: &View<'_>, id: i64) -> Result<BTreeSet<Bytes>, StoreError> {
-    let prefix = numbered(ATTACHED, id);
+    let prefix = prefixed_id(ATTACHED, id);
     let mut keys = BTreeSet::new();
     scan(view, &prefix, |key, _| {
         keys.insert(Bytes::copy_from_slice(&key[prefix.len()..]));
@@ -93,14 +93,14 @@ pub(super) fn keys(view: &View<'_>, id: i64) -> Result<BTreeSet<Bytes>, StoreErr
     Ok(keys)
 }
 
-/// What a session changes about leases. The view it reads is the session's: there is one at a time.
+/// A session's uncommitted lease changes, layered over the session's view.
 #[derive(Debug, Default)]
 pub(super) struct LeaseChanges {
-    /// Granted or, with `None`, ended.
+    /// Granted leases; `None` marks a revoked one.
     leases: BTreeMap<i64, Option<Lease>>,
-    /// Attached or, with `false`, detached.
+    /// Attached keys; `false` marks a detached one.
     attached: BTreeMap<(i64, Bytes), bool>,
-    /// The number given last, if this session gave one.
+    /// The last ID that this session allocated.
     last: Option<u64>,
 }
 
@@ -114,7 +114,8 @@ impl LeaseChanges {
 
     pub(super) fn keys(&self, view: &View<'_>, id: i64) -> Result<BTreeSet<Bytes>, StoreError> {
         let mut keys = keys(view, id)?;
-        for ((_, key), attached) in self.attached.range((id, Bytes::new())..).take_while(|((of, _), _)| *of == id) {
+        for ((_, key), attached) in self.attached.range((id, Bytes::new())..).take_while(|((lease, _), _)| *lease == id)
+        {
             if *attached {
                 keys.insert(key.clone());
             } else {
@@ -124,7 +125,7 @@ impl LeaseChanges {
         Ok(keys)
     }
 
-    /// Grants a lease under the next number that no lease has; none that was chosen here before.
+    /// Grants a lease with the next free ID. Allocated IDs are never reused.
     pub(super) fn grant(&mut self, view: &View<'_>, ttl_seconds: u64) -> Result<Lease, StoreError> {
         let mut last = match self.last {
             Some(last) => last,
@@ -134,15 +135,15 @@ impl LeaseChanges {
             last += 1;
             self.last = Some(last);
             let id = i64::try_from(last).expect("2^63 leases are never granted");
-            // Some may have been granted under a number that was asked for.
+            // Skip IDs that clients chose explicitly.
             if self.get(view, id)?.is_none() {
-                return Ok(self.grant_as(Lease { id, ttl_seconds }));
+                return Ok(self.insert(Lease { id, ttl_seconds }));
             }
         }
     }
 
-    /// Grants a lease whose number is known to be free.
-    pub(super) fn grant_as(&mut self, lease: Lease) -> Lease {
+    /// Grants a lease whose ID is known to be free.
+    pub(super) fn insert(&mut self, lease: Lease) -> Lease {
         self.leases.insert(lease.id, Some(lease));
         lease
     }

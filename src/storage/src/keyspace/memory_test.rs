@@ -1,4 +1,4 @@
-//! How much memory it takes to install a large image, and to read a little of much: measured in processes of their own.
+//! Peak memory of installing a large snapshot and of small reads from a large keyspace. Each runs in its own process.
 
 use std::{
     env,
@@ -15,23 +15,23 @@ use super::{
 };
 use crate::{KeyRange, Op, OpResponse, RangeRequest};
 
-/// How many values there are, and how large each is: together 200 MB.
+/// The number and size of values: 200 MB in total.
 const VALUES: (usize, usize) = (800, 256 << 10);
-/// How much memory the process may ever have taken: half of that, with RocksDB's buffers and tables.
-const BOUND: u64 = 100 << 20;
+/// Limit on peak RSS, including RocksDB's buffers and tables: half of the data size.
+const MAX_RSS: u64 = 100 << 20;
 
-/// The most memory that this process has ever taken.
-fn peak() -> u64 {
+/// Returns the peak RSS of this process.
+fn peak_rss() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
     line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10
 }
 
-fn filled() -> (TempDir, Keyspace) {
+fn large_keyspace() -> (TempDir, Keyspace) {
     let (directory, keyspace) = open();
     let mut random = 1_u64;
     for n in 0..VALUES.0 {
-        // Nothing that could be made smaller.
+        // Incompressible data.
         let value: String = (0..VALUES.1)
             .map(|_| {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
@@ -43,49 +43,49 @@ fn filled() -> (TempDir, Keyspace) {
     (directory, keyspace)
 }
 
-fn assert_bound() {
-    assert!(peak() < BOUND, "{} MB of memory were taken", peak() >> 20);
+fn assert_rss_bounded() {
+    assert!(peak_rss() < MAX_RSS, "peak RSS was {} MB", peak_rss() >> 20);
 }
 
 #[test]
-#[ignore = "a process that a test below measures"]
-fn installing() {
-    let (_source_directory, source) = filled();
-    let mut image = tempfile::tempfile().unwrap();
-    source.pin(Vec::new()).write_to(BufWriter::new(&mut image)).unwrap();
-    let length = image.stream_position().unwrap();
+#[ignore = "run as a subprocess by a test below"]
+fn install_snapshot() {
+    let (_source_directory, source) = large_keyspace();
+    let mut snapshot = tempfile::tempfile().unwrap();
+    source.pin(Vec::new()).write_to(BufWriter::new(&mut snapshot)).unwrap();
+    let length = snapshot.stream_position().unwrap();
     assert!(length > 200 << 20, "{length}");
-    image.rewind().unwrap();
+    snapshot.rewind().unwrap();
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("old", "x")]);
-    install(&keyspace, &image);
+    install(&keyspace, &snapshot);
     assert_eq!(keyspace.digest(), source.digest());
-    assert_bound();
+    assert_rss_bounded();
 }
 
-fn install(keyspace: &Keyspace, image: &File) {
-    keyspace.restore(BufReader::new(image), |_, _| Ok(())).unwrap();
+fn install(keyspace: &Keyspace, snapshot: &File) {
+    keyspace.restore(BufReader::new(snapshot), |_, _| Ok(())).unwrap();
 }
 
 #[test]
-#[ignore = "a process that a test below measures"]
-fn counting() {
-    let (_directory, keyspace) = filled();
+#[ignore = "run as a subprocess by a test below"]
+fn read_limited_ranges() {
+    let (_directory, keyspace) = large_keyspace();
     let all = || RangeRequest::new(KeyRange::all());
-    let wanted = [
+    let requests = [
         RangeRequest { count_only: true, ..all() },
         RangeRequest { keys_only: true, ..all() },
         RangeRequest { limit: 1, ..all() },
     ];
-    // What is written does not lie in the ranges, or is read before.
-    let done = txn(&keyspace, wanted.into_iter().map(Op::Range).chain([put("x", "1")]).collect());
-    for response in &done.responses[..3] {
+    // The put comes last, so the ranges are served directly from disk.
+    let result = txn(&keyspace, requests.into_iter().map(Op::Range).chain([put("x", "1")]).collect());
+    for response in &result.responses[..3] {
         assert!(matches!(response, OpResponse::Range(found) if found.count == VALUES.0 as u64), "{response:?}");
     }
-    assert_bound();
+    assert_rss_bounded();
 }
 
-/// Runs one of the tests above alone.
+/// Runs one of the ignored tests above in a subprocess.
 fn measure(test: &str) {
     let name = format!("keyspace::memory_test::{test}");
     let mut command = Command::new(env::current_exe().unwrap());
@@ -94,11 +94,11 @@ fn measure(test: &str) {
 }
 
 #[test]
-fn an_image_of_200_mb_is_installed_in_little_memory() {
-    measure("installing");
+fn installing_200_mb_snapshot_uses_bounded_memory() {
+    measure("install_snapshot");
 }
 
 #[test]
-fn a_transaction_that_reads_a_little_of_200_mb_takes_little_memory() {
-    measure("counting");
+fn limited_ranges_over_200_mb_use_bounded_memory() {
+    measure("read_limited_ranges");
 }

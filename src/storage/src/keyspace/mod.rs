@@ -1,36 +1,33 @@
-//! The keyspace: versions of keys by revision.
+//! The MVCC keyspace.
 //!
 //! | column family | key | value |
 //! |---|---|---|
-//! | `revisions` | revision, number within it | what changed: the key with all its fields (values are stored once, here) |
-//! | `index` | key, revision (newest first) | where the version is, and its fields without the value |
-//! | `leases` | lease; lease and key | the lease; nothing |
-//! | `state` | a name | revision, compacted and reclaimed revision, number of the last lease, sums, alarms |
-//! | `generation` | `current` | which generation of these families is used: a snapshot from another server goes into the other |
+//! | `revisions` | revision, sub-revision | the key-value with all its fields (values are stored only here) |
+//! | `index` | key, revision (newest first) | the sub-revision and the key-value's metadata |
+//! | `leases` | lease ID; lease ID and key | the lease; empty |
+//! | `state` | a name | current, compacted and reclaimed revision, last lease ID, checksums, alarms |
+//! | `generation` | `current` | the active generation of these families; snapshots are installed into the other |
 //!
 //! A read finds the version of each key in `index` and fetches values from `revisions`; a watch that starts in the past
 //! scans `revisions`. Both are bounded by a revision, so that concurrent writes do not disturb them. There is one writer
 //! at a time: the [`Session`].
 
+mod checksums;
 mod compaction;
 mod digest;
 mod dump;
 mod filter;
 mod history;
-#[path = "snapshot.rs"]
-mod image;
 mod install;
 mod layout;
 mod leases;
 mod scrub;
 mod session;
-#[path = "checksums.rs"]
-mod sums;
+mod snapshot;
 mod view;
 
 #[cfg(test)]
-#[path = "integrity_test.rs"]
-mod guard_test;
+mod integrity_test;
 #[cfg(test)]
 mod memory_test;
 #[cfg(test)]
@@ -47,19 +44,19 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use self::{
+    checksums::{Checksums, ReclaimTotals},
+    filter::BloomFilter,
+    layout::{Families, GENERATIONS, state},
+    session::{BranchCursor, Branches},
+    view::View,
+};
 pub use self::{
     digest::Digest,
-    dump::{Dump, Recorded, Size},
-    image::{ImageError, PinnedImage, verify_image},
-    scrub::{Damage, Scrubbed},
+    dump::{Dump, DumpEntry, Size},
+    scrub::{ChecksumMismatch, ScrubStats},
     session::Session,
-};
-use self::{
-    filter::Filter,
-    layout::{Families, GENERATIONS, state},
-    session::{Branches, Walk},
-    sums::{Reclaimed, Sums},
-    view::View,
+    snapshot::{PinnedSnapshot, SnapshotError, verify_snapshot},
 };
 use crate::{
     Alarm, Alarms, Command, Database, Lease, Op, OpResponse, RangeRequest, RangeResponse, StoreError, Txn, TxnResponse,
@@ -71,10 +68,10 @@ pub(crate) fn column_families() -> impl Iterator<Item = &'static str> {
     GENERATIONS.iter().flat_map(Families::all).chain([layout::GENERATION])
 }
 
-/// The revision of a keyspace that was never written, as in etcd.
+/// The revision of an empty keyspace, as in etcd.
 const FIRST_REVISION: u64 = 1;
 
-/// The keyspace; clones share it.
+/// A shared handle to the MVCC keyspace.
 #[derive(Debug, Clone)]
 pub struct Keyspace {
     inner: Arc<Inner>,
@@ -83,42 +80,42 @@ pub struct Keyspace {
 #[derive(Debug)]
 struct Inner {
     database: Database,
-    /// Which generation of the column families is used.
+    /// Index of the active generation of column families.
     generation: AtomicUsize,
-    /// What readers may see: set after the write that made it.
+    /// The newest revision visible to readers. Updated after the write that created it.
     revision: AtomicU64,
-    /// Set before anything it allows is deleted.
+    /// The compacted revision. Updated before any version that it makes obsolete is deleted.
     compacted: watch::Sender<u64>,
     alarms: watch::Sender<Alarms>,
-    sums: Mutex<Sums>,
-    reclaimed: Mutex<Reclaimed>,
-    /// About how many bytes the versions on the disk take.
+    checksums: Mutex<Checksums>,
+    reclaimed: Mutex<ReclaimTotals>,
+    /// Approximate size in bytes of the versions on disk.
     bytes: watch::Sender<u64>,
-    /// Whether the other generation may hold what is not needed any more.
-    replaced: AtomicBool,
-    /// There is one session at a time. It alone asks which keys there may be.
-    writing: Mutex<Filter>,
-    /// There is one reclaimer at a time.
-    reclaiming: Mutex<()>,
+    /// Whether the inactive generation may still contain data.
+    inactive_dirty: AtomicBool,
+    /// The write lock, held by the current session. It guards the Bloom filter, which only sessions use.
+    write_lock: Mutex<BloomFilter>,
+    /// Serializes reclaiming and snapshot installation.
+    reclaim_lock: Mutex<()>,
     hub: Arc<Hub>,
 }
 
 impl Keyspace {
-    /// Opens the keyspace in `database`. One that an older version wrote is read through once.
+    /// Opens the keyspace in `database`. If an older version wrote it, scans it once to compute the checksums.
     ///
     /// # Errors
-    /// When its state cannot be read.
+    /// Fails if the state records cannot be read.
     pub fn open(database: Database) -> Result<Self, StoreError> {
-        let known = install::current(&database)?;
-        let generation = usize::from(known.unwrap_or(0));
-        let view = View::of(&database, &GENERATIONS[generation]);
-        let Known { revision, compacted, alarms, sums, reclaimed } = Known::read(&view)?;
-        // An older version has none, or those of a snapshot from a newer server, which it did not keep up to date.
-        let (sums, reclaimed, counted) = match sums {
-            Some(sums) if known.is_some() => (sums, reclaimed, false),
-            _ => (Sums::count(&view)?, Reclaimed::default(), true),
+        let recorded = install::active_generation(&database)?;
+        let generation = usize::from(recorded.unwrap_or(0));
+        let view = View::with_families(&database, &GENERATIONS[generation]);
+        let StoredState { revision, compacted, alarms, checksums, reclaimed } = StoredState::read(&view)?;
+        // An older version either has no checksums, or has stale ones that came with a snapshot from a newer peer.
+        let (checksums, reclaimed, recomputed) = match checksums {
+            Some(checksums) if recorded.is_some() => (checksums, reclaimed, false),
+            _ => (Checksums::compute(&view)?, ReclaimTotals::default(), true),
         };
-        let filter = Filter::of(&view)?;
+        let filter = BloomFilter::build(&view)?;
         drop(view);
         let inner = Inner {
             database,
@@ -126,48 +123,49 @@ impl Keyspace {
             revision: AtomicU64::new(revision),
             compacted: watch::Sender::new(compacted),
             alarms: watch::Sender::new(alarms),
-            sums: Mutex::new(sums),
+            checksums: Mutex::new(checksums),
             reclaimed: Mutex::new(reclaimed),
-            bytes: watch::Sender::new(sums.bytes.saturating_sub(reclaimed.bytes)),
-            replaced: AtomicBool::new(true),
-            writing: Mutex::new(filter),
-            reclaiming: Mutex::new(()),
+            bytes: watch::Sender::new(checksums.bytes.saturating_sub(reclaimed.bytes)),
+            inactive_dirty: AtomicBool::new(true),
+            write_lock: Mutex::new(filter),
+            reclaim_lock: Mutex::new(()),
             hub: Arc::new(Hub::new(revision)),
         };
         let keyspace = Self { inner: Arc::new(inner) };
-        if counted {
-            keyspace.keep_sums(sums)?;
+        if recomputed {
+            keyspace.persist_checksums(checksums)?;
         }
-        install::clear_folder(&keyspace.inner.database)?;
+        install::clear_staging_dir(&keyspace.inner.database)?;
         Ok(keyspace)
     }
 
-    /// The database underneath.
+    /// Returns the underlying database.
     pub fn database(&self) -> &Database {
         &self.inner.database
     }
 
-    /// The revision of the last change.
+    /// Returns the current revision.
     pub fn revision(&self) -> u64 {
         self.inner.revision.load(Ordering::Acquire)
     }
 
-    /// Up to where history is forgotten.
+    /// Returns the compacted revision: the oldest one that is still readable.
     pub fn compacted_revision(&self) -> u64 {
         *self.inner.compacted.borrow()
     }
 
-    /// The revision up to which watches were told everything. One that was read to the end has seen all up to it.
-    pub fn told(&self) -> u64 {
-        self.inner.hub.told()
+    /// Returns the last revision published to watches. A watch that has drained its stream has seen everything up to
+    /// it.
+    pub fn published_revision(&self) -> u64 {
+        self.inner.hub.published_revision()
     }
 
-    /// The alarms that are raised.
+    /// Returns the active alarms.
     pub fn alarms(&self) -> Alarms {
         self.inner.alarms.borrow().clone()
     }
 
-    /// Tells whenever an alarm is raised or taken back.
+    /// Subscribes to changes of the active alarms.
     pub fn alarm_changes(&self) -> watch::Receiver<Alarms> {
         self.inner.alarms.subscribe()
     }
@@ -177,22 +175,22 @@ impl Keyspace {
         self.inner.alarms.borrow().contains(&alarm)
     }
 
-    /// Why `command` would not be done now, because of an alarm. Asking before spares the log what will be refused.
+    /// Checks whether an active alarm blocks `command`. Checking before proposing keeps such commands out of the Raft
+    /// log.
     ///
     /// # Errors
-    /// [`StoreError::NoSpace`] or [`StoreError::Disputed`].
-    pub fn admits(&self, command: &Command) -> Result<(), StoreError> {
-        let refusal = crate::alarm::refusal(&self.inner.alarms.borrow(), command);
-        refusal.map_or(Ok(()), |refusal| Err(refusal.into()))
+    /// [`StoreError::NoSpace`] or [`StoreError::ClusterCorrupt`].
+    pub fn check_alarms(&self, command: &Command) -> Result<(), StoreError> {
+        let rejection = crate::alarm::rejection(&self.inner.alarms.borrow(), command);
+        rejection.map_or(Ok(()), |rejection| Err(rejection.into()))
     }
 
-    /// About how many bytes the versions take that are not yet taken off the disk, before they are compressed. Tells
-    /// whenever that changes.
-    pub fn bytes(&self) -> watch::Receiver<u64> {
+    /// Subscribes to the approximate uncompressed size, in bytes, of all versions that have not been reclaimed.
+    pub fn size_changes(&self) -> watch::Receiver<u64> {
         self.inner.bytes.subscribe()
     }
 
-    /// Tells whenever more history is forgotten: then there is something to [`reclaim`](Keyspace::reclaim).
+    /// Subscribes to the compacted revision. After each change there are versions to [`reclaim`](Keyspace::reclaim).
     pub fn compactions(&self) -> watch::Receiver<u64> {
         self.inner.compacted.subscribe()
     }
@@ -200,30 +198,31 @@ impl Keyspace {
     /// Reads a range.
     ///
     /// # Errors
-    /// When the revision is forgotten or has not happened, or the disk fails.
+    /// Fails if the revision is compacted or in the future, or on an I/O error.
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse, StoreError> {
         loop {
             let revision = self.revision();
-            let wanted = request.revision.unwrap_or(revision);
-            if wanted > revision {
-                return Err(StoreError::FutureRevision { requested: wanted, current: revision });
+            let requested = request.revision.unwrap_or(revision);
+            if requested > revision {
+                return Err(StoreError::FutureRevision { requested, current: revision });
             }
-            // Forgotten versions go only after `compacted` says so: if it does not by now, the view still has them all.
+            // Versions are deleted only after `compacted` has advanced. If it has not advanced once the view is taken,
+            // the view contains them all.
             let view = View::new(self);
             let compacted = self.compacted_revision();
-            if wanted >= compacted {
-                return view.range(request, wanted);
+            if requested >= compacted {
+                return view.range(request, requested);
             }
             if request.revision.is_some() {
-                return Err(StoreError::Compacted { requested: wanted, compacted });
+                return Err(StoreError::Compacted { requested, compacted });
             }
         }
     }
 
-    /// Runs a transaction that only reads, without a session.
+    /// Runs a read-only transaction without taking the write lock.
     ///
     /// # Errors
-    /// When it would write, or the disk fails.
+    /// Fails if the transaction would write, or on an I/O error.
     pub fn read_txn(&self, txn: &Txn) -> Result<TxnResponse, StoreError> {
         loop {
             let revision = self.revision();
@@ -231,9 +230,9 @@ impl Keyspace {
             if revision < self.compacted_revision() {
                 continue;
             }
-            let reader = Reader { view, revision, compacted: self.compacted_revision() };
+            let reader = ReadTxn { view, revision, compacted: self.compacted_revision() };
             let mut branches = Branches::default();
-            reader.judge(txn, &mut branches)?;
+            reader.evaluate(txn, &mut branches)?;
             return reader.run(txn, &mut branches.walk());
         }
     }
@@ -241,41 +240,41 @@ impl Keyspace {
     /// Watches a range; see [`Store::watch`](crate::Store::watch).
     ///
     /// # Errors
-    /// When the start is forgotten.
+    /// Fails if the start revision is compacted.
     pub fn watch(&self, request: WatchRequest) -> Result<WatchStream, StoreError> {
         crate::watch::stream(self.clone(), request)
     }
 
-    /// Begins to change it. Waits for the session before.
+    /// Starts a write session. Blocks until the previous one has ended.
     pub fn session(&self) -> Session<'_> {
         Session::new(self)
     }
 
-    /// A lease, if there is such a one.
+    /// Looks up a lease by ID.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on an I/O error.
     pub fn lease(&self, id: i64) -> Result<Option<Lease>, StoreError> {
         leases::get(&View::new(self), id)
     }
 
-    /// The keys that live by a lease, in order.
+    /// Returns the keys attached to a lease, in order.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on an I/O error.
     pub fn lease_keys(&self, id: i64) -> Result<Vec<Bytes>, StoreError> {
         Ok(leases::keys(&View::new(self), id)?.into_iter().collect())
     }
 
-    /// All leases.
+    /// Returns all leases, ordered by ID.
     ///
     /// # Errors
-    /// When the disk fails.
+    /// Fails on an I/O error.
     pub fn leases(&self) -> Result<Vec<Lease>, StoreError> {
         leases::all(&View::new(self))
     }
 
-    /// Ends all watches: nothing more will be written.
+    /// Ends all watches. Call this when no more writes will follow.
     pub fn close(&self) {
         self.inner.hub.close();
     }
@@ -284,83 +283,83 @@ impl Keyspace {
         &self.inner.hub
     }
 
-    /// The generation that is used.
+    /// Returns the column families of the active generation.
     fn families(&self) -> &'static Families {
         &GENERATIONS[self.inner.generation.load(Ordering::Acquire)]
     }
 
-    fn tell_size(&self) {
-        let bytes = self.inner.sums.lock().bytes.saturating_sub(self.inner.reclaimed.lock().bytes);
-        self.inner.bytes.send_if_modified(|told| std::mem::replace(told, bytes) != bytes);
+    fn publish_size(&self) {
+        let bytes = self.inner.checksums.lock().bytes.saturating_sub(self.inner.reclaimed.lock().bytes);
+        self.inner.bytes.send_if_modified(|last| std::mem::replace(last, bytes) != bytes);
     }
 
-    /// Writes down sums that were counted, and that they are kept up to date from now on.
-    fn keep_sums(&self, sums: Sums) -> Result<(), StoreError> {
-        let (database, reclaimed) = (&self.inner.database, Reclaimed::default());
+    /// Persists freshly computed checksums, along with the generation record that marks them as maintained.
+    fn persist_checksums(&self, checksums: Checksums) -> Result<(), StoreError> {
+        let (database, reclaimed) = (&self.inner.database, ReclaimTotals::default());
         let generation = self.inner.generation.load(Ordering::Acquire);
         let family = database.family(GENERATIONS[generation].state);
         let mut batch = rocksdb::WriteBatch::default();
         let number = u8::try_from(generation).expect("there are two generations");
         batch.put_cf(database.family(layout::GENERATION), layout::CURRENT, [number]);
-        batch.put_cf(family, state::SUMS, sums.encode());
-        batch.put_cf(family, state::SUMS_RECLAIMED, reclaimed.encode());
+        batch.put_cf(family, state::CHECKSUMS, checksums.encode());
+        batch.put_cf(family, state::RECLAIM_TOTALS, reclaimed.encode());
         database.write_synced(batch)?;
-        *self.inner.sums.lock() = sums;
+        *self.inner.checksums.lock() = checksums;
         *self.inner.reclaimed.lock() = reclaimed;
-        self.tell_size();
+        self.publish_size();
         Ok(())
     }
 }
 
-/// What the state records say.
-struct Known {
+/// The content of the `state` column family.
+struct StoredState {
     revision: u64,
     compacted: u64,
     alarms: Alarms,
-    /// `None` where an older version wrote them.
-    sums: Option<Sums>,
-    reclaimed: Reclaimed,
+    /// `None` if an older version wrote the database.
+    checksums: Option<Checksums>,
+    reclaimed: ReclaimTotals,
 }
 
-impl Known {
+impl StoredState {
     fn read(view: &View<'_>) -> Result<Self, StoreError> {
         let alarms = view.state(state::ALARMS)?.map(|bytes| crate::alarm::decode(&bytes)).transpose();
         Ok(Self {
             revision: view.number(state::REVISION)?.unwrap_or(FIRST_REVISION),
             compacted: view.number(state::COMPACTED)?.unwrap_or(0),
-            alarms: alarms.map_err(|error| view.broken(state::ALARMS, &error))?.unwrap_or_default(),
-            sums: Sums::read(view)?,
-            reclaimed: Reclaimed::read(view)?,
+            alarms: alarms.map_err(|error| view.corrupt_state(state::ALARMS, &error))?.unwrap_or_default(),
+            checksums: Checksums::read(view)?,
+            reclaimed: ReclaimTotals::read(view)?,
         })
     }
 }
 
-/// A transaction that only reads, on its way.
-struct Reader<'a> {
+/// Executes a read-only transaction.
+struct ReadTxn<'a> {
     view: View<'a>,
     revision: u64,
     compacted: u64,
 }
 
-impl Reader<'_> {
-    fn judge(&self, txn: &Txn, branches: &mut Branches) -> Result<(), StoreError> {
+impl ReadTxn<'_> {
+    fn evaluate(&self, txn: &Txn, branches: &mut Branches) -> Result<(), StoreError> {
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded &= match compare.range() {
                 None => compare.holds(self.view.get(compare.key(), self.revision)?.as_ref()),
-                Some(range) => compare.holds_of_all(&self.view.range(&RangeRequest::new(range), self.revision)?.kvs),
+                Some(range) => compare.holds_for_all(&self.view.range(&RangeRequest::new(range), self.revision)?.kvs),
             };
         }
         branches.0.push(succeeded);
         for op in txn.branch(succeeded) {
             if let Op::Txn(inner) = op {
-                self.judge(inner, branches)?;
+                self.evaluate(inner, branches)?;
             }
         }
         Ok(())
     }
 
-    fn run(&self, txn: &Txn, branches: &mut Walk<'_>) -> Result<TxnResponse, StoreError> {
+    fn run(&self, txn: &Txn, branches: &mut BranchCursor<'_>) -> Result<TxnResponse, StoreError> {
         let succeeded = branches.next();
         let mut responses = Vec::new();
         for op in txn.branch(succeeded) {
@@ -368,7 +367,7 @@ impl Reader<'_> {
                 Op::Range(request) => OpResponse::Range(self.range(request)?),
                 Op::Txn(inner) => OpResponse::Txn(self.run(inner, branches)?),
                 Op::Put { .. } | Op::Update { .. } | Op::DeleteRange { .. } => {
-                    return Err(StoreError::Invalid("a transaction without a session may only read".to_owned()));
+                    return Err(StoreError::Invalid("write in a read-only transaction".to_owned()));
                 }
             });
         }
@@ -380,7 +379,7 @@ impl Reader<'_> {
         match request.revision {
             Some(requested) if requested > current => Err(StoreError::FutureRevision { requested, current }),
             Some(requested) if requested < compacted => Err(StoreError::Compacted { requested, compacted }),
-            wanted => self.view.range(request, wanted.unwrap_or(current)),
+            requested => self.view.range(request, requested.unwrap_or(current)),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The keyspace against a naive model that keeps every state in memory, over random histories with compaction, lease ends,
-//! reopening and reads of the past.
+//! Compares the keyspace with a naive in-memory model over random histories that include compaction, lease revocation,
+//! reopening and reads at past revisions.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ use crate::{
 
 type Keys = BTreeMap<Vec<u8>, KeyValue>;
 
-/// Every state there ever was; the index is the revision.
+/// Every past state, indexed by revision.
 struct Model {
     states: Vec<Keys>,
     compacted: u64,
@@ -29,7 +29,7 @@ enum Step {
     Txn(Txn),
     Grant,
     Revoke(i64),
-    /// How far back from the present, and how many versions are reclaimed at once.
+    /// The distance from the current revision, and the reclaim batch size.
     Compact(u64, usize),
     Reopen,
 }
@@ -44,7 +44,7 @@ impl Model {
     }
 
     fn present(&self) -> &Keys {
-        self.states.last().expect("it begins with two states")
+        self.states.last().expect("the model starts with two states")
     }
 
     fn txn(&mut self, txn: &Txn) -> bool {
@@ -61,13 +61,13 @@ impl Model {
         let succeeded = txn.compare.iter().all(|compare| {
             let range = compare.range().unwrap_or_else(|| KeyRange::key(compare.key().clone()));
             let within: Vec<_> = self.present().values().filter(|kv| range.contains(&kv.key)).cloned().collect();
-            compare.holds_of_all(&within)
+            compare.holds_for_all(&within)
         });
         for op in if succeeded { &txn.success } else { &txn.failure } {
             match op {
                 Op::Put { key, value, lease } => self.put(next, key, value.clone(), *lease, changed),
                 Op::Update { key, value, lease } => {
-                    let old = next.get(&key[..]).expect("else it was refused").clone();
+                    let old = next.get(&key[..]).expect("an update of a missing key is rejected").clone();
                     let value = value.clone().unwrap_or(old.value);
                     self.put(next, key, value, lease.unwrap_or(old.lease), changed);
                 }
@@ -109,7 +109,7 @@ impl Model {
 }
 
 fn key() -> impl Strategy<Value = Vec<u8>> {
-    // Few keys, prefixes of each other, with the bytes that the encoding treats specially.
+    // A small set of keys that are prefixes of each other and contain the bytes that the encoding escapes.
     vec(prop_oneof![Just(0u8), Just(1), Just(b'a'), Just(0xff)], 1..3)
 }
 
@@ -175,7 +175,7 @@ fn step() -> impl Strategy<Value = Step> {
         20 => txn().prop_map(Step::Txn),
         2 => Just(Step::Grant),
         1 => (1..3i64).prop_map(Step::Revoke),
-        2 => (0..6u64, 1..5usize).prop_map(|(back, at_once)| Step::Compact(back, at_once)),
+        2 => (0..6u64, 1..5usize).prop_map(|(back, batch_size)| Step::Compact(back, batch_size)),
         1 => Just(Step::Reopen),
     ]
 }
@@ -187,8 +187,8 @@ fn apply(keyspace: &Keyspace, command: &Command) -> Outcome {
     outcome
 }
 
-/// Compares what a range shows at every revision that is not forgotten.
-fn same_history(keyspace: &Keyspace, model: &Model, range: &KeyRange) {
+/// Compares a range with the model at every revision.
+fn assert_same_history(keyspace: &Keyspace, model: &Model, range: &KeyRange) {
     assert_eq!(keyspace.revision(), model.revision());
     assert_eq!(keyspace.compacted_revision(), model.compacted);
     for revision in 1..=model.revision() {
@@ -208,19 +208,19 @@ fn same_history(keyspace: &Keyspace, model: &Model, range: &KeyRange) {
     assert!(matches!(keyspace.range(&future), Err(StoreError::FutureRevision { .. })));
 }
 
-/// Replays a watch from the first revision it may begin at and compares the states that its events lead through.
-fn same_events(keyspace: &Keyspace, model: &Model) {
+/// Replays a watch from the oldest available revision and compares the state after each batch with the model.
+fn assert_same_events(keyspace: &Keyspace, model: &Model) {
     let first = model.compacted.max(2);
     let mut revision = first - 1;
     let request = WatchRequest { range: KeyRange::all(), start_revision: Some(first) };
     let mut watch = keyspace.watch(request).unwrap();
     let mut keys = model.states[usize::try_from(revision).unwrap()].clone();
     while revision < model.revision() {
-        let batch = watch.next().now_or_never().expect("history does not wait").unwrap().unwrap();
+        let batch = watch.next().now_or_never().expect("replay does not block").unwrap().unwrap();
         assert_eq!(batch.revision, revision + 1);
         for event in batch.events.iter() {
-            let known = batch.revision > model.compacted;
-            assert_eq!(event.prev_kv.as_ref(), keys.get(&event.kv.key[..]).filter(|_| known), "what was there before");
+            let has_history = batch.revision > model.compacted;
+            assert_eq!(event.prev_kv.as_ref(), keys.get(&event.kv.key[..]).filter(|_| has_history), "prev_kv");
             match event.kind {
                 EventKind::Put => keys.insert(event.kv.key.to_vec(), event.kv.clone()),
                 EventKind::Delete => keys.remove(&event.kv.key[..]),
@@ -229,15 +229,15 @@ fn same_events(keyspace: &Keyspace, model: &Model) {
         revision = batch.revision;
         assert_eq!(keys, model.states[usize::try_from(revision).unwrap()], "after revision {revision}");
     }
-    let notice = watch.next().now_or_never().expect("the notice follows at once").unwrap().unwrap();
-    assert!(notice.events.is_empty() && notice.revision == model.revision());
+    let progress = watch.next().now_or_never().expect("a progress notification follows").unwrap().unwrap();
+    assert!(progress.events.is_empty() && progress.revision == model.revision());
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, max_shrink_iters: 400, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_keyspace_does_what_the_model_does(steps in vec(step(), 1..40), range in range()) {
+    fn keyspace_matches_model(steps in vec(step(), 1..40), range in range()) {
         let (directory, mut keyspace) = open();
         let mut model = Model::new();
         let mut leases = BTreeMap::new();
@@ -249,8 +249,8 @@ proptest! {
                         prop_assert_eq!(response.succeeded, model.txn(&txn));
                         prop_assert_eq!(response.revision, model.revision());
                     }
-                    // A key changed twice, or no such lease: what matters is that nothing changed, which is seen below.
-                    outcome => prop_assert!(matches!(outcome, Outcome::Refused(_))),
+                    // A duplicate key or a missing lease. The checks below verify that nothing changed.
+                    outcome => prop_assert!(matches!(outcome, Outcome::Rejected(_))),
                 },
                 Step::Grant => {
                     granted += 1;
@@ -265,11 +265,11 @@ proptest! {
                         model.revoke(id);
                     }
                 }
-                Step::Compact(back, at_once) => {
+                Step::Compact(back, batch_size) => {
                     let revision = model.revision().saturating_sub(back);
                     apply(&keyspace, &Command::Compact { revision });
                     model.compacted = model.compacted.max(revision);
-                    keyspace.reclaim(at_once).unwrap();
+                    keyspace.reclaim(batch_size).unwrap();
                 }
                 Step::Reopen => {
                     drop(keyspace);
@@ -279,16 +279,16 @@ proptest! {
             prop_assert_eq!(keyspace.leases().unwrap(), leases.values().copied().collect::<Vec<_>>());
         }
         prop_assert!(keyspace.scrub(|_| true).unwrap().unwrap().is_ok());
-        same_history(&keyspace, &model, &range);
-        same_history(&keyspace, &model, &KeyRange::all());
-        same_events(&keyspace, &model);
+        assert_same_history(&keyspace, &model, &range);
+        assert_same_history(&keyspace, &model, &KeyRange::all());
+        assert_same_events(&keyspace, &model);
         while keyspace.reclaim(2).unwrap() {}
-        same_history(&keyspace, &model, &KeyRange::all());
-        same_events(&keyspace, &model);
+        assert_same_history(&keyspace, &model, &KeyRange::all());
+        assert_same_events(&keyspace, &model);
         prop_assert!(keyspace.scrub(|_| true).unwrap().unwrap().is_ok());
-        // What was kept up to date all the time is what counting gives.
+        // The incremental checksums equal freshly computed ones.
         let digest = keyspace.digest();
-        keyspace.accept().unwrap();
+        keyspace.reset_checksums().unwrap();
         prop_assert_eq!(keyspace.digest(), digest);
     }
 }

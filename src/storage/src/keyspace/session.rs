@@ -1,7 +1,7 @@
-//! Changing the keyspace: commands in, one atomic batch out.
+//! Write sessions, which apply commands and commit them as one atomic batch.
 //!
-//! A session sees the database as it was when the session began, and over it what it changed itself. So several commands
-//! can go into one batch, each seeing the ones before, and nothing is visible to anyone before [`Session::commit`].
+//! A session reads a snapshot of the database, overlaid with its own changes. Several commands can therefore share a
+//! batch, each seeing the effects of the previous ones. Nothing is visible to others before [`Session::commit`].
 
 use std::{collections::BTreeMap, sync::atomic::Ordering};
 
@@ -11,54 +11,54 @@ use rocksdb::WriteBatch;
 
 use super::{
     Digest, Keyspace,
-    filter::Filter,
+    checksums::Checksums,
+    filter::BloomFilter,
     layout::{self, Change, Position, Version, state},
     leases::LeaseChanges,
-    sums::Sums,
     view::View,
 };
 use crate::{
     Alarm, Alarms, Command, Event, EventKind, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, RangeRequest,
-    RangeResponse, Refusal, StoreError, Txn, TxnResponse, WatchBatch,
+    RangeResponse, Rejection, StoreError, Txn, TxnResponse, WatchBatch,
 };
 
-/// The one writer.
+/// An exclusive write session. Dropping it discards its changes.
 pub struct Session<'a> {
     keyspace: &'a Keyspace,
     view: View<'a>,
     batch: WriteBatch,
     revision: u64,
     compacted: u64,
-    /// What this session read or made of keys; `None` is absent.
+    /// The latest version of each key that this session read or wrote; `None` if the key does not exist.
     present: BTreeMap<Bytes, Option<KeyValue>>,
     leases: LeaseChanges,
     changed: Vec<WatchBatch>,
     alarms: Alarms,
-    sums: Sums,
-    /// Held by one session at a time.
-    filter: MutexGuard<'a, Filter>,
+    checksums: Checksums,
+    /// The write lock, which also guards the Bloom filter.
+    filter: MutexGuard<'a, BloomFilter>,
 }
 
-/// Which branches of a transaction and of those within it are taken, in the order in which they are come by.
+/// The branch taken by a transaction and each nested transaction, in depth-first order.
 #[derive(Default)]
 pub(super) struct Branches(pub(super) Vec<bool>);
 
 impl Branches {
-    pub(super) fn walk(&self) -> Walk<'_> {
-        Walk(self.0.iter())
+    pub(super) fn walk(&self) -> BranchCursor<'_> {
+        BranchCursor(self.0.iter())
     }
 }
 
-/// A way through the branches.
-pub(super) struct Walk<'a>(std::slice::Iter<'a, bool>);
+/// A cursor over [`Branches`].
+pub(super) struct BranchCursor<'a>(std::slice::Iter<'a, bool>);
 
-impl Walk<'_> {
+impl BranchCursor<'_> {
     pub(super) fn next(&mut self) -> bool {
-        *self.0.next().expect("every transaction that is come by was judged before, in the same order")
+        *self.0.next().expect("transactions run in the order in which they were evaluated")
     }
 }
 
-/// The changes of the one revision that a transaction makes.
+/// The changes of one transaction, which all share a revision.
 struct Changes {
     revision: u64,
     events: Vec<Event>,
@@ -66,7 +66,7 @@ struct Changes {
 
 impl<'a> Session<'a> {
     pub(super) fn new(keyspace: &'a Keyspace) -> Self {
-        let filter = keyspace.inner.writing.lock();
+        let filter = keyspace.inner.write_lock.lock();
         Self {
             keyspace,
             view: View::new(keyspace),
@@ -77,36 +77,36 @@ impl<'a> Session<'a> {
             leases: LeaseChanges::default(),
             changed: Vec::new(),
             alarms: keyspace.alarms(),
-            sums: *keyspace.inner.sums.lock(),
+            checksums: *keyspace.inner.checksums.lock(),
             filter,
         }
     }
 
-    /// The revision that the keyspace is at once the session is committed.
+    /// Returns the revision that the keyspace will have after the commit.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// What the keyspace holds once the session is committed, in short.
+    /// Returns the digest that the keyspace will have after the commit.
     pub fn digest(&self) -> Digest {
-        Digest::new(self.revision, self.compacted, &self.sums, &self.alarms)
+        Digest::new(self.revision, self.compacted, &self.checksums, &self.alarms)
     }
 
-    /// The batch that the session writes, to add to it what has to be true together with its changes.
+    /// Returns the session's write batch, so that the caller can add records that must commit atomically with it.
     pub fn batch(&mut self) -> &mut WriteBatch {
         &mut self.batch
     }
 
-    /// Applies one command. The same commands give the same outcomes and the same state everywhere.
+    /// Applies a command deterministically: the same commands produce the same outcomes and state on every member.
     ///
     /// # Errors
-    /// Only when the disk fails: a command that cannot be done has the outcome [`Outcome::Refused`].
+    /// Fails only on an I/O error. An invalid command yields [`Outcome::Rejected`].
     pub fn apply(&mut self, command: &Command) -> Result<Outcome, StoreError> {
-        if let Err(refusal) = command.check() {
-            return Ok(Outcome::Refused(refusal));
+        if let Err(rejection) = command.check() {
+            return Ok(Outcome::Rejected(rejection));
         }
-        if let Some(refusal) = crate::alarm::refusal(&self.alarms, command) {
-            return Ok(Outcome::Refused(refusal));
+        if let Some(rejection) = crate::alarm::rejection(&self.alarms, command) {
+            return Ok(Outcome::Rejected(rejection));
         }
         let outcome = match command {
             Command::Txn(txn) => self.txn(txn)?.map(Outcome::Txn),
@@ -115,26 +115,26 @@ impl<'a> Session<'a> {
             Command::LeaseRevoke { id } => self.revoke(*id)?,
             Command::Alarm { alarm, raised } => self.alarm(*alarm, *raised),
         };
-        Ok(outcome.unwrap_or_else(Outcome::Refused))
+        Ok(outcome.unwrap_or_else(Outcome::Rejected))
     }
 
-    /// Writes everything at once, then lets readers and watches see it.
+    /// Writes all changes atomically, then publishes them to readers and watches.
     ///
     /// # Errors
-    /// When the disk refuses; then nothing has changed.
+    /// Fails on an I/O error. The keyspace is then unchanged.
     pub fn commit(self) -> Result<(), StoreError> {
         self.write(false)
     }
 
-    /// As [`Session::commit`], and durably.
+    /// Like [`Session::commit`], but also syncs the WAL.
     ///
     /// # Errors
-    /// When the disk refuses.
+    /// Fails on an I/O error.
     pub fn commit_synced(self) -> Result<(), StoreError> {
         self.write(true)
     }
 
-    fn write(mut self, durably: bool) -> Result<(), StoreError> {
+    fn write(mut self, sync: bool) -> Result<(), StoreError> {
         let inner = &self.keyspace.inner;
         let database = &inner.database;
         let families = self.view.families();
@@ -147,22 +147,22 @@ impl<'a> Session<'a> {
             self.batch.put_cf(family, state::COMPACTED, self.compacted.to_be_bytes());
         }
         self.leases.write(database, families, &mut self.batch);
-        if self.sums != *inner.sums.lock() {
-            self.batch.put_cf(family, state::SUMS, self.sums.encode());
+        if self.checksums != *inner.checksums.lock() {
+            self.batch.put_cf(family, state::CHECKSUMS, self.checksums.encode());
         }
-        let alarmed = self.alarms != *inner.alarms.borrow();
-        if alarmed {
+        let alarms_changed = self.alarms != *inner.alarms.borrow();
+        if alarms_changed {
             self.batch.put_cf(family, state::ALARMS, crate::alarm::encode(&self.alarms));
         }
-        if durably {
+        if sync {
             database.write_synced(self.batch)?
         } else {
             database.write(self.batch)?
         }
         inner.revision.store(self.revision, Ordering::Release);
-        *inner.sums.lock() = self.sums;
-        self.keyspace.tell_size();
-        if alarmed {
+        *inner.checksums.lock() = self.checksums;
+        self.keyspace.publish_size();
+        if alarms_changed {
             inner.alarms.send_replace(self.alarms);
         }
         if compacts {
@@ -172,33 +172,33 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    fn done(&self) -> Result<Outcome, Refusal> {
+    fn done(&self) -> Result<Outcome, Rejection> {
         Ok(Outcome::Done { revision: self.revision })
     }
 
-    fn compact(&mut self, revision: u64) -> Result<Outcome, Refusal> {
+    fn compact(&mut self, revision: u64) -> Result<Outcome, Rejection> {
         if revision > self.revision {
-            return Err(Refusal::FutureRevision { requested: revision, current: self.revision });
+            return Err(Rejection::FutureRevision { requested: revision, current: self.revision });
         }
         if revision <= self.compacted {
-            return Err(Refusal::Compacted { requested: revision, compacted: self.compacted });
+            return Err(Rejection::Compacted { requested: revision, compacted: self.compacted });
         }
         self.compacted = revision;
         self.done()
     }
 
-    fn grant(&mut self, id: i64, ttl_seconds: u64) -> Result<Result<Outcome, Refusal>, StoreError> {
+    fn grant(&mut self, id: i64, ttl_seconds: u64) -> Result<Result<Outcome, Rejection>, StoreError> {
         let lease = match id {
             0 => self.leases.grant(&self.view, ttl_seconds)?,
-            _ if self.leases.get(&self.view, id)?.is_some() => return Ok(Err(Refusal::LeaseExists(id))),
-            _ => self.leases.grant_as(Lease { id, ttl_seconds }),
+            _ if self.leases.get(&self.view, id)?.is_some() => return Ok(Err(Rejection::LeaseExists(id))),
+            _ => self.leases.insert(Lease { id, ttl_seconds }),
         };
-        self.sums.grant(&lease);
+        self.checksums.grant(&lease);
         Ok(Ok(Outcome::Granted(lease)))
     }
 
-    fn revoke(&mut self, id: i64) -> Result<Result<Outcome, Refusal>, StoreError> {
-        let Some(lease) = self.leases.get(&self.view, id)? else { return Ok(Err(Refusal::LeaseNotFound(id))) };
+    fn revoke(&mut self, id: i64) -> Result<Result<Outcome, Rejection>, StoreError> {
+        let Some(lease) = self.leases.get(&self.view, id)? else { return Ok(Err(Rejection::LeaseNotFound(id))) };
         let mut changes = self.begin();
         for key in self.leases.keys(&self.view, id)? {
             if let Some(previous) = self.get(&key)? {
@@ -206,12 +206,12 @@ impl<'a> Session<'a> {
             }
         }
         self.leases.revoke(id);
-        self.sums.revoke(&lease);
+        self.checksums.revoke(&lease);
         self.end(changes);
         Ok(self.done())
     }
 
-    fn alarm(&mut self, alarm: Alarm, raised: bool) -> Result<Outcome, Refusal> {
+    fn alarm(&mut self, alarm: Alarm, raised: bool) -> Result<Outcome, Rejection> {
         if raised {
             self.alarms.insert(alarm);
         } else {
@@ -220,14 +220,14 @@ impl<'a> Session<'a> {
         self.done()
     }
 
-    fn txn(&mut self, txn: &Txn) -> Result<Result<TxnResponse, Refusal>, StoreError> {
+    fn txn(&mut self, txn: &Txn) -> Result<Result<TxnResponse, Rejection>, StoreError> {
         let mut branches = Branches::default();
-        self.judge(txn, &mut branches)?;
-        // Everything that refuses comes before the first change: a refused transaction has changed nothing. As in etcd, what it
-        // writes is looked at first.
-        for refuse in [Self::refuse_write, Self::refuse_read] {
-            if let Some(refusal) = self.refuse(txn, &mut branches.walk(), refuse)? {
-                return Ok(Err(refusal));
+        self.evaluate(txn, &mut branches)?;
+        // Run all checks before the first change, so that a rejected transaction has no effect. As in etcd, writes are
+        // checked before reads.
+        for check in [Self::check_write, Self::check_read] {
+            if let Some(rejection) = self.check_ops(txn, &mut branches.walk(), check)? {
+                return Ok(Err(rejection));
             }
         }
         let mut changes = self.begin();
@@ -237,76 +237,81 @@ impl<'a> Session<'a> {
         Ok(Ok(response))
     }
 
-    /// Decides which branches are taken, before anything is changed.
-    fn judge(&mut self, txn: &Txn, branches: &mut Branches) -> Result<(), StoreError> {
+    /// Evaluates all comparisons against the state before the transaction, and records the branches taken.
+    fn evaluate(&mut self, txn: &Txn, branches: &mut Branches) -> Result<(), StoreError> {
         let mut succeeded = true;
         for compare in &txn.compare {
             succeeded &= match compare.range() {
                 None => compare.holds(self.get(compare.key())?.as_ref()),
-                Some(range) => compare.holds_of_all(&self.all(&range)?),
+                Some(range) => compare.holds_for_all(&self.get_range(&range)?),
             };
         }
         branches.0.push(succeeded);
         for op in txn.branch(succeeded) {
             if let Op::Txn(inner) = op {
-                self.judge(inner, branches)?;
+                self.evaluate(inner, branches)?;
             }
         }
         Ok(())
     }
 
-    /// Why the branches that are taken cannot be run, if they cannot: what `of` says of the first of their steps that it refuses.
-    fn refuse(
+    /// Runs `check` on each operation of the branches taken, and returns the first rejection.
+    fn check_ops(
         &mut self,
         txn: &Txn,
-        branches: &mut Walk<'_>,
-        of: fn(&mut Self, &Op) -> Result<Option<Refusal>, StoreError>,
-    ) -> Result<Option<Refusal>, StoreError> {
+        branches: &mut BranchCursor<'_>,
+        check: fn(&mut Self, &Op) -> Result<Option<Rejection>, StoreError>,
+    ) -> Result<Option<Rejection>, StoreError> {
         for op in txn.branch(branches.next()) {
-            let refusal = match op {
-                Op::Txn(inner) => self.refuse(inner, branches, of)?,
-                op => of(self, op)?,
+            let rejection = match op {
+                Op::Txn(inner) => self.check_ops(inner, branches, check)?,
+                op => check(self, op)?,
             };
-            if refusal.is_some() {
-                return Ok(refusal);
+            if rejection.is_some() {
+                return Ok(rejection);
             }
         }
         Ok(None)
     }
 
-    fn refuse_write(&mut self, op: &Op) -> Result<Option<Refusal>, StoreError> {
+    fn check_write(&mut self, op: &Op) -> Result<Option<Rejection>, StoreError> {
         match op {
-            Op::Put { lease, .. } => self.refuse_lease(*lease),
+            Op::Put { lease, .. } => self.check_lease(*lease),
             Op::Update { key, .. } if self.get(key)?.is_none() => {
-                Ok(Some(Refusal::KeyNotFound(String::from_utf8_lossy(key).into_owned())))
+                Ok(Some(Rejection::KeyNotFound(String::from_utf8_lossy(key).into_owned())))
             }
-            Op::Update { lease, .. } => self.refuse_lease(lease.unwrap_or(0)),
+            Op::Update { lease, .. } => self.check_lease(lease.unwrap_or(0)),
             Op::DeleteRange { .. } | Op::Range(_) | Op::Txn(_) => Ok(None),
         }
     }
 
-    fn refuse_read(&mut self, op: &Op) -> Result<Option<Refusal>, StoreError> {
+    fn check_read(&mut self, op: &Op) -> Result<Option<Rejection>, StoreError> {
         Ok(match op {
-            Op::Range(RangeRequest { revision: Some(requested), .. }) => self.refuse_revision(*requested),
+            Op::Range(RangeRequest { revision: Some(requested), .. }) => self.check_revision(*requested),
             _ => None,
         })
     }
 
-    fn refuse_lease(&self, id: i64) -> Result<Option<Refusal>, StoreError> {
+    fn check_lease(&self, id: i64) -> Result<Option<Rejection>, StoreError> {
         let missing = id != 0 && self.leases.get(&self.view, id)?.is_none();
-        Ok(missing.then_some(Refusal::LeaseNotFound(id)))
+        Ok(missing.then_some(Rejection::LeaseNotFound(id)))
     }
 
-    fn refuse_revision(&self, requested: u64) -> Option<Refusal> {
+    fn check_revision(&self, requested: u64) -> Option<Rejection> {
         if requested > self.revision {
-            Some(Refusal::FutureRevision { requested, current: self.revision })
+            Some(Rejection::FutureRevision { requested, current: self.revision })
         } else {
-            (requested < self.compacted).then_some(Refusal::Compacted { requested, compacted: self.compacted })
+            (requested < self.compacted).then_some(Rejection::Compacted { requested, compacted: self.compacted })
         }
     }
 
-    /// Runs the branches that were decided on.
-    fn run(&mut self, txn: &Txn, branches: &mut Walk<'_>, changes: &mut Changes) -> Result<TxnResponse, StoreError> {
+    /// Executes the branches that `evaluate` selected.
+    fn run(
+        &mut self,
+        txn: &Txn,
+        branches: &mut BranchCursor<'_>,
+        changes: &mut Changes,
+    ) -> Result<TxnResponse, StoreError> {
         let succeeded = branches.next();
         let ops = txn.branch(succeeded);
         let mut responses = Vec::with_capacity(ops.len());
@@ -326,7 +331,7 @@ impl<'a> Session<'a> {
                     OpResponse::Put { prev_kv }
                 }
                 Op::DeleteRange { range } => {
-                    let prev_kvs = self.all(range)?;
+                    let prev_kvs = self.get_range(range)?;
                     for previous in &prev_kvs {
                         self.delete(changes, previous.clone());
                     }
@@ -339,18 +344,19 @@ impl<'a> Session<'a> {
         Ok(TxnResponse { succeeded, revision: 0, responses })
     }
 
-    /// The present version of a key. It is read once: a transaction mostly writes the key that it compared.
+    /// Returns the latest version of a key. The result is cached, since a transaction usually writes the key it
+    /// compared.
     fn get(&mut self, key: &Bytes) -> Result<Option<KeyValue>, StoreError> {
         if let Some(present) = self.present.get(key) {
             return Ok(present.clone());
         }
-        let found = if self.filter.may_have(key) { self.view.get(key, u64::MAX)? } else { None };
+        let found = if self.filter.may_contain(key) { self.view.get(key, u64::MAX)? } else { None };
         self.present.insert(key.clone(), found.clone());
         Ok(found)
     }
 
-    /// The present versions of a range, in order.
-    fn all(&mut self, range: &KeyRange) -> Result<Vec<KeyValue>, StoreError> {
+    /// Returns the latest versions of the keys in a range, in order.
+    fn get_range(&mut self, range: &KeyRange) -> Result<Vec<KeyValue>, StoreError> {
         if range.end.is_none() {
             return Ok(self.get(&range.start)?.into_iter().collect());
         }
@@ -367,12 +373,13 @@ impl<'a> Session<'a> {
         Ok(kvs.into_values().collect())
     }
 
-    /// A range as it was when an earlier transaction, perhaps of this session, had made `revision`.
-    fn all_at(&self, range: &KeyRange, revision: u64) -> Result<Vec<KeyValue>, StoreError> {
+    /// Reads a range at a past `revision`, which this session may have created.
+    fn get_range_at(&self, range: &KeyRange, revision: u64) -> Result<Vec<KeyValue>, StoreError> {
         let before = self.view.range(&RangeRequest::new(range.clone()), revision)?;
         let mut kvs: BTreeMap<Bytes, KeyValue> = before.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
-        let made = self.changed.iter().filter(|batch| batch.revision <= revision).flat_map(|batch| &*batch.events);
-        for event in made.filter(|event| range.contains(&event.kv.key)) {
+        let pending_events =
+            self.changed.iter().filter(|batch| batch.revision <= revision).flat_map(|batch| &*batch.events);
+        for event in pending_events.filter(|event| range.contains(&event.kv.key)) {
             match event.kind {
                 EventKind::Put => kvs.insert(event.kv.key.clone(), event.kv.clone()),
                 EventKind::Delete => kvs.remove(&event.kv.key),
@@ -384,15 +391,15 @@ impl<'a> Session<'a> {
     fn range(&mut self, request: &RangeRequest, changes: &Changes) -> Result<RangeResponse, StoreError> {
         let present = if changes.events.is_empty() { self.revision } else { changes.revision };
         let revision = request.revision.unwrap_or(present);
-        let mut made = self.changed.iter().flat_map(|batch| &*batch.events).chain(&changes.events);
-        if !made.any(|event| request.range.contains(&event.kv.key)) {
-            // The disk has it as it is, and reads no more of it than was asked for.
+        let mut pending_events = self.changed.iter().flat_map(|batch| &*batch.events).chain(&changes.events);
+        if !pending_events.any(|event| request.range.contains(&event.kv.key)) {
+            // The session has not touched this range, so read it from disk, which honours the limit.
             let found = self.view.range(request, request.revision.unwrap_or(u64::MAX))?;
             return Ok(RangeResponse { revision, ..found });
         }
         let mut kvs = match request.revision {
-            None => self.all(&request.range)?,
-            Some(revision) => self.all_at(&request.range, revision)?,
+            None => self.get_range(&request.range)?,
+            Some(revision) => self.get_range_at(&request.range, revision)?,
         };
         let count = kvs.len() as u64;
         if request.count_only {
@@ -445,12 +452,13 @@ impl<'a> Session<'a> {
     fn record(&mut self, changes: &mut Changes, event: Event) {
         let (database, families) = (self.view.database(), self.view.families());
         let deleted = event.kind == EventKind::Delete;
-        // The steps of a transaction are bounded far below u32, and its deletions by the keys there are.
+        // The operations of a transaction are limited to far fewer than `u32::MAX`, and its deletions to the existing
+        // keys.
         let number = u32::try_from(changes.events.len()).unwrap_or(u32::MAX);
         let position = Position { revision: changes.revision, number };
-        let version = Version::of(&event.kv, number, deleted);
+        let version = Version::new(&event.kv, number, deleted);
         let encoded = Change::encode(&event.kv, deleted);
-        self.sums.change(&event.kv, deleted, &encoded, event.prev_kv.as_ref());
+        self.checksums.change(&event.kv, deleted, &encoded, event.prev_kv.as_ref());
         self.batch.put_cf(database.family(families.revisions), position.key(), encoded);
         let index_key = layout::version_key(&event.kv.key, changes.revision);
         self.batch.put_cf(database.family(families.index), index_key, version.encode());

@@ -1,7 +1,8 @@
-//! The whole keyspace as one stream of bytes: what a peer is sent that is too far behind for the log.
+//! The snapshot format: the whole keyspace as a byte stream, sent to a peer that is too far behind to catch up from the
+//! log.
 //!
-//! Taking an image costs nothing: it pins the database as it is. It is written out only when somebody reads it, and a
-//! node replaces its state by one only after all of it arrived and its checksum was right: see [`install`](super::install).
+//! Taking a snapshot is free, since it only pins a RocksDB snapshot. The stream is produced on demand. The receiver
+//! switches to it only after it has arrived completely and its checksum matches; see [`install`](super::install).
 //!
 //! ```text
 //! "CORACLE-IMAGE-1\n"  meta: length, bytes     records: family, key length, value length, key, value
@@ -13,46 +14,46 @@ use std::io::{self, Read, Write};
 use rocksdb::{DB, ReadOptions, SnapshotWithThreadMode};
 use sha2::{Digest, Sha256};
 
-use super::{Keyspace, layout::Families, sums::Passed};
+use super::{Keyspace, checksums::SnapshotVerifier, layout::Families};
 use crate::{Database, StoreError};
 
 const MAGIC: &[u8; 16] = b"CORACLE-IMAGE-1\n";
 const END: u8 = 0xff;
-/// How many column families a keyspace has.
+/// The number of column families in a keyspace.
 pub(super) const FAMILIES: usize = 4;
-/// No key, value or meta is longer; a length from a damaged image must not reserve memory.
-const LONGEST: usize = 64 << 20;
+/// Maximum length of a key, value or metadata block, so that a corrupt length cannot cause a huge allocation.
+const MAX_BLOCK_BYTES: usize = 64 << 20;
 
-/// Why an image cannot be written or taken.
+/// An error writing or installing a snapshot.
 #[derive(Debug, thiserror::Error)]
-pub enum ImageError {
-    /// It is not what was written.
-    #[error("the image is damaged: {0}")]
-    Damaged(&'static str),
-    /// The way it came or goes failed.
-    #[error("cannot transfer the image")]
+pub enum SnapshotError {
+    /// The snapshot is corrupt.
+    #[error("corrupt snapshot: {0}")]
+    Corrupt(&'static str),
+    /// Reading or writing the stream failed.
+    #[error("failed to transfer snapshot")]
     Transfer(#[from] io::Error),
     /// The database failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// The keyspace as it was at one moment, with what its owner has to say about that moment.
-pub struct PinnedImage {
-    // Dropped first: it points into the database, which the field below keeps open.
+/// A point-in-time snapshot of the keyspace, with opaque metadata from the caller.
+pub struct PinnedSnapshot {
+    // Must be dropped first: it borrows the database that the next field keeps open.
     snapshot: SnapshotWithThreadMode<'static, DB>,
     database: Database,
     families: &'static Families,
     meta: Vec<u8>,
 }
 
-impl std::fmt::Debug for PinnedImage {
+impl std::fmt::Debug for PinnedSnapshot {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter.debug_struct("PinnedImage").field("database", &self.database).finish_non_exhaustive()
     }
 }
 
-impl PinnedImage {
+impl PinnedSnapshot {
     fn new(database: &Database, families: &'static Families, meta: Vec<u8>) -> Self {
         let snapshot = database.raw().snapshot();
         // SAFETY: the snapshot borrows the `DB` inside the `Arc` that `database` holds. A clone of that `Arc` is kept in
@@ -64,49 +65,49 @@ impl PinnedImage {
         Self { snapshot, database: database.clone(), families, meta }
     }
 
-    /// Writes the image out.
+    /// Serializes the snapshot to `to`.
     ///
     /// # Errors
-    /// When the database cannot be read or the other side does not take it.
-    pub fn write_to(&self, to: impl Write) -> Result<(), ImageError> {
-        let mut out = Summed { inner: to, sum: Sha256::new() };
+    /// Fails if the database cannot be read or the writer fails.
+    pub fn write_to(&self, to: impl Write) -> Result<(), SnapshotError> {
+        let mut out = HashingStream { inner: to, hasher: Sha256::new() };
         out.write_all(MAGIC)?;
-        out.block(&self.meta)?;
+        out.write_block(&self.meta)?;
         let mut count = 0_u64;
         for (number, name) in (0_u8..).zip(self.families.all()) {
             let mut options = ReadOptions::default();
-            // What is read once does not push out what is read often.
+            // A one-off scan must not evict hot blocks from the cache.
             options.fill_cache(false);
             let mut cursor = self.snapshot.raw_iterator_cf_opt(self.database.family(name), options);
             cursor.seek_to_first();
             while let Some((key, value)) = cursor.item() {
                 out.write_all(&[number])?;
-                out.block(key)?;
-                out.block(value)?;
+                out.write_block(key)?;
+                out.write_block(value)?;
                 count += 1;
                 cursor.next();
             }
-            cursor.status().map_err(|error| self.database.explain(&error))?;
+            cursor.status().map_err(|error| self.database.map_error(&error))?;
         }
         out.write_all(&[END])?;
         out.write_all(&count.to_be_bytes())?;
-        let sum = out.sum.finalize();
-        out.inner.write_all(&sum)?;
+        let checksum = out.hasher.finalize();
+        out.inner.write_all(&checksum)?;
         out.inner.flush()?;
         Ok(())
     }
 }
 
-/// Passes bytes on and sums them up.
-struct Summed<T> {
+/// Wraps a reader or writer and hashes the bytes that pass through.
+struct HashingStream<T> {
     inner: T,
-    sum: Sha256,
+    hasher: Sha256,
 }
 
-impl<T: Write> Write for Summed<T> {
+impl<T: Write> Write for HashingStream<T> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let count = self.inner.write(bytes)?;
-        self.sum.update(&bytes[..count]);
+        self.hasher.update(&bytes[..count]);
         Ok(count)
     }
 
@@ -115,34 +116,34 @@ impl<T: Write> Write for Summed<T> {
     }
 }
 
-impl<T: Write> Summed<T> {
-    fn block(&mut self, bytes: &[u8]) -> io::Result<()> {
+impl<T: Write> HashingStream<T> {
+    fn write_block(&mut self, bytes: &[u8]) -> io::Result<()> {
         let length = u32::try_from(bytes.len()).map_err(io::Error::other)?;
         self.write_all(&length.to_be_bytes())?;
         self.write_all(bytes)
     }
 }
 
-impl<T: Read> Summed<T> {
-    fn take<const N: usize>(&mut self) -> Result<[u8; N], ImageError> {
+impl<T: Read> HashingStream<T> {
+    fn read_array<const N: usize>(&mut self) -> Result<[u8; N], SnapshotError> {
         let mut bytes = [0; N];
         self.fill(&mut bytes)?;
         Ok(bytes)
     }
 
-    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), ImageError> {
+    fn fill(&mut self, bytes: &mut [u8]) -> Result<(), SnapshotError> {
         self.inner.read_exact(bytes).map_err(|error| match error.kind() {
-            io::ErrorKind::UnexpectedEof => ImageError::Damaged("it ends too early"),
+            io::ErrorKind::UnexpectedEof => SnapshotError::Corrupt("unexpected end of stream"),
             _ => error.into(),
         })?;
-        self.sum.update(&*bytes);
+        self.hasher.update(&*bytes);
         Ok(())
     }
 
-    fn take_block(&mut self) -> Result<Vec<u8>, ImageError> {
-        let length = u32::from_be_bytes(self.take()?) as usize;
-        if length > LONGEST {
-            return Err(ImageError::Damaged("a length is out of bounds"));
+    fn read_block(&mut self) -> Result<Vec<u8>, SnapshotError> {
+        let length = u32::from_be_bytes(self.read_array()?) as usize;
+        if length > MAX_BLOCK_BYTES {
+            return Err(SnapshotError::Corrupt("length out of bounds"));
         }
         let mut bytes = vec![0; length];
         self.fill(&mut bytes)?;
@@ -150,61 +151,61 @@ impl<T: Read> Summed<T> {
     }
 }
 
-/// Reads through an image without taking it, and returns its meta.
+/// Verifies a snapshot without installing it, and returns its metadata.
 ///
 /// # Errors
-/// When it is damaged or cannot be read.
-pub fn verify_image(from: impl Read) -> Result<Vec<u8>, ImageError> {
+/// Fails if the snapshot is corrupt or cannot be read.
+pub fn verify_snapshot(from: impl Read) -> Result<Vec<u8>, SnapshotError> {
     read_records(from, |_, _, _| Ok(()))
 }
 
 impl Keyspace {
-    /// Pins the keyspace as it is now, with `meta` to go along.
-    pub fn pin(&self, meta: Vec<u8>) -> PinnedImage {
-        // No session may be half done: `meta` speaks of what was committed.
-        let _only = self.inner.writing.lock();
-        PinnedImage::new(&self.inner.database, self.families(), meta)
+    /// Takes a snapshot of the current state and attaches `meta` to it.
+    pub fn pin(&self, meta: Vec<u8>) -> PinnedSnapshot {
+        // Wait for any open session, because `meta` describes committed state.
+        let _guard = self.inner.write_lock.lock();
+        PinnedSnapshot::new(&self.inner.database, self.families(), meta)
     }
 }
 
-/// Calls `take` with the number of the family, key and value of every record; what it did holds only if this returns the
-/// meta.
+/// Calls `visit` with the column family index, key and value of each record, and returns the metadata. The records are
+/// only verified once this returns `Ok`.
 pub(super) fn read_records(
     from: impl Read,
-    mut take: impl FnMut(usize, Vec<u8>, Vec<u8>) -> Result<(), ImageError>,
-) -> Result<Vec<u8>, ImageError> {
-    let mut input = Summed { inner: from, sum: Sha256::new() };
-    let mut passed = Passed::default();
-    if &input.take::<16>()? != MAGIC {
-        return Err(ImageError::Damaged("it does not begin as an image does"));
+    mut visit: impl FnMut(usize, Vec<u8>, Vec<u8>) -> Result<(), SnapshotError>,
+) -> Result<Vec<u8>, SnapshotError> {
+    let mut input = HashingStream { inner: from, hasher: Sha256::new() };
+    let mut verifier = SnapshotVerifier::default();
+    if &input.read_array::<16>()? != MAGIC {
+        return Err(SnapshotError::Corrupt("bad magic number"));
     }
-    let meta = input.take_block()?;
+    let meta = input.read_block()?;
     let mut count = 0_u64;
     loop {
-        let [number] = input.take::<1>()?;
+        let [number] = input.read_array::<1>()?;
         if number == END {
             break;
         }
         let number = usize::from(number);
         if number >= FAMILIES {
-            return Err(ImageError::Damaged("it has an unknown family"));
+            return Err(SnapshotError::Corrupt("unknown column family"));
         }
-        let key = input.take_block()?;
-        let value = input.take_block()?;
-        // An image that is damaged all over is told by its checksum.
-        let _ = passed.record(number, &key, &value);
-        take(number, key, value)?;
+        let key = input.read_block()?;
+        let value = input.read_block()?;
+        // Ignore decoding errors: corruption in transit is reported by the SHA-256 check below.
+        let _ = verifier.record(number, &key, &value);
+        visit(number, key, value)?;
         count += 1;
     }
-    if u64::from_be_bytes(input.take()?) != count {
-        return Err(ImageError::Damaged("records are missing"));
+    if u64::from_be_bytes(input.read_array()?) != count {
+        return Err(SnapshotError::Corrupt("record count mismatch"));
     }
-    let expected = input.sum.clone().finalize();
-    if input.take::<32>()? != *expected {
-        return Err(ImageError::Damaged("its checksum is wrong"));
+    let expected = input.hasher.clone().finalize();
+    if input.read_array::<32>()? != *expected {
+        return Err(SnapshotError::Corrupt("checksum mismatch"));
     }
-    if !passed.is_right() {
-        return Err(ImageError::Damaged("its versions are not those that were written where it was taken"));
+    if !verifier.matches() {
+        return Err(SnapshotError::Corrupt("key versions do not match the sender's checksum"));
     }
     Ok(meta)
 }

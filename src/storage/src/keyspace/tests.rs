@@ -1,11 +1,11 @@
-//! The keyspace's promises, one by one.
+//! Unit tests of the keyspace's guarantees.
 
 use bytes::Bytes;
 
 use super::Keyspace;
 use crate::{
-    Command, Compare, CompareOp, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, RangeRequest, Refusal, StoreError,
-    Txn, TxnResponse, open_database,
+    Command, Compare, CompareOp, KeyRange, KeyValue, Lease, Op, OpResponse, Outcome, RangeRequest, Rejection,
+    StoreError, Txn, TxnResponse, open_database,
 };
 
 pub(crate) fn open() -> (tempfile::TempDir, Keyspace) {
@@ -59,7 +59,7 @@ pub(super) fn pair(key: &str, value: &str) -> (String, String) {
 }
 
 #[test]
-fn a_key_counts_its_versions_and_begins_anew_after_a_deletion() {
+fn version_increments_and_resets_after_delete() {
     let (_directory, keyspace) = open();
     assert_eq!(keyspace.revision(), 1);
     txn(&keyspace, vec![put("a", "1")]);
@@ -74,7 +74,7 @@ fn a_key_counts_its_versions_and_begins_anew_after_a_deletion() {
 }
 
 #[test]
-fn a_transaction_that_changes_nothing_makes_no_revision() {
+fn no_op_transaction_creates_no_revision() {
     let (_directory, keyspace) = open();
     let response = txn(&keyspace, vec![delete("absent")]);
     assert_eq!(response.revision, 1);
@@ -82,7 +82,7 @@ fn a_transaction_that_changes_nothing_makes_no_revision() {
 }
 
 #[test]
-fn all_steps_of_a_transaction_share_one_revision_and_see_those_before() {
+fn operations_share_a_revision_and_see_earlier_ones() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("b", "old")]);
     let read = Op::Range(RangeRequest::new(KeyRange::all()));
@@ -98,7 +98,7 @@ fn all_steps_of_a_transaction_share_one_revision_and_see_those_before() {
 }
 
 #[test]
-fn only_the_branch_that_the_comparisons_choose_runs() {
+fn only_the_selected_branch_runs() {
     let (_directory, keyspace) = open();
     let create = Command::Txn(Txn {
         compare: vec![Compare::ModRevision { key: "a".into(), op: CompareOp::Equal, value: 0 }],
@@ -106,13 +106,13 @@ fn only_the_branch_that_the_comparisons_choose_runs() {
         failure: vec![Op::Range(RangeRequest::new(KeyRange::key("a")))],
     });
     assert!(matches!(apply(&keyspace, &create), Outcome::Txn(TxnResponse { succeeded: true, revision: 2, .. })));
-    let Outcome::Txn(again) = apply(&keyspace, &create) else { panic!("it was refused") };
+    let Outcome::Txn(again) = apply(&keyspace, &create) else { panic!("transaction was rejected") };
     assert!(!again.succeeded && again.revision == 2);
     assert!(matches!(&again.responses[..], [OpResponse::Range(range)] if range.count == 1));
 }
 
 #[test]
-fn several_commands_of_one_session_see_each_other_and_appear_together() {
+fn session_commands_see_each_other_and_commit_atomically() {
     let (_directory, keyspace) = open();
     let mut session = keyspace.session();
     let command = |key, value| Command::Txn(Txn { success: vec![put(key, value)], ..Txn::default() });
@@ -126,7 +126,7 @@ fn several_commands_of_one_session_see_each_other_and_appear_together() {
 }
 
 #[test]
-fn a_limit_cuts_the_list_but_not_the_count() {
+fn limit_truncates_results_but_not_count() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "1"), put("b", "2"), put("c", "3")]);
     let all = RangeRequest::new(KeyRange::all());
@@ -151,7 +151,7 @@ fn many_versions_of_one_key_do_not_hide_the_next_key() {
 }
 
 #[test]
-fn compaction_refuses_what_is_forgotten_and_keeps_what_is_visible() {
+fn compaction_rejects_old_revisions_and_keeps_visible_versions() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "1"), put("gone", "x")]);
     txn(&keyspace, vec![put("a", "2"), delete("gone")]);
@@ -163,9 +163,9 @@ fn compaction_refuses_what_is_forgotten_and_keeps_what_is_visible() {
     assert_eq!(list(&keyspace, "", Some(3)), [pair("a", "2")]);
     assert_eq!(list(&keyspace, "", None), [pair("a", "3")]);
     let again = apply(&keyspace, &Command::Compact { revision: 3 });
-    assert_eq!(again, Outcome::Refused(Refusal::Compacted { requested: 3, compacted: 3 }));
+    assert_eq!(again, Outcome::Rejected(Rejection::Compacted { requested: 3, compacted: 3 }));
     let future = apply(&keyspace, &Command::Compact { revision: 9 });
-    assert_eq!(future, Outcome::Refused(Refusal::FutureRevision { requested: 9, current: 4 }));
+    assert_eq!(future, Outcome::Rejected(Rejection::FutureRevision { requested: 9, current: 4 }));
 }
 
 #[test]
@@ -175,7 +175,7 @@ fn compaction_leaves_one_version_of_each_key_on_disk() {
         txn(&keyspace, vec![put("a", &round.to_string()), put("b", "x")]);
     }
     txn(&keyspace, vec![delete("b")]);
-    let left = |expected: usize| {
+    let assert_records_after_compaction = |expected: usize| {
         apply(&keyspace, &Command::Compact { revision: keyspace.revision() });
         while keyspace.reclaim(3).unwrap() {}
         for family in ["revisions", "index"] {
@@ -184,14 +184,14 @@ fn compaction_leaves_one_version_of_each_key_on_disk() {
             assert_eq!(records, expected, "{family}");
         }
     };
-    // The deletion stays while a watch may begin with it.
-    left(2);
+    // The tombstone is retained while a watch can still start at its revision.
+    assert_records_after_compaction(2);
     txn(&keyspace, vec![put("a", "last")]);
-    left(1);
+    assert_records_after_compaction(1);
 }
 
 #[test]
-fn a_dump_holds_what_is_not_forgotten_whatever_is_still_on_the_disk() {
+fn dump_is_independent_of_reclaim_progress() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "1"), put("b", "1"), put("gone", "x")]);
     txn(&keyspace, vec![delete("gone"), put("a", "2")]);
@@ -213,20 +213,20 @@ fn a_dump_holds_what_is_not_forgotten_whatever_is_still_on_the_disk() {
     }
     keyspace.defragment();
     let size = keyspace.size().unwrap();
-    assert!(size.files > 0 && size.needed > 0, "{size:?}");
-    // Room that is only kept is none that it takes.
-    let kept = std::fs::File::create(keyspace.database().path().join(crate::ballast::NAME)).unwrap();
-    kept.set_len(64 << 20).unwrap();
+    assert!(size.files > 0 && size.in_use > 0, "{size:?}");
+    // The ballast does not count towards the size.
+    let ballast = std::fs::File::create(keyspace.database().path().join(crate::ballast::NAME)).unwrap();
+    ballast.set_len(64 << 20).unwrap();
     assert!(keyspace.size().unwrap().files < 64 << 20);
 }
 
 #[test]
-fn an_update_keeps_what_it_does_not_name_and_needs_a_key() {
+fn update_preserves_unset_fields_and_requires_existing_key() {
     let (_directory, keyspace) = open();
     let update =
         |value: Option<&'static str>, lease| Op::Update { key: "a".into(), value: value.map(Bytes::from), lease };
     let run = |op: Op| apply(&keyspace, &Command::Txn(Txn { success: vec![put("other", "x"), op], ..Txn::default() }));
-    assert_eq!(run(update(Some("1"), None)), Outcome::Refused(Refusal::KeyNotFound("a".to_owned())));
+    assert_eq!(run(update(Some("1"), None)), Outcome::Rejected(Rejection::KeyNotFound("a".to_owned())));
     assert_eq!(get(&keyspace, "other"), None);
     apply(&keyspace, &Command::LeaseGrant { id: 5, ttl_seconds: 9 });
     txn(&keyspace, vec![leased("a", "1", 5)]);
@@ -236,11 +236,11 @@ fn an_update_keeps_what_it_does_not_name_and_needs_a_key() {
     run(update(None, Some(0)));
     let kv = get(&keyspace, "a").unwrap();
     assert_eq!((&kv.value[..], kv.lease, kv.version), (&b"2"[..], 0, 3));
-    assert_eq!(run(update(None, Some(6))), Outcome::Refused(Refusal::LeaseNotFound(6)));
+    assert_eq!(run(update(None, Some(6))), Outcome::Rejected(Rejection::LeaseNotFound(6)));
 }
 
 #[test]
-fn a_transaction_within_another_is_judged_by_the_state_before_both() {
+fn nested_transaction_compares_against_state_before_outer() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "old")]);
     let is = |key: &'static str, value: &'static str| Compare::Value {
@@ -261,13 +261,13 @@ fn a_transaction_within_another_is_judged_by_the_state_before_both() {
     assert_eq!((seen(0), seen(1)), ("new".into(), "old".into()));
     let future = Op::Range(RangeRequest { revision: Some(9), ..RangeRequest::new(KeyRange::key("a")) });
     let deep = Op::Txn(Txn { success: vec![future], ..Txn::default() });
-    let refused = apply(&keyspace, &Command::Txn(Txn { success: vec![put("c", "1"), deep], ..Txn::default() }));
-    assert_eq!(refused, Outcome::Refused(Refusal::FutureRevision { requested: 9, current: 3 }));
+    let outcome = apply(&keyspace, &Command::Txn(Txn { success: vec![put("c", "1"), deep], ..Txn::default() }));
+    assert_eq!(outcome, Outcome::Rejected(Rejection::FutureRevision { requested: 9, current: 3 }));
     assert_eq!(get(&keyspace, "c"), None);
 }
 
 #[test]
-fn a_session_reads_revisions_that_it_made_itself() {
+fn session_reads_its_own_uncommitted_revisions() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "1")]);
     let mut session = keyspace.session();
@@ -287,7 +287,7 @@ fn a_session_reads_revisions_that_it_made_itself() {
 }
 
 #[test]
-fn a_comparison_of_a_range_holds_of_all_its_keys() {
+fn range_comparison_must_hold_for_every_key() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a/1", "x"), put("a/2", "x")]);
     let all = |value: &'static str, end: &'static str| Compare::Range {
@@ -300,19 +300,21 @@ fn a_comparison_of_a_range_holds_of_all_its_keys() {
     };
     for (compare, expected) in [(all("x", "a0"), true), (all("y", "a0"), false), (all("x", "a/"), false), (none, true)]
     {
-        let judged = Txn { compare: vec![compare], ..Txn::default() };
-        assert_eq!(keyspace.read_txn(&judged).unwrap().succeeded, expected, "{judged:?}");
-        let Outcome::Txn(response) = apply(&keyspace, &Command::Txn(judged)) else { panic!("it was refused") };
+        let request = Txn { compare: vec![compare], ..Txn::default() };
+        assert_eq!(keyspace.read_txn(&request).unwrap().succeeded, expected, "{request:?}");
+        let Outcome::Txn(response) = apply(&keyspace, &Command::Txn(request)) else {
+            panic!("transaction was rejected")
+        };
         assert_eq!(response.succeeded, expected);
     }
 }
 
 #[test]
-fn the_end_of_a_lease_takes_its_keys_in_one_revision() {
+fn lease_revoke_deletes_keys_in_one_revision() {
     let (_directory, keyspace) = open();
     let lease = Lease { id: 1, ttl_seconds: 9 };
     let missing = apply(&keyspace, &Command::Txn(Txn { success: vec![leased("a", "1", 1)], ..Txn::default() }));
-    assert_eq!(missing, Outcome::Refused(Refusal::LeaseNotFound(1)));
+    assert_eq!(missing, Outcome::Rejected(Rejection::LeaseNotFound(1)));
     assert_eq!(apply(&keyspace, &Command::LeaseGrant { id: 0, ttl_seconds: 9 }), Outcome::Granted(lease));
     txn(&keyspace, vec![leased("a", "1", 1), leased("b", "1", 1), leased("c", "1", 1)]);
     txn(&keyspace, vec![put("b", "kept")]);
@@ -324,7 +326,7 @@ fn the_end_of_a_lease_takes_its_keys_in_one_revision() {
 }
 
 #[test]
-fn the_number_of_a_lease_is_never_given_again() {
+fn lease_ids_are_never_reused() {
     let (directory, keyspace) = open();
     let grant = Command::LeaseGrant { id: 0, ttl_seconds: 9 };
     let mut session = keyspace.session();
@@ -336,19 +338,19 @@ fn the_number_of_a_lease_is_never_given_again() {
     drop(keyspace);
     let keyspace = reopen(directory.path());
     assert_eq!(apply(&keyspace, &grant), Outcome::Granted(Lease { id: 3, ttl_seconds: 9 }));
-    // Numbers that were asked for are passed over.
+    // IDs that clients chose are skipped.
     for id in [4, 5] {
         let chosen = Command::LeaseGrant { id, ttl_seconds: 9 };
         assert_eq!(apply(&keyspace, &chosen), Outcome::Granted(Lease { id, ttl_seconds: 9 }));
-        assert_eq!(apply(&keyspace, &chosen), Outcome::Refused(Refusal::LeaseExists(id)));
+        assert_eq!(apply(&keyspace, &chosen), Outcome::Rejected(Rejection::LeaseExists(id)));
     }
     assert_eq!(apply(&keyspace, &grant), Outcome::Granted(Lease { id: 6, ttl_seconds: 9 }));
     let endless = apply(&keyspace, &Command::LeaseGrant { id: 0, ttl_seconds: u64::MAX });
-    assert!(matches!(endless, Outcome::Refused(Refusal::Invalid(_))), "{endless}");
+    assert!(matches!(endless, Outcome::Rejected(Rejection::Invalid(_))), "{endless}");
 }
 
 #[test]
-fn a_session_that_is_dropped_changes_nothing() {
+fn dropped_session_changes_nothing() {
     let (_directory, keyspace) = open();
     let mut session = keyspace.session();
     session.apply(&Command::Txn(Txn { success: vec![put("a", "1")], ..Txn::default() })).unwrap();
@@ -357,23 +359,23 @@ fn a_session_that_is_dropped_changes_nothing() {
 }
 
 #[test]
-fn an_image_replaces_everything_and_a_damaged_one_nothing() {
+fn snapshot_replaces_keyspace_unless_corrupt() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "1"), put("b", "2")]);
     txn(&keyspace, vec![put("a", "3")]);
     apply(&keyspace, &Command::Compact { revision: 2 });
     let pinned = keyspace.pin(b"meta".to_vec());
     txn(&keyspace, vec![put("later", "x")]);
-    let mut image = Vec::new();
-    pinned.write_to(&mut image).unwrap();
+    let mut snapshot = Vec::new();
+    pinned.write_to(&mut snapshot).unwrap();
     drop(pinned);
 
     let (_other_directory, other) = open();
     txn(&other, vec![put("z", "26")]);
-    for cut in [0, 10, 40, image.len() - 1] {
-        assert!(other.restore(&image[..cut], |_, _| Ok(())).is_err(), "cut at {cut}");
+    for cut in [0, 10, 40, snapshot.len() - 1] {
+        assert!(other.restore(&snapshot[..cut], |_, _| Ok(())).is_err(), "cut at {cut}");
     }
-    let mut flipped = image.clone();
+    let mut flipped = snapshot.clone();
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;
     assert!(other.restore(&flipped[..], |_, _| Ok(())).is_err());
@@ -381,7 +383,7 @@ fn an_image_replaces_everything_and_a_damaged_one_nothing() {
 
     let mut found = Vec::new();
     other
-        .restore(&image[..], |meta, _| {
+        .restore(&snapshot[..], |meta, _| {
             found = meta.to_vec();
             Ok(())
         })
@@ -393,7 +395,7 @@ fn an_image_replaces_everything_and_a_damaged_one_nothing() {
 }
 
 #[test]
-fn everything_committed_is_there_after_a_drop_without_shutdown() {
+fn commits_survive_drop_without_shutdown() {
     let (directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "1")]);
     txn(&keyspace, vec![put("a", "2")]);

@@ -1,4 +1,4 @@
-//! A fixed view of the database, and reads in it.
+//! Reads from a consistent RocksDB snapshot.
 
 use bytes::Bytes;
 use rocksdb::{DB, DBRawIteratorWithThreadMode, ReadOptions, SnapshotWithThreadMode};
@@ -9,10 +9,10 @@ use super::{
 };
 use crate::{Database, KeyRange, KeyValue, RangeRequest, RangeResponse, StoreError};
 
-/// How many versions of a key are stepped over before the next key is sought.
+/// Number of old versions of a key to iterate over before seeking to the next key instead.
 const STEPS_BEFORE_SEEK: usize = 8;
 
-/// The database as it was when the view was taken.
+/// A point-in-time view of one generation of the keyspace.
 pub(super) struct View<'a> {
     database: &'a Database,
     families: &'static Families,
@@ -23,57 +23,57 @@ impl<'a> View<'a> {
     pub(super) fn new(keyspace: &'a Keyspace) -> Self {
         loop {
             let families = keyspace.families();
-            let view = Self::of(&keyspace.inner.database, families);
-            // Once it is not the one that is used any more, it may have been emptied before the snapshot was taken.
+            let view = Self::with_families(&keyspace.inner.database, families);
+            // Retry if the generation was switched: the old one may have been cleared before the snapshot was taken.
             if keyspace.families() == families {
                 return view;
             }
         }
     }
 
-    /// A view of the generation `families`.
-    pub(super) fn of(database: &'a Database, families: &'static Families) -> Self {
+    /// Takes a view of a specific generation.
+    pub(super) fn with_families(database: &'a Database, families: &'static Families) -> Self {
         Self { database, families, snapshot: database.raw().snapshot() }
     }
 
-    /// The generation that it shows.
+    /// Returns the column families of the view's generation.
     pub(super) fn families(&self) -> &'static Families {
         self.families
     }
 
-    /// One record.
+    /// Reads one record.
     pub(super) fn record(&self, family: &str, key: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
-        self.snapshot.get_cf(self.database.family(family), key).map_err(|error| self.database.explain(&error))
+        self.snapshot.get_cf(self.database.family(family), key).map_err(|error| self.database.map_error(&error))
     }
 
-    /// One of the records that say where the keyspace is.
+    /// Reads a record of the `state` column family.
     pub(super) fn state(&self, name: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         self.record(self.families.state, name)
     }
 
-    /// One of those records that are a number.
+    /// Reads a `state` record that holds a `u64`.
     pub(super) fn number(&self, name: &[u8]) -> Result<Option<u64>, StoreError> {
         let Some(bytes) = self.state(name)? else { return Ok(None) };
         let number = <[u8; 8]>::try_from(&bytes[..])
-            .map_err(|_| self.broken(name, &format!("it has {} bytes instead of 8", bytes.len())))?;
+            .map_err(|_| self.corrupt_state(name, &format!("expected 8 bytes, found {}", bytes.len())))?;
         Ok(Some(u64::from_be_bytes(number)))
     }
 
-    /// The error that names a broken one of those records.
-    pub(super) fn broken(&self, name: &[u8], why: &dyn std::fmt::Display) -> StoreError {
+    /// Builds the error for a corrupt `state` record.
+    pub(super) fn corrupt_state(&self, name: &[u8], cause: &dyn std::fmt::Display) -> StoreError {
         let path = self.database.path().display();
         StoreError::Corrupt {
             file: format!("the state record {:?} in {path}", String::from_utf8_lossy(name)),
-            message: why.to_string(),
+            message: cause.to_string(),
         }
     }
 
-    /// The error of a cursor that ended, if it did not end where its records do.
-    pub(super) fn ended(&self, cursor: &DBRawIteratorWithThreadMode<'_, DB>) -> Result<(), StoreError> {
-        cursor.status().map_err(|error| self.database.explain(&error))
+    /// Returns the error that ended an iteration early, if any.
+    pub(super) fn check_status(&self, cursor: &DBRawIteratorWithThreadMode<'_, DB>) -> Result<(), StoreError> {
+        cursor.status().map_err(|error| self.database.map_error(&error))
     }
 
-    /// The version of `key` that is visible at `revision`.
+    /// Returns the version of `key` that is visible at `revision`.
     pub(super) fn get(&self, key: &[u8], revision: u64) -> Result<Option<KeyValue>, StoreError> {
         match self.version(key, revision)? {
             Some(version) if !version.deleted => self.value(version.position).map(|change| Some(change.kv)),
@@ -81,22 +81,25 @@ impl<'a> View<'a> {
         }
     }
 
-    /// The newest version of `key` up to `revision`, deletions included.
+    /// Returns the newest version of `key` at or below `revision`, including tombstones.
     pub(super) fn version(&self, key: &[u8], revision: u64) -> Result<Option<Version>, StoreError> {
         let mut cursor = self.index(layout::version_key(key, revision), Some(layout::versions_end(key)));
         self.current(&mut cursor).map(|found| found.map(|(_, version)| version))
     }
 
-    /// The change at `position`.
+    /// Reads the change at `position`.
     pub(super) fn value(&self, position: Position) -> Result<Change, StoreError> {
         let family = self.database.family(self.families.revisions);
         let found = self
             .snapshot
             .get_pinned_cf(family, position.key())
-            .map_err(|error| self.database.explain(&error))?
+            .map_err(|error| self.database.map_error(&error))?
             .ok_or_else(|| StoreError::Corrupt {
                 file: self.database.path().display().to_string(),
-                message: format!("revision {}.{} is in the index but not there", position.revision, position.number),
+                message: format!(
+                    "revision {}.{} is indexed but its record is missing",
+                    position.revision, position.number
+                ),
             })?;
         Ok(Change::decode(position.revision, &found)?)
     }
@@ -121,7 +124,7 @@ impl<'a> View<'a> {
         Ok(RangeResponse { revision, kvs, more, count })
     }
 
-    /// Calls `visit` with each (marked) key of a range that exists at `revision`, in order.
+    /// Calls `visit`, in order, with the escaped form of each key in `range` that exists at `revision`.
     pub(super) fn visit(
         &self,
         range: &KeyRange,
@@ -130,7 +133,7 @@ impl<'a> View<'a> {
     ) -> Result<(), StoreError> {
         let (from, to) = bounds(range);
         let mut cursor = self.index(from, to);
-        let mut done: Vec<u8> = Vec::new();
+        let mut last_key: Vec<u8> = Vec::new();
         let mut steps = 0;
         while let Some((index_key, value)) = cursor.item() {
             let (key, at) = layout::split_version_key(index_key)?;
@@ -139,15 +142,15 @@ impl<'a> View<'a> {
                 cursor.next();
                 continue;
             }
-            if key == done {
+            if key == last_key {
                 steps += 1;
                 if steps < STEPS_BEFORE_SEEK {
                     cursor.next();
                 } else {
-                    // Behind the oldest possible version of this key.
-                    let mut behind = done.clone();
-                    behind.extend_from_slice(&[0xff; 9]);
-                    cursor.seek(behind);
+                    // Seek past the oldest possible version of this key.
+                    let mut target = last_key.clone();
+                    target.extend_from_slice(&[0xff; 9]);
+                    cursor.seek(target);
                     steps = 0;
                 }
                 continue;
@@ -156,26 +159,26 @@ impl<'a> View<'a> {
             if !version.deleted {
                 visit(key, version)?;
             }
-            done.clear();
-            done.extend_from_slice(key);
+            last_key.clear();
+            last_key.extend_from_slice(key);
             steps = 0;
             cursor.next();
         }
-        cursor.status().map_err(|error| self.database.explain(&error))
+        cursor.status().map_err(|error| self.database.map_error(&error))
     }
 
-    /// A cursor over `index` that stands at `from`.
+    /// Returns an iterator over `index`, positioned at `from`.
     fn index(&self, from: Vec<u8>, to: Option<Vec<u8>>) -> DBRawIteratorWithThreadMode<'_, DB> {
         self.cursor(self.families.index, from, to)
     }
 
-    /// A cursor over `revisions` that stands at `from`.
+    /// Returns an iterator over `revisions`, positioned at `from`.
     pub(super) fn changes(&self, from: Position) -> DBRawIteratorWithThreadMode<'_, DB> {
         self.cursor(self.families.revisions, from.key().to_vec(), None)
     }
 
-    /// A cursor over all records of `family`, for whoever reads through it once: it does not push others out of the cache.
-    pub(super) fn through(&self, family: &str) -> DBRawIteratorWithThreadMode<'_, DB> {
+    /// Returns an iterator for a one-off scan of `family`. It does not fill the block cache.
+    pub(super) fn scan(&self, family: &str) -> DBRawIteratorWithThreadMode<'_, DB> {
         let mut options = ReadOptions::default();
         options.fill_cache(false);
         let mut cursor = self.snapshot.raw_iterator_cf_opt(self.database.family(family), options);
@@ -198,7 +201,7 @@ impl<'a> View<'a> {
         cursor
     }
 
-    /// The version that a cursor over `index` stands at, with its (marked) key.
+    /// Decodes the escaped key and the version at an `index` iterator's position.
     fn current(
         &self,
         cursor: &mut DBRawIteratorWithThreadMode<'_, DB>,
@@ -209,19 +212,19 @@ impl<'a> View<'a> {
                 Ok(Some((Bytes::copy_from_slice(key), Version::decode(at, value)?)))
             }
             None => {
-                cursor.status().map_err(|error| self.database.explain(&error))?;
+                cursor.status().map_err(|error| self.database.map_error(&error))?;
                 Ok(None)
             }
         }
     }
 
-    /// The database it is a view of.
+    /// Returns the underlying database.
     pub(super) fn database(&self) -> &'a Database {
         self.database
     }
 }
 
-/// Where a range lies in `index`.
+/// Converts a key range to bounds in `index`.
 fn bounds(range: &KeyRange) -> (Vec<u8>, Option<Vec<u8>>) {
     match &range.end {
         None => (layout::versions_begin(&range.start), Some(layout::versions_end(&range.start))),
