@@ -9,7 +9,6 @@ pub mod clock;
 mod datagrams;
 mod disk_usage;
 pub mod entropy;
-pub mod events;
 pub mod files;
 mod gather;
 pub mod inside;

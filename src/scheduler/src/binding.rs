@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use component_base::events;
+use event_recorder::truncate_message;
 use k8s_openapi::api::core::v1::{Binding, ObjectReference, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::{
     Api, Client, Resource, ResourceExt,
@@ -189,7 +189,7 @@ impl Binder {
             if let Err(error) = sent {
                 tracing::debug!(pod = %pod.key(), %error, "condition not written; the pod may be gone");
             }
-            publish(&recorder, &pod, EventType::Warning, "FailedScheduling", "Scheduling", events::shortened(message))
+            publish(&recorder, &pod, EventType::Warning, "FailedScheduling", "Scheduling", truncate_message(message))
                 .await;
         });
     }

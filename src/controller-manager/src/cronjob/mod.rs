@@ -15,7 +15,7 @@ use kube::api::PropagationPolicy;
 use self::plan::Plan;
 use crate::framework::{
     Context, Key, Objects, Outcome, Queue, Recorder, SyncError, controller_of, is_conflict, is_terminating_namespace,
-    message_of, reference, spawn_workers, wake_controller,
+    message_of, object_reference, spawn_workers, wake_controller,
 };
 
 /// Under which name it speaks.
@@ -95,13 +95,13 @@ impl Controller {
         match self.jobs.create(&key.namespace, job).await {
             Ok(job) => {
                 self.recorder.normal(cron, "SuccessfulCreate", format!("Created job {}", key.name));
-                Ok(Some(reference(&job)))
+                Ok(Some(object_reference(&job)))
             }
             Err(error) if is_conflict(&error) => {
                 // Started before this process died, and not written down.
                 let there = self.jobs.get(&key).await?;
                 let own = controller_of(&there).is_some_and(|owner| Some(&owner.uid) == cron.metadata.uid.as_ref());
-                if own { Ok(Some(reference(&there))) } else { Err(error.into()) }
+                if own { Ok(Some(object_reference(&there))) } else { Err(error.into()) }
             }
             Err(error) if is_terminating_namespace(&error) => Ok(None),
             Err(error) => {

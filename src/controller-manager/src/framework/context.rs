@@ -1,12 +1,16 @@
 //! What a controller is given when it starts.
 
 use component_base::{SharedClock, SharedEntropy, Tasks};
+use event_recorder::{Broadcaster, Source};
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 
-use super::{Clients, Informers, Recorder, events::Events, sleepers::Sleepers};
+use super::{Clients, Informers, Recorder, sleepers::Sleepers};
 use crate::Config;
+
+/// Maximum number of unwritten events across all controllers; further events are dropped.
+const EVENT_QUEUE_CAPACITY: usize = 8_192;
 
 /// Everything that controllers share.
 #[derive(Clone)]
@@ -25,7 +29,7 @@ pub struct Context {
     pub tasks: Tasks,
     /// The authority of the API server's certificate, in PEM.
     pub root_ca: String,
-    events: Events,
+    events: Broadcaster,
 }
 
 impl Context {
@@ -35,16 +39,9 @@ impl Context {
         let informers = Informers::new(clients.manager(), tasks.clone());
         let sleepers = Sleepers::default();
         tasks.spawn("sleepers", sleepers.clone().follow(clock.clone()));
-        Self {
-            informers,
-            events: Events::new(clock.clone(), tasks),
-            clients,
-            clock,
-            entropy,
-            sleepers,
-            tasks: tasks.clone(),
-            root_ca,
-        }
+        let (events, event_writer) = Broadcaster::new(clock.clone(), EVENT_QUEUE_CAPACITY);
+        tasks.spawn("events", event_writer);
+        Self { informers, events, clients, clock, entropy, sleepers, tasks: tasks.clone(), root_ca }
     }
 
     /// The client and the event recorder of a controller, for example `deployment-controller`.
@@ -55,7 +52,7 @@ impl Context {
     /// Like [`Context::identity`], for a controller whose account is not called as its events say.
     pub fn identity_as(&self, account: &str, component: &'static str) -> (Client, Recorder) {
         let client = self.clients.controller(account);
-        let recorder = self.events.recorder(client.clone(), component);
+        let recorder = self.events.recorder(client.clone(), Source { component, host: None });
         (client, recorder)
     }
 

@@ -12,7 +12,6 @@
 mod batch;
 mod clients;
 mod context;
-mod events;
 mod informer;
 mod objects;
 mod queue;
@@ -28,7 +27,7 @@ mod workers;
 pub use batch::slow_start;
 pub use clients::{Clients, Identity};
 pub use context::{Context, now};
-pub use events::{Recorder, Severity, reference};
+pub use event_recorder::{Recorder, Severity, object_reference};
 pub use informer::{Change, Informer, Informers};
 pub use objects::{Objects, is_conflict, is_gone, is_terminating_namespace, message_of};
 pub use queue::Queue;

@@ -99,7 +99,7 @@ impl Collector {
                 "ownerRef [{}/{}, namespace: {}, name: {}, uid: {}] does not exist in namespace {:?}",
                 owner.api_version, owner.kind, node.namespace, owner.name, owner.uid, &*node.namespace
             );
-            self.recorder.event_of(object, Severity::Warning, "OwnerRefInvalidNamespace", words);
+            self.recorder.record(object, Severity::Warning, "OwnerRefInvalidNamespace", words);
         }
     }
 

@@ -18,7 +18,7 @@ use k8s_openapi::{
 use kube::ResourceExt;
 
 use crate::{
-    framework::reference,
+    framework::object_reference,
     persistentvolume::plan::{DEFAULT_CLASS, PROVISIONERS, SELECTED_NODE},
 };
 
@@ -141,7 +141,7 @@ fn made(
         spec: Some(PersistentVolumeSpec {
             access_modes: spec.access_modes.clone(),
             capacity: Some(storage.map(|(key, size)| (key.clone(), size.clone())).into_iter().collect()),
-            claim_ref: Some(ObjectReference { field_path: None, ..reference(claim) }),
+            claim_ref: Some(ObjectReference { field_path: None, ..object_reference(claim) }),
             local: Some(LocalVolumeSource { path: format!("{folder}/{name}"), fs_type: None }),
             node_affinity: Some(VolumeNodeAffinity { required: Some(only(node)) }),
             persistent_volume_reclaim_policy: Some(policy.clone()),

@@ -63,7 +63,7 @@ pub fn start(context: &Context, range: PodRange) {
                     ..ObjectReference::default()
                 };
                 let words = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
-                recorder.event_of(object, Severity::Normal, "CIDRNotAvailable", words);
+                recorder.record(object, Severity::Normal, "CIDRNotAvailable", words);
                 return Ok(Outcome::Done);
             };
             let meta = json!({"resourceVersion": node.metadata.resource_version});

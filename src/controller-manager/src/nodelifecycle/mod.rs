@@ -250,6 +250,6 @@ impl Controller {
     }
 
     fn say(&self, node: ObjectReference, reason: &'static str, words: String) {
-        self.recorder.event_of(node, Severity::Normal, reason, words);
+        self.recorder.record(node, Severity::Normal, reason, words);
     }
 }

@@ -303,7 +303,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
             bound.metadata.annotations.get_or_insert_default().insert(BY_CONTROLLER.to_owned(), "yes".to_owned());
         }
         bound.spec.get_or_insert_default().claim_ref =
-            Some(ObjectReference { field_path: None, ..crate::framework::reference(claim) });
+            Some(ObjectReference { field_path: None, ..crate::framework::object_reference(claim) });
         return Step::Volume(Box::new(bound));
     }
     if phase(volume) != "Bound" {

@@ -1,0 +1,256 @@
+//! Deduplicates, aggregates and rate-limits events, like client-go's `EventCorrelator`. Performs no I/O.
+//!
+//! - An identical event increments the count of the existing Event.
+//! - From the tenth distinct message with the same object and reason, messages are aggregated into one Event, until ten
+//!   minutes pass without one.
+//! - A source may report 25 events about an object in a burst, then one every five minutes. The rest are dropped but
+//!   still counted.
+//!
+//! Each of the three stages keeps its state in an LRU cache of 4,096 entries.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+
+use jiff::{SignedDuration, Timestamp};
+
+/// Number of distinct messages at which aggregation starts.
+const AGGREGATE_THRESHOLD: usize = 10;
+/// Aggregation resets after this long without a similar event.
+const AGGREGATE_INTERVAL: SignedDuration = SignedDuration::from_mins(10);
+/// Size of the spam filter's token bucket, per source and object.
+const BURST: f64 = 25.0;
+/// Time to refill one token.
+const REFILL_SECONDS: f64 = 300.0;
+const CACHE_CAPACITY: usize = 4_096;
+
+/// A single occurrence of an event, reduced to the fields used for correlation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Occurrence<'a> {
+    /// Component and host. The host may be empty.
+    pub source: [&'a str; 2],
+    /// API version, kind, namespace, name and UID of the involved object.
+    pub object: [&'a str; 5],
+    /// Path within the object, or empty.
+    pub field_path: &'a str,
+    pub severity: &'a str,
+    pub reason: &'a str,
+    pub message: &'a str,
+    pub at: Timestamp,
+}
+
+/// The Event object to create or patch for an occurrence.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct CorrelatedEvent {
+    pub name: String,
+    pub message: String,
+    /// Number of occurrences so far. The Event is created when this is 1.
+    pub count: i32,
+    /// Time of the first occurrence.
+    pub first: Timestamp,
+}
+
+/// State of the aggregator, the deduplicator and the spam filter.
+#[derive(Debug)]
+pub(crate) struct Correlator {
+    similar: LruCache<AggregateRecord>,
+    events: LruCache<CorrelatedEvent>,
+    buckets: LruCache<TokenBucket>,
+}
+
+#[derive(Debug)]
+struct AggregateRecord {
+    messages: HashSet<String>,
+    last: Timestamp,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct TokenBucket {
+    tokens: f64,
+    refilled_at: Timestamp,
+}
+
+impl Default for Correlator {
+    fn default() -> Self {
+        Self {
+            similar: LruCache::new(CACHE_CAPACITY),
+            events: LruCache::new(CACHE_CAPACITY),
+            buckets: LruCache::new(CACHE_CAPACITY),
+        }
+    }
+}
+
+impl Correlator {
+    /// Returns the Event to write for `occurrence`, or `None` if the spam filter drops it.
+    pub fn observe(&mut self, occurrence: &Occurrence<'_>) -> Option<CorrelatedEvent> {
+        let (key, message) = self.aggregate(occurrence);
+        // Count dropped occurrences too, so that the next Event written has the true count.
+        let event = self.events.entry(key, || CorrelatedEvent {
+            name: event_name(occurrence),
+            message: String::new(),
+            count: 0,
+            first: occurrence.at,
+        });
+        event.count = event.count.saturating_add(1);
+        event.message = message;
+        let event = event.clone();
+        self.take_token(occurrence).then_some(event)
+    }
+
+    /// Returns the deduplication key and the message, both of which change once aggregation starts.
+    fn aggregate(&mut self, occurrence: &Occurrence<'_>) -> (String, String) {
+        let Occurrence { source, object, severity, reason, message, at, .. } = *occurrence;
+        let kind = join(&[&source, &object, &[severity, reason]]);
+        let similar = self.similar.entry(kind.clone(), || AggregateRecord { messages: HashSet::new(), last: at });
+        if at.duration_since(similar.last) > AGGREGATE_INTERVAL {
+            similar.messages.clear();
+        }
+        similar.last = at;
+        similar.messages.insert(message.to_owned());
+        if similar.messages.len() < AGGREGATE_THRESHOLD {
+            return (join(&[&[&kind, occurrence.field_path, message]]), message.to_owned());
+        }
+        similar.messages.remove(message);
+        (kind, format!("(combined from similar events): {message}"))
+    }
+
+    fn take_token(&mut self, occurrence: &Occurrence<'_>) -> bool {
+        let (key, now) = (join(&[&occurrence.source, &occurrence.object]), occurrence.at);
+        let bucket = self.buckets.entry(key, || TokenBucket { tokens: BURST, refilled_at: now });
+        let refilled = now.duration_since(bucket.refilled_at).as_secs_f64().max(0.0) / REFILL_SECONDS;
+        bucket.tokens = (bucket.tokens + refilled).min(BURST);
+        bucket.refilled_at = now;
+        if bucket.tokens < 1.0 {
+            return false;
+        }
+        bucket.tokens -= 1.0;
+        true
+    }
+}
+
+fn join(parts: &[&[&str]]) -> String {
+    parts.concat().join("\n")
+}
+
+/// Returns `<object name>.<hex timestamp>`, as client-go does.
+fn event_name(occurrence: &Occurrence<'_>) -> String {
+    let [_, _, _, name, _] = occurrence.object;
+    format!("{name}.{:x}", occurrence.at.as_nanosecond())
+}
+
+/// A map that evicts the least recently used entry when it is full.
+#[derive(Debug)]
+struct LruCache<V> {
+    values: HashMap<String, (u64, V)>,
+    order: BTreeMap<u64, String>,
+    tick: u64,
+    capacity: usize,
+}
+
+impl<V> LruCache<V> {
+    fn new(capacity: usize) -> Self {
+        Self { values: HashMap::new(), order: BTreeMap::new(), tick: 0, capacity }
+    }
+
+    /// Returns the value for `key`, inserting `make()` if absent, and marks it most recently used.
+    fn entry(&mut self, key: String, make: impl FnOnce() -> V) -> &mut V {
+        self.tick += 1;
+        let tick = self.tick;
+        match self.values.get(&key) {
+            Some((before, _)) => {
+                self.order.remove(before);
+            }
+            None if self.values.len() >= self.capacity => {
+                if let Some((_, oldest)) = self.order.pop_first() {
+                    self.values.remove(&oldest);
+                }
+            }
+            None => {}
+        }
+        self.order.insert(tick, key.clone());
+        let (at, value) = self.values.entry(key).or_insert_with(|| (tick, make()));
+        *at = tick;
+        value
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn occurrence(message: &str, second: i64) -> Occurrence<'_> {
+        Occurrence {
+            source: ["kubelet", "n"],
+            object: ["v1", "Pod", "default", "p", "u"],
+            field_path: "",
+            severity: "Warning",
+            reason: "Unhealthy",
+            message,
+            at: Timestamp::from_second(second).expect("valid timestamp"),
+        }
+    }
+
+    #[test]
+    fn identical_event_increments_count() {
+        let mut correlator = Correlator::default();
+        let first = correlator.observe(&occurrence("failed", 1)).expect("not rate-limited");
+        assert_eq!((first.name.as_str(), first.count), ("p.3b9aca00", 1));
+        let second = correlator.observe(&occurrence("failed", 2)).expect("not rate-limited");
+        assert_eq!(second, CorrelatedEvent { count: 2, ..first.clone() });
+        let container = Occurrence { field_path: "spec.containers{c}", ..occurrence("failed", 3) };
+        assert_eq!(
+            correlator.observe(&container).map(|event| event.count),
+            Some(1),
+            "a different field path is a different event"
+        );
+        let other = Occurrence { source: ["kubelet", "m"], ..occurrence("failed", 3) };
+        assert_eq!(
+            correlator.observe(&other).map(|event| event.count),
+            Some(1),
+            "a different source is a different event"
+        );
+    }
+
+    #[test]
+    fn similar_events_aggregate_from_tenth_message_until_ten_idle_minutes() {
+        let mut correlator = Correlator::default();
+        let messages: Vec<_> = (0..14).map(|n| format!("failed {n}")).collect();
+        let mut results =
+            messages.iter().map(|message| correlator.observe(&occurrence(message, 1)).expect("not rate-limited"));
+        assert_eq!(results.nth(8).map(|event| (event.message, event.count)), Some(("failed 8".to_owned(), 1)));
+        let combined = results.next().expect("tenth event");
+        assert_eq!((combined.message.as_str(), combined.count), ("(combined from similar events): failed 9", 1));
+        let next = results.next().expect("eleventh event");
+        assert_eq!((next.name, next.count), (combined.name, 2));
+        assert_eq!(next.message, "(combined from similar events): failed 10");
+        drop(results);
+        let still = correlator.observe(&occurrence("failed 20", 601)).expect("not rate-limited");
+        assert_eq!(still.count, 3);
+        let reset = correlator.observe(&occurrence("failed 21", 1202)).expect("not rate-limited");
+        assert_eq!((reset.message.as_str(), reset.count), ("failed 21", 1));
+    }
+
+    #[test]
+    fn spam_filter_allows_burst_then_one_event_per_five_minutes() {
+        let mut correlator = Correlator::default();
+        let accepted = (0..40).filter(|_| correlator.observe(&occurrence("failed", 1)).is_some()).count();
+        assert_eq!(accepted, 25);
+        let part = Occurrence { field_path: "spec.containers{c}", ..occurrence("failed", 1) };
+        assert_eq!(correlator.observe(&part), None, "field paths share the object's rate limit");
+        assert_eq!(correlator.observe(&occurrence("failed", 300)), None);
+        assert_eq!(correlator.observe(&occurrence("failed", 302)).map(|event| event.count), Some(42));
+        assert_eq!(correlator.observe(&occurrence("failed", 303)), None);
+        let other = Occurrence { object: ["v1", "Pod", "default", "q", "v"], ..occurrence("failed", 303) };
+        assert!(correlator.observe(&other).is_some());
+    }
+
+    #[test]
+    fn lru_cache_evicts_least_recently_used_entry() {
+        let mut cache = LruCache::new(2);
+        *cache.entry("a".to_owned(), || 0) += 1;
+        *cache.entry("b".to_owned(), || 0) += 1;
+        *cache.entry("a".to_owned(), || 0) += 1;
+        cache.entry("c".to_owned(), || 0);
+        assert_eq!(*cache.entry("a".to_owned(), || 0), 2);
+        assert_eq!(*cache.entry("b".to_owned(), || 0), 0, "b was evicted by c");
+        assert_eq!((cache.values.len(), cache.order.len()), (2, 2));
+    }
+}
