@@ -16,7 +16,7 @@ use kube::Resource;
 use super::refs::controller_of;
 
 /// Namespace and name of an object; the namespace of a cluster-scoped one is empty.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
     /// The namespace, or nothing.
     pub namespace: Arc<str>,
@@ -34,6 +34,13 @@ impl Key {
     pub fn of<K: Resource>(object: &K) -> Self {
         let meta = object.meta();
         Self::new(meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
+    }
+}
+
+// Keys appear in logs and spans through `Debug`, so print them as `namespace/name` there too.
+impl fmt::Debug for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
     }
 }
 

@@ -2,6 +2,8 @@
 
 use std::{fmt::Debug, future::Future, hash::Hash, sync::Arc, time::Duration};
 
+use tracing::Instrument;
+
 use super::{Context, Queue, is_conflict, is_terminating_namespace};
 
 /// How a key was left.
@@ -46,28 +48,35 @@ where
             informers.synced().await;
             loop {
                 let key = queue.get().await;
-                match sync(key.clone()).await {
-                    Ok(outcome) => {
-                        queue.forget(&key);
-                        if let Outcome::After(delay) = outcome {
-                            queue.add_after(key.clone(), delay);
-                        }
-                    }
-                    Err(SyncError::Api(error)) if is_terminating_namespace(&error) => {
-                        // There is nothing to bring about any more.
-                        tracing::debug!(?key, %error, "given up");
-                        queue.forget(&key);
-                    }
-                    Err(error) => {
-                        match &error {
-                            SyncError::Api(error) if is_conflict(error) => tracing::debug!(?key, %error, "again"),
-                            _ => tracing::warn!(?key, %error, "cannot bring about what is wanted; trying again"),
-                        }
-                        queue.add_rate_limited(key.clone());
-                    }
-                }
+                let span = tracing::info_span!("reconcile", controller = name, ?key);
+                let result = async { sync(key.clone()).await }.instrument(span.clone()).await;
+                span.in_scope(|| handle_result(&queue, &key, result));
                 queue.done(&key);
             }
         });
+    }
+}
+
+/// Requeues `key` or resets its backoff, depending on the result of a reconcile.
+fn handle_result<T: Clone + Debug + Eq + Hash + Ord>(queue: &Queue<T>, key: &T, result: Result<Outcome, SyncError>) {
+    match result {
+        Ok(outcome) => {
+            queue.forget(key);
+            if let Outcome::After(delay) = outcome {
+                queue.add_after(key.clone(), delay);
+            }
+        }
+        Err(SyncError::Api(error)) if is_terminating_namespace(&error) => {
+            tracing::debug!(%error, "namespace is terminating; dropping key");
+            queue.forget(key);
+        }
+        Err(error) => {
+            match &error {
+                SyncError::Api(error) if is_conflict(error) => tracing::debug!(%error, "write conflict; retrying"),
+                // Repeat the key, because the span is disabled when the log level is `warn`.
+                _ => tracing::warn!(?key, %error, "failed to reconcile; retrying"),
+            }
+            queue.add_rate_limited(key.clone());
+        }
     }
 }
