@@ -1,4 +1,4 @@
-//! ControllerRevisions: the templates that a StatefulSet or DaemonSet has had. Pure.
+//! Pure helpers for the ControllerRevisions that record a StatefulSet's or DaemonSet's past templates.
 
 use std::sync::Arc;
 
@@ -8,12 +8,12 @@ use serde_json::{Value, json};
 
 use crate::hash;
 
-/// The field that makes the data a patch that replaces the whole template.
+/// The strategic merge patch directive, used to replace the whole template.
 const PATCH: &str = "$patch";
 
-/// What a revision keeps of a template: a strategic merge patch of the owner.
+/// Returns a revision's `data`: a strategic merge patch that restores `template` on the owner.
 pub fn data_of(template: &PodTemplateSpec) -> Value {
-    // By way of text, the one form in which everything is decoded and encoded: another form compiles every type again.
+    // Round-trip through bytes, because `to_value` would instantiate a second serializer for every nested type.
     let text = serde_json::to_vec(template).unwrap_or_default();
     let mut template: Value = serde_json::from_slice(&text).unwrap_or_default();
     if let Some(fields) = template.as_object_mut() {
@@ -22,7 +22,7 @@ pub fn data_of(template: &PodTemplateSpec) -> Value {
     json!({"spec": {"template": template}})
 }
 
-/// The template that a revision keeps, if it can be read.
+/// Returns the template stored in a revision, or `None` if it is malformed.
 pub fn template_of(revision: &ControllerRevision) -> Option<PodTemplateSpec> {
     let mut template = data(revision)?.pointer("/spec/template")?.clone();
     template.as_object_mut()?.remove(PATCH);
@@ -33,20 +33,20 @@ fn data(revision: &ControllerRevision) -> Option<&Value> {
     revision.data.as_ref().map(|data| &data.0)
 }
 
-/// Whether a revision keeps that data. Fields that a newer server fills in make no difference: the templates are compared as they
-/// are read.
-pub fn keeps(revision: &ControllerRevision, template: &PodTemplateSpec) -> bool {
+/// Returns whether a revision stores `template`. It compares decoded templates, so unknown fields added by a newer
+/// server are ignored.
+pub fn has_template(revision: &ControllerRevision, template: &PodTemplateSpec) -> bool {
     template_of(revision).as_ref() == Some(template)
 }
 
-/// The hash of a revision's data, as its name has it.
+/// Returns the hash suffix of a revision's name.
 pub fn hash_of(data: &Value, collision_count: i32) -> String {
     hash::of_text(&format!("{}{collision_count}", gotext::json(data)))
 }
 
-/// The older first.
+/// Sorts by revision number, then creation time, then name.
 pub fn sort(revisions: &mut [Arc<ControllerRevision>]) {
-    revisions.sort_by(|one, other| key(one).cmp(&key(other)));
+    revisions.sort_by(|a, b| key(a).cmp(&key(b)));
 }
 
 fn key(revision: &ControllerRevision) -> (i64, Option<jiff::Timestamp>, Option<&String>) {
@@ -54,22 +54,22 @@ fn key(revision: &ControllerRevision) -> (i64, Option<jiff::Timestamp>, Option<&
     (revision.revision, created, revision.metadata.name.as_ref())
 }
 
-/// The number after the last.
+/// Returns the next unused revision number.
 pub fn next(sorted: &[Arc<ControllerRevision>]) -> i64 {
     sorted.last().map_or(1, |last| last.revision + 1)
 }
 
-/// The name of a revision.
+/// Returns the revision's name, or an empty string.
 pub fn name(revision: &ControllerRevision) -> &str {
     revision.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// The oldest of `sorted` beyond `limit` that are not among the `live` names.
+/// Returns the oldest revisions that exceed the history `limit`. Revisions named in `live` are kept and not counted.
 pub fn surplus(sorted: &[Arc<ControllerRevision>], live: &[&str], limit: i32) -> Vec<Arc<ControllerRevision>> {
-    let dead: Vec<_> = sorted.iter().filter(|revision| !live.contains(&name(revision))).cloned().collect();
+    let unused: Vec<_> = sorted.iter().filter(|revision| !live.contains(&name(revision))).cloned().collect();
     let keep = usize::try_from(limit).unwrap_or_default();
-    let surplus = dead.len().saturating_sub(keep);
-    dead.into_iter().take(surplus).collect()
+    let surplus = unused.len().saturating_sub(keep);
+    unused.into_iter().take(surplus).collect()
 }
 
 #[cfg(test)]
@@ -94,13 +94,13 @@ mod tests {
     }
 
     #[test]
-    fn names_are_those_that_kubernetes_gives() {
+    fn revision_hashes_match_kubernetes() {
         let hashes = ["v1", "v2"].map(|tag| hash_of(&data_of(&template(&format!("example.test/app:{tag}"))), 0));
         assert_eq!(hashes, ["8d5b888d9", "bdcd686fd"]);
     }
 
     #[test]
-    fn a_template_comes_back_and_the_oldest_dead_revisions_are_surplus() {
+    fn template_round_trips_and_oldest_unused_revisions_are_surplus() {
         let revision = |number: i64| -> Arc<ControllerRevision> {
             let data = data_of(&template(&number.to_string()));
             let revision = json!({"metadata": {"name": format!("r{number}")}, "revision": number, "data": data});
@@ -108,10 +108,13 @@ mod tests {
         };
         let mut revisions: Vec<_> = [3, 1, 4, 2].map(revision).to_vec();
         sort(&mut revisions);
-        assert!(keeps(&revisions[0], &template("1")) && !keeps(&revisions[0], &template("2")));
+        assert!(has_template(&revisions[0], &template("1")) && !has_template(&revisions[0], &template("2")));
         assert_eq!(next(&revisions), 5);
         let names = |limit| {
-            surplus(&revisions, &["r4", "r1"], limit).iter().map(|one| name(one).to_owned()).collect::<Vec<_>>()
+            surplus(&revisions, &["r4", "r1"], limit)
+                .iter()
+                .map(|revision| name(revision).to_owned())
+                .collect::<Vec<_>>()
         };
         assert_eq!(names(0), ["r2", "r3"]);
         assert_eq!(names(1), ["r2"]);

@@ -1,10 +1,12 @@
-//! The controllers: one folder each, wiring and a pure plan.
+//! The built-in controllers, equivalent to kube-controller-manager.
 //!
-//! A controller is a client of the API under an identity of its own. It reads the shared caches ([`framework::Informers`]),
-//! is woken by keys in a work queue ([`framework::Queue`]), decides in a pure function (`plan.rs`) and writes through
-//! [`framework::Objects`], whose answers enter the caches at once: no decision is ever made on a cache that is older than
-//! the controller's own writes, so nothing is created twice. Nothing makes progress by a timer; time is only waited for where
-//! the API speaks of time (deadlines, schedules, back-off).
+//! Each controller has its own module, with the I/O in `mod.rs` and the decisions in pure functions in `plan.rs`. It is
+//! an API client with its own identity. It reads from shared informers ([`framework::Informers`]), takes keys from a
+//! work queue ([`framework::Queue`]) and writes through [`framework::CachedApi`].
+//!
+//! Write responses enter the informer cache immediately. A controller therefore never sees a cache older than its own
+//! writes and never creates an object twice. There is no periodic resync: timers are used only for deadlines, schedules
+//! and backoff.
 
 mod bootstrapsigner;
 mod bootstraptoken;
@@ -25,7 +27,7 @@ mod history;
 mod inventory;
 mod job;
 mod localvolume;
-mod missing;
+mod missing_nodes;
 mod namespace;
 mod nodeipam;
 mod nodelifecycle;
@@ -59,24 +61,24 @@ use component_base::{SharedClock, SharedEntropy, Tasks};
 use crate::framework::{Clients, Context};
 pub use crate::{certificates::CertificateSigner, nodeipam::PodRange};
 
-/// What the controllers need.
+/// Configuration of the controller manager.
 #[derive(Clone)]
 pub struct Config {
-    /// How they see and change the cluster.
+    /// Builds the controllers' API clients.
     pub clients: Clients,
-    /// What time it is.
+    /// Source of wall-clock time.
     pub clock: SharedClock,
-    /// Randomness.
+    /// Source of randomness.
     pub entropy: SharedEntropy,
-    /// The authority of the API server's certificate, in PEM: what pods find in `kube-root-ca.crt`.
+    /// PEM certificate of the API server's CA, published in each namespace as `kube-root-ca.crt`.
     pub root_ca: String,
-    /// The addresses of all pods, of which each node gets a part; `None` where somebody else gives them out.
+    /// The cluster CIDR from which node Pod CIDRs are allocated. `None` disables the node IPAM controller.
     pub pod_range: Option<PodRange>,
-    /// Signs what certificate requests ask for; `None` where somebody else does.
+    /// Signs approved CSRs. `None` disables the CSR controllers.
     pub signer: Option<Arc<dyn CertificateSigner>>,
 }
 
-/// Starts all controllers; they run until `tasks` stops.
+/// Starts all controllers. They run until `tasks` is stopped.
 pub async fn run(config: Config, tasks: &Tasks) {
     let (pod_range, signer) = (config.pod_range.clone(), config.signer.clone());
     let context = Context::new(config, tasks);

@@ -1,23 +1,23 @@
-//! Which pods a node takes, by what the scheduler says of selectors, affinity and taints. Pure.
+//! Checks whether a Pod fits a node, using the scheduler's node affinity and taint predicates.
 
 use std::collections::BTreeMap;
 
 use component_helpers::node_affinity;
 use k8s_openapi::api::core::v1::{Node, PodSpec};
 
-/// The node's name.
+/// Returns the node's name, or an empty string.
 pub fn name(node: &Node) -> &str {
     node.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// Whether the node satisfies the pod's node selector and the affinity that it requires.
+/// Returns whether the node matches the Pod's node selector and required node affinity.
 pub fn is_selected(spec: &PodSpec, node: &Node) -> bool {
     static NONE: BTreeMap<String, String> = BTreeMap::new();
     node_affinity::matches_required(spec, name(node), node.metadata.labels.as_ref().unwrap_or(&NONE))
 }
 
-/// Whether all of the node's taints of these effects are tolerated.
-pub fn bears_taints(spec: &PodSpec, node: &Node, effects: &[&str]) -> bool {
+/// Returns whether the Pod tolerates all of the node's taints that have one of `effects`.
+pub fn tolerates_taints(spec: &PodSpec, node: &Node, effects: &[&str]) -> bool {
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
     let taints = node.spec.as_ref().and_then(|spec| spec.taints.as_deref()).unwrap_or_default();
     component_helpers::taints::tolerates_all(tolerations, taints, effects)
@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_is_chosen_by_labels_name_and_taints() {
+    fn node_is_filtered_by_labels_name_and_taints() {
         let node: Node = from_value(json!({
             "metadata": {"name": "n1", "labels": {"zone": "a", "size": "4"}},
             "spec": {"taints": [{"key": "gpu", "value": "yes", "effect": "NoSchedule"}]},
@@ -60,13 +60,13 @@ mod tests {
             let spec: PodSpec = from_value(spec).expect("a PodSpec");
             assert_eq!(is_selected(&spec, &node), selected, "{spec:?}");
         }
-        let bears = |tolerations: Value| {
+        let tolerates = |tolerations: Value| {
             let spec: PodSpec = from_value(json!({"containers": [], "tolerations": tolerations})).expect("a PodSpec");
-            (bears_taints(&spec, &node, &["NoSchedule"]), bears_taints(&spec, &node, &["NoExecute"]))
+            (tolerates_taints(&spec, &node, &["NoSchedule"]), tolerates_taints(&spec, &node, &["NoExecute"]))
         };
-        assert_eq!(bears(json!([])), (false, true));
-        assert_eq!(bears(json!([{"key": "gpu", "value": "yes"}])), (true, true));
-        assert_eq!(bears(json!([{"key": "gpu", "operator": "Exists", "effect": "NoExecute"}])), (false, true));
-        assert_eq!(bears(json!([{"operator": "Exists"}])), (true, true));
+        assert_eq!(tolerates(json!([])), (false, true));
+        assert_eq!(tolerates(json!([{"key": "gpu", "value": "yes"}])), (true, true));
+        assert_eq!(tolerates(json!([{"key": "gpu", "operator": "Exists", "effect": "NoExecute"}])), (false, true));
+        assert_eq!(tolerates(json!([{"operator": "Exists"}])), (true, true));
     }
 }

@@ -1,4 +1,4 @@
-//! What the workload controllers ask of pods. Pure.
+//! Pod accessors and predicates shared by the workload controllers.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,47 +8,47 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference},
 };
 
-/// The phase, or nothing before it has one.
+/// Returns `status.phase`, or an empty string if it is not set.
 pub fn phase(pod: &Pod) -> &str {
     pod.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
-/// Whether it has succeeded or failed.
+/// Returns whether the phase is `Succeeded` or `Failed`.
 pub fn is_finished(pod: &Pod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
-/// Whether it is being deleted.
+/// Returns whether the Pod has a deletion timestamp.
 pub fn is_deleting(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// Whether it counts: neither finished nor being deleted.
+/// Returns whether the Pod is neither finished nor being deleted.
 pub fn is_active(pod: &Pod) -> bool {
     !is_finished(pod) && !is_deleting(pod)
 }
 
-/// Whether it is being deleted and still runs.
+/// Returns whether the Pod is being deleted and has not finished yet.
 pub fn is_terminating(pod: &Pod) -> bool {
     !is_finished(pod) && is_deleting(pod)
 }
 
-/// One of its conditions.
+/// Returns the condition of the given type.
 pub fn condition<'a>(pod: &'a Pod, type_: &str) -> Option<&'a PodCondition> {
     pod.status.iter().flat_map(|status| status.conditions.iter().flatten()).find(|condition| condition.type_ == type_)
 }
 
-/// Whether it is ready.
+/// Returns whether the `Ready` condition is true.
 pub fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
 }
 
-/// Since when it is ready, or is not.
+/// Returns the last transition time of the `Ready` condition, whatever its status.
 pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
     condition(pod, "Ready").and_then(|condition| condition.last_transition_time.as_ref()).map(|time| time.0)
 }
 
-/// When a ready pod is available: when it has been ready for that long; `None` when it is not ready.
+/// Returns when the Pod will have been ready for `min_ready_seconds`, or `None` if it is not ready.
 pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     if !is_ready(pod) {
         return None;
@@ -59,12 +59,12 @@ pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     ready_since(pod)?.checked_add(SignedDuration::from_secs(min_ready_seconds.into())).ok()
 }
 
-/// Whether it has been ready for that long.
+/// Returns whether the Pod has been ready for `min_ready_seconds`.
 pub fn is_available(pod: &Pod, min_ready_seconds: i32, now: Timestamp) -> bool {
     available_at(pod, min_ready_seconds).is_some_and(|time| time <= now)
 }
 
-/// In how long the next of these that are ready becomes available by the passing of time.
+/// Returns the time until the next ready Pod becomes available.
 pub fn next_availability<'a>(
     pods: impl IntoIterator<Item = &'a Arc<Pod>>,
     min_ready_seconds: i32,
@@ -75,18 +75,18 @@ pub fn next_availability<'a>(
     Duration::try_from(next.duration_since(now)).ok()
 }
 
-/// The sum of its containers' restarts, and of its init containers' that run beside them.
+/// Returns the total restart count of the Pod's regular containers.
 pub fn restarts(pod: &Pod) -> i32 {
     let statuses = pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten());
     statuses.map(|status| status.restart_count).fold(0, i32::saturating_add)
 }
 
-/// The node it is on, or nothing.
+/// Returns `spec.nodeName`, or an empty string if the Pod is not scheduled.
 pub fn node_name(pod: &Pod) -> &str {
     pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default()
 }
 
-/// A pod as `template` has it, for an owner called `owner_name`; its name is generated.
+/// Builds a Pod from `template`, with `<owner_name>-` as its `generateName`.
 pub fn from_template(template: &PodTemplateSpec, owner_name: &str, owner: OwnerReference) -> Pod {
     let meta = template.metadata.clone().unwrap_or_default();
     Pod {

@@ -1,12 +1,12 @@
-//! How to delete one object and none that took its name since.
+//! Preconditions for delete requests.
 
 use kube::{
     Resource,
     api::{DeleteParams, Preconditions},
 };
 
-/// Only that object.
-pub fn only<K: Resource>(object: &K) -> DeleteParams {
-    let only = Preconditions { uid: object.meta().uid.clone(), resource_version: None };
-    DeleteParams::default().preconditions(only)
+/// Returns delete options with a UID precondition, which protects a re-created object of the same name.
+pub fn same_uid<K: Resource>(object: &K) -> DeleteParams {
+    let preconditions = Preconditions { uid: object.meta().uid.clone(), resource_version: None };
+    DeleteParams::default().preconditions(preconditions)
 }

@@ -1,4 +1,4 @@
-//! The revisions of an owner, brought about.
+//! API operations on ControllerRevisions. The pure helpers are in [`crate::history`].
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -8,18 +8,18 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::json;
 
 use crate::{
-    framework::{Key, Objects, SyncError, claim, is_conflict, labels_of},
+    framework::{CachedApi, Key, SyncError, claim, is_conflict, labels_of},
     history,
 };
 use apimachinery::selectors::LabelSelector;
 
-/// The revisions that `owner` controls, with those that nobody does and that it selects taken in; the older first.
+/// Adopts matching orphaned revisions and returns all revisions that `owner` controls, oldest first.
 ///
 /// # Errors
-/// When one cannot be taken in.
-pub async fn of<O>(
-    revisions: &Objects<ControllerRevision>,
-    owners: &Objects<O>,
+/// Fails if an adoption fails.
+pub async fn claim_all<O>(
+    revisions: &CachedApi<ControllerRevision>,
+    owners: &CachedApi<O>,
     owner: &O,
     selector: &LabelSelector,
 ) -> Result<Vec<Arc<ControllerRevision>>, SyncError>
@@ -30,23 +30,23 @@ where
     let candidates = revisions
         .cache()
         .claimable(meta.namespace.as_deref().unwrap_or_default(), meta.uid.as_deref().unwrap_or_default());
-    // Revisions are never let go.
+    // Filter by selector first, so that revisions are never released.
     let candidates = candidates.into_iter().filter(|revision| selector.matches(labels_of(&**revision))).collect();
-    let mut own = if claim(owner, selector, Vec::clone(&candidates)).adopt.is_empty() {
+    let mut owned = if claim(owner, selector, Vec::clone(&candidates)).adopt.is_empty() {
         candidates.into_iter().filter(|revision| crate::framework::controller_of(&**revision).is_some()).collect()
     } else {
         revisions.claim(owners, owner, selector, candidates).await?
     };
-    history::sort(&mut own);
-    Ok(own)
+    history::sort(&mut owned);
+    Ok(owned)
 }
 
-/// Creates a revision; the one that is there when it keeps the same, `None` when another one has its name.
+/// Creates a revision, or returns the existing one if it stores the same template. Returns `None` on a hash collision.
 ///
 /// # Errors
-/// What the API server says.
+/// Fails if an API request fails.
 pub async fn create(
-    revisions: &Objects<ControllerRevision>,
+    revisions: &CachedApi<ControllerRevision>,
     revision: &ControllerRevision,
     template: &PodTemplateSpec,
 ) -> Result<Option<ControllerRevision>, SyncError> {
@@ -54,20 +54,20 @@ pub async fn create(
     match revisions.create(&key.namespace, revision).await {
         Ok(created) => Ok(Some(created)),
         Err(error) if is_conflict(&error) => {
-            let there = revisions.get(&key).await?;
-            revisions.cache().written(there.clone());
-            Ok(history::keeps(&there, template).then_some(there))
+            let existing = revisions.get(&key).await?;
+            revisions.cache().observe_write(existing.clone());
+            Ok(history::has_template(&existing, template).then_some(existing))
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// Gives a revision another number.
+/// Sets a revision's number.
 ///
 /// # Errors
-/// What the API server says.
+/// Fails if the patch fails.
 pub async fn renumber(
-    revisions: &Objects<ControllerRevision>,
+    revisions: &CachedApi<ControllerRevision>,
     revision: &ControllerRevision,
     number: i64,
 ) -> Result<ControllerRevision, SyncError> {

@@ -1,5 +1,5 @@
-//! The bootstrap signer: signs what `kube-public/cluster-info` says with each bootstrap token that is for that, so that who has a
-//! token can tell the cluster from another before trusting its authority.
+//! The bootstrap signer. Signs the `kube-public/cluster-info` ConfigMap with each bootstrap token, so that a token
+//! holder can verify the cluster's CA before trusting it.
 
 pub mod plan;
 
@@ -17,79 +17,81 @@ use kube::{
 };
 use parking_lot::Mutex;
 
-use crate::framework::{Context, Outcome, Queue, SyncError, is_gone, spawn_workers};
+use crate::framework::{Context, Outcome, Queue, SyncError, is_not_found, spawn_workers};
 
 const NAME: &str = "bootstrap-signer";
-const INFO: (&str, &str) = ("kube-public", "cluster-info");
-const TOKENS: &str = "kube-system";
+const CLUSTER_INFO: (&str, &str) = ("kube-public", "cluster-info");
+const TOKEN_NAMESPACE: &str = "kube-system";
 
-/// What there is to sign, and what signs.
+/// The latest state of the two watches.
 #[derive(Default)]
-struct Seen {
+struct State {
     secrets: BTreeMap<String, Secret>,
     info: Option<ConfigMap>,
+    /// Whether the ConfigMap watch and the Secret watch have completed their initial list.
     synced: (bool, bool),
 }
 
-/// Starts it.
+/// Starts the bootstrap signer.
 pub fn start(context: &Context) {
-    let (client, _) = context.identity(NAME);
-    let infos = Api::<ConfigMap>::namespaced(client.clone(), INFO.0);
-    let secrets = Api::<Secret>::namespaced(client, TOKENS);
+    let (client, _) = context.client_and_recorder(NAME);
+    let config_maps = Api::<ConfigMap>::namespaced(client.clone(), CLUSTER_INFO.0);
+    let secrets = Api::<Secret>::namespaced(client, TOKEN_NAMESPACE);
     let queue: Queue<()> = Queue::new(context.clock.clone());
-    let seen: Arc<Mutex<Seen>> = Arc::default();
-    let (told, known, watched) = (queue.clone(), seen.clone(), infos.clone());
+    let state: Arc<Mutex<State>> = Arc::default();
+    let (watch_queue, watch_state, watched) = (queue.clone(), state.clone(), config_maps.clone());
     context.tasks.spawn(NAME, async move {
-        let named = watcher::Config::default().fields(&format!("metadata.name={}", INFO.1));
-        let mut events = std::pin::pin!(api_client::watcher(watched, named).default_backoff());
+        let config = watcher::Config::default().fields(&format!("metadata.name={}", CLUSTER_INFO.1));
+        let mut events = std::pin::pin!(api_client::watcher(watched, config).default_backoff());
         while let Some(event) = events.next().await {
             match event {
-                Ok(Event::Apply(info) | Event::InitApply(info)) => known.lock().info = Some(info),
-                Ok(Event::Init | Event::Delete(_)) => known.lock().info = None,
-                Ok(Event::InitDone) => known.lock().synced.0 = true,
-                Err(error) => tracing::debug!(%error, "watch of the cluster's information failed; it is resumed"),
+                Ok(Event::Apply(info) | Event::InitApply(info)) => watch_state.lock().info = Some(info),
+                Ok(Event::Init | Event::Delete(_)) => watch_state.lock().info = None,
+                Ok(Event::InitDone) => watch_state.lock().synced.0 = true,
+                Err(error) => tracing::debug!(%error, "failed to watch cluster-info; retrying"),
             }
-            told.add(());
+            watch_queue.add(());
         }
     });
-    let (told, known) = (queue.clone(), seen.clone());
+    let (watch_queue, watch_state) = (queue.clone(), state.clone());
     context.tasks.spawn(NAME, async move {
-        let typed = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
-        let mut events = std::pin::pin!(api_client::watcher(secrets, typed).default_backoff());
+        let config = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
+        let mut events = std::pin::pin!(api_client::watcher(secrets, config).default_backoff());
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
-                    known.lock().secrets.insert(secret.name_any(), secret);
+                    watch_state.lock().secrets.insert(secret.name_any(), secret);
                 }
-                Ok(Event::Delete(secret)) => drop(known.lock().secrets.remove(&secret.name_any())),
-                Ok(Event::Init) => known.lock().secrets.clear(),
-                Ok(Event::InitDone) => known.lock().synced.1 = true,
-                Err(error) => tracing::debug!(%error, "watch of bootstrap tokens failed; it is resumed"),
+                Ok(Event::Delete(secret)) => drop(watch_state.lock().secrets.remove(&secret.name_any())),
+                Ok(Event::Init) => watch_state.lock().secrets.clear(),
+                Ok(Event::InitDone) => watch_state.lock().synced.1 = true,
+                Err(error) => tracing::debug!(%error, "failed to watch bootstrap tokens; retrying"),
             }
-            told.add(());
+            watch_queue.add(());
         }
     });
-    let (clock, again) = (context.clock.clone(), queue.clone());
+    let (clock, retry_queue) = (context.clock.clone(), queue.clone());
     spawn_workers(context, NAME, 1, &queue, move |()| {
-        let (infos, seen, clock, again) = (infos.clone(), seen.clone(), clock.clone(), again.clone());
+        let (config_maps, state, clock, retry_queue) =
+            (config_maps.clone(), state.clone(), clock.clone(), retry_queue.clone());
         async move {
             let (info, data) = {
-                let seen = seen.lock();
-                let Some(info) = seen.info.clone().filter(|_| seen.synced == (true, true)) else {
+                let state = state.lock();
+                let Some(info) = state.info.clone().filter(|_| state.synced == (true, true)) else {
                     return Ok(Outcome::Done);
                 };
                 let now = clock.now();
-                let tokens: Vec<_> = seen.secrets.values().filter_map(|secret| plan::token(secret, now)).collect();
+                let tokens: Vec<_> = state.secrets.values().filter_map(|secret| plan::token(secret, now)).collect();
                 if let Some(next) = tokens.iter().filter_map(|token| token.expiry).min() {
-                    again.add_at((), next);
+                    retry_queue.add_at((), next);
                 }
-                let data = plan::signed(&info, &tokens);
+                let data = plan::signed_data(&info, &tokens);
                 (info, data)
             };
             let Some(data) = data else { return Ok(Outcome::Done) };
-            let changed = ConfigMap { data: Some(data), ..info };
-            match infos.replace(INFO.1, &PostParams::default(), &changed).await {
-                Err(error) if !is_gone(&error) => Err(SyncError::from(error)),
+            let updated = ConfigMap { data: Some(data), ..info };
+            match config_maps.replace(CLUSTER_INFO.1, &PostParams::default(), &updated).await {
+                Err(error) if !is_not_found(&error) => Err(SyncError::from(error)),
                 _ => Ok(Outcome::Done),
             }
         }

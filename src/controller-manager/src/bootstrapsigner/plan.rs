@@ -1,4 +1,4 @@
-//! The signatures that let who has a bootstrap token trust what `cluster-info` says. Pure.
+//! Computes the JWS signatures in the `cluster-info` ConfigMap.
 
 use std::collections::BTreeMap;
 
@@ -8,25 +8,25 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use sha2::Sha256;
 
-/// The type of Secrets that are tokens.
+/// The Secret type of bootstrap tokens.
 pub const TYPE: &str = "bootstrap.kubernetes.io/token";
-/// What is signed.
+/// The ConfigMap key whose value is signed.
 const KUBECONFIG: &str = "kubeconfig";
-/// What a signature is called, before the token's id.
-const SIGNATURE: &str = "jws-kubeconfig-";
-/// What the name of a token's Secret begins with, before the token's id.
-const NAME: &str = "bootstrap-token-";
+/// Prefix of a signature's ConfigMap key, followed by the token ID.
+const SIGNATURE_PREFIX: &str = "jws-kubeconfig-";
+/// Prefix of a token Secret's name, followed by the token ID.
+const SECRET_NAME_PREFIX: &str = "bootstrap-token-";
 
-/// A token that signs.
+/// A bootstrap token that is valid for signing.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Token {
     id: String,
     secret: String,
-    /// When it is over.
+    /// When the token expires, if ever.
     pub expiry: Option<Timestamp>,
 }
 
-/// The token that a Secret is; `None` when it is none, is not for signing, or is over.
+/// Parses a token Secret. Returns `None` if it is malformed, expired or not enabled for signing.
 pub fn token(secret: &Secret, now: Timestamp) -> Option<Token> {
     let field = |name: &str| {
         let value = secret.data.as_ref()?.get(name)?;
@@ -37,32 +37,34 @@ pub fn token(secret: &Secret, now: Timestamp) -> Option<Token> {
         Some(expiry) => Some(expiry.parse::<Timestamp>().ok()?),
         None => None,
     };
-    let named = secret.metadata.name.as_deref().and_then(|name| name.strip_prefix(NAME)) == Some(&id);
-    let good = secret.type_.as_deref() == Some(TYPE)
-        && named
+    let name_matches =
+        secret.metadata.name.as_deref().and_then(|name| name.strip_prefix(SECRET_NAME_PREFIX)) == Some(&id);
+    let valid = secret.type_.as_deref() == Some(TYPE)
+        && name_matches
         && field("usage-bootstrap-signing").as_deref() == Some("true")
         && expiry.is_none_or(|expiry| expiry > now);
-    good.then_some(Token { id, secret: value, expiry })
+    valid.then_some(Token { id, secret: value, expiry })
 }
 
-/// What `cluster-info` says, with a signature by each token and none besides; `None` when it is so.
-pub fn signed(info: &ConfigMap, tokens: &[Token]) -> Option<BTreeMap<String, String>> {
-    let present = info.data.clone().unwrap_or_default();
-    let mut wanted: BTreeMap<_, _> = present
+/// Returns the ConfigMap data with exactly one signature per token, or `None` if it is already up to date.
+pub fn signed_data(info: &ConfigMap, tokens: &[Token]) -> Option<BTreeMap<String, String>> {
+    let current = info.data.clone().unwrap_or_default();
+    let mut desired: BTreeMap<_, _> = current
         .iter()
-        .filter(|(key, _)| !key.starts_with(SIGNATURE))
+        .filter(|(key, _)| !key.starts_with(SIGNATURE_PREFIX))
         .map(|(key, value)| (key.clone(), value.clone()))
         .collect();
-    if let Some(content) = present.get(KUBECONFIG) {
-        wanted.extend(tokens.iter().map(|token| (format!("{SIGNATURE}{}", token.id), signature(content, token))));
+    if let Some(content) = current.get(KUBECONFIG) {
+        desired
+            .extend(tokens.iter().map(|token| (format!("{SIGNATURE_PREFIX}{}", token.id), signature(content, token))));
     }
-    (wanted != present).then_some(wanted)
+    (desired != current).then_some(desired)
 }
 
-/// A JSON Web Signature by HMAC-SHA-256 whose content is left out.
+/// Returns a detached HS256 JWS of `content`.
 fn signature(content: &str, token: &Token) -> String {
     let header = URL_SAFE_NO_PAD.encode(format!(r#"{{"alg":"HS256","kid":{:?}}}"#, token.id));
-    let mut mac = Hmac::<Sha256>::new_from_slice(token.secret.as_bytes()).expect("HMAC takes keys of every length");
+    let mut mac = Hmac::<Sha256>::new_from_slice(token.secret.as_bytes()).expect("HMAC accepts any key length");
     mac.update(format!("{header}.{}", URL_SAFE_NO_PAD.encode(content)).as_bytes());
     format!("{header}..{}", URL_SAFE_NO_PAD.encode(mac.finalize().into_bytes()))
 }
@@ -89,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_signs_when_it_may_and_is_not_over() {
+    fn only_unexpired_signing_tokens_are_used() {
         let now = Timestamp::from_second(1_767_225_600).expect("2026");
         let signs = |change: &[(&str, &str)]| token(&secret(change), now).is_some();
         assert!(signs(&[]));
@@ -97,20 +99,20 @@ mod tests {
         assert!(!signs(&[("expiration", "2026-01-01T00:00:00Z")]));
         assert!(!signs(&[("expiration", "soon")]));
         assert!(!signs(&[("usage-bootstrap-signing", "false")]));
-        assert!(!signs(&[("token-id", "fedcba")]), "its name says another");
+        assert!(!signs(&[("token-id", "fedcba")]), "the token ID must match the Secret name");
     }
 
     #[test]
-    fn each_token_signs_and_what_is_over_goes() {
+    fn signatures_are_added_and_stale_ones_removed() {
         let now = Timestamp::from_second(0).expect("zero");
         let tokens = [token(&secret(&[]), now).expect("a token")];
         let info = |data| -> ConfigMap { from_value(json!({"metadata": {}, "data": data})).expect("a config map") };
-        let data =
-            signed(&info(json!({"kubeconfig": "payload", "jws-kubeconfig-fedcba": "old"})), &tokens).expect("a change");
-        // What `openssl dgst -sha256 -hmac 0123456789abcdef` says of the same.
+        let data = signed_data(&info(json!({"kubeconfig": "payload", "jws-kubeconfig-fedcba": "old"})), &tokens)
+            .expect("a change");
+        // Computed with `openssl dgst -sha256 -hmac 0123456789abcdef`.
         let jws = "eyJhbGciOiJIUzI1NiIsImtpZCI6ImFiY2RlZiJ9..pQpAf41KnbpDpf53Otu_ufAeAbWD9CSytTS_WpoG4Mc";
         assert_eq!(json!(data), json!({"kubeconfig": "payload", "jws-kubeconfig-abcdef": jws}));
-        assert_eq!(signed(&info(json!(data)), &tokens), None);
-        assert_eq!(signed(&info(json!({"other": "x"})), &tokens), None, "there is nothing to sign");
+        assert_eq!(signed_data(&info(json!(data)), &tokens), None);
+        assert_eq!(signed_data(&info(json!({"other": "x"})), &tokens), None, "there is nothing to sign");
     }
 }

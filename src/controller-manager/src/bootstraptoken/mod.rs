@@ -1,4 +1,4 @@
-//! The token cleaner: removes bootstrap and join tokens whose time is over.
+//! The token cleaner. Deletes expired bootstrap tokens and join tokens.
 
 pub mod plan;
 
@@ -13,42 +13,42 @@ use kube::{
 };
 
 use crate::{
-    framework::{Context, Outcome, Queue, is_conflict, is_gone, spawn_workers},
-    preconditions::only,
+    framework::{Context, Outcome, Queue, is_conflict, is_not_found, spawn_workers},
+    preconditions::same_uid,
 };
 
 const NAME: &str = "token-cleaner";
 const NAMESPACE: &str = "kube-system";
 
-/// Starts it.
+/// Starts the token cleaner.
 pub fn start(context: &Context) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let secrets = Api::<Secret>::namespaced(client, NAMESPACE);
     let queue: Queue<String> = Queue::new(context.clock.clone());
     for kind in plan::TYPES {
-        let (told, watched) = (queue.clone(), secrets.clone());
-        let typed = watcher::Config::default().fields(&format!("type={kind}"));
+        let (watch_queue, watched) = (queue.clone(), secrets.clone());
+        let config = watcher::Config::default().fields(&format!("type={kind}"));
         context.tasks.spawn(NAME, async move {
-            let mut events = std::pin::pin!(api_client::watcher(watched, typed).default_backoff());
+            let mut events = std::pin::pin!(api_client::watcher(watched, config).default_backoff());
             while let Some(event) = events.next().await {
                 match event {
-                    Ok(Event::Apply(secret) | Event::InitApply(secret)) => told.add(secret.name_any()),
+                    Ok(Event::Apply(secret) | Event::InitApply(secret)) => watch_queue.add(secret.name_any()),
                     Ok(_) => {}
-                    Err(error) => tracing::warn!(%error, kind, "watch of tokens failed; it is resumed"),
+                    Err(error) => tracing::warn!(%error, kind, "failed to watch tokens; retrying"),
                 }
             }
         });
     }
-    let (clock, again) = (context.clock.clone(), queue.clone());
+    let (clock, retry_queue) = (context.clock.clone(), queue.clone());
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
-        let (secrets, clock, again) = (secrets.clone(), clock.clone(), again.clone());
+        let (secrets, clock, retry_queue) = (secrets.clone(), clock.clone(), retry_queue.clone());
         async move {
             let Some(secret) = secrets.get_opt(&name).await? else { return Ok(Outcome::Done) };
             match plan::expiry(&secret) {
-                Some(at) if at > clock.now() => again.add_at(name, at),
-                None if !plan::malformed(&secret) => {}
-                _ => match secrets.delete(&name, &only(&secret)).await {
-                    Err(error) if !is_gone(&error) && !is_conflict(&error) => return Err(error.into()),
+                Some(at) if at > clock.now() => retry_queue.add_at(name, at),
+                None if !plan::has_malformed_expiry(&secret) => {}
+                _ => match secrets.delete(&name, &same_uid(&secret)).await {
+                    Err(error) if !is_not_found(&error) && !is_conflict(&error) => return Err(error.into()),
                     _ => {}
                 },
             }

@@ -1,21 +1,21 @@
-//! When a bootstrap token is over.
+//! Reads the expiration of token Secrets.
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 
-/// The types of Secrets that are tokens with an expiration: Kubernetes' bootstrap tokens, and Coracle's join tokens.
+/// Secret types that can expire: Kubernetes bootstrap tokens and Coracle join tokens.
 pub const TYPES: [&str; 2] = ["bootstrap.kubernetes.io/token", component_base::join_token::SECRET_TYPE];
 
-/// That moment; `None` when it has none that can be read.
+/// Returns the token's expiration, or `None` if it is absent or malformed.
 pub fn expiry(secret: &Secret) -> Option<Timestamp> {
     let at = secret.data.as_ref()?.get("expiration")?;
     std::str::from_utf8(&at.0).ok()?.parse().ok()
 }
 
-/// What cannot be read of it.
-pub fn malformed(secret: &Secret) -> bool {
-    let given = secret.data.as_ref().and_then(|data| data.get("expiration"));
-    given.is_some_and(|given| !given.0.is_empty()) && expiry(secret).is_none()
+/// Returns whether the token has an expiration that cannot be parsed. Such a token is treated as expired.
+pub fn has_malformed_expiry(secret: &Secret) -> bool {
+    let value = secret.data.as_ref().and_then(|data| data.get("expiration"));
+    value.is_some_and(|value| !value.0.is_empty()) && expiry(secret).is_none()
 }
 
 #[cfg(test)]
@@ -25,12 +25,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_without_a_time_stays_and_one_with_nonsense_is_over() {
+    fn unparsable_expiration_is_malformed_but_empty_is_not() {
         let secret = |at: &str| -> Secret {
             serde_json::from_value(json!({"metadata": {}, "data": {"expiration": at}})).expect("a secret")
         };
-        let read = secret("MjAyNi0wMS0wMVQwMDowMDowMFo=");
-        assert_eq!(expiry(&read).map(|at| at.to_string()).as_deref(), Some("2026-01-01T00:00:00Z"));
-        assert!(!malformed(&read) && !malformed(&secret("")) && malformed(&secret("eA==")));
+        let valid = secret("MjAyNi0wMS0wMVQwMDowMDowMFo=");
+        assert_eq!(expiry(&valid).map(|at| at.to_string()).as_deref(), Some("2026-01-01T00:00:00Z"));
+        assert!(
+            !has_malformed_expiry(&valid)
+                && !has_malformed_expiry(&secret(""))
+                && has_malformed_expiry(&secret("eA=="))
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! The certificate controllers: approve what kubelets may ask for by themselves, sign what is approved, remove what is over.
+//! The CertificateSigningRequest (CSR) controllers. Auto-approves kubelet CSRs, signs approved CSRs and deletes old
+//! ones.
 
 pub mod plan;
 mod serving;
@@ -17,52 +18,52 @@ use k8s_openapi::{
 };
 use kube::{Api, Client, ResourceExt, api::PostParams};
 
-use crate::framework::{Context, Informer, Key, Objects, Outcome, Queue, SyncError, is_gone, spawn_workers};
+use crate::framework::{CachedApi, Context, Informer, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers};
 
 const NAME: &str = "certificate-controller";
 
-/// Signs certificates in the cluster's name.
+/// Signs certificates with the cluster CA.
 pub trait CertificateSigner: Send + Sync + 'static {
-    /// Signs a request (PEM) for these usages, as Kubernetes names them, and so many seconds; `None` is as long as it likes. The answer
-    /// is PEM.
+    /// Signs a PEM CSR and returns the PEM certificate. `usages` are Kubernetes key usage names. `seconds` is the
+    /// requested lifetime, or `None` for the signer's default.
     ///
     /// # Errors
-    /// Why it cannot.
+    /// Fails if the CSR is invalid or cannot be signed. The message is reported in the CSR's `Failed` condition.
     fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, String>;
 }
 
 struct Controller {
     client: Client,
     requests: Informer<CertificateSigningRequest>,
-    objects: Objects<CertificateSigningRequest>,
+    api: CachedApi<CertificateSigningRequest>,
     nodes: Informer<Node>,
     services: Informer<Service>,
     signer: Arc<dyn CertificateSigner>,
     clock: SharedClock,
 }
 
-/// Starts them.
+/// Starts the CSR approver, signer and cleaner.
 pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let requests = context.informers.of::<CertificateSigningRequest>();
     let queue = Queue::new(context.clock.clone());
-    let changed = queue.clone();
-    requests.on_change(move |change| changed.add(Key::of(&**change.object())));
+    let csr_queue = queue.clone();
+    requests.on_change(move |change| csr_queue.add(Key::of(&**change.object())));
     let nodes = context.informers.of::<Node>();
-    // A node may ask before it is seen here with the addresses that it asks for.
-    let (waiting, again) = (requests.clone(), queue.clone());
+    // A kubelet can submit its CSR before the cache has the Node addresses that the CSR names.
+    let (csrs, node_queue) = (requests.clone(), queue.clone());
     nodes.on_change(move |change| {
-        let moved = match (&change.old, &change.new) {
+        let hosts_changed = match (&change.old, &change.new) {
             (Some(old), Some(new)) => serving::hosts(old) != serving::hosts(new),
             (old, _) => old.is_none(),
         };
-        if moved {
-            let undecided = waiting.list().into_iter().filter(|csr| serving::is_waiting(csr));
-            undecided.for_each(|csr| again.add(Key::of(&*csr)));
+        if hosts_changed {
+            let pending = csrs.list().into_iter().filter(|csr| serving::is_pending(csr));
+            pending.for_each(|csr| node_queue.add(Key::of(&*csr)));
         }
     });
     let controller = Arc::new(Controller {
-        objects: Objects::new(client.clone(), requests.clone(), context.clock.clone()),
+        api: CachedApi::new(client.clone(), requests.clone(), context.clock.clone()),
         client,
         requests,
         nodes,
@@ -83,33 +84,34 @@ impl Controller {
         if let Some(at) = plan::expiry(&csr)
             && at <= now
         {
-            self.objects.delete(&*csr).await?;
+            self.api.delete(&*csr).await?;
             return Ok(Outcome::Done);
         }
-        let decided = plan::has(&csr, "Approved") || plan::has(&csr, "Denied");
+        let decided = plan::has_condition(&csr, "Approved") || plan::has_condition(&csr, "Denied");
         if !decided {
             self.approve(&csr).await?;
-        } else if plan::has(&csr, "Approved")
-            && plan::is_ours(&csr)
+        } else if plan::has_condition(&csr, "Approved")
+            && plan::has_builtin_signer(&csr)
             && !plan::is_issued(&csr)
-            && !plan::has(&csr, "Failed")
+            && !plan::has_condition(&csr, "Failed")
         {
             self.sign(&csr).await?;
         }
         let at = self.requests.get(key).and_then(|csr| plan::expiry(&csr));
-        Ok(at
-            .map_or(Outcome::Done, |at| Outcome::After(Duration::try_from(at.duration_since(now)).unwrap_or_default())))
+        Ok(at.map_or(Outcome::Done, |at| {
+            Outcome::RequeueAfter(Duration::try_from(at.duration_since(now)).unwrap_or_default())
+        }))
     }
 
-    /// Approves what the asker may have without anybody's word.
+    /// Auto-approves a kubelet CSR if a SubjectAccessReview allows it.
     async fn approve(&self, csr: &CertificateSigningRequest) -> Result<(), SyncError> {
-        // What cannot be read is nobody's: a person may look at it.
+        // Leave a malformed CSR for an administrator to review.
         let Ok(subject) = plan::subject(&csr.spec.request.0) else { return Ok(()) };
-        let node = plan::node_of(&subject).and_then(|name| self.nodes.get(&Key::new("", name)));
+        let node = plan::node_name(&subject).and_then(|name| self.nodes.get(&Key::new("", name)));
         let permissions = plan::permissions(csr, &subject).into_iter();
-        let to_serve = serving::permission(csr, &subject, node.as_deref(), &self.api_addresses());
-        for (permission, message) in permissions.chain(to_serve) {
-            if self.may(csr, permission).await? {
+        let serving_permission = serving::permission(csr, &subject, node.as_deref(), &self.api_addresses());
+        for (permission, message) in permissions.chain(serving_permission) {
+            if self.is_authorized(csr, permission).await? {
                 return self
                     .write(csr, "approval", condition("Approved", "AutoApproved", message, &self.clock), None)
                     .await;
@@ -118,14 +120,14 @@ impl Controller {
         Ok(())
     }
 
-    /// Where pods reach the API.
+    /// Returns the cluster IPs of the `kubernetes` Service.
     fn api_addresses(&self) -> Vec<IpAddr> {
         let service = self.services.get(&Key::new("default", "kubernetes"));
         let addresses = service.as_ref().and_then(|service| service.spec.as_ref()?.cluster_ips.as_ref());
         addresses.into_iter().flatten().filter_map(|address| address.parse().ok()).collect()
     }
 
-    async fn may(&self, csr: &CertificateSigningRequest, subresource: &str) -> Result<bool, SyncError> {
+    async fn is_authorized(&self, csr: &CertificateSigningRequest, subresource: &str) -> Result<bool, SyncError> {
         let review = SubjectAccessReview {
             spec: SubjectAccessReviewSpec {
                 user: csr.spec.username.clone(),
@@ -143,20 +145,20 @@ impl Controller {
             },
             ..SubjectAccessReview::default()
         };
-        let answer =
+        let response =
             Api::<SubjectAccessReview>::all(self.client.clone()).create(&PostParams::default(), &review).await?;
-        Ok(answer.status.is_some_and(|status| status.allowed))
+        Ok(response.status.is_some_and(|status| status.allowed))
     }
 
     async fn sign(&self, csr: &CertificateSigningRequest) -> Result<(), SyncError> {
         let request = String::from_utf8_lossy(&csr.spec.request.0);
         let usages = csr.spec.usages.clone().unwrap_or_default();
-        let checked = plan::subject(request.as_bytes()).and_then(|subject| plan::check(csr, &subject));
+        let checked = plan::subject(request.as_bytes()).and_then(|subject| plan::validate(csr, &subject));
         let seconds = csr.spec.expiration_seconds.map(i64::from);
         match checked.and_then(|()| self.signer.sign(&request, &usages, seconds)) {
             Ok(certificate) => self.write(csr, "status", None, Some(certificate)).await,
-            Err(why) => {
-                let failed = condition("Failed", "SignerValidationFailure", &why, &self.clock);
+            Err(message) => {
+                let failed = condition("Failed", "SignerValidationFailure", &message, &self.clock);
                 self.write(csr, "status", failed, None).await
             }
         }
@@ -169,16 +171,16 @@ impl Controller {
         condition: Option<CertificateSigningRequestCondition>,
         certificate: Option<String>,
     ) -> Result<(), SyncError> {
-        let mut changed = csr.clone();
-        let status = changed.status.get_or_insert_default();
+        let mut updated = csr.clone();
+        let status = updated.status.get_or_insert_default();
         status.conditions.get_or_insert_default().extend(condition);
         if let Some(certificate) = certificate {
             status.certificate = Some(ByteString(certificate.into_bytes()));
         }
         let api = Api::<CertificateSigningRequest>::all(self.client.clone());
-        match api.replace_subresource(subresource, &csr.name_any(), &PostParams::default(), &changed).await {
-            Ok(written) => self.requests.written(written),
-            Err(error) if is_gone(&error) => {}
+        match api.replace_subresource(subresource, &csr.name_any(), &PostParams::default(), &updated).await {
+            Ok(written) => self.requests.observe_write(written),
+            Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(())

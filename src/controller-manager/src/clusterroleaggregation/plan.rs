@@ -1,4 +1,4 @@
-//! The rules of a role that is the sum of others.
+//! Computes the rules of an aggregated ClusterRole.
 
 use std::sync::Arc;
 
@@ -6,10 +6,10 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule};
 
 use crate::framework::{SyncError, labels_of, parse_selector};
 
-/// The rules as they should be; `None` when they are, or the role is no sum.
+/// Returns the union of the selected roles' rules, or `None` if `role` is up to date or not aggregated.
 ///
 /// # Errors
-/// When a selector is none.
+/// Fails if a selector is invalid.
 pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Result<Option<Vec<PolicyRule>>, SyncError> {
     let Some(aggregation) = &role.aggregation_rule else { return Ok(None) };
     let mut rules: Vec<PolicyRule> = Vec::new();
@@ -45,22 +45,22 @@ mod tests {
     }
 
     #[test]
-    fn the_sum_has_each_rule_once_and_not_its_own() {
-        let sum = role("sum", &json!({"to": "sum"}), true, &["old"]);
-        let yes = json!({"to": "sum"});
+    fn aggregated_rules_are_deduplicated_and_exclude_own_rules() {
+        let aggregate = role("sum", &json!({"to": "sum"}), true, &["old"]);
+        let labels = json!({"to": "sum"});
         let all = [
-            sum.clone(),
-            role("b", &yes, false, &["get"]),
-            role("a", &yes, false, &["list"]),
-            role("c", &yes, false, &["get"]),
+            aggregate.clone(),
+            role("b", &labels, false, &["get"]),
+            role("a", &labels, false, &["list"]),
+            role("c", &labels, false, &["get"]),
             role("d", &json!({}), false, &["x"]),
         ];
-        let rules = plan(&sum, &all).expect("selectors").expect("changed");
+        let rules = plan(&aggregate, &all).expect("selectors").expect("changed");
         let verbs: Vec<_> = rules.iter().map(|rule| rule.verbs[0].as_str()).collect();
         assert_eq!(verbs, ["list", "get"]);
-        let mut right = ClusterRole::clone(&sum);
-        right.rules = Some(rules);
-        assert_eq!(plan(&right, &all).expect("selectors"), None);
+        let mut synced = ClusterRole::clone(&aggregate);
+        synced.rules = Some(rules);
+        assert_eq!(plan(&synced, &all).expect("selectors"), None);
         assert_eq!(plan(&all[1], &all).expect("selectors"), None);
     }
 }

@@ -1,4 +1,4 @@
-//! CronJobs: Jobs on a schedule.
+//! The CronJob controller. Creates Jobs on a schedule.
 
 mod plan;
 mod schedule;
@@ -14,35 +14,35 @@ use kube::api::PropagationPolicy;
 
 use self::plan::Plan;
 use crate::framework::{
-    Context, Key, Objects, Outcome, Queue, Recorder, SyncError, controller_of, is_conflict, is_terminating_namespace,
-    message_of, object_reference, spawn_workers, wake_controller,
+    CachedApi, Context, Key, Outcome, Queue, Recorder, SyncError, controller_of, enqueue_controller, error_message,
+    is_conflict, is_terminating_namespace, object_reference, spawn_workers,
 };
 
-/// Under which name it speaks.
+/// The controller's ServiceAccount name and event source.
 const CONTROLLER: &str = "cronjob-controller";
-/// So many are worked on at a time.
+/// Number of CronJobs reconciled concurrently.
 const WORKERS: usize = 2;
 
 struct Controller {
-    crons: Objects<CronJob>,
-    jobs: Objects<Job>,
+    crons: CachedApi<CronJob>,
+    jobs: CachedApi<Job>,
     recorder: Recorder,
     queue: Queue<Key>,
     clock: SharedClock,
 }
 
-/// Starts the controller.
+/// Starts the CronJob controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity(CONTROLLER);
+    let (client, recorder) = context.client_and_recorder(CONTROLLER);
     let (crons, jobs) = (context.informers.of::<CronJob>(), context.informers.of::<Job>());
     let queue = Queue::new(context.clock.clone());
-    let own = queue.clone();
-    crons.on_change(move |change| own.add(Key::of(&**change.object())));
-    let controlled = queue.clone();
-    jobs.on_change(move |change| wake_controller::<CronJob, _>(&controlled, change));
+    let cron_queue = queue.clone();
+    crons.on_change(move |change| cron_queue.add(Key::of(&**change.object())));
+    let job_queue = queue.clone();
+    jobs.on_change(move |change| enqueue_controller::<CronJob, _>(&job_queue, change));
     let controller = Arc::new(Controller {
-        crons: Objects::new(client.clone(), crons, context.clock.clone()),
-        jobs: Objects::new(client, jobs, context.clock.clone()),
+        crons: CachedApi::new(client.clone(), crons, context.clock.clone()),
+        jobs: CachedApi::new(client, jobs, context.clock.clone()),
         recorder,
         queue: queue.clone(),
         clock: context.clock.clone(),
@@ -58,21 +58,21 @@ impl Controller {
         let Some(cron) = self.crons.cache().get(&key) else { return Ok(Outcome::Done) };
         let jobs = self.jobs.cache().controlled_by(cron.metadata.uid.as_deref().unwrap_or_default());
         let mut plan = plan::plan(&cron, &jobs, self.clock.now());
-        for told in &plan.events {
-            self.recorder.event(&*cron, told.severity, told.reason, told.message.clone());
+        for event in &plan.events {
+            self.recorder.event(&*cron, event.severity, event.reason, event.message.clone());
         }
-        let done = self.carry_out(&cron, &mut plan).await;
+        let result = self.apply_plan(&cron, &mut plan).await;
         if cron.status.as_ref() != Some(&plan.status) {
-            let told = CronJob { status: Some(plan.status), ..CronJob::clone(&cron) };
-            self.crons.replace_status(&told).await?;
+            let updated = CronJob { status: Some(plan.status), ..CronJob::clone(&cron) };
+            self.crons.replace_status(&updated).await?;
         }
-        if let Some(time) = plan.again_at {
+        if let Some(time) = plan.requeue_at {
             self.queue.add_at(key, time);
         }
-        done.map(|()| Outcome::Done)
+        result.map(|()| Outcome::Done)
     }
 
-    async fn carry_out(&self, cron: &CronJob, plan: &mut Plan) -> Result<(), SyncError> {
+    async fn apply_plan(&self, cron: &CronJob, plan: &mut Plan) -> Result<(), SyncError> {
         for job in std::mem::take(&mut plan.replace) {
             self.delete(cron, &job).await?;
             plan.deleted(&job);
@@ -82,14 +82,14 @@ impl Controller {
         {
             plan.started(started, scheduled);
         }
-        for job in std::mem::take(&mut plan.forget) {
+        for job in std::mem::take(&mut plan.prune) {
             self.delete(cron, &job).await?;
             plan.deleted(&job);
         }
         Ok(())
     }
 
-    /// Starts a Job; nothing comes back when none can be.
+    /// Creates a Job and returns a reference to it, or `None` if the namespace is terminating.
     async fn create(&self, cron: &CronJob, job: &Job) -> Result<Option<ObjectReference>, SyncError> {
         let key = Key::of(job);
         match self.jobs.create(&key.namespace, job).await {
@@ -98,14 +98,15 @@ impl Controller {
                 Ok(Some(object_reference(&job)))
             }
             Err(error) if is_conflict(&error) => {
-                // Started before this process died, and not written down.
-                let there = self.jobs.get(&key).await?;
-                let own = controller_of(&there).is_some_and(|owner| Some(&owner.uid) == cron.metadata.uid.as_ref());
-                if own { Ok(Some(object_reference(&there))) } else { Err(error.into()) }
+                // An earlier reconcile created the Job but did not get to record it in the status.
+                let existing = self.jobs.get(&key).await?;
+                let owned =
+                    controller_of(&existing).is_some_and(|owner| Some(&owner.uid) == cron.metadata.uid.as_ref());
+                if owned { Ok(Some(object_reference(&existing))) } else { Err(error.into()) }
             }
             Err(error) if is_terminating_namespace(&error) => Ok(None),
             Err(error) => {
-                self.recorder.warning(cron, "FailedCreate", format!("Error creating job: {}", message_of(&error)));
+                self.recorder.warning(cron, "FailedCreate", format!("Error creating job: {}", error_message(&error)));
                 Err(error.into())
             }
         }
@@ -113,13 +114,13 @@ impl Controller {
 
     async fn delete(&self, cron: &CronJob, job: &Job) -> Result<(), SyncError> {
         let name = job.metadata.name.as_deref().unwrap_or_default();
-        match self.jobs.delete_as(job, PropagationPolicy::Background).await {
+        match self.jobs.delete_with_policy(job, PropagationPolicy::Background).await {
             Ok(()) => {
                 self.recorder.normal(cron, "SuccessfulDelete", format!("Deleted job {name}"));
                 Ok(())
             }
             Err(error) => {
-                self.recorder.warning(cron, "FailedDelete", format!("Deleted job: {}", message_of(&error)));
+                self.recorder.warning(cron, "FailedDelete", format!("Deleted job: {}", error_message(&error)));
                 Err(error.into())
             }
         }

@@ -1,4 +1,4 @@
-//! DaemonSets: one pod on every node that it belongs to.
+//! The DaemonSet controller. Runs one Pod on each eligible node.
 
 mod plan;
 mod template;
@@ -20,61 +20,61 @@ use parking_lot::Mutex;
 use self::plan::{Observed, Plan};
 use crate::{
     framework::{
-        Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, controller_ref,
-        is_terminating_namespace, labels_of, message_of, now, parse_selector, slow_start, spawn_workers,
-        wake_controller, wake_owner_or_claimants,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_ref,
+        enqueue_controller, enqueue_controller_or_adopters, error_message, is_terminating_namespace, labels_of, now,
+        parse_selector, slow_start, spawn_workers,
     },
     hash, history, pods, revisions,
 };
 
-/// Under which name it speaks, and under which it tells what it did.
+/// The ServiceAccount name and the event source differ, as upstream.
 const ACCOUNT: &str = "daemon-set-controller";
 const COMPONENT: &str = "daemonset-controller";
-/// So many are worked on at a time.
+/// Number of DaemonSets reconciled concurrently.
 const WORKERS: usize = 2;
-/// So many pods are created or deleted before the next look.
-const BURST: usize = 250;
-/// A pod that fails on a node is replaced after a second, then two, up to a quarter of an hour.
-const FIRST_PAUSE: SignedDuration = SignedDuration::from_secs(1);
-const LONGEST_PAUSE: SignedDuration = SignedDuration::from_mins(15);
+/// Maximum number of Pods created, and of Pods deleted, in one reconcile.
+const BURST_REPLICAS: usize = 250;
+/// Bounds of the exponential backoff for replacing Pods that keep failing on a node.
+const INITIAL_BACKOFF: SignedDuration = SignedDuration::from_secs(1);
+const MAX_BACKOFF: SignedDuration = SignedDuration::from_mins(15);
 
 struct Controller {
-    sets: Objects<DaemonSet>,
-    pods: Objects<Pod>,
-    revisions: Objects<ControllerRevision>,
+    sets: CachedApi<DaemonSet>,
+    pods: CachedApi<Pod>,
+    revisions: CachedApi<ControllerRevision>,
     nodes: Informer<Node>,
     recorder: Recorder,
     queue: Queue<Key>,
     clock: SharedClock,
-    /// When a pod of a set last failed on a node, and for how long the next is waited with.
+    /// Time of the last Pod failure and the current backoff, by DaemonSet and node.
     failures: Mutex<HashMap<(Key, String), (Timestamp, SignedDuration)>>,
 }
 
-/// Starts the controller.
+/// Starts the DaemonSet controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity_as(ACCOUNT, COMPONENT);
+    let (client, recorder) = context.client_and_recorder_as(ACCOUNT, COMPONENT);
     let sets = context.informers.of::<DaemonSet>();
     let pods = context.informers.of::<Pod>();
     let revisions = context.informers.of::<ControllerRevision>();
     let nodes = context.informers.of::<Node>();
     let queue = Queue::new(context.clock.clone());
-    let own = queue.clone();
-    sets.on_change(move |change| own.add(Key::of(&**change.object())));
-    let (claimed, of) = (queue.clone(), sets.clone());
-    pods.on_change(move |change| wake_owner_or_claimants(&claimed, &of, change, selector));
-    let rolled = queue.clone();
-    revisions.on_change(move |change| wake_controller::<DaemonSet, _>(&rolled, change));
-    let (all, of) = (queue.clone(), sets.clone());
+    let set_queue = queue.clone();
+    sets.on_change(move |change| set_queue.add(Key::owners(&**change.object())));
+    let (pod_queue, owners) = (queue.clone(), sets.clone());
+    pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
+    let revision_queue = queue.clone();
+    revisions.on_change(move |change| enqueue_controller::<DaemonSet, _>(&revision_queue, change));
+    let (node_queue, owners) = (queue.clone(), sets.clone());
     nodes.on_change(move |change| {
-        if says_where(change) {
-            of.list().iter().for_each(|set| all.add(Key::of(&**set)));
+        if affects_placement(change) {
+            owners.list().iter().for_each(|set| node_queue.add(Key::owners(&**set)));
         }
     });
     let clock = &context.clock;
     let controller = Arc::new(Controller {
-        sets: Objects::new(client.clone(), sets, clock.clone()),
-        pods: Objects::new(client.clone(), pods, clock.clone()),
-        revisions: Objects::new(client, revisions, clock.clone()),
+        sets: CachedApi::new(client.clone(), sets, clock.clone()),
+        pods: CachedApi::new(client.clone(), pods, clock.clone()),
+        revisions: CachedApi::new(client, revisions, clock.clone()),
         nodes,
         recorder,
         queue: queue.clone(),
@@ -91,8 +91,8 @@ fn selector(set: &DaemonSet) -> Result<LabelSelector, SyncError> {
     parse_selector(set.spec.as_ref().map(|spec| &spec.selector))
 }
 
-/// Whether a change of a node may change which pods belong there; its heartbeats do not.
-fn says_where(change: &Change<Node>) -> bool {
+/// Returns whether a node change can affect which DaemonSets run there. Heartbeats cannot.
+fn affects_placement(change: &Change<Node>) -> bool {
     let (Some(old), Some(new)) = (&change.old, &change.new) else { return true };
     let taints = |node: &Node| node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
     labels_of(&**old) != labels_of(&**new) || taints(old) != taints(new)
@@ -101,54 +101,54 @@ fn says_where(change: &Change<Node>) -> bool {
 impl Controller {
     async fn sync(&self, key: Key) -> Result<Outcome, SyncError> {
         let Some(set) = self.sets.cache().get(&key) else {
-            self.failures.lock().retain(|(of, _), _| *of != key);
+            self.failures.lock().retain(|(owner, _), _| *owner != key);
             return Ok(Outcome::Done);
         };
         let selector = selector(&set)?;
         if selector.is_empty() {
-            let text = "This daemon set is selecting all pods. A non-empty selector is required.";
-            self.recorder.warning(&*set, "SelectingAll", text);
+            let message = "This daemon set is selecting all pods. A non-empty selector is required.";
+            self.recorder.warning(&*set, "SelectingAll", message);
             return Ok(Outcome::Done);
         }
         if set.metadata.deletion_timestamp.is_some() {
             return Ok(Outcome::Done);
         }
-        let all = revisions::of(&self.revisions, &self.sets, &*set, &selector).await?;
+        let all = revisions::claim_all(&self.revisions, &self.sets, &*set, &selector).await?;
         let current = self.current(&set, &all).await?;
         let hash = labels_of(&*current).get(template::REVISION).cloned().unwrap_or_default();
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
         let pods = self.pods.claim(&self.sets, &*set, &selector, candidates).await?;
-        let template = template::of(&set, &hash);
+        let template = template::build(&set, &hash);
         let nodes = self.nodes.list();
         let observed =
             |pods| Observed { set: &set, template: &template, hash: &hash, nodes: &nodes, pods, now: self.clock.now() };
-        let done = self.carry_out(&key, &set, &observed(&pods)).await;
-        // What was done is in the cache already.
+        let result = self.apply_plan(&key, &set, &observed(&pods)).await;
+        // Re-read the Pods: the cache already includes the writes above.
         let pods = self.pods.cache().controlled_by(uid);
         let status = plan::status(&observed(&pods));
         if set.status.as_ref() != Some(&status) {
-            let told = DaemonSet { status: Some(status), ..DaemonSet::clone(&set) };
-            self.sets.replace_status(&told).await?;
+            let updated = DaemonSet { status: Some(status), ..DaemonSet::clone(&set) };
+            self.sets.replace_status(&updated).await?;
         }
-        done?;
-        self.forget(&set, &all, &current, &pods).await?;
-        Ok(pods::next_availability(&pods, plan::min_ready(&set), now(&self.clock).0).into())
+        result?;
+        self.prune_history(&set, &all, &current, &pods).await?;
+        Ok(pods::next_availability(&pods, plan::min_ready_seconds(&set), now(&self.clock).0).into())
     }
 
-    async fn carry_out(&self, key: &Key, set: &DaemonSet, observed: &Observed<'_>) -> Result<(), SyncError> {
-        let Plan { mut create, mut delete, ended } = plan::plan(observed);
-        for (node, pod) in ended {
-            if self.may_replace(key, set, &node, &pod) {
+    async fn apply_plan(&self, key: &Key, set: &DaemonSet, observed: &Observed<'_>) -> Result<(), SyncError> {
+        let Plan { mut create, mut delete, finished } = plan::plan(observed);
+        for (node, pod) in finished {
+            if self.should_delete_finished(key, set, &node, &pod) {
                 delete.push(pod);
             }
         }
-        create.truncate(BURST);
-        delete.truncate(BURST);
+        create.truncate(BURST_REPLICAS);
+        delete.truncate(BURST_REPLICAS);
         let pods: Vec<Pod> = create.iter().map(|node| template::pod_for(set, observed.template, node)).collect();
-        let (_, not_created) = slow_start(pods.len(), |at| self.create(set, &pods[at])).await;
-        let (_, not_deleted) = slow_start(delete.len(), |at| self.delete(set, &delete[at])).await;
-        match not_created.or(not_deleted) {
+        let (_, create_error) = slow_start(pods.len(), |index| self.create(set, &pods[index])).await;
+        let (_, delete_error) = slow_start(delete.len(), |index| self.delete(set, &delete[index])).await;
+        match create_error.or(delete_error) {
             Some(error) => Err(error.into()),
             None => Ok(()),
         }
@@ -163,7 +163,7 @@ impl Controller {
             }
             Err(error) => {
                 if !is_terminating_namespace(&error) {
-                    self.recorder.warning(set, "FailedCreate", format!("Error creating: {}", message_of(&error)));
+                    self.recorder.warning(set, "FailedCreate", format!("Error creating: {}", error_message(&error)));
                 }
                 Err(error)
             }
@@ -176,51 +176,51 @@ impl Controller {
         match &deleted {
             Ok(()) => self.recorder.normal(set, "SuccessfulDelete", format!("Deleted pod: {name}")),
             Err(error) => {
-                self.recorder.warning(set, "FailedDelete", format!("Error deleting: {}", message_of(error)));
+                self.recorder.warning(set, "FailedDelete", format!("Error deleting: {}", error_message(error)));
             }
         }
         deleted
     }
 
-    /// Whether a pod that has ended goes now; a node on which they keep failing is not flooded with more.
-    fn may_replace(&self, key: &Key, set: &DaemonSet, node: &str, pod: &Pod) -> bool {
+    /// Returns whether to delete a finished Pod now. Failed Pods are subject to a per-node backoff.
+    fn should_delete_finished(&self, key: &Key, set: &DaemonSet, node: &str, pod: &Pod) -> bool {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        let place = format!("{}/{name} on node {node}", key.namespace);
+        let location = format!("{}/{name} on node {node}", key.namespace);
         if pods::phase(pod) == "Succeeded" {
-            let text = format!("Found succeeded daemon pod {place}, will try to delete it");
-            self.recorder.normal(set, "SucceededDaemonPod", text);
+            let message = format!("Found succeeded daemon pod {location}, will try to delete it");
+            self.recorder.normal(set, "SucceededDaemonPod", message);
             return true;
         }
         let now = self.clock.now();
         let mut failures = self.failures.lock();
         let failure = failures.entry((key.clone(), node.to_owned()));
-        let (last, pause) = match &failure {
-            std::collections::hash_map::Entry::Occupied(there) => *there.get(),
+        let (last, backoff) = match &failure {
+            std::collections::hash_map::Entry::Occupied(entry) => *entry.get(),
             std::collections::hash_map::Entry::Vacant(_) => (Timestamp::UNIX_EPOCH, SignedDuration::ZERO),
         };
         let since = now.duration_since(last);
-        if since < pause {
-            self.queue.add_after(key.clone(), Duration::try_from(pause - since).unwrap_or_default());
+        if since < backoff {
+            self.queue.add_after(key.clone(), Duration::try_from(backoff - since).unwrap_or_default());
             return false;
         }
-        // After twice the longest pause without a failure it begins anew.
-        let fresh = pause.is_zero() || since > LONGEST_PAUSE * 2;
-        let next = if fresh { FIRST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
+        // The backoff resets after twice its maximum passes without a failure.
+        let reset = backoff.is_zero() || since > MAX_BACKOFF * 2;
+        let next = if reset { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
         failure.insert_entry((now, next));
-        let text = format!("Found failed daemon pod {place}, will try to kill it");
-        self.recorder.warning(set, "FailedDaemonPod", text);
+        let message = format!("Found failed daemon pod {location}, will try to kill it");
+        self.recorder.warning(set, "FailedDaemonPod", message);
         true
     }
 
-    /// The revision of the present template, found, renumbered or made.
+    /// Returns the ControllerRevision of the current template, renumbering or creating it if necessary.
     async fn current(
         &self,
         set: &DaemonSet,
         sorted: &[Arc<ControllerRevision>],
     ) -> Result<Arc<ControllerRevision>, SyncError> {
-        let Some(spec) = &set.spec else { return Err(SyncError::Other("a DaemonSet without a spec".to_owned())) };
+        let Some(spec) = &set.spec else { return Err(SyncError::Other("DaemonSet has no spec".to_owned())) };
         let (equal, others): (Vec<_>, Vec<_>) =
-            sorted.iter().partition(|revision| history::keeps(revision, &spec.template));
+            sorted.iter().partition(|revision| history::has_template(revision, &spec.template));
         let number = others.last().map_or(1, |last| last.revision + 1);
         if let Some(current) = equal.last() {
             if current.revision >= number {
@@ -247,9 +247,9 @@ impl Controller {
             };
             if let Some(created) = revisions::create(&self.revisions, &revision, &spec.template).await? {
                 if collisions != set.status.as_ref().and_then(|status| status.collision_count) {
-                    let mut told = set.clone();
-                    told.status.get_or_insert_default().collision_count = collisions;
-                    self.sets.replace_status(&told).await?;
+                    let mut updated = set.clone();
+                    updated.status.get_or_insert_default().collision_count = collisions;
+                    self.sets.replace_status(&updated).await?;
                 }
                 return Ok(Arc::new(created));
             }
@@ -257,8 +257,8 @@ impl Controller {
         }
     }
 
-    /// Forgets the oldest revisions beyond those that are remembered, unless a pod is of them.
-    async fn forget(
+    /// Deletes the oldest revisions beyond `revisionHistoryLimit`, except those that Pods still use.
+    async fn prune_history(
         &self,
         set: &DaemonSet,
         sorted: &[Arc<ControllerRevision>],
@@ -272,10 +272,10 @@ impl Controller {
         };
         let mut live: Vec<&str> = sorted.iter().filter(used).map(|revision| history::name(revision)).collect();
         live.push(history::name(current));
-        // Those in use count, but stay.
+        // Revisions in use count toward the limit but are never deleted.
         let old = sorted.iter().filter(|revision| history::name(revision) != history::name(current)).count();
-        let kill = old.saturating_sub(usize::try_from(limit).unwrap_or_default());
-        for revision in history::surplus(sorted, &live, 0).into_iter().take(kill) {
+        let excess = old.saturating_sub(usize::try_from(limit).unwrap_or_default());
+        for revision in history::surplus(sorted, &live, 0).into_iter().take(excess) {
             self.revisions.delete(&*revision).await?;
         }
         Ok(())

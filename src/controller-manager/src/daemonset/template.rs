@@ -1,4 +1,4 @@
-//! The pods of a DaemonSet: what is added to its template for a node. Pure.
+//! Builds a DaemonSet's Pods from its template and decides which nodes are eligible.
 
 use k8s_openapi::api::{
     apps::v1::DaemonSet,
@@ -10,32 +10,32 @@ use k8s_openapi::api::{
 
 use crate::{framework::controller_ref, nodes, pods};
 
-/// The label that has the hash of a pod's revision.
+/// The Pod label that holds the revision hash.
 pub const REVISION: &str = "controller-revision-hash";
-/// The label that has the number of the template.
+/// The Pod label that holds the template generation.
 const GENERATION_LABEL: &str = "pod-template-generation";
-/// The annotation of the set that has it.
+/// The DaemonSet annotation that holds the template generation.
 const GENERATION: &str = "deprecated.daemonset.template.generation";
-/// The field by which a pod is meant for one node.
+/// The node field that a Pod's node affinity matches on.
 const NODE_NAME: &str = "metadata.name";
 
-/// The number of the set's template, if it says one.
+/// Returns the DaemonSet's template generation, if it has the annotation.
 pub fn generation(set: &DaemonSet) -> Option<i64> {
     set.metadata.annotations.as_ref()?.get(GENERATION)?.parse().ok()
 }
 
-/// Whether a pod is of the revision with that hash.
+/// Returns whether a Pod has the current revision hash or template generation.
 pub fn is_updated(pod: &Pod, hash: &str, generation: Option<i64>) -> bool {
     let label = |name: &str| pod.metadata.labels.as_ref().and_then(|labels| labels.get(name));
     label(REVISION).is_some_and(|label| !hash.is_empty() && label == hash)
         || generation.is_some_and(|number| label(GENERATION_LABEL) == Some(&number.to_string()))
 }
 
-/// The node a pod is on or is meant for.
-pub fn target(pod: &Pod) -> Option<&str> {
-    let on = pods::node_name(pod);
-    if !on.is_empty() {
-        return Some(on);
+/// Returns the node that a Pod is scheduled on, or else the node that its affinity targets.
+pub fn target_node(pod: &Pod) -> Option<&str> {
+    let scheduled_on = pods::node_name(pod);
+    if !scheduled_on.is_empty() {
+        return Some(scheduled_on);
     }
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let terms = &affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
@@ -47,8 +47,8 @@ pub fn target(pod: &Pod) -> Option<&str> {
     }
 }
 
-/// The template with what every pod of a DaemonSet bears, and the labels of its revision.
-pub fn of(set: &DaemonSet, hash: &str) -> PodTemplateSpec {
+/// Returns the DaemonSet's template with the default tolerations and the revision labels added.
+pub fn build(set: &DaemonSet, hash: &str) -> PodTemplateSpec {
     let mut template = set.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
     let spec = template.spec.get_or_insert_default();
     add_tolerations(spec);
@@ -60,22 +60,22 @@ pub fn of(set: &DaemonSet, hash: &str) -> PodTemplateSpec {
     template
 }
 
-/// A pod of `template` for one node.
+/// Builds a Pod from `template` that targets `node`.
 pub fn pod_for(set: &DaemonSet, template: &PodTemplateSpec, node: &str) -> Pod {
     let name = set.metadata.name.as_deref().unwrap_or_default();
     let mut pod = pods::from_template(template, name, controller_ref(set));
-    pin(pod.spec.get_or_insert_default(), node);
+    pin_to_node(pod.spec.get_or_insert_default(), node);
     pod
 }
 
-/// Lets the scheduler place the pod on that node only. Affinity that the template requires has led to the node already.
-fn pin(spec: &mut PodSpec, node: &str) {
-    let here = NodeSelectorRequirement {
+/// Restricts the Pod to `node`. This replaces the template's required node affinity, which the node already satisfies.
+fn pin_to_node(spec: &mut PodSpec, node: &str) {
+    let requirement = NodeSelectorRequirement {
         key: NODE_NAME.to_owned(),
         operator: "In".to_owned(),
         values: Some(vec![node.to_owned()]),
     };
-    let term = NodeSelectorTerm { match_fields: Some(vec![here]), match_expressions: None };
+    let term = NodeSelectorTerm { match_fields: Some(vec![requirement]), match_expressions: None };
     let affinity: &mut Affinity = spec.affinity.get_or_insert_default();
     let affinity: &mut NodeAffinity = affinity.node_affinity.get_or_insert_default();
     affinity.required_during_scheduling_ignored_during_execution =
@@ -101,32 +101,37 @@ fn add_tolerations(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        let same = |there: &Toleration| {
-            there.key == toleration.key && there.effect == toleration.effect && there.operator == toleration.operator
+        let same = |existing: &Toleration| {
+            existing.key == toleration.key
+                && existing.effect == toleration.effect
+                && existing.operator == toleration.operator
         };
         match tolerations.iter().position(same) {
-            Some(at) => tolerations[at] = toleration,
+            Some(index) => tolerations[index] = toleration,
             None => tolerations.push(toleration),
         }
     }
 }
 
-/// Whether pods of the set belong on a node: to be started, and to stay when they run.
+/// Whether a DaemonSet's Pod should run on a node, as in upstream's `NodeShouldRunDaemonPod`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Belongs {
-    /// A pod is to be there.
-    pub start: bool,
-    /// One that is there may stay.
-    pub stay: bool,
+pub struct Eligibility {
+    /// The node should have a Pod.
+    pub should_run: bool,
+    /// An existing Pod may keep running.
+    pub should_continue_running: bool,
 }
 
-/// Whether pods of `template` belong on `node`.
-pub fn belongs(template: &PodTemplateSpec, node: &Node) -> Belongs {
-    let Some(spec) = &template.spec else { return Belongs { start: false, stay: false } };
-    let meant = spec.node_name.as_deref().filter(|name| !name.is_empty());
-    if meant.is_some_and(|name| name != nodes::name(node)) || !nodes::is_selected(spec, node) {
-        return Belongs { start: false, stay: false };
+/// Evaluates the node name, node affinity and tolerations of `template` against `node`.
+pub fn eligibility(template: &PodTemplateSpec, node: &Node) -> Eligibility {
+    let Some(spec) = &template.spec else { return Eligibility { should_run: false, should_continue_running: false } };
+    let requested_node = spec.node_name.as_deref().filter(|name| !name.is_empty());
+    if requested_node.is_some_and(|name| name != nodes::name(node)) || !nodes::is_selected(spec, node) {
+        return Eligibility { should_run: false, should_continue_running: false };
     }
-    let stay = nodes::bears_taints(spec, node, &["NoExecute"]);
-    Belongs { start: stay && nodes::bears_taints(spec, node, &["NoSchedule"]), stay }
+    let should_continue_running = nodes::tolerates_taints(spec, node, &["NoExecute"]);
+    Eligibility {
+        should_run: should_continue_running && nodes::tolerates_taints(spec, node, &["NoSchedule"]),
+        should_continue_running,
+    }
 }

@@ -1,4 +1,4 @@
-//! Deployments: a ReplicaSet a template, and a rollout from one to the next.
+//! The Deployment controller. Keeps one ReplicaSet per Pod template and rolls out from the old ones to the new one.
 
 mod plan;
 mod sets;
@@ -19,43 +19,43 @@ use serde_json::json;
 use self::plan::{Observed, Plan, Step};
 use crate::{
     framework::{
-        Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, controller_of, is_conflict,
-        is_terminating_namespace, message_of, now, parse_selector, spawn_workers, wake_controller,
-        wake_owner_or_claimants,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of,
+        enqueue_controller, enqueue_controller_or_adopters, error_message, is_conflict, is_terminating_namespace, now,
+        parse_selector, spawn_workers,
     },
     pods,
 };
 
-/// Under which name it speaks.
+/// The controller's ServiceAccount name and event source.
 const CONTROLLER: &str = "deployment-controller";
-/// So many are worked on at a time.
+/// Number of Deployments reconciled concurrently.
 const WORKERS: usize = 5;
 
 struct Controller {
-    deployments: Objects<Deployment>,
-    sets: Objects<ReplicaSet>,
+    deployments: CachedApi<Deployment>,
+    sets: CachedApi<ReplicaSet>,
     pods: Informer<Pod>,
     recorder: Recorder,
     queue: Queue<Key>,
     clock: SharedClock,
 }
 
-/// Starts the controller.
+/// Starts the Deployment controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity(CONTROLLER);
+    let (client, recorder) = context.client_and_recorder(CONTROLLER);
     let deployments = context.informers.of::<Deployment>();
     let sets = context.informers.of::<ReplicaSet>();
     let pods = context.informers.of::<Pod>();
     let queue = Queue::new(context.clock.clone());
-    let own = queue.clone();
-    deployments.on_change(move |change| own.add(Key::of(&**change.object())));
-    let (claimed, of) = (queue.clone(), deployments.clone());
-    sets.on_change(move |change| wake_owner_or_claimants(&claimed, &of, change, selector));
-    let (last, of, through) = (queue.clone(), deployments.clone(), sets.clone());
-    pods.on_change(move |change| wake_recreating(&last, &of, &through, change));
+    let deployment_queue = queue.clone();
+    deployments.on_change(move |change| deployment_queue.add(Key::owners(&**change.object())));
+    let (set_queue, owners) = (queue.clone(), deployments.clone());
+    sets.on_change(move |change| enqueue_controller_or_adopters(&set_queue, &owners, change, selector));
+    let (pod_queue, owners, set_cache) = (queue.clone(), deployments.clone(), sets.clone());
+    pods.on_change(move |change| enqueue_recreate_deployment(&pod_queue, &owners, &set_cache, change));
     let controller = Arc::new(Controller {
-        deployments: Objects::new(client.clone(), deployments, context.clock.clone()),
-        sets: Objects::new(client, sets, context.clock.clone()),
+        deployments: CachedApi::new(client.clone(), deployments, context.clock.clone()),
+        sets: CachedApi::new(client, sets, context.clock.clone()),
         pods,
         recorder,
         queue: queue.clone(),
@@ -71,23 +71,24 @@ fn selector(deployment: &Deployment) -> Result<apimachinery::selectors::LabelSel
     parse_selector(deployment.spec.as_ref().map(|spec| &spec.selector))
 }
 
-/// A Deployment that recreates waits for the last pod of its old sets to end.
-fn wake_recreating(
+/// Enqueues a `Recreate` Deployment when one of its Pods finishes or is deleted, because it waits for all old Pods to
+/// stop.
+fn enqueue_recreate_deployment(
     queue: &Queue<Key>,
     deployments: &Informer<Deployment>,
     sets: &Informer<ReplicaSet>,
     change: &Change<Pod>,
 ) {
-    let ended = change.new.as_ref().is_none_or(|pod| pods::is_finished(pod));
-    let Some(pod) = change.old.as_ref().filter(|_| ended) else { return };
+    let stopped = change.new.as_ref().is_none_or(|pod| pods::is_finished(pod));
+    let Some(pod) = change.old.as_ref().filter(|_| stopped) else { return };
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let Some(set) = controller_of(&**pod).and_then(|owner| sets.get(&Key::new(namespace, owner.name.as_str()))) else {
         return;
     };
-    let recreates = |key: &Key| deployments.get(key).is_some_and(|deployment| !sets::rolls(&deployment));
+    let recreates = |key: &Key| deployments.get(key).is_some_and(|deployment| !sets::is_rolling_update(&deployment));
     let owner = controller_of(&*set).map(|owner| Key::new(namespace, owner.name.as_str()));
     if owner.is_some_and(|key| recreates(&key)) {
-        wake_controller::<Deployment, _>(queue, &Change { old: None, new: Some(set) });
+        enqueue_controller::<Deployment, _>(queue, &Change { old: None, new: Some(set) });
     }
 }
 
@@ -96,44 +97,44 @@ impl Controller {
         let Some(deployment) = self.deployments.cache().get(&key) else { return Ok(Outcome::Done) };
         let selector = selector(&deployment)?;
         if selector.is_empty() {
-            return self.selects_all(&deployment).await;
+            return self.reject_empty_selector(&deployment).await;
         }
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.sets.cache().claimable(&key.namespace, uid);
         let sets = self.sets.claim(&self.deployments, &*deployment, &selector, candidates).await?;
-        let running = if sets::rolls(&deployment) { HashSet::new() } else { self.running(&sets) };
+        let running = if sets::is_rolling_update(&deployment) { HashSet::new() } else { self.running(&sets) };
         let now = now(&self.clock);
-        let Plan { steps, mut status, revision, again_at } =
+        let Plan { steps, mut status, revision, requeue_at } =
             plan::plan(Observed { deployment: &deployment, sets, running, now: now.clone() });
-        // A set may be changed twice, and its version moves in between.
+        // A plan can update a ReplicaSet twice, so track the resource version between steps.
         let mut versions = HashMap::new();
         for step in steps {
-            self.carry_out(&deployment, step, &mut versions).await?;
+            self.apply_step(&deployment, step, &mut versions).await?;
         }
-        status::stamp(&mut status, &now);
-        self.tell(&deployment, status, revision).await?;
-        if let Some(time) = again_at {
+        status::fill_timestamps(&mut status, &now);
+        self.update_status(&deployment, status, revision).await?;
+        if let Some(time) = requeue_at {
             self.queue.add_at(key, time);
         }
         Ok(Outcome::Done)
     }
 
-    /// The uids of sets that have pods which have not ended.
+    /// Returns the UIDs of the ReplicaSets that have unfinished Pods.
     fn running(&self, sets: &[Arc<ReplicaSet>]) -> HashSet<String> {
         let runs = |uid: &&String| self.pods.controlled_by(uid).iter().any(|pod| !pods::is_finished(pod));
         sets.iter().filter_map(|set| set.metadata.uid.as_ref()).filter(runs).cloned().collect()
     }
 
-    async fn selects_all(&self, deployment: &Deployment) -> Result<Outcome, SyncError> {
-        let text = "This deployment is selecting all pods. A non-empty selector is required.";
-        self.recorder.warning(deployment, "SelectingAll", text);
+    async fn reject_empty_selector(&self, deployment: &Deployment) -> Result<Outcome, SyncError> {
+        let message = "This deployment is selecting all pods. A non-empty selector is required.";
+        self.recorder.warning(deployment, "SelectingAll", message);
         let mut status = deployment.status.clone().unwrap_or_default();
         status.observed_generation = deployment.metadata.generation;
-        self.tell(deployment, status, None).await?;
+        self.update_status(deployment, status, None).await?;
         Ok(Outcome::Done)
     }
 
-    async fn carry_out(
+    async fn apply_step(
         &self,
         deployment: &Deployment,
         step: Step,
@@ -156,8 +157,8 @@ impl Controller {
                 if let Some((from, to)) = scaled {
                     let direction = if to > from { "up" } else { "down" };
                     let name = set.metadata.name.as_deref().unwrap_or_default();
-                    let text = format!("Scaled {direction} replica set {name} from {from} to {to}");
-                    self.recorder.normal(deployment, "ScalingReplicaSet", text);
+                    let message = format!("Scaled {direction} replica set {name} from {from} to {to}");
+                    self.recorder.normal(deployment, "ScalingReplicaSet", message);
                 }
                 Ok(())
             }
@@ -172,55 +173,60 @@ impl Controller {
             Ok(_) => {
                 let size = sets::replicas(&set);
                 if size > 0 {
-                    let text = format!("Scaled up replica set {name} from 0 to {size}");
-                    self.recorder.normal(deployment, "ScalingReplicaSet", text);
+                    let message = format!("Scaled up replica set {name} from 0 to {size}");
+                    self.recorder.normal(deployment, "ScalingReplicaSet", message);
                 }
                 Ok(())
             }
-            Err(error) if is_conflict(&error) => self.collision(deployment, &set, &Key::new(namespace, name)).await,
+            Err(error) if is_conflict(&error) => {
+                self.handle_collision(deployment, &set, &Key::new(namespace, name)).await
+            }
             Err(error) if is_terminating_namespace(&error) => Err(error.into()),
             Err(error) => {
-                let text = format!("Failed to create new replica set \"{name}\": {}", message_of(&error));
-                self.recorder.warning(deployment, status::CREATE_ERROR, text.clone());
+                let message = format!("Failed to create new replica set \"{name}\": {}", error_message(&error));
+                self.recorder.warning(deployment, status::CREATE_ERROR, message.clone());
                 let mut status = deployment.status.clone().unwrap_or_default();
-                status::note_create_failed(deployment, &mut status, text, &now(&self.clock));
-                self.tell(deployment, status, None).await?;
+                status::record_create_failed(deployment, &mut status, message, &now(&self.clock));
+                self.update_status(deployment, status, None).await?;
                 Err(error.into())
             }
         }
     }
 
-    /// A set of that name is there: the wanted one, or another whose name has the same hash.
-    async fn collision(&self, deployment: &Deployment, set: &ReplicaSet, key: &Key) -> Result<(), SyncError> {
-        let there = self.sets.get(key).await?;
-        let own = controller_of(&there).is_some_and(|owner| Some(&owner.uid) == deployment.metadata.uid.as_ref());
-        let templates = (|| Some((set.spec.as_ref()?.template.as_ref()?, there.spec.as_ref()?.template.as_ref()?)))();
-        if own && templates.is_some_and(|(one, other)| sets::same_template(one, other)) {
-            self.sets.cache().written(there);
-            return Err(SyncError::Other(format!("replica set {key} was there and had not been seen yet")));
+    /// Handles AlreadyExists on create. Either the cache was stale, or the hash collides with another template's.
+    async fn handle_collision(&self, deployment: &Deployment, set: &ReplicaSet, key: &Key) -> Result<(), SyncError> {
+        let existing = self.sets.get(key).await?;
+        let owned = controller_of(&existing).is_some_and(|owner| Some(&owner.uid) == deployment.metadata.uid.as_ref());
+        let templates =
+            (|| Some((set.spec.as_ref()?.template.as_ref()?, existing.spec.as_ref()?.template.as_ref()?)))();
+        if owned && templates.is_some_and(|(a, b)| sets::same_template(a, b)) {
+            self.sets.cache().observe_write(existing);
+            return Err(SyncError::Other(format!(
+                "failed to create ReplicaSet {key}: it already exists but was not cached"
+            )));
         }
         let mut status = deployment.status.clone().unwrap_or_default();
         status.collision_count = Some(status.collision_count.unwrap_or_default() + 1);
-        self.tell(deployment, status, None).await?;
-        Err(SyncError::Other(format!("the name {key} is taken by another template")))
+        self.update_status(deployment, status, None).await?;
+        Err(SyncError::Other(format!("failed to create ReplicaSet {key}: template hash collision")))
     }
 
-    /// Writes what there is to say, if it is news.
-    async fn tell(
+    /// Writes the status and the revision annotation if either has changed.
+    async fn update_status(
         &self,
         deployment: &Deployment,
         status: DeploymentStatus,
         revision: Option<String>,
     ) -> Result<(), SyncError> {
-        let mut told = deployment.clone();
+        let mut updated = deployment.clone();
         if let Some(revision) = revision {
-            told.metadata.annotations.get_or_insert_default().insert(sets::REVISION.to_owned(), revision);
+            updated.metadata.annotations.get_or_insert_default().insert(sets::REVISION.to_owned(), revision);
         }
-        told.status = Some(status);
-        if told.status.as_ref() != deployment.status.as_ref()
-            || told.metadata.annotations != deployment.metadata.annotations
+        updated.status = Some(status);
+        if updated.status.as_ref() != deployment.status.as_ref()
+            || updated.metadata.annotations != deployment.metadata.annotations
         {
-            self.deployments.replace_status(&told).await?;
+            self.deployments.replace_status(&updated).await?;
         }
         Ok(())
     }

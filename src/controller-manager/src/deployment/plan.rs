@@ -1,5 +1,5 @@
-//! What is to be done about a Deployment, given its ReplicaSets. Pure: the sets are changed in a copy, as if every step
-//! succeeded, and what has to be written to make it so comes out.
+//! Plans a Deployment's rollout. The planner modifies copies of the ReplicaSets as if each step succeeded, and returns
+//! the writes to perform.
 
 use std::{collections::HashSet, sync::Arc};
 
@@ -15,81 +15,82 @@ use super::{
 };
 use crate::{framework::controller_ref, hash};
 
-/// What the controller sees.
+/// The cluster state that a reconcile is based on.
 #[derive(Debug)]
 pub struct Observed<'a> {
-    /// The Deployment.
+    /// The Deployment being reconciled.
     pub deployment: &'a Deployment,
-    /// The sets it controls.
+    /// The ReplicaSets that it controls.
     pub sets: Vec<Arc<ReplicaSet>>,
-    /// The uids of sets that have pods which have not ended; only looked at when it recreates.
+    /// UIDs of the ReplicaSets that have unfinished Pods. Used only by the `Recreate` strategy.
     pub running: HashSet<String>,
-    /// The present second.
+    /// The current time, truncated to seconds.
     pub now: Time,
 }
 
-/// One write.
+/// A write to a ReplicaSet.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Makes the newest set.
+    /// Creates the new ReplicaSet.
     Create(Box<ReplicaSet>),
-    /// Brings a set to this: its annotations, replicas and `minReadySeconds`.
+    /// Updates a ReplicaSet's annotations, `replicas` and `minReadySeconds`.
     Update {
-        /// As it is to be.
+        /// The desired state.
         set: Box<ReplicaSet>,
-        /// From how many replicas to how many, when that is a reason to tell.
+        /// The old and new replica counts if they differ, for the scaling event.
         scaled: Option<(i32, i32)>,
     },
-    /// Forgets an old set.
+    /// Deletes an old ReplicaSet.
     Delete(Box<ReplicaSet>),
 }
 
-/// What comes out.
+/// The actions of one reconcile.
 #[derive(Debug)]
 pub struct Plan {
-    /// What is to be written, in this order.
+    /// The writes, in order.
     pub steps: Vec<Step>,
-    /// What there is to say once it is.
+    /// The status to write after the steps succeed.
     pub status: DeploymentStatus,
-    /// The Deployment's own revision.
+    /// The value of the Deployment's revision annotation.
     pub revision: Option<String>,
-    /// When to look again by time alone: at the progress deadline.
-    pub again_at: Option<Timestamp>,
+    /// When to reconcile again to check the progress deadline.
+    pub requeue_at: Option<Timestamp>,
 }
 
-/// Decides.
+/// Plans one reconcile.
 pub fn plan(observed: Observed<'_>) -> Plan {
     let mut rollout = Rollout::new(observed);
     let deployment = rollout.deployment;
     if deployment.metadata.deletion_timestamp.is_some() {
-        return rollout.only_status();
+        return rollout.finish();
     }
-    status::note_pause(deployment, &mut rollout.status, &rollout.now);
-    rollout.renew_newest();
+    status::record_pause(deployment, &mut rollout.status, &rollout.now);
+    rollout.sync_newest();
     if deployment.spec.as_ref().and_then(|spec| spec.paused) == Some(true) {
         rollout.scale_all();
-        rollout.forget_old();
-        return rollout.only_status();
+        rollout.prune_history();
+        return rollout.finish();
     }
     if rollout.is_scaling() {
         rollout.scale_all();
-        return rollout.only_status();
+        return rollout.finish();
     }
-    let acted = if sets::rolls(deployment) { rollout.roll() } else { rollout.recreate() };
-    if !acted && status::is_complete(deployment, &status::of(deployment, &rollout.status, &rollout.all())) {
-        rollout.forget_old();
+    let acted = if sets::is_rolling_update(deployment) { rollout.rolling_update() } else { rollout.recreate() };
+    if !acted && status::is_complete(deployment, &status::calculate(deployment, &rollout.status, &rollout.all())) {
+        rollout.prune_history();
     }
-    rollout.with_progress()
+    rollout.finish_with_progress()
 }
 
 struct Rollout<'a> {
     deployment: &'a Deployment,
     running: HashSet<String>,
     now: Time,
-    /// The status so far; its conditions are added to on the way.
+    /// The previous status plus the conditions set so far.
     status: DeploymentStatus,
+    /// The ReplicaSet of the current template, which upstream calls the new ReplicaSet.
     newest: Option<ReplicaSet>,
-    /// Oldest first.
+    /// The other ReplicaSets, oldest first.
     old: Vec<ReplicaSet>,
     steps: Vec<Step>,
     revision: Option<String>,
@@ -98,13 +99,15 @@ struct Rollout<'a> {
 impl<'a> Rollout<'a> {
     fn new(observed: Observed<'a>) -> Self {
         let Observed { deployment, mut sets, running, now } = observed;
-        sets.sort_by(|one, other| sets::by_age(one, other));
+        sets.sort_by(|a, b| sets::by_age(a, b));
         let template = deployment.spec.as_ref().map(|spec| &spec.template);
         let is_newest = |set: &Arc<ReplicaSet>| {
-            let own = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
-            template.zip(own).is_some_and(|(template, own)| sets::same_template(template, own))
+            let set_template = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
+            template
+                .zip(set_template)
+                .is_some_and(|(template, set_template)| sets::same_template(template, set_template))
         };
-        let newest = sets.iter().position(is_newest).map(|at| sets.remove(at));
+        let newest = sets.iter().position(is_newest).map(|index| sets.remove(index));
         let annotations = deployment.metadata.annotations.as_ref();
         Self {
             deployment,
@@ -126,21 +129,21 @@ impl<'a> Rollout<'a> {
         self.old.iter().map(sets::revision).max().unwrap_or_default() + 1
     }
 
-    /// Brings the newest set's annotations, and what the Deployment says of it, up to date.
-    fn renew_newest(&mut self) {
+    /// Syncs the newest ReplicaSet's annotations and `minReadySeconds`, and copies its revision to the Deployment.
+    fn sync_newest(&mut self) {
         let revision = self.next_revision();
         let Some(newest) = &mut self.newest else { return };
         let annotations = sets::annotations_of_newest(self.deployment, newest, revision);
         let min_ready = self.deployment.spec.as_ref().and_then(|spec| spec.min_ready_seconds);
         let spec = newest.spec.get_or_insert_default();
-        let same_wait = spec.min_ready_seconds.unwrap_or_default() == min_ready.unwrap_or_default();
-        if newest.metadata.annotations.as_ref() != Some(&annotations) || !same_wait {
+        let same_min_ready = spec.min_ready_seconds.unwrap_or_default() == min_ready.unwrap_or_default();
+        if newest.metadata.annotations.as_ref() != Some(&annotations) || !same_min_ready {
             newest.metadata.annotations = Some(annotations);
             spec.min_ready_seconds = min_ready;
             self.steps.push(Step::Update { set: Box::new(newest.clone()), scaled: None });
         }
         self.revision = sets::annotation(newest.metadata.annotations.as_ref(), REVISION).map(str::to_owned);
-        status::note_found(self.deployment, &mut self.status, newest, &self.now);
+        status::record_found(self.deployment, &mut self.status, newest, &self.now);
     }
 
     fn create_newest(&mut self) {
@@ -174,189 +177,196 @@ impl<'a> Rollout<'a> {
         };
         let revision = self.next_revision();
         let mut annotations = sets::annotations_of_newest(deployment, &set, revision);
-        annotations.insert(DESIRED_REPLICAS.to_owned(), sets::wanted(deployment).to_string());
-        annotations.insert(MAX_REPLICAS.to_owned(), sets::most(deployment).to_string());
+        annotations.insert(DESIRED_REPLICAS.to_owned(), sets::desired_replicas(deployment).to_string());
+        annotations.insert(MAX_REPLICAS.to_owned(), sets::max_replicas(deployment).to_string());
         set.metadata.annotations = Some(annotations);
-        let first = self.room_for_newest(0);
-        set.spec.get_or_insert_default().replicas = Some(first);
+        let initial_size = self.max_size_of_newest(0);
+        set.spec.get_or_insert_default().replicas = Some(initial_size);
         self.steps.push(Step::Create(Box::new(set.clone())));
         self.revision = Some(revision.to_string());
-        status::note_created(deployment, &mut self.status, &set, &self.now);
+        status::record_created(deployment, &mut self.status, &set, &self.now);
         self.newest = Some(set);
     }
 
-    /// To how many replicas the newest set, which has `have`, may grow now.
-    fn room_for_newest(&self, have: i32) -> i32 {
-        let wanted = sets::wanted(self.deployment);
-        if !sets::rolls(self.deployment) {
-            return wanted;
+    /// Returns the size that the newest ReplicaSet may grow to from `current` without exceeding `maxSurge`.
+    fn max_size_of_newest(&self, current: i32) -> i32 {
+        let desired_replicas = sets::desired_replicas(self.deployment);
+        if !sets::is_rolling_update(self.deployment) {
+            return desired_replicas;
         }
-        let room = sets::most(self.deployment) - have - sets::sum(&self.old, replicas);
-        if room <= 0 { have } else { have + room.min(wanted - have) }
+        let headroom = sets::max_replicas(self.deployment) - current - sets::sum(&self.old, replicas);
+        if headroom <= 0 { current } else { current + headroom.min(desired_replicas - current) }
     }
 
-    /// Whether the Deployment's size has changed since its sets were last scaled: they share in that before they roll on.
+    /// Returns whether `spec.replicas` has changed since the ReplicaSets were last scaled. Scaling takes precedence
+    /// over the rollout.
     fn is_scaling(&self) -> bool {
         let active = self.old.iter().chain(&self.newest).filter(|set| replicas(set) > 0);
-        let mut sizes = active.filter_map(|set| sets::number(set, DESIRED_REPLICAS));
-        sizes.any(|size| size != sets::wanted(self.deployment))
+        let mut sizes = active.filter_map(|set| sets::int_annotation(set, DESIRED_REPLICAS));
+        sizes.any(|size| size != sets::desired_replicas(self.deployment))
     }
 
-    /// Rolls on by one step; whether there was one.
-    fn roll(&mut self) -> bool {
+    /// Advances a rolling update by one step. Returns whether it scaled a ReplicaSet.
+    fn rolling_update(&mut self) -> bool {
         self.create_newest();
-        self.grow_newest() || self.shrink_old()
+        self.scale_up_newest() || self.scale_down_old()
     }
 
-    fn grow_newest(&mut self) -> bool {
+    fn scale_up_newest(&mut self) -> bool {
         let Some(newest) = &self.newest else { return false };
-        let (have, wanted) = (replicas(newest), sets::wanted(self.deployment));
-        let target = if have >= wanted { wanted } else { self.room_for_newest(have) };
-        // A set that this plan makes is made in its right size.
-        have != target && self.scale_newest(target)
+        let (current, desired_replicas) = (replicas(newest), sets::desired_replicas(self.deployment));
+        let target = if current >= desired_replicas { desired_replicas } else { self.max_size_of_newest(current) };
+        // A ReplicaSet created by this plan already has the target size.
+        current != target && self.scale_newest(target)
     }
 
-    fn shrink_old(&mut self) -> bool {
+    fn scale_down_old(&mut self) -> bool {
         let old_pods = sets::sum(&self.old, replicas);
         if old_pods == 0 {
             return false;
         }
-        let (_, unavailable) = sets::fences(self.deployment);
-        let least = sets::wanted(self.deployment) - unavailable;
-        let newest_missing = self.newest.as_ref().map_or(0, |newest| replicas(newest) - sets::available(newest));
+        let (_, unavailable) = sets::rollout_limits(self.deployment);
+        let min_available = sets::desired_replicas(self.deployment) - unavailable;
+        let newest_unavailable = self.newest.as_ref().map_or(0, |newest| replicas(newest) - sets::available(newest));
         let newest_pods = self.newest.as_ref().map_or(0, replicas);
-        // Even if all that is missing of the newest never comes, the least stays available.
-        let spare = old_pods + newest_pods - least - newest_missing;
-        if spare <= 0 {
+        // Keep the minimum available even if the newest ReplicaSet's unavailable Pods never become available.
+        let max_scale_down = old_pods + newest_pods - min_available - newest_unavailable;
+        if max_scale_down <= 0 {
             return false;
         }
         let mut cleaned = 0;
-        for at in 0..self.old.len() {
-            let (have, available) = (replicas(&self.old[at]), sets::available(&self.old[at]));
-            let victims = (spare - cleaned).min(have - available);
-            if have > 0 && victims > 0 {
-                self.scale_old(at, have - victims);
-                cleaned += victims;
+        for index in 0..self.old.len() {
+            let (current, available) = (replicas(&self.old[index]), sets::available(&self.old[index]));
+            let scale_down = (max_scale_down - cleaned).min(current - available);
+            if current > 0 && scale_down > 0 {
+                self.scale_old(index, current - scale_down);
+                cleaned += scale_down;
             }
         }
         let available = sets::sum(self.old.iter().chain(&self.newest), sets::available);
-        let (mut shrunk, spare) = (0, available - least);
-        for at in 0..self.old.len() {
-            let victims = replicas(&self.old[at]).min(spare - shrunk);
-            if victims > 0 {
-                let target = replicas(&self.old[at]) - victims;
-                self.scale_old(at, target);
-                shrunk += victims;
+        let (mut shrunk, max_scale_down) = (0, available - min_available);
+        for index in 0..self.old.len() {
+            let scale_down = replicas(&self.old[index]).min(max_scale_down - shrunk);
+            if scale_down > 0 {
+                let target = replicas(&self.old[index]) - scale_down;
+                self.scale_old(index, target);
+                shrunk += scale_down;
             }
         }
         cleaned + shrunk > 0
     }
 
-    /// Takes one more step of a change in which no two templates run at a time; whether there was one.
+    /// Advances a `Recreate` rollout. Returns `true` while old Pods are still being stopped.
     fn recreate(&mut self) -> bool {
         let mut scaled = false;
-        for at in 0..self.old.len() {
-            scaled |= replicas(&self.old[at]) > 0 && self.scale_old(at, 0);
+        for index in 0..self.old.len() {
+            scaled |= replicas(&self.old[index]) > 0 && self.scale_old(index, 0);
         }
-        if scaled || self.old_pods_run() {
+        if scaled || self.has_old_pods_running() {
             return true;
         }
         self.create_newest();
-        if self.newest.as_ref().is_some_and(|newest| replicas(newest) != sets::wanted(self.deployment)) {
-            self.scale_newest(sets::wanted(self.deployment));
+        if self.newest.as_ref().is_some_and(|newest| replicas(newest) != sets::desired_replicas(self.deployment)) {
+            self.scale_newest(sets::desired_replicas(self.deployment));
         }
         false
     }
 
-    fn old_pods_run(&self) -> bool {
+    fn has_old_pods_running(&self) -> bool {
         let reported = |set: &ReplicaSet| set.status.as_ref().map_or(0, |status| status.replicas);
         let newest = self.newest.as_ref().and_then(|newest| newest.metadata.uid.as_ref());
         sets::sum(&self.old, reported) > 0 || self.running.iter().any(|uid| Some(uid) != newest)
     }
 
-    /// Spreads a new size over the sets: to the only one there is, else in proportion.
+    /// Applies a change of `spec.replicas` to the only active ReplicaSet, or proportionally to several.
     fn scale_all(&mut self) {
-        let wanted = sets::wanted(self.deployment);
-        let active: Vec<usize> = (0..self.old.len()).filter(|at| replicas(&self.old[*at]) > 0).collect();
+        let desired_replicas = sets::desired_replicas(self.deployment);
+        let active: Vec<usize> = (0..self.old.len()).filter(|index| replicas(&self.old[*index]) > 0).collect();
         let newest_active = self.newest.as_ref().is_some_and(|newest| replicas(newest) > 0);
         match (active.as_slice(), newest_active) {
             ([], _) if self.newest.is_some() => {
-                self.scale_newest(wanted);
+                self.scale_newest(desired_replicas);
             }
             ([], _) => {
                 if let Some(latest) = self.old.len().checked_sub(1) {
-                    self.scale_old(latest, wanted);
+                    self.scale_old(latest, desired_replicas);
                 }
             }
             ([only], false) => {
-                self.scale_old(*only, wanted);
+                self.scale_old(*only, desired_replicas);
             }
-            _ if self.is_saturated() => active.into_iter().for_each(|at| {
-                self.scale_old(at, 0);
+            _ if self.is_saturated() => active.into_iter().for_each(|index| {
+                self.scale_old(index, 0);
             }),
-            _ if sets::rolls(self.deployment) => self.scale_in_proportion(active, newest_active),
+            _ if sets::is_rolling_update(self.deployment) => self.scale_in_proportion(active, newest_active),
             _ => {}
         }
     }
 
-    /// Whether the newest set has all that is wanted and all are available.
+    /// Returns whether the newest ReplicaSet has all desired replicas and all are available.
     fn is_saturated(&self) -> bool {
-        let wanted = sets::wanted(self.deployment);
+        let desired_replicas = sets::desired_replicas(self.deployment);
         self.newest.as_ref().is_some_and(|newest| {
-            replicas(newest) == wanted
-                && sets::number(newest, DESIRED_REPLICAS) == Some(wanted)
-                && sets::available(newest) == wanted
+            replicas(newest) == desired_replicas
+                && sets::int_annotation(newest, DESIRED_REPLICAS) == Some(desired_replicas)
+                && sets::available(newest) == desired_replicas
         })
     }
 
     fn scale_in_proportion(&mut self, active: Vec<usize>, newest_active: bool) {
-        let wanted = sets::wanted(self.deployment);
-        // None stands for the newest.
+        let desired_replicas = sets::desired_replicas(self.deployment);
+        // Indexes into `self.old`, with `None` for the newest ReplicaSet.
         let mut order: Vec<Option<usize>> = active.into_iter().map(Some).collect();
         order.extend(newest_active.then_some(None));
-        let size = |at: &Option<usize>| self.at(*at).map_or(0, replicas);
-        let allowed = if wanted > 0 { sets::most(self.deployment) } else { 0 };
+        let size = |index: &Option<usize>| self.set_at(*index).map_or(0, replicas);
+        let allowed = if desired_replicas > 0 { sets::max_replicas(self.deployment) } else { 0 };
         let to_add = allowed - order.iter().map(size).sum::<i32>();
-        // The larger first; of equals the newer when it grows, the older when it shrinks.
-        order.sort_by(|one, other| {
-            let age = |at: &Option<usize>| self.at(*at).map(|set| (sets::created(set), set.metadata.name.clone()));
-            let ages = if to_add > 0 { age(other).cmp(&age(one)) } else { age(one).cmp(&age(other)) };
-            size(other).cmp(&size(one)).then(ages)
+        // Largest first. Ties go to the newer ReplicaSet when scaling up and to the older when scaling down.
+        order.sort_by(|a, b| {
+            let age =
+                |index: &Option<usize>| self.set_at(*index).map(|set| (sets::created(set), set.metadata.name.clone()));
+            let ages = if to_add > 0 { age(b).cmp(&age(a)) } else { age(a).cmp(&age(b)) };
+            size(b).cmp(&size(a)).then(ages)
         });
         let (mut added, mut sizes) = (0, Vec::new());
-        for at in &order {
-            let Some(set) = self.at(*at) else { continue };
+        for index in &order {
+            let Some(set) = self.set_at(*index) else { continue };
             let share = if to_add == 0 { 0 } else { self.share(set, to_add, added) };
             added += share;
-            sizes.push((*at, replicas(set) + share));
+            sizes.push((*index, replicas(set) + share));
         }
         if let Some((_, largest)) = sizes.first_mut() {
             *largest = (*largest + to_add - added).max(0);
         }
-        for (at, size) in sizes {
-            match at {
-                Some(at) => self.scale_old(at, size),
+        for (index, size) in sizes {
+            match index {
+                Some(index) => self.scale_old(index, size),
                 None => self.scale_newest(size),
             };
         }
     }
 
-    fn at(&self, at: Option<usize>) -> Option<&ReplicaSet> {
-        at.map_or(self.newest.as_ref(), |at| self.old.get(at))
+    fn set_at(&self, index: Option<usize>) -> Option<&ReplicaSet> {
+        index.map_or(self.newest.as_ref(), |index| self.old.get(index))
     }
 
-    /// By how many of the `to_add` (less what others have `added`) a set grows, or shrinks when they are below nothing.
+    /// Returns a ReplicaSet's proportional share of `to_add` replicas, of which `added` are already assigned. Negative
+    /// when scaling down.
     fn share(&self, set: &ReplicaSet, to_add: i32, added: i32) -> i32 {
-        let (have, allowed) = (replicas(set), to_add - added);
-        if have == 0 || allowed == 0 {
+        let (current, allowed) = (replicas(set), to_add - added);
+        if current == 0 || allowed == 0 {
             return 0;
         }
-        let fraction = if sets::wanted(self.deployment) == 0 {
-            -have
+        let fraction = if sets::desired_replicas(self.deployment) == 0 {
+            -current
         } else {
-            let before = sets::number(set, MAX_REPLICAS).filter(|most| *most != 0);
+            let before = sets::int_annotation(set, MAX_REPLICAS).filter(|max_replicas| *max_replicas != 0);
             let before = before.or(self.status.replicas).unwrap_or_default();
-            if before == 0 { 0 } else { rounded(have, sets::most(self.deployment), before) - have }
+            if before == 0 {
+                0
+            } else {
+                scale_proportionally(current, sets::max_replicas(self.deployment), before) - current
+            }
         };
         if to_add > 0 { fraction.min(allowed) } else { fraction.max(allowed) }
     }
@@ -368,14 +378,14 @@ impl<'a> Rollout<'a> {
         scaled
     }
 
-    fn scale_old(&mut self, at: usize, size: i32) -> bool {
-        let (scaled, step) = scale(self.deployment, &mut self.old[at], size);
+    fn scale_old(&mut self, index: usize, size: i32) -> bool {
+        let (scaled, step) = scale(self.deployment, &mut self.old[index], size);
         self.steps.extend(step);
         scaled
     }
 
-    /// Forgets the oldest sets beyond those that are remembered.
-    fn forget_old(&mut self) {
+    /// Deletes the oldest empty ReplicaSets beyond `revisionHistoryLimit`.
+    fn prune_history(&mut self) {
         let limit = self.deployment.spec.as_ref().and_then(|spec| spec.revision_history_limit);
         let Some(limit) = limit.filter(|limit| *limit != i32::MAX) else { return };
         let alive = |set: &&ReplicaSet| set.metadata.deletion_timestamp.is_none();
@@ -384,49 +394,53 @@ impl<'a> Rollout<'a> {
         cleanable.sort_by_key(|set| (sets::revision(set), sets::created(set)));
         for set in cleanable.into_iter().take(surplus) {
             let status = set.status.clone().unwrap_or_default();
-            let unseen = set.metadata.generation.unwrap_or_default() > status.observed_generation.unwrap_or_default();
-            if status.replicas == 0 && replicas(&set) == 0 && !unseen {
+            let status_is_stale =
+                set.metadata.generation.unwrap_or_default() > status.observed_generation.unwrap_or_default();
+            if status.replicas == 0 && replicas(&set) == 0 && !status_is_stale {
                 self.steps.push(Step::Delete(Box::new(set)));
             }
         }
     }
 
-    fn only_status(self) -> Plan {
-        let status = status::of(self.deployment, &self.status, &self.all());
-        Plan { steps: self.steps, status, revision: self.revision, again_at: None }
+    fn finish(self) -> Plan {
+        let status = status::calculate(self.deployment, &self.status, &self.all());
+        Plan { steps: self.steps, status, revision: self.revision, requeue_at: None }
     }
 
-    fn with_progress(self) -> Plan {
-        let mut status = status::of(self.deployment, &self.status, &self.all());
-        status::note_progress(self.deployment, &self.status, &mut status, &self.all(), &self.now);
-        let again_at = status::deadline(self.deployment, &status);
-        // A second later, for times are kept in whole seconds.
-        let again_at = again_at.and_then(|time| time.checked_add(SignedDuration::from_secs(1)).ok());
-        Plan { steps: self.steps, status, revision: self.revision, again_at }
+    fn finish_with_progress(self) -> Plan {
+        let mut status = status::calculate(self.deployment, &self.status, &self.all());
+        status::record_progress(self.deployment, &self.status, &mut status, &self.all(), &self.now);
+        let requeue_at = status::deadline(self.deployment, &status);
+        // Add a second, because timestamps are truncated to seconds.
+        let requeue_at = requeue_at.and_then(|time| time.checked_add(SignedDuration::from_secs(1)).ok());
+        Plan { steps: self.steps, status, revision: self.revision, requeue_at }
     }
 }
 
-/// `have` of `before`, as a share of `now`, rounded half away from nothing.
-fn rounded(have: i32, now: i32, before: i32) -> i32 {
-    let share = f64::from(have) * f64::from(now) / f64::from(before);
-    #[expect(clippy::cast_possible_truncation, reason = "a share of an i32 that is at most a few times as large")]
+/// Returns `have * now / before`, rounded half away from zero.
+fn scale_proportionally(current: i32, new_total: i32, old_total: i32) -> i32 {
+    let share = f64::from(current) * f64::from(new_total) / f64::from(old_total);
+    #[expect(clippy::cast_possible_truncation, reason = "the result is a replica count, which fits in i32")]
     let share = share.round() as i32;
     share
 }
 
-/// Gives a set a size and the annotations that remember whose share it is.
+/// Sets a ReplicaSet's size and its desired-replicas and max-replicas annotations. Returns whether the size changed,
+/// and the write if any.
 fn scale(deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> (bool, Option<Step>) {
-    let have = replicas(set);
-    let (wanted, most) = (sets::wanted(deployment).to_string(), sets::most(deployment).to_string());
+    let current = replicas(set);
+    let (desired_replicas, max_replicas) =
+        (sets::desired_replicas(deployment).to_string(), sets::max_replicas(deployment).to_string());
     let annotations = set.metadata.annotations.get_or_insert_default();
-    let changes = annotations.get(DESIRED_REPLICAS) != Some(&wanted) || annotations.get(MAX_REPLICAS) != Some(&most);
-    if have == size && !changes {
+    let changes = annotations.get(DESIRED_REPLICAS) != Some(&desired_replicas)
+        || annotations.get(MAX_REPLICAS) != Some(&max_replicas);
+    if current == size && !changes {
         return (false, None);
     }
-    annotations.insert(DESIRED_REPLICAS.to_owned(), wanted);
-    annotations.insert(MAX_REPLICAS.to_owned(), most);
+    annotations.insert(DESIRED_REPLICAS.to_owned(), desired_replicas);
+    annotations.insert(MAX_REPLICAS.to_owned(), max_replicas);
     set.spec.get_or_insert_default().replicas = Some(size);
-    let scaled = (have != size).then_some((have, size));
+    let scaled = (current != size).then_some((current, size));
     (scaled.is_some(), Some(Step::Update { set: Box::new(set.clone()), scaled }))
 }
 

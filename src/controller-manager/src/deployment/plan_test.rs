@@ -29,22 +29,22 @@ fn image(name: &str) -> Value {
     json!({"spec": {"template": {"spec": {"containers": [{"name": "c", "image": name}]}}}})
 }
 
-/// A cluster of one Deployment, whose ReplicaSet controller and kubelet are played.
+/// A simulated cluster with one Deployment, a fake ReplicaSet controller and a fake kubelet.
 struct Cluster {
     deployment: Deployment,
     sets: Vec<ReplicaSet>,
     log: Vec<String>,
     now: Time,
-    written: usize,
+    writes: usize,
 }
 
 impl Cluster {
     fn new(deployment: Deployment) -> Self {
-        Self { deployment, sets: Vec::new(), log: Vec::new(), now: now(), written: 0 }
+        Self { deployment, sets: Vec::new(), log: Vec::new(), now: now(), writes: 0 }
     }
 
-    /// One round of the Deployment's controller; whether it changed anything.
-    fn round(&mut self) -> bool {
+    /// Reconciles the Deployment once and returns whether anything changed.
+    fn reconcile(&mut self) -> bool {
         let sets = self.sets.iter().cloned().map(Arc::new).collect();
         let running = self.sets.iter().filter(|set| set.status.as_ref().is_some_and(|status| status.replicas > 0));
         let running = running.filter_map(|set| set.metadata.uid.clone()).collect();
@@ -52,9 +52,9 @@ impl Cluster {
             plan(Observed { deployment: &self.deployment, sets, running, now: self.now.clone() });
         let mut changed = !steps.is_empty();
         for step in steps {
-            self.take(step);
+            self.apply(step);
         }
-        status::stamp(&mut status, &self.now);
+        status::fill_timestamps(&mut status, &self.now);
         changed |= self.deployment.status.as_ref() != Some(&status);
         self.deployment.status = Some(status);
         if let Some(revision) = revision {
@@ -64,43 +64,43 @@ impl Cluster {
         changed
     }
 
-    fn take(&mut self, step: Step) {
-        self.written += 1;
+    fn apply(&mut self, step: Step) {
+        self.writes += 1;
         match step {
             Step::Create(mut set) => {
-                let name = set.metadata.name.clone().expect("sets are made with a name");
-                assert!(self.sets.iter().all(|set| set.metadata.name.as_ref() != Some(&name)), "{name} is there");
+                let name = set.metadata.name.clone().expect("ReplicaSet has a name");
+                assert!(self.sets.iter().all(|set| set.metadata.name.as_ref() != Some(&name)), "{name} already exists");
                 set.metadata.uid = Some(name);
                 set.metadata.generation = Some(1);
-                let age = i64::try_from(self.sets.len()).expect("few");
+                let age = i64::try_from(self.sets.len()).expect("fits in i64");
                 set.metadata.creation_timestamp = Some(later(age));
                 self.log.push(format!("create {}", replicas(&set)));
                 self.sets.push(*set);
             }
             Step::Update { set, scaled } => {
-                let there = self.sets.iter_mut().find(|there| there.metadata.name == set.metadata.name);
-                let there = there.expect("only what is there is updated");
-                there.metadata.annotations.clone_from(&set.metadata.annotations);
-                there.spec.clone_from(&set.spec);
+                let existing = self.sets.iter_mut().find(|existing| existing.metadata.name == set.metadata.name);
+                let existing = existing.expect("updated ReplicaSet exists");
+                existing.metadata.annotations.clone_from(&set.metadata.annotations);
+                existing.spec.clone_from(&set.spec);
                 let revision = sets::revision(&set);
                 self.log.extend(scaled.map(|(from, to)| format!("{revision}: {from}→{to}")));
             }
             Step::Delete(set) => {
-                self.log.push(format!("forget {}", sets::revision(&set)));
-                self.sets.retain(|there| there.metadata.name != set.metadata.name);
+                self.log.push(format!("delete {}", sets::revision(&set)));
+                self.sets.retain(|existing| existing.metadata.name != set.metadata.name);
             }
         }
     }
 
-    /// The ReplicaSet controller and kubelet: each set has its pods, of which `ready` says how many may be ready.
-    fn pods_follow(&mut self, ready: impl Fn(&ReplicaSet) -> i32) {
+    /// Gives each ReplicaSet all its Pods, with at most `ready(set)` of them ready.
+    fn sync_pods(&mut self, ready: impl Fn(&ReplicaSet) -> i32) {
         for set in &mut self.sets {
             let (count, ready) = (replicas(set), ready(set).min(replicas(set)));
-            let some = |count: i32| Some(count).filter(|count| *count != 0);
+            let non_zero = |count: i32| Some(count).filter(|count| *count != 0);
             set.status = Some(ReplicaSetStatus {
                 replicas: count,
-                ready_replicas: some(ready),
-                available_replicas: some(ready),
+                ready_replicas: non_zero(ready),
+                available_replicas: non_zero(ready),
                 terminating_replicas: Some(0),
                 observed_generation: set.metadata.generation,
                 ..Default::default()
@@ -110,13 +110,13 @@ impl Cluster {
 
     fn settle(&mut self) {
         for _ in 0..200 {
-            let changed = self.round();
-            self.pods_follow(replicas);
-            if !changed && !self.round() {
+            let changed = self.reconcile();
+            self.sync_pods(replicas);
+            if !changed && !self.reconcile() {
                 return;
             }
         }
-        panic!("it does not come to rest: {:?}", self.log);
+        panic!("rollout did not converge: {:?}", self.log);
     }
 
     fn change(&mut self, overrides: Value) {
@@ -128,7 +128,7 @@ impl Cluster {
     }
 
     fn condition(&self, type_: &str) -> (String, String, String) {
-        let status = self.deployment.status.as_ref().expect("told");
+        let status = self.deployment.status.as_ref().expect("status is set");
         let condition = status.conditions.iter().flatten().find(|condition| condition.type_ == type_).expect(type_);
         let text = |text: &Option<String>| text.clone().unwrap_or_default();
         (condition.status.clone(), text(&condition.reason), text(&condition.message))
@@ -142,9 +142,9 @@ impl Cluster {
 use k8s_openapi::api::apps::v1::ReplicaSetStatus;
 
 #[test]
-fn a_new_deployment_makes_one_set_and_says_so_until_it_is_complete() {
+fn new_deployment_creates_replica_set_and_reports_progress() {
     let mut cluster = Cluster::new(deployment(json!({"metadata": {"annotations": {"team": "a"}}})));
-    cluster.round();
+    cluster.reconcile();
     assert_eq!(cluster.log, ["create 4"]);
     let set = &cluster.sets[0];
     let hash =
@@ -155,8 +155,8 @@ fn a_new_deployment_makes_one_set_and_says_so_until_it_is_complete() {
     assert_eq!(cluster.condition("Progressing").1, "NewReplicaSetCreated");
     assert_eq!(cluster.condition("Available").1, "MinimumReplicasUnavailable");
     let name = set.metadata.name.clone().expect("a name");
-    cluster.pods_follow(|_| 2);
-    cluster.round();
+    cluster.sync_pods(|_| 2);
+    cluster.reconcile();
     let progressing =
         ("True".to_owned(), "ReplicaSetUpdated".to_owned(), format!("ReplicaSet \"{name}\" is progressing."));
     assert_eq!(cluster.condition("Progressing"), progressing);
@@ -164,13 +164,13 @@ fn a_new_deployment_makes_one_set_and_says_so_until_it_is_complete() {
     let message = format!("ReplicaSet \"{name}\" has successfully progressed.");
     assert_eq!(cluster.condition("Progressing"), ("True".to_owned(), "NewReplicaSetAvailable".to_owned(), message));
     assert_eq!(cluster.condition("Available").1, "MinimumReplicasAvailable");
-    let written = cluster.written;
-    assert!(!cluster.round(), "at rest");
-    assert_eq!(cluster.written, written);
+    let writes = cluster.writes;
+    assert!(!cluster.reconcile(), "a complete Deployment needs no writes");
+    assert_eq!(cluster.writes, writes);
 }
 
 #[test]
-fn a_rollout_goes_step_by_step_and_back_to_an_old_set() {
+fn rolling_update_is_gradual_and_rollback_reuses_old_replica_set() {
     let mut cluster = Cluster::new(deployment(json!({"spec": {"replicas": 3}})));
     cluster.settle();
     cluster.change(image("v2"));
@@ -179,41 +179,41 @@ fn a_rollout_goes_step_by_step_and_back_to_an_old_set() {
     assert_eq!(cluster.deployment.metadata.annotations.as_ref().expect("annotations")[REVISION], "2");
     cluster.change(image("v1"));
     cluster.settle();
-    assert_eq!(cluster.sizes(), [3, 0], "the first set is taken again");
+    assert_eq!(cluster.sizes(), [3, 0], "the first ReplicaSet is reused");
     assert_eq!((sets::revision(&cluster.sets[0]), sets::revision(&cluster.sets[1])), (3, 2));
     let annotations = cluster.sets[0].metadata.annotations.as_ref();
     assert_eq!(sets::annotation(annotations, sets::REVISION_HISTORY), Some("1"));
 }
 
 #[test]
-fn recreating_never_runs_two_templates_at_a_time() {
+fn recreate_never_runs_two_templates_at_once() {
     let strategy = json!({"spec": {"replicas": 3, "strategy": {"type": "Recreate", "rollingUpdate": null}}});
     let mut cluster = Cluster::new(deployment(strategy));
     cluster.settle();
     cluster.change(image("v2"));
-    cluster.round();
+    cluster.reconcile();
     assert_eq!(cluster.log, ["1: 3→0"]);
-    cluster.round();
-    assert_eq!(cluster.sizes(), [0], "its pods have not ended yet");
+    cluster.reconcile();
+    assert_eq!(cluster.sizes(), [0], "the old pods are still running");
     cluster.settle();
     assert_eq!(cluster.log, ["1: 3→0", "create 3"]);
-    let most = sets::annotation(cluster.sets[1].metadata.annotations.as_ref(), MAX_REPLICAS);
-    assert_eq!(most, Some("3"));
+    let max_replicas = sets::annotation(cluster.sets[1].metadata.annotations.as_ref(), MAX_REPLICAS);
+    assert_eq!(max_replicas, Some("3"));
 }
 
 #[test]
-fn a_rollout_that_stalls_times_out_and_recovers() {
+fn stalled_rollout_times_out_and_recovers() {
     let mut cluster = Cluster::new(deployment(json!({"spec": {"progressDeadlineSeconds": 5}})));
     cluster.settle();
     cluster.change(image("bad"));
     let bad = |set: &ReplicaSet| if sets::revision(set) == 2 { 0 } else { replicas(set) };
     for _ in 0..5 {
-        cluster.round();
-        cluster.pods_follow(bad);
+        cluster.reconcile();
+        cluster.sync_pods(bad);
     }
-    assert_eq!(cluster.sizes(), [3, 2], "one less of the old, and one more than wanted");
+    assert_eq!(cluster.sizes(), [3, 2], "one pod unavailable and one surged");
     cluster.now = later(7);
-    cluster.round();
+    cluster.reconcile();
     let (status, reason, message) = cluster.condition("Progressing");
     assert_eq!((status.as_str(), reason.as_str()), ("False", "ProgressDeadlineExceeded"));
     assert!(message.ends_with("has timed out progressing."), "{message}");
@@ -225,18 +225,18 @@ fn a_rollout_that_stalls_times_out_and_recovers() {
 }
 
 #[test]
-fn old_sets_are_forgotten_beyond_the_limit_and_never_while_they_have_pods() {
+fn old_replica_sets_are_pruned_to_history_limit() {
     let mut cluster = Cluster::new(deployment(json!({"spec": {"revisionHistoryLimit": 1}})));
     for version in ["v1", "v2", "v3", "v4"] {
         cluster.change(image(version));
         cluster.settle();
     }
-    assert_eq!(cluster.log.last().map(String::as_str), Some("forget 2"));
+    assert_eq!(cluster.log.last().map(String::as_str), Some("delete 2"));
     assert_eq!(cluster.sets.iter().map(sets::revision).collect::<Vec<_>>(), [3, 4]);
 }
 
 #[test]
-fn while_paused_nothing_rolls_but_sizes_follow() {
+fn paused_deployment_scales_but_does_not_roll_out() {
     let mut cluster = Cluster::new(deployment(json!({})));
     cluster.settle();
     cluster.change(json!({"spec": {"paused": true, "replicas": 6}}));
@@ -245,16 +245,16 @@ fn while_paused_nothing_rolls_but_sizes_follow() {
     assert_eq!(cluster.sizes(), [6]);
     assert_eq!(cluster.condition("Progressing").2, "Deployment is paused");
     cluster.change(json!({"spec": {"paused": false}}));
-    cluster.round();
+    cluster.reconcile();
     assert_eq!(cluster.sizes().len(), 2);
     cluster.settle();
     assert_eq!(cluster.sizes(), [0, 6]);
 }
 
 #[test]
-fn a_new_size_is_shared_in_proportion_while_it_rolls() {
-    // Sizes of the old sets and the newest, the surge, then the old size and the new: what each then has, as
-    // kube-controller-manager shares it.
+fn scaling_during_rollout_is_proportional() {
+    // ReplicaSet sizes (newest last), maxSurge, old replicas, new replicas, and the sizes that kube-controller-manager
+    // produces.
     type Case<'a> = (&'a [i32], i32, i32, i32, &'a [i32]);
     let cases: &[Case<'_>] = &[
         (&[5, 5], 0, 10, 12, &[6, 6]),
@@ -266,36 +266,36 @@ fn a_new_size_is_shared_in_proportion_while_it_rolls() {
     ];
     for (sizes, surge, before, after, expected) in cases {
         let strategy = json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1}});
-        let was = deployment(json!({"spec": {"replicas": before, "strategy": strategy}}));
-        let mut cluster = Cluster::new(was);
-        for (at, size) in sizes.iter().enumerate() {
-            cluster.change(image(&format!("v{at}")));
+        let original = deployment(json!({"spec": {"replicas": before, "strategy": strategy}}));
+        let mut cluster = Cluster::new(original);
+        for (index, size) in sizes.iter().enumerate() {
+            cluster.change(image(&format!("v{index}")));
             let mut rollout = Cluster::new(cluster.deployment.clone());
-            rollout.round();
+            rollout.reconcile();
             let mut set = rollout.sets.remove(0);
             set.spec.get_or_insert_default().replicas = Some(*size);
-            set.metadata.creation_timestamp = Some(later(i64::try_from(at).expect("few")));
+            set.metadata.creation_timestamp = Some(later(i64::try_from(index).expect("fits in i64")));
             cluster.sets.push(set);
         }
-        cluster.pods_follow(|_| 0);
+        cluster.sync_pods(|_| 0);
         cluster.change(json!({"spec": {"replicas": after}}));
-        cluster.round();
+        cluster.reconcile();
         assert_eq!(cluster.sizes(), *expected, "{sizes:?} of {before} to {after}");
     }
 }
 
 #[test]
-fn a_set_that_cannot_make_its_pods_is_reported() {
+fn replica_failure_condition_is_propagated() {
     let mut cluster = Cluster::new(deployment(json!({})));
-    cluster.round();
-    cluster.pods_follow(|_| 0);
+    cluster.reconcile();
+    cluster.sync_pods(|_| 0);
     let failure = json!([{"type": "ReplicaFailure", "status": "True", "reason": "FailedCreate", "message": "quota"}]);
-    let status = cluster.sets[0].status.as_mut().expect("followed");
+    let status = cluster.sets[0].status.as_mut().expect("status is set");
     status.conditions = from_value(failure).expect("conditions");
-    cluster.round();
+    cluster.reconcile();
     assert_eq!(cluster.condition("ReplicaFailure").2, "quota");
     cluster.settle();
-    let status = cluster.deployment.status.expect("told");
+    let status = cluster.deployment.status.expect("status is set");
     assert!(status.conditions.iter().flatten().all(|condition| condition.type_ != "ReplicaFailure"));
 }
 
@@ -303,25 +303,25 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_rollout_stays_between_its_fences_and_arrives(
-        wanted in 1_i32..12, surge in 0_i32..5, unavailable in 0_i32..5, luck in prop::collection::vec(0_i32..6, 1..40),
+    fn rollout_respects_limits_and_completes(
+        desired_replicas in 1_i32..12, surge in 0_i32..5, unavailable in 0_i32..5, ready_increments in prop::collection::vec(0_i32..6, 1..40),
     ) {
         prop_assume!(surge + unavailable > 0);
         let strategy = json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": unavailable}});
-        let mut cluster = Cluster::new(deployment(json!({"spec": {"replicas": wanted, "strategy": strategy}})));
+        let mut cluster = Cluster::new(deployment(json!({"spec": {"replicas": desired_replicas, "strategy": strategy}})));
         cluster.settle();
         cluster.change(image("v2"));
-        let least = wanted - unavailable.min(wanted);
-        for more in luck {
-            cluster.round();
+        let min_available = desired_replicas - unavailable.min(desired_replicas);
+        for increment in ready_increments {
+            cluster.reconcile();
             let ready = |set: &ReplicaSet| {
-                if sets::revision(set) == 2 { sets::available(set) + more } else { replicas(set) }
+                if sets::revision(set) == 2 { sets::available(set) + increment } else { replicas(set) }
             };
-            cluster.pods_follow(ready);
-            prop_assert!(sets::sum(&cluster.sets, replicas) <= wanted + surge, "{:?}", cluster.log);
-            prop_assert!(sets::sum(&cluster.sets, sets::available) >= least, "{:?}", cluster.log);
+            cluster.sync_pods(ready);
+            prop_assert!(sets::sum(&cluster.sets, replicas) <= desired_replicas + surge, "{:?}", cluster.log);
+            prop_assert!(sets::sum(&cluster.sets, sets::available) >= min_available, "{:?}", cluster.log);
         }
         cluster.settle();
-        prop_assert_eq!(cluster.sizes(), vec![0, wanted]);
+        prop_assert_eq!(cluster.sizes(), vec![0, desired_replicas]);
     }
 }

@@ -1,4 +1,4 @@
-//! The ReplicaSets of a Deployment as numbers: which is new, how many replicas they have, what their annotations remember. Pure.
+//! Replica counts, rollout limits and annotations of a Deployment and its ReplicaSets.
 
 use std::collections::BTreeMap;
 
@@ -12,18 +12,18 @@ use k8s_openapi::{
     apimachinery::pkg::util::intstr,
 };
 
-/// The number of the rollout.
+/// The annotation that holds the revision number.
 pub const REVISION: &str = "deployment.kubernetes.io/revision";
-/// The numbers it had before it was rolled back to.
+/// The annotation that lists a ReplicaSet's earlier revision numbers after rollbacks.
 pub const REVISION_HISTORY: &str = "deployment.kubernetes.io/revision-history";
-/// The Deployment's replicas when the set was last scaled.
+/// The annotation that holds the Deployment's `spec.replicas` when the ReplicaSet was last scaled.
 pub const DESIRED_REPLICAS: &str = "deployment.kubernetes.io/desired-replicas";
-/// Those and the surge.
+/// Like [`DESIRED_REPLICAS`], plus `maxSurge`.
 pub const MAX_REPLICAS: &str = "deployment.kubernetes.io/max-replicas";
-/// The label that keeps the pods of one template apart from those of another.
+/// The label that distinguishes the Pods of different templates.
 pub const TEMPLATE_HASH: &str = "pod-template-hash";
 
-/// Annotations of a Deployment that its sets do not inherit.
+/// Deployment annotations that are not copied to ReplicaSets.
 const NOT_INHERITED: [&str; 6] = [
     "kubectl.kubernetes.io/last-applied-configuration",
     REVISION,
@@ -32,63 +32,63 @@ const NOT_INHERITED: [&str; 6] = [
     MAX_REPLICAS,
     "deprecated.deployment.rollback.to",
 ];
-/// So many characters of earlier revisions are kept.
-const HISTORY_MAX: usize = 2000;
+/// Maximum length of the revision history annotation.
+const MAX_HISTORY_LEN: usize = 2000;
 
-/// The spec, which every stored Deployment has.
+/// Returns a copy of the spec, which every stored Deployment has.
 pub fn spec(deployment: &Deployment) -> DeploymentSpec {
     deployment.spec.clone().unwrap_or_default()
 }
 
-/// How many replicas are wanted.
-pub fn wanted(deployment: &Deployment) -> i32 {
+/// Returns the Deployment's `spec.replicas`.
+pub fn desired_replicas(deployment: &Deployment) -> i32 {
     deployment.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// How many a set is to have.
+/// Returns the ReplicaSet's `spec.replicas`.
 pub fn replicas(set: &ReplicaSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// How many of a set's are available.
+/// Returns the ReplicaSet's `status.availableReplicas`.
 pub fn available(set: &ReplicaSet) -> i32 {
     set.status.as_ref().and_then(|status| status.available_replicas).unwrap_or_default()
 }
 
-/// The sum over sets.
-pub fn sum<'a>(sets: impl IntoIterator<Item = &'a ReplicaSet>, of: impl Fn(&ReplicaSet) -> i32) -> i32 {
-    sets.into_iter().map(of).fold(0, i32::saturating_add)
+/// Returns the saturating sum of `of` over `sets`.
+pub fn sum<'a>(sets: impl IntoIterator<Item = &'a ReplicaSet>, count: impl Fn(&ReplicaSet) -> i32) -> i32 {
+    sets.into_iter().map(count).fold(0, i32::saturating_add)
 }
 
-/// Whether it rolls, rather than recreates.
-pub fn rolls(deployment: &Deployment) -> bool {
+/// Returns whether the strategy is `RollingUpdate` rather than `Recreate`.
+pub fn is_rolling_update(deployment: &Deployment) -> bool {
     let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
     strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("Recreate")
 }
 
-/// How many pods there may be above and below the wanted number while it rolls.
-pub fn fences(deployment: &Deployment) -> (i32, i32) {
-    if !rolls(deployment) {
+/// Returns `maxSurge` and `maxUnavailable` as Pod counts.
+pub fn rollout_limits(deployment: &Deployment) -> (i32, i32) {
+    if !is_rolling_update(deployment) {
         return (0, 0);
     }
     let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
-    let wanted = wanted(deployment);
-    let surge = scaled(rolling.and_then(|rolling| rolling.max_surge.as_ref()), wanted, true);
-    let unavailable = scaled(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), wanted, false);
+    let desired_replicas = desired_replicas(deployment);
+    let surge = scaled(rolling.and_then(|rolling| rolling.max_surge.as_ref()), desired_replicas, true);
+    let unavailable = scaled(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), desired_replicas, false);
     match (surge, unavailable) {
-        // Percentages that round to nothing must not stop everything.
+        // If both round to zero, allow one unavailable Pod so that the rollout can progress.
         (0, 0) => (0, 1),
-        (surge, unavailable) => (surge, unavailable.min(wanted)),
+        (surge, unavailable) => (surge, unavailable.min(desired_replicas)),
     }
 }
 
-/// The most pods there may be.
-pub fn most(deployment: &Deployment) -> i32 {
-    wanted(deployment).saturating_add(fences(deployment).0)
+/// Returns `spec.replicas` plus `maxSurge`.
+pub fn max_replicas(deployment: &Deployment) -> i32 {
+    desired_replicas(deployment).saturating_add(rollout_limits(deployment).0)
 }
 
-/// A number, or a share of `total`; a quarter when it is not given.
+/// Resolves an integer or a percentage of `total`. The default is 25%.
 pub fn scaled(value: Option<&intstr::IntOrString>, total: i32, round_up: bool) -> i32 {
     let value = match value {
         Some(intstr::IntOrString::Int(number)) => IntOrString::Int(*number),
@@ -99,18 +99,18 @@ pub fn scaled(value: Option<&intstr::IntOrString>, total: i32, round_up: bool) -
     i32::try_from(scaled.max(0)).unwrap_or(i32::MAX)
 }
 
-/// Since when it is there.
+/// Returns the creation timestamp.
 pub fn created(set: &ReplicaSet) -> Option<Timestamp> {
     set.metadata.creation_timestamp.as_ref().map(|time| time.0)
 }
 
-/// The older first; by name among those of the same second.
-pub fn by_age(one: &ReplicaSet, other: &ReplicaSet) -> std::cmp::Ordering {
-    (created(one), &one.metadata.name).cmp(&(created(other), &other.metadata.name))
+/// Orders by creation timestamp, then by name.
+pub fn by_age(a: &ReplicaSet, b: &ReplicaSet) -> std::cmp::Ordering {
+    (created(a), &a.metadata.name).cmp(&(created(b), &b.metadata.name))
 }
 
-/// Whether two templates are the same but for the hash that tells them apart.
-pub fn same_template(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
+/// Returns whether two templates are equal, ignoring the `pod-template-hash` label.
+pub fn same_template(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     let without_hash = |template: &PodTemplateSpec| {
         let mut template = template.clone();
         if let Some(labels) = template.metadata.as_mut().and_then(|metadata| metadata.labels.as_mut()) {
@@ -118,48 +118,48 @@ pub fn same_template(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
         }
         template
     };
-    without_hash(one) == without_hash(other)
+    without_hash(a) == without_hash(b)
 }
 
-/// An annotation.
+/// Looks up an annotation.
 pub fn annotation<'a>(annotations: Option<&'a BTreeMap<String, String>>, name: &str) -> Option<&'a str> {
     annotations?.get(name).map(String::as_str)
 }
 
-/// An annotation that is a number.
-pub fn number(set: &ReplicaSet, name: &str) -> Option<i32> {
+/// Parses an integer annotation of a ReplicaSet.
+pub fn int_annotation(set: &ReplicaSet, name: &str) -> Option<i32> {
     annotation(set.metadata.annotations.as_ref(), name)?.parse().ok()
 }
 
-/// The set's revision; 0 when it has none.
+/// Returns the ReplicaSet's revision, or 0 if it has none.
 pub fn revision(set: &ReplicaSet) -> i64 {
     let text = annotation(set.metadata.annotations.as_ref(), REVISION);
     text.and_then(|revision| revision.parse().ok()).unwrap_or_default()
 }
 
-/// The annotations of the newest set of `deployment`, which is to be at least at `revision`: the Deployment's own, and the
-/// revisions that it leaves behind when it is rolled back to.
+/// Returns the annotations for the newest ReplicaSet: those inherited from the Deployment and a revision of at least
+/// `revision`. On a rollback, the previous revision moves to the history annotation.
 pub fn annotations_of_newest(deployment: &Deployment, set: &ReplicaSet, revision: i64) -> BTreeMap<String, String> {
     let mut annotations = set.metadata.annotations.clone().unwrap_or_default();
     let inherited = deployment.metadata.annotations.iter().flatten();
     let inherited = inherited.filter(|(name, _)| !NOT_INHERITED.contains(&name.as_str()));
     annotations.extend(inherited.map(|(name, value)| (name.clone(), value.clone())));
     if self::revision(set) < revision {
-        let before = annotations.insert(REVISION.to_owned(), revision.to_string());
-        if let Some(before) = before {
+        let previous = annotations.insert(REVISION.to_owned(), revision.to_string());
+        if let Some(previous) = previous {
             let history = annotations.remove(REVISION_HISTORY).unwrap_or_default();
-            annotations.insert(REVISION_HISTORY.to_owned(), remember(&history, &before));
+            annotations.insert(REVISION_HISTORY.to_owned(), append_history(&history, &previous));
         }
     }
     annotations
 }
 
-/// Adds a revision to the earlier ones, of which the oldest make room.
-fn remember(history: &str, revision: &str) -> String {
+/// Appends a revision to the history annotation, dropping the oldest entries to stay within the length limit.
+fn append_history(history: &str, revision: &str) -> String {
     let mut revisions: Vec<&str> = history.split(',').filter(|text| !text.is_empty()).collect();
     revisions.push(revision);
     let length = |revisions: &[&str]| revisions.iter().map(|text| text.len() + 1).sum::<usize>().saturating_sub(1);
-    while length(&revisions) > HISTORY_MAX && revisions.len() > 1 {
+    while length(&revisions) > MAX_HISTORY_LEN && revisions.len() > 1 {
         revisions.remove(0);
     }
     revisions.join(",")

@@ -1,4 +1,4 @@
-//! What there is to say about a Deployment: counts and conditions, in kube-controller-manager's words. Pure.
+//! Computes a Deployment's replica counts and conditions. Reasons and messages match kube-controller-manager.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{
@@ -16,15 +16,15 @@ const NEW_SET_AVAILABLE: &str = "NewReplicaSetAvailable";
 const TIMED_OUT: &str = "ProgressDeadlineExceeded";
 const PAUSED: &str = "DeploymentPaused";
 const RESUMED: &str = "DeploymentResumed";
-/// Why a set could not be made.
+/// The reason reported when the new ReplicaSet cannot be created.
 pub const CREATE_ERROR: &str = "ReplicaSetCreateError";
 
-/// The sets that count.
+/// The ReplicaSets of a Deployment.
 #[derive(Debug, Clone, Copy)]
 pub struct Sets<'a> {
-    /// That of the present template.
+    /// The ReplicaSet of the current template.
     pub newest: Option<&'a ReplicaSet>,
-    /// The others.
+    /// The ReplicaSets of earlier templates.
     pub old: &'a [ReplicaSet],
 }
 
@@ -34,37 +34,39 @@ impl<'a> Sets<'a> {
     }
 }
 
-/// Counts; conditions and collisions are those `before`, but for `Available`.
-pub fn of(deployment: &Deployment, before: &DeploymentStatus, sets: &Sets<'_>) -> DeploymentStatus {
-    let sum = |of: &dyn Fn(&ReplicaSetStatus) -> i32| sets::sum(sets.iter(), |set| set.status.as_ref().map_or(0, of));
-    let some = |count: i32| Some(count).filter(|count| *count != 0);
+/// Computes the replica counts and the `Available` condition. Other conditions and the collision count come from
+/// `before`.
+pub fn calculate(deployment: &Deployment, before: &DeploymentStatus, sets: &Sets<'_>) -> DeploymentStatus {
+    let sum =
+        |count: &dyn Fn(&ReplicaSetStatus) -> i32| sets::sum(sets.iter(), |set| set.status.as_ref().map_or(0, count));
+    let non_zero = |count: i32| Some(count).filter(|count| *count != 0);
     let available = sets::sum(sets.iter(), sets::available);
-    let missing = sets::sum(sets.iter(), sets::replicas) - available;
+    let unavailable = sets::sum(sets.iter(), sets::replicas) - available;
     let updated = sets.newest.and_then(|newest| newest.status.as_ref()).map_or(0, |status| status.replicas);
     let mut status = DeploymentStatus {
         observed_generation: deployment.metadata.generation,
-        replicas: some(sum(&|status| status.replicas)),
-        updated_replicas: some(updated),
-        ready_replicas: some(sum(&|status| status.ready_replicas.unwrap_or_default())),
-        available_replicas: some(available),
-        unavailable_replicas: some(missing.max(0)),
+        replicas: non_zero(sum(&|status| status.replicas)),
+        updated_replicas: non_zero(updated),
+        ready_replicas: non_zero(sum(&|status| status.ready_replicas.unwrap_or_default())),
+        available_replicas: non_zero(available),
+        unavailable_replicas: non_zero(unavailable.max(0)),
         terminating_replicas: terminating(*sets),
         collision_count: before.collision_count,
         conditions: before.conditions.clone(),
     };
-    let (_, may_miss) = sets::fences(deployment);
-    let may_miss = if sets::wanted(deployment) == 0 { 0 } else { may_miss };
-    let condition = if available >= sets::wanted(deployment) - may_miss {
+    let (_, max_unavailable) = sets::rollout_limits(deployment);
+    let max_unavailable = if sets::desired_replicas(deployment) == 0 { 0 } else { max_unavailable };
+    let condition = if available >= sets::desired_replicas(deployment) - max_unavailable {
         (AVAILABLE, "True", "MinimumReplicasAvailable", "Deployment has minimum availability.".to_owned())
     } else {
         (AVAILABLE, "False", "MinimumReplicasUnavailable", "Deployment does not have minimum availability.".to_owned())
     };
     status.conditions.get_or_insert_default();
-    Pending(condition).put(&mut status, None);
+    NewCondition(condition).apply(&mut status, None);
     status
 }
 
-/// How many pods are going, if every set that was looked at says so.
+/// Returns the number of terminating Pods, or `None` if a synced ReplicaSet does not report it.
 fn terminating(sets: Sets<'_>) -> Option<i32> {
     let unknown = ReplicaSetStatus::default();
     let mut sum = 0_i32;
@@ -78,24 +80,24 @@ fn terminating(sets: Sets<'_>) -> Option<i32> {
     Some(sum)
 }
 
-/// A condition that has no time yet.
-struct Pending((&'static str, &'static str, &'static str, String));
+/// The type, status, reason and message of a condition to set.
+struct NewCondition((&'static str, &'static str, &'static str, String));
 
-impl Pending {
-    /// Sets it, unless one of the same status and reason is there; its time of transition moves when its status does. Without
-    /// a time, the time is filled in by [`stamp`].
-    fn put(self, status: &mut DeploymentStatus, now: Option<&Time>) {
+impl NewCondition {
+    /// Sets the condition unless one with the same status and reason exists. The transition time changes only with the
+    /// status. If `now` is `None`, [`fill_timestamps`] fills in the timestamps later.
+    fn apply(self, status: &mut DeploymentStatus, now: Option<&Time>) {
         let (type_, value, reason, message) = self.0;
         let conditions = status.conditions.get_or_insert_default();
-        let there = conditions.iter().position(|condition| condition.type_ == type_);
-        let before = there.map(|at| &conditions[at]);
+        let existing = conditions.iter().position(|condition| condition.type_ == type_);
+        let before = existing.map(|index| &conditions[index]);
         if before.is_some_and(|before| before.status == value && before.reason.as_deref() == Some(reason)) {
             return;
         }
         let transition =
             before.filter(|before| before.status == value).map(|before| before.last_transition_time.clone());
-        if let Some(at) = there {
-            conditions.remove(at);
+        if let Some(index) = existing {
+            conditions.remove(index);
         }
         conditions.push(DeploymentCondition {
             type_: type_.to_owned(),
@@ -108,8 +110,8 @@ impl Pending {
     }
 }
 
-/// Gives new conditions their time.
-pub fn stamp(status: &mut DeploymentStatus, now: &Time) {
+/// Fills in the missing timestamps of new conditions.
+pub fn fill_timestamps(status: &mut DeploymentStatus, now: &Time) {
     for condition in status.conditions.iter_mut().flatten() {
         condition.last_update_time.get_or_insert_with(|| now.clone());
         condition.last_transition_time.get_or_insert_with(|| now.clone());
@@ -127,17 +129,18 @@ fn remove(status: &mut DeploymentStatus, type_: &str) {
 }
 
 fn progressing(status: &mut DeploymentStatus, value: &'static str, reason: &'static str, message: String, now: &Time) {
-    Pending((PROGRESSING, value, reason, message)).put(status, Some(now));
+    NewCondition((PROGRESSING, value, reason, message)).apply(status, Some(now));
 }
 
-/// For how long nothing may happen, if that is bounded.
+/// Returns `progressDeadlineSeconds`, or `None` if there is no deadline.
 fn progress_deadline(deployment: &Deployment) -> Option<i32> {
     let seconds = deployment.spec.as_ref().and_then(|spec| spec.progress_deadline_seconds);
     seconds.filter(|seconds| *seconds != i32::MAX)
 }
 
-/// Pausing stops the clock of the deadline, and resuming starts it anew.
-pub fn note_pause(deployment: &Deployment, status: &mut DeploymentStatus, now: &Time) {
+/// Records a pause or resume in the `Progressing` condition. Pausing stops the progress deadline and resuming restarts
+/// it.
+pub fn record_pause(deployment: &Deployment, status: &mut DeploymentStatus, now: &Time) {
     if progress_deadline(deployment).is_none() {
         return;
     }
@@ -151,45 +154,45 @@ pub fn note_pause(deployment: &Deployment, status: &mut DeploymentStatus, now: &
     }
 }
 
-/// The set of the present template was there already.
-pub fn note_found(deployment: &Deployment, status: &mut DeploymentStatus, newest: &ReplicaSet, now: &Time) {
+/// Records that the newest ReplicaSet already existed, unless there is a `Progressing` condition.
+pub fn record_found(deployment: &Deployment, status: &mut DeploymentStatus, newest: &ReplicaSet, now: &Time) {
     if progress_deadline(deployment).is_some() && condition(status, PROGRESSING).is_none() {
         let message = format!("Found new replica set \"{}\"", name(newest));
         progressing(status, "True", "FoundNewReplicaSet", message, now);
     }
 }
 
-/// The set of the present template is made.
-pub fn note_created(deployment: &Deployment, status: &mut DeploymentStatus, newest: &ReplicaSet, now: &Time) {
+/// Records that the newest ReplicaSet was created.
+pub fn record_created(deployment: &Deployment, status: &mut DeploymentStatus, newest: &ReplicaSet, now: &Time) {
     if progress_deadline(deployment).is_some() {
         let message = format!("Created new replica set \"{}\"", name(newest));
         progressing(status, "True", "NewReplicaSetCreated", message, now);
     }
 }
 
-/// The set of the present template cannot be made.
-pub fn note_create_failed(deployment: &Deployment, status: &mut DeploymentStatus, message: String, now: &Time) {
+/// Records that the newest ReplicaSet could not be created.
+pub fn record_create_failed(deployment: &Deployment, status: &mut DeploymentStatus, message: String, now: &Time) {
     if progress_deadline(deployment).is_some() {
         progressing(status, "False", CREATE_ERROR, message, now);
     }
 }
 
-/// Whether all that is wanted is there, new and available.
+/// Returns whether all desired replicas are updated and available, with no old ones left.
 pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
-    let wanted = sets::wanted(deployment);
+    let desired_replicas = sets::desired_replicas(deployment);
     let counts = [status.updated_replicas, status.replicas, status.available_replicas];
-    counts.iter().all(|count| count.unwrap_or_default() == wanted)
+    counts.iter().all(|count| count.unwrap_or_default() == desired_replicas)
         && status.observed_generation.unwrap_or_default() >= deployment.metadata.generation.unwrap_or_default()
 }
 
-/// Whether anything came nearer since `before`.
+/// Returns whether the rollout has advanced since `before`.
 fn has_progressed(before: &DeploymentStatus, status: &DeploymentStatus) -> bool {
-    let number = |count: Option<i32>| count.unwrap_or_default();
-    let old = |status: &DeploymentStatus| number(status.replicas) - number(status.updated_replicas);
-    number(status.updated_replicas) > number(before.updated_replicas)
+    let or_zero = |count: Option<i32>| count.unwrap_or_default();
+    let old = |status: &DeploymentStatus| or_zero(status.replicas) - or_zero(status.updated_replicas);
+    or_zero(status.updated_replicas) > or_zero(before.updated_replicas)
         || old(status) < old(before)
-        || number(status.ready_replicas) > number(before.ready_replicas)
-        || number(status.available_replicas) > number(before.available_replicas)
+        || or_zero(status.ready_replicas) > or_zero(before.ready_replicas)
+        || or_zero(status.available_replicas) > or_zero(before.available_replicas)
 }
 
 fn has_timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timestamp) -> bool {
@@ -199,19 +202,19 @@ fn has_timed_out(deployment: &Deployment, status: &DeploymentStatus, now: Timest
     }
 }
 
-/// When the rollout has taken too long, if it still runs and that is bounded.
+/// Returns the progress deadline of an ongoing rollout.
 pub fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timestamp> {
     let seconds = progress_deadline(deployment)?;
     let condition = condition(status, PROGRESSING)?;
-    let over = matches!(condition.reason.as_deref(), Some(NEW_SET_AVAILABLE | TIMED_OUT));
-    if over || is_complete(deployment, status) {
+    let finished = matches!(condition.reason.as_deref(), Some(NEW_SET_AVAILABLE | TIMED_OUT));
+    if finished || is_complete(deployment, status) {
         return None;
     }
     condition.last_update_time.as_ref()?.0.checked_add(SignedDuration::from_secs(seconds.into())).ok()
 }
 
-/// What has become of the rollout since `before`.
-pub fn note_progress(
+/// Updates the `Progressing` and `ReplicaFailure` conditions by comparing `status` with `before`.
+pub fn record_progress(
     deployment: &Deployment,
     before: &DeploymentStatus,
     status: &mut DeploymentStatus,
@@ -226,13 +229,13 @@ pub fn note_progress(
         remove(status, PROGRESSING);
     } else {
         let current = condition(before, PROGRESSING).cloned();
-        let was_over = status.replicas == status.updated_replicas
+        let already_complete = status.replicas == status.updated_replicas
             && current.as_ref().is_some_and(|current| current.reason.as_deref() == Some(NEW_SET_AVAILABLE));
-        if was_over {
+        if already_complete {
         } else if is_complete(deployment, status) {
             progressing(status, "True", NEW_SET_AVAILABLE, format!("{subject} has successfully progressed."), now);
         } else if has_progressed(before, status) {
-            // Said anew each time: the deadline counts from here.
+            // Replace the condition to refresh `lastUpdateTime`, from which the deadline is measured.
             remove(status, PROGRESSING);
             progressing(status, "True", "ReplicaSetUpdated", format!("{subject} is progressing."), now);
             let transition = current.filter(|current| current.status == "True").and_then(|it| it.last_transition_time);
@@ -244,18 +247,18 @@ pub fn note_progress(
             progressing(status, "False", TIMED_OUT, format!("{subject} has timed out progressing."), now);
         }
     }
-    note_failure(status, *sets);
+    record_replica_failure(status, *sets);
 }
 
-/// Why a set cannot make or delete its pods; the newest one's reason before another's.
-fn note_failure(status: &mut DeploymentStatus, sets: Sets<'_>) {
+/// Copies a ReplicaSet's `ReplicaFailure` condition to the Deployment, preferring the newest ReplicaSet.
+fn record_replica_failure(status: &mut DeploymentStatus, sets: Sets<'_>) {
     let conditions = |set: &'_ ReplicaSet| set.status.clone().unwrap_or_default().conditions.unwrap_or_default();
     let mut failures = sets.newest.into_iter().chain(sets.old).flat_map(conditions);
     let Some(failure) = failures.find(|condition| condition.type_ == REPLICA_FAILURE) else {
         return remove(status, REPLICA_FAILURE);
     };
-    let there = condition(status, REPLICA_FAILURE);
-    if there.is_some_and(|there| there.status == failure.status && there.reason == failure.reason) {
+    let existing = condition(status, REPLICA_FAILURE);
+    if existing.is_some_and(|existing| existing.status == failure.status && existing.reason == failure.reason) {
         return;
     }
     remove(status, REPLICA_FAILURE);

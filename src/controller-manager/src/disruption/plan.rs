@@ -1,4 +1,4 @@
-//! What a PodDisruptionBudget's status should be, as a function of its pods and the sizes of their controllers.
+//! Computes a PodDisruptionBudget's status from its Pods and the scale of their controllers.
 
 use std::collections::BTreeMap;
 
@@ -17,43 +17,43 @@ use k8s_openapi::{
 
 use crate::pods;
 
-/// A pod whose eviction was granted counts as gone for that long.
+/// How long a Pod counts as disrupted after its eviction was admitted.
 const DELETION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
-/// A pod that says it is a target of disruption and is still there after that time is none.
-pub const STALE: SignedDuration = SignedDuration::from_secs(120);
-const ALLOWED: &str = "DisruptionAllowed";
+/// How long a `DisruptionTarget` condition stays true on a Pod that has not been deleted.
+pub const STALE_CONDITION_TIMEOUT: SignedDuration = SignedDuration::from_secs(120);
+const DISRUPTION_ALLOWED: &str = "DisruptionAllowed";
 
-/// How many pods a budget expects.
+/// The source of a PDB's expected Pod count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Expected {
-    /// As many as there are.
-    Present,
-    /// As many as their controllers want.
+pub enum ExpectedCount {
+    /// The number of selected Pods.
+    SelectedPods,
+    /// The desired replicas of the Pods' controllers.
     Scale,
 }
 
-/// Which count a budget's spec speaks of.
-pub fn expected(budget: &PodDisruptionBudget) -> Expected {
+/// Returns the source of the expected Pod count. Only an integer `minAvailable` can do without the controllers' scale.
+pub fn expected(budget: &PodDisruptionBudget) -> ExpectedCount {
     let spec = budget.spec.as_ref();
-    let share = spec
+    let is_percentage = spec
         .and_then(|spec| spec.min_available.as_ref())
         .is_some_and(|min| matches!(min, intstr::IntOrString::String(_)));
     let unavailable = spec.is_some_and(|spec| spec.max_unavailable.is_some());
-    if share || unavailable { Expected::Scale } else { Expected::Present }
+    if is_percentage || unavailable { ExpectedCount::Scale } else { ExpectedCount::SelectedPods }
 }
 
-/// What a look at a budget comes to.
+/// The result of reconciling a PDB.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Plan {
-    /// The status as it should be.
+    /// The new status.
     pub status: PodDisruptionBudgetStatus,
-    /// When it is to be looked at again.
+    /// When the next entry in `disruptedPods` times out.
     pub recheck: Option<Timestamp>,
-    /// Pods whose eviction was granted, and that are still there.
+    /// Pods whose eviction was admitted but that were not deleted in time.
     pub overdue: Vec<String>,
 }
 
-/// Counts. `expected` is how many pods there should be.
+/// Computes the status of `budget` from its `selected` Pods and the `expected` Pod count.
 pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now: Timestamp) -> Plan {
     let current = budget.status.clone().unwrap_or_default();
     let spec = budget.spec.clone().unwrap_or_default();
@@ -77,11 +77,11 @@ pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now:
             disrupted.insert(name.to_owned(), time.clone());
         }
     }
-    let counts = |pod: &&&Pod| {
-        let granted = disrupted.contains_key(pod.metadata.name.as_deref().unwrap_or_default());
-        !pods::is_deleting(pod) && !granted && pods::is_ready(pod)
+    let is_healthy = |pod: &&&Pod| {
+        let evicted = disrupted.contains_key(pod.metadata.name.as_deref().unwrap_or_default());
+        !pods::is_deleting(pod) && !evicted && pods::is_ready(pod)
     };
-    let healthy = i32::try_from(selected.iter().filter(counts).count()).unwrap_or(i32::MAX);
+    let healthy = i32::try_from(selected.iter().filter(is_healthy).count()).unwrap_or(i32::MAX);
     let allowed = if expected > 0 { healthy.saturating_sub(desired).max(0) } else { 0 };
     let mut status = PodDisruptionBudgetStatus {
         current_healthy: Some(healthy),
@@ -92,33 +92,33 @@ pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now:
         observed_generation: budget.metadata.generation,
         conditions: current.conditions,
     };
-    let (says, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
-    set_condition(&mut status, says, reason, String::new(), now);
+    let (value, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
+    set_condition(&mut status, value, reason, String::new(), now);
     Plan { status, recheck, overdue }
 }
 
-/// The status of a budget that cannot be counted: nothing may be disrupted.
-pub fn failed(budget: &PodDisruptionBudget, why: &str, now: Timestamp) -> PodDisruptionBudgetStatus {
+/// Returns the status after a failed reconcile, which allows no disruptions.
+pub fn failed_status(budget: &PodDisruptionBudget, message: &str, now: Timestamp) -> PodDisruptionBudgetStatus {
     let mut status = budget.status.clone().unwrap_or_default();
     status.disruptions_allowed = Some(0);
-    set_condition(&mut status, "False", "SyncFailed", why.to_owned(), now);
+    set_condition(&mut status, "False", "SyncFailed", message.to_owned(), now);
     status
 }
 
-fn set_condition(status: &mut PodDisruptionBudgetStatus, says: &str, reason: &str, message: String, now: Timestamp) {
+fn set_condition(status: &mut PodDisruptionBudgetStatus, value: &str, reason: &str, message: String, now: Timestamp) {
     let conditions = status.conditions.get_or_insert_default();
-    let there = conditions.iter().position(|condition| condition.type_ == ALLOWED);
-    let since = there.map(|at| &conditions[at]).filter(|condition| condition.status == says);
+    let existing = conditions.iter().position(|condition| condition.type_ == DISRUPTION_ALLOWED);
+    let since = existing.map(|index| &conditions[index]).filter(|condition| condition.status == value);
     let condition = Condition {
-        type_: ALLOWED.to_owned(),
-        status: says.to_owned(),
+        type_: DISRUPTION_ALLOWED.to_owned(),
+        status: value.to_owned(),
         reason: reason.to_owned(),
         message,
         last_transition_time: since.map_or(Time(now), |condition| condition.last_transition_time.clone()),
         observed_generation: status.observed_generation,
     };
-    match there {
-        Some(at) => conditions[at] = condition,
+    match existing {
+        Some(index) => conditions[index] = condition,
         None => conditions.push(condition),
     }
 }
@@ -150,11 +150,11 @@ mod tests {
     }
 
     fn now() -> Timestamp {
-        "2026-01-01T00:10:00Z".parse().expect("a moment")
+        "2026-01-01T00:10:00Z".parse().expect("a timestamp")
     }
 
     #[test]
-    fn what_may_be_disrupted_is_what_is_healthy_beyond_what_is_wanted() {
+    fn allowed_disruptions_are_healthy_minus_desired() {
         let none = json!({"currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0});
         let (a, b, c) = (pod("a", true), pod("b", true), pod("c", false));
         type Case<'a> = (Value, &'a [&'a Pod], i32, (i32, i32, i32));
@@ -168,8 +168,8 @@ mod tests {
         ];
         for (spec, pods, expected, counts) in cases {
             let status = plan(&budget(&spec, &none), pods, expected, now()).status;
-            let said = [status.current_healthy, status.desired_healthy, status.disruptions_allowed];
-            assert_eq!(said, [counts.0, counts.1, counts.2].map(Some), "{spec}");
+            let actual = [status.current_healthy, status.desired_healthy, status.disruptions_allowed];
+            assert_eq!(actual, [counts.0, counts.1, counts.2].map(Some), "{spec}");
             let reason = if counts.2 > 0 { "SufficientPods" } else { "InsufficientPods" };
             assert_eq!(status.conditions.expect("one")[0].reason, reason);
             assert_eq!(status.observed_generation, Some(2));
@@ -177,15 +177,15 @@ mod tests {
     }
 
     #[test]
-    fn a_granted_eviction_counts_until_it_is_overdue() {
-        let granted = |time: &str| json!({"currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0, "disruptedPods": {"a": time}});
+    fn admitted_eviction_counts_as_disrupted_until_timeout() {
+        let evicted = |time: &str| json!({"currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0, "disruptedPods": {"a": time}});
         let (a, b) = (pod("a", true), pod("b", true));
-        let fresh = plan(&budget(&json!({"minAvailable": 1}), &granted("2026-01-01T00:09:00Z")), &[&a, &b], 2, now());
+        let fresh = plan(&budget(&json!({"minAvailable": 1}), &evicted("2026-01-01T00:09:00Z")), &[&a, &b], 2, now());
         assert_eq!(
-            (fresh.status.current_healthy, fresh.recheck.map(|at| at.to_string())),
+            (fresh.status.current_healthy, fresh.recheck.map(|time| time.to_string())),
             (Some(1), Some("2026-01-01T00:11:00Z".to_owned()))
         );
-        let old = plan(&budget(&json!({"minAvailable": 1}), &granted("2026-01-01T00:07:00Z")), &[&a, &b], 2, now());
+        let old = plan(&budget(&json!({"minAvailable": 1}), &evicted("2026-01-01T00:07:00Z")), &[&a, &b], 2, now());
         assert_eq!(
             (old.status.current_healthy, old.overdue, old.status.disrupted_pods),
             (Some(2), vec!["a".to_owned()], None)

@@ -1,4 +1,4 @@
-//! The Endpoints controller: keeps the Endpoints of every Service that selects pods.
+//! The Endpoints controller. Maintains the Endpoints of each Service that has a selector.
 
 pub mod plan;
 
@@ -7,7 +7,7 @@ use kube::ResourceExt;
 
 use self::plan::Action;
 use crate::framework::{
-    Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, is_gone, spawn_workers,
+    CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_not_found, spawn_workers,
 };
 
 const NAME: &str = "endpoint-controller";
@@ -15,32 +15,36 @@ const NAME: &str = "endpoint-controller";
 struct Controller {
     services: Informer<Service>,
     pods: Informer<Pod>,
-    endpoints: Objects<Endpoints>,
+    endpoints: CachedApi<Endpoints>,
     recorder: Recorder,
 }
 
-/// Starts it.
+/// Starts the Endpoints controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity(NAME);
+    let (client, recorder) = context.client_and_recorder(NAME);
     let (services, pods, endpoints) =
         (context.informers.of::<Service>(), context.informers.of::<Pod>(), context.informers.of::<Endpoints>());
     let queue = Queue::new(context.clock.clone());
-    wake_by_service(&services, &queue);
-    wake_by_pod(&pods, &services, &queue);
-    let of_service = queue.clone();
+    enqueue_on_service_change(&services, &queue);
+    enqueue_on_pod_change(&pods, &services, &queue);
+    let endpoints_queue = queue.clone();
     endpoints.on_change(move |change| {
         if change.new.is_none() {
-            of_service.add(Key::of(&**change.object()));
+            endpoints_queue.add(Key::of(&**change.object()));
         }
     });
-    // What belonged to a Service that went while nobody looked.
-    let (leftovers, informers, all) = (queue.clone(), context.informers.clone(), endpoints.clone());
+    // Enqueue all Endpoints once, to clean up after Services that were deleted while the controller was not running.
+    let (startup_queue, informers, endpoints_cache) = (queue.clone(), context.informers.clone(), endpoints.clone());
     context.tasks.spawn(NAME, async move {
         informers.synced().await;
-        let elections = |endpoints: &Endpoints| endpoints.annotations().contains_key(plan::LEADER);
-        all.list().iter().filter(|endpoints| !elections(endpoints)).for_each(|one| leftovers.add(Key::of(&**one)));
+        let is_leader_lock = |endpoints: &Endpoints| endpoints.annotations().contains_key(plan::LEADER);
+        endpoints_cache
+            .list()
+            .iter()
+            .filter(|endpoints| !is_leader_lock(endpoints))
+            .for_each(|endpoints| startup_queue.add(Key::of(&**endpoints)));
     });
-    let endpoints = Objects::new(client, endpoints, context.clock.clone());
+    let endpoints = CachedApi::new(client, endpoints, context.clock.clone());
     let controller = std::sync::Arc::new(Controller { services, pods, endpoints, recorder });
     spawn_workers(context, NAME, 5, &queue, move |key| {
         let controller = controller.clone();
@@ -48,18 +52,18 @@ pub fn start(context: &Context) {
     });
 }
 
-/// Every change of a Service is a reason to look.
-pub(crate) fn wake_by_service(services: &Informer<Service>, queue: &Queue<Key>) {
+/// Enqueues a Service whenever it changes.
+pub(crate) fn enqueue_on_service_change(services: &Informer<Service>, queue: &Queue<Key>) {
     let queue = queue.clone();
     services.on_change(move |change| queue.add(Key::of(&**change.object())));
 }
 
-/// A change of a pod that an endpoint shows is a reason to look at the Services that select it, or did.
-pub(crate) fn wake_by_pod(pods: &Informer<Pod>, services: &Informer<Service>, queue: &Queue<Key>) {
+/// Enqueues the Services that select a Pod, before or after a change that affects its endpoints.
+pub(crate) fn enqueue_on_pod_change(pods: &Informer<Pod>, services: &Informer<Service>, queue: &Queue<Key>) {
     let (services, queue) = (services.clone(), queue.clone());
     pods.on_change(move |Change { old, new }| {
         if let (Some(old), Some(new)) = (old, new)
-            && plan::looks_the_same(old, new)
+            && plan::has_same_endpoint(old, new)
         {
             return;
         }
@@ -76,7 +80,7 @@ impl Controller {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
         let current = self.endpoints.cache().get(key);
         let Some(service) = self.services.get(key) else {
-            // Endpoints go with their Service, whoever made them.
+            // Endpoints are deleted with their Service, even if this controller did not create them.
             if let Some(current) = current {
                 self.endpoints.delete(&*current).await?;
             }
@@ -88,23 +92,23 @@ impl Controller {
         let pods = self.pods.in_namespace(&key.namespace);
         let selected = pods.iter().map(|pod| &**pod).filter(|pod| plan::selects(&service, pod));
         let action = plan::plan(&service, selected, current.as_deref());
-        let (done, reason, words) = match &action {
+        let (result, reason, message) = match &action {
             None => return Ok(Outcome::Done),
             Some(Action::Create(endpoints)) => {
-                let made = self.endpoints.create(&key.namespace, endpoints).await;
-                (made, "FailedToCreateEndpoint", format!("Failed to create endpoint for service {key}"))
+                let result = self.endpoints.create(&key.namespace, endpoints).await;
+                (result, "FailedToCreateEndpoint", format!("Failed to create endpoint for service {key}"))
             }
             Some(Action::Update(endpoints)) => {
-                let made = self.endpoints.replace(endpoints).await;
-                (made, "FailedToUpdateEndpoint", format!("Failed to update endpoint {key}"))
+                let result = self.endpoints.replace(endpoints).await;
+                (result, "FailedToUpdateEndpoint", format!("Failed to update endpoint {key}"))
             }
         };
-        match done {
+        match result {
             Ok(_) => Ok(Outcome::Done),
-            Err(error) if is_gone(&error) || is_terminating(&error) => Ok(Outcome::Done),
+            Err(error) if is_not_found(&error) || is_terminating(&error) => Ok(Outcome::Done),
             Err(error) => {
                 if let Some(Action::Create(endpoints) | Action::Update(endpoints)) = &action {
-                    self.recorder.warning(endpoints, reason, format!("{words}: {error}"));
+                    self.recorder.warning(endpoints, reason, format!("{message}: {error}"));
                 }
                 Err(error.into())
             }
@@ -112,7 +116,7 @@ impl Controller {
     }
 }
 
-/// Whether the API server takes no new objects because the namespace is going.
+/// Returns whether a create was rejected because the namespace is terminating.
 pub(crate) fn is_terminating(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 403 && status.message.contains("because it is being terminated"))
 }

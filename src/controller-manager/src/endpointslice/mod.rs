@@ -1,4 +1,4 @@
-//! The EndpointSlice controller: keeps the slices of every Service that selects pods.
+//! The EndpointSlice controller. Maintains the EndpointSlices of each Service that has a selector.
 
 pub mod plan;
 
@@ -13,13 +13,13 @@ use kube::ResourceExt;
 use crate::{
     endpoints::{self, is_terminating, plan::is_managed, plan::selects},
     framework::{
-        Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, is_conflict, is_gone,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_conflict, is_not_found,
         spawn_workers,
     },
 };
 
 const NAME: &str = "endpointslice-controller";
-/// The index of slices by the namespace and name of their Service.
+/// Index of EndpointSlices by their Service's `namespace/name`.
 pub(crate) const BY_SERVICE: &str = "service";
 const ZONE: &str = "topology.kubernetes.io/zone";
 
@@ -27,22 +27,22 @@ struct Controller {
     services: Informer<Service>,
     pods: Informer<Pod>,
     nodes: Informer<Node>,
-    slices: Objects<EndpointSlice>,
+    slices: CachedApi<EndpointSlice>,
     recorder: Recorder,
 }
 
-/// Starts it.
+/// Starts the EndpointSlice controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity_as(NAME, "endpoint-slice-controller");
+    let (client, recorder) = context.client_and_recorder_as(NAME, "endpoint-slice-controller");
     let (services, pods) = (context.informers.of::<Service>(), context.informers.of::<Pod>());
     let (nodes, slices) = (context.informers.of::<Node>(), context.informers.of::<EndpointSlice>());
     index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
-    endpoints::wake_by_service(&services, &queue);
-    endpoints::wake_by_pod(&pods, &services, &queue);
-    wake_by_slice(&slices, plan::CONTROLLER, &queue);
-    wake_by_node(&nodes, &services, &queue);
-    let slices = Objects::new(client, slices, context.clock.clone());
+    endpoints::enqueue_on_service_change(&services, &queue);
+    endpoints::enqueue_on_pod_change(&pods, &services, &queue);
+    enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
+    enqueue_on_node_change(&nodes, &services, &queue);
+    let slices = CachedApi::new(client, slices, context.clock.clone());
     let controller = Arc::new(Controller { services, pods, nodes, slices, recorder });
     spawn_workers(context, NAME, 5, &queue, move |key| {
         let controller = controller.clone();
@@ -50,18 +50,18 @@ pub fn start(context: &Context) {
     });
 }
 
-/// Lets slices be found by their Service.
+/// Adds the [`BY_SERVICE`] index.
 pub(crate) fn index_by_service(slices: &Informer<EndpointSlice>) {
     slices.add_index(BY_SERVICE, |slice| service_of(slice).map(|key| key.to_string()).into_iter().collect());
 }
 
-/// The Service of a slice.
+/// Returns the key of the Service named in a slice's labels.
 pub(crate) fn service_of(slice: &EndpointSlice) -> Option<Key> {
     Some(Key::new(slice.namespace()?, slice.labels().get(plan::SERVICE_NAME)?.as_str()))
 }
 
-/// A change that somebody made to a slice of `manager` is a reason to look at its Service.
-pub(crate) fn wake_by_slice(slices: &Informer<EndpointSlice>, manager: &'static str, queue: &Queue<Key>) {
+/// Enqueues the Service of any changed slice that is managed by `manager`.
+pub(crate) fn enqueue_on_slice_change(slices: &Informer<EndpointSlice>, manager: &'static str, queue: &Queue<Key>) {
     let queue = queue.clone();
     slices.on_change(move |Change { old, new }| {
         for slice in old.iter().chain(new) {
@@ -78,8 +78,8 @@ fn zone_of(node: &Node) -> Option<String> {
     node.labels().get(ZONE).filter(|zone| !zone.is_empty()).cloned()
 }
 
-/// A node that is new, or in another zone, may be on every Service's slices.
-fn wake_by_node(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Queue<Key>) {
+/// Enqueues all Services when a node is added, deleted or moved to another zone.
+fn enqueue_on_node_change(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Queue<Key>) {
     let (services, queue) = (services.clone(), queue.clone());
     nodes.on_change(move |Change { old, new }| {
         let same = matches!((old, new), (Some(old), Some(new)) if zone_of(old) == zone_of(new));
@@ -91,35 +91,35 @@ fn wake_by_node(nodes: &Informer<Node>, services: &Informer<Service>, queue: &Qu
 
 impl Controller {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
-        // The slices of a Service that is gone are the garbage collector's.
+        // The garbage collector deletes the slices of a deleted Service.
         let Some(service) = self.services.get(key).filter(|service| is_managed(service)) else {
             return Ok(Outcome::Done);
         };
         let pods = self.pods.in_namespace(&key.namespace);
         let pods: Vec<_> = pods.into_iter().filter(|pod| selects(&service, pod)).collect();
-        let mine =
+        let is_managed_here =
             |slice: &Arc<EndpointSlice>| slice.labels().get(plan::MANAGED_BY).is_some_and(|by| by == plan::CONTROLLER);
         let slices = self.slices.cache().by_index(BY_SERVICE, &key.to_string());
-        let slices: Vec<_> = slices.into_iter().filter(mine).collect();
+        let slices: Vec<_> = slices.into_iter().filter(is_managed_here).collect();
         let zone = |node: &str| self.nodes.get(&Key::new("", node)).map(|node| zone_of(&node));
         let plan = plan::plan(&service, &pods, &slices, zone);
         match apply(&self.slices, &key.namespace, &plan).await {
             Err(error) if !is_conflict(&error) => {
-                let words = format!("Error updating Endpoint Slices for Service {key}: {error}");
-                self.recorder.warning(&*service, "FailedToUpdateEndpointSlices", words);
+                let message = format!("Error updating Endpoint Slices for Service {key}: {error}");
+                self.recorder.warning(&*service, "FailedToUpdateEndpointSlices", message);
                 Err(error.into())
             }
-            done => Ok(done.map(|()| Outcome::Done)?),
+            result => Ok(result.map(|()| Outcome::Done)?),
         }
     }
 }
 
-/// Carries a plan out.
-pub(crate) async fn apply(slices: &Objects<EndpointSlice>, namespace: &str, plan: &plan::Plan) -> kube::Result<()> {
+/// Performs the writes of a plan. Stops without an error if the namespace is terminating or deleted.
+pub(crate) async fn apply(slices: &CachedApi<EndpointSlice>, namespace: &str, plan: &plan::Plan) -> kube::Result<()> {
     for slice in &plan.create {
         match slices.create(namespace, slice).await {
-            Err(error) if is_terminating(&error) || is_gone(&error) => return Ok(()),
-            made => made?,
+            Err(error) if is_terminating(&error) || is_not_found(&error) => return Ok(()),
+            result => result?,
         };
     }
     for slice in &plan.update {

@@ -1,6 +1,6 @@
-//! What the EndpointSlices of a Service should be, as a function of the Service, its pods and the slices there are.
+//! Computes a Service's EndpointSlices from the Service, its Pods and its existing slices.
 //!
-//! Endpoints stay in the slice they are in as long as they can: every change of a slice goes to every node.
+//! Endpoints stay in their current slice where possible, because every changed slice is sent to every node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,23 +17,23 @@ use k8s_openapi::{
 };
 
 use crate::{
-    endpoints::plan::{self as endpoints, HEADLESS, LAST_CHANGE},
+    endpoints::plan::{self as endpoints, HEADLESS, LAST_CHANGE_TRIGGER_TIME},
     framework::controller_ref,
 };
 
-/// Names the Service of a slice.
+/// The label that names a slice's Service.
 pub const SERVICE_NAME: &str = "kubernetes.io/service-name";
-/// Names who writes a slice.
+/// The label that names the controller managing a slice.
 pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
-/// This controller, as [`MANAGED_BY`] says it.
+/// This controller's value of [`MANAGED_BY`].
 pub const CONTROLLER: &str = "endpointslice-controller.k8s.io";
-/// So many endpoints are in a slice at most.
+/// Maximum endpoints per slice.
 pub const MAX_ENDPOINTS: usize = 100;
 
-/// What is to be done, in this order.
+/// The writes of one reconcile, in order.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// Slices to make.
+    /// Slices to create.
     pub create: Vec<EndpointSlice>,
     /// Slices to replace.
     pub update: Vec<EndpointSlice>,
@@ -42,13 +42,13 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Whether there is nothing to do.
+    /// Returns whether the slices are already up to date.
     pub fn is_empty(&self) -> bool {
         self.create.is_empty() && self.update.is_empty() && self.delete.is_empty()
     }
 }
 
-/// Compares what is with what should be. `zone` says of a node's name whether there is such a node, and in which zone.
+/// Plans one reconcile. `zone` maps a node name to `None` if the node is unknown, and otherwise to its optional zone.
 pub fn plan(
     service: &Service,
     pods: &[Arc<Pod>],
@@ -65,13 +65,13 @@ pub fn plan(
     plan.delete.extend(slices.iter().filter(|slice| !types.contains(slice.address_type.as_str())).cloned());
     for address_type in types {
         let of_type: Vec<_> = slices.iter().filter(|slice| slice.address_type == address_type).cloned().collect();
-        plan_type(&mut plan, service, pods, &of_type, address_type, &zone);
+        plan_address_type(&mut plan, service, pods, &of_type, address_type, &zone);
     }
     let selected: Vec<&Pod> = pods.iter().map(|pod| &**pod).collect();
     if let Some(time) = endpoints::trigger_time(service, &selected) {
         for slice in plan.create.iter_mut().chain(&mut plan.update) {
             let annotations = slice.metadata.annotations.get_or_insert_default();
-            annotations.insert(LAST_CHANGE.to_owned(), meta::time(time));
+            annotations.insert(LAST_CHANGE_TRIGGER_TIME.to_owned(), meta::time(time));
         }
     }
     if service.metadata.deletion_timestamp.is_some() {
@@ -81,15 +81,15 @@ pub fn plan(
     plan
 }
 
-/// Ports by which slices are told apart: two slices with the same ports hold endpoints of one sort.
+/// A set of ports. Only endpoints with the same ports can share a slice.
 type Ports = BTreeSet<(Option<String>, Option<i32>, Option<String>, Option<String>)>;
 
-/// The key of a slice's ports.
-pub fn key_of(ports: &[EndpointPort]) -> Ports {
+/// Returns an order-independent key for a slice's ports.
+pub fn ports_key(ports: &[EndpointPort]) -> Ports {
     ports.iter().map(|port| (port.name.clone(), port.port, port.protocol.clone(), port.app_protocol.clone())).collect()
 }
 
-/// What one endpoint is, whatever its state.
+/// The addresses, hostname and target that identify an endpoint, regardless of its conditions.
 type Identity = (Vec<String>, Option<String>, Option<(String, String)>);
 
 fn identity(endpoint: &Endpoint) -> Identity {
@@ -99,14 +99,14 @@ fn identity(endpoint: &Endpoint) -> Identity {
     (endpoint.addresses.clone(), endpoint.hostname.clone(), target)
 }
 
-/// The endpoints that slices with some ports should hold.
+/// The desired endpoints for one set of ports.
 #[derive(Default)]
 struct Desired {
     ports: Vec<EndpointPort>,
     endpoints: BTreeMap<Identity, Endpoint>,
 }
 
-fn plan_type(
+fn plan_address_type(
     plan: &mut Plan,
     service: &Service,
     pods: &[Arc<Pod>],
@@ -118,33 +118,33 @@ fn plan_type(
     let mut desired: BTreeMap<Ports, Desired> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| endpoints::has_endpoint(pod, true)) {
         let ports = ports(service, pod);
-        let of_ports = desired.entry(key_of(&ports)).or_insert_with(|| Desired { ports, ..Desired::default() });
+        let for_ports = desired.entry(ports_key(&ports)).or_insert_with(|| Desired { ports, ..Desired::default() });
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref()).unwrap_or_default();
         let zone = match zone(node) {
-            // Not known yet, or gone with its pods: a new node is a reason to look again.
+            // The node is not cached yet or was deleted. The Service is requeued when a node appears.
             None if !publish => continue,
             found => found.flatten(),
         };
         if let Some(endpoint) = endpoint(service, pod, address_type, zone, publish) {
-            of_ports.endpoints.insert(identity(&endpoint), endpoint);
+            for_ports.endpoints.insert(identity(&endpoint), endpoint);
         }
     }
-    hint(service, &mut desired);
+    add_hints(service, &mut desired);
     let (mut create, mut update, mut delete) = (Vec::new(), Vec::new(), Vec::new());
     let mut existing: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in slices {
         if owned_by(slice, service) {
-            existing.entry(key_of(slice.ports.as_deref().unwrap_or_default())).or_default().push(slice.clone());
+            existing.entry(ports_key(slice.ports.as_deref().unwrap_or_default())).or_default().push(slice.clone());
         } else {
             delete.push(slice.clone());
         }
     }
     for (key, desired) in desired {
         let slices = existing.remove(&key).unwrap_or_default();
-        fill(service, address_type, &slices, desired, &mut create, &mut update, &mut delete);
+        distribute(service, address_type, &slices, desired, &mut create, &mut update, &mut delete);
     }
     delete.extend(existing.into_values().flatten());
-    // A Service has a slice also when nothing answers.
+    // A Service without endpoints keeps an empty placeholder slice.
     if delete.len() == slices.len() && create.is_empty() {
         let placeholder = new_slice(service, address_type, Vec::new());
         match delete.as_slice() {
@@ -152,15 +152,15 @@ fn plan_type(
             _ => create.push(placeholder),
         }
     }
-    // Rather than deleting one slice and making another, the one is turned into the other.
+    // Turn each pair of a delete and a create into one update.
     delete.retain(|slice| {
         if !owned_by(slice, service) {
             return true;
         }
-        let Some(mut turned) = create.pop() else { return true };
-        turned.metadata.name.clone_from(&slice.metadata.name);
-        turned.metadata.resource_version.clone_from(&slice.metadata.resource_version);
-        update.push(turned);
+        let Some(mut reused) = create.pop() else { return true };
+        reused.metadata.name.clone_from(&slice.metadata.name);
+        reused.metadata.resource_version.clone_from(&slice.metadata.resource_version);
+        update.push(reused);
         false
     });
     plan.create.extend(create);
@@ -168,8 +168,8 @@ fn plan_type(
     plan.delete.extend(delete);
 }
 
-/// Distributes the endpoints of one sort over its slices.
-fn fill(
+/// Distributes the endpoints for one set of ports over existing and new slices.
+fn distribute(
     service: &Service,
     address_type: &str,
     slices: &[Arc<EndpointSlice>],
@@ -180,53 +180,57 @@ fn fill(
 ) {
     let (mut changed, mut unchanged) = (Vec::new(), Vec::new());
     for slice in slices {
-        let (mut kept, mut differs) = (Vec::new(), false);
-        for endpoint in held(slice) {
-            if let Some(wanted) = desired.endpoints.remove(&identity(endpoint)) {
-                differs |= wanted != *endpoint;
-                kept.push(wanted);
+        let (mut retained, mut differs) = (Vec::new(), false);
+        for endpoint in endpoints_of(slice) {
+            if let Some(updated) = desired.endpoints.remove(&identity(endpoint)) {
+                differs |= updated != *endpoint;
+                retained.push(updated);
             }
         }
         let labels = labels(service);
-        if kept.is_empty() && !held(slice).is_empty() {
+        if retained.is_empty() && !endpoints_of(slice).is_empty() {
             delete.push(slice.clone());
-        } else if differs || kept.len() != held(slice).len() || slice.metadata.labels.as_ref() != Some(&labels) {
+        } else if differs
+            || retained.len() != endpoints_of(slice).len()
+            || slice.metadata.labels.as_ref() != Some(&labels)
+        {
             let mut slice = EndpointSlice::clone(slice);
             slice.metadata.labels = Some(labels);
-            slice.endpoints = Some(kept);
+            slice.endpoints = Some(retained);
             changed.push(slice);
         } else {
             unchanged.push(slice);
         }
     }
-    let mut left = desired.endpoints.into_values();
-    // The fullest first, so that few slices are half empty.
-    changed.sort_by_key(|slice| std::cmp::Reverse(held(slice).len()));
-    changed.iter_mut().for_each(|slice| put(slice, &mut left));
-    while left.len() > 0 {
-        let fits = |slice: &Arc<EndpointSlice>| held(slice).len() + left.len() <= MAX_ENDPOINTS;
-        let fullest =
-            (0..unchanged.len()).filter(|at| fits(unchanged[*at])).max_by_key(|at| held(unchanged[*at]).len());
+    let mut unplaced = desired.endpoints.into_values();
+    // Fill the fullest slices first, to keep the number of partly filled slices low.
+    changed.sort_by_key(|slice| std::cmp::Reverse(endpoints_of(slice).len()));
+    changed.iter_mut().for_each(|slice| fill_slice(slice, &mut unplaced));
+    while unplaced.len() > 0 {
+        let fits = |slice: &Arc<EndpointSlice>| endpoints_of(slice).len() + unplaced.len() <= MAX_ENDPOINTS;
+        let fullest = (0..unchanged.len())
+            .filter(|index| fits(unchanged[*index]))
+            .max_by_key(|index| endpoints_of(unchanged[*index]).len());
         let mut slice = match fullest {
-            Some(at) if left.len() < MAX_ENDPOINTS => EndpointSlice::clone(unchanged.swap_remove(at)),
+            Some(index) if unplaced.len() < MAX_ENDPOINTS => EndpointSlice::clone(unchanged.swap_remove(index)),
             _ => new_slice(service, address_type, desired.ports.clone()),
         };
-        put(&mut slice, &mut left);
+        fill_slice(&mut slice, &mut unplaced);
         if slice.metadata.name.is_some() { changed.push(slice) } else { create.push(slice) }
     }
     update.extend(changed);
 }
 
-/// The endpoints of a slice.
-pub fn held(slice: &EndpointSlice) -> &[Endpoint] {
+/// Returns a slice's endpoints.
+pub fn endpoints_of(slice: &EndpointSlice) -> &[Endpoint] {
     slice.endpoints.as_deref().unwrap_or_default()
 }
 
 /// Moves endpoints into a slice until it is full.
-fn put(slice: &mut EndpointSlice, from: &mut impl Iterator<Item = Endpoint>) {
+fn fill_slice(slice: &mut EndpointSlice, from: &mut impl Iterator<Item = Endpoint>) {
     let endpoints = slice.endpoints.get_or_insert_default();
-    let room = MAX_ENDPOINTS.saturating_sub(endpoints.len());
-    endpoints.extend(from.take(room));
+    let capacity = MAX_ENDPOINTS.saturating_sub(endpoints.len());
+    endpoints.extend(from.take(capacity));
 }
 
 fn owned_by(slice: &EndpointSlice, service: &Service) -> bool {
@@ -235,7 +239,7 @@ fn owned_by(slice: &EndpointSlice, service: &Service) -> bool {
 }
 
 fn is_same_placeholder(slice: &EndpointSlice, placeholder: &EndpointSlice) -> bool {
-    held(slice).is_empty()
+    endpoints_of(slice).is_empty()
         && slice.ports.as_ref().is_none_or(Vec::is_empty)
         && slice.metadata.labels == placeholder.metadata.labels
         && slice.metadata.owner_references == placeholder.metadata.owner_references
@@ -256,11 +260,11 @@ fn new_slice(service: &Service, address_type: &str, ports: Vec<EndpointPort>) ->
     }
 }
 
-/// The labels of the Service, and those by which its slices are found.
+/// Returns a slice's labels: those of the Service, plus the service-name, managed-by and headless labels.
 fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
-    if !endpoints::has_address(service) {
+    if !endpoints::has_cluster_ip(service) {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
@@ -284,9 +288,9 @@ fn ports(service: &Service, pod: &Pod) -> Vec<EndpointPort> {
 }
 
 fn endpoint(service: &Service, pod: &Pod, address_type: &str, zone: Option<String>, publish: bool) -> Option<Endpoint> {
-    let six = address_type == "IPv6";
+    let is_ipv6 = address_type == "IPv6";
     let addresses: Vec<String> =
-        endpoints::addresses(pod).filter(|address| address.contains(':') == six).map(str::to_owned).collect();
+        endpoints::addresses(pod).filter(|address| address.contains(':') == is_ipv6).map(str::to_owned).collect();
     let (serving, terminating) = (crate::pods::is_ready(pod), pod.metadata.deletion_timestamp.is_some());
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
     (!addresses.is_empty()).then(|| Endpoint {
@@ -304,8 +308,8 @@ fn endpoint(service: &Service, pod: &Pod, address_type: &str, zone: Option<Strin
     })
 }
 
-/// Says for whom each endpoint is meant, where the Service asks for traffic to stay near.
-fn hint(service: &Service, desired: &mut BTreeMap<Ports, Desired>) {
+/// Adds topology hints to ready endpoints according to the Service's `trafficDistribution`.
+fn add_hints(service: &Service, desired: &mut BTreeMap<Ports, Desired>) {
     let distribution = service.spec.as_ref().and_then(|spec| spec.traffic_distribution.as_deref());
     let same_node = match distribution {
         Some("PreferSameNode") => true,
@@ -359,12 +363,15 @@ mod tests {
         Some(Some("z1".to_owned()))
     }
 
-    /// What the API server makes of a plan.
+    /// Applies a plan as the API server would.
     fn apply(plan: &Plan, mut slices: Vec<Arc<EndpointSlice>>, names: &mut usize) -> Vec<Arc<EndpointSlice>> {
         slices.retain(|slice| !plan.delete.contains(slice));
         for update in &plan.update {
-            let at = slices.iter().position(|slice| slice.metadata.name == update.metadata.name).expect("it is there");
-            slices[at] = Arc::new(update.clone());
+            let index = slices
+                .iter()
+                .position(|slice| slice.metadata.name == update.metadata.name)
+                .expect("updated slice exists");
+            slices[index] = Arc::new(update.clone());
         }
         for create in &plan.create {
             let mut slice = create.clone();
@@ -376,11 +383,11 @@ mod tests {
     }
 
     #[test]
-    fn conditions_tell_ready_serving_and_terminating_apart() {
-        let mut leaving = Pod::clone(&pod(1, true));
-        leaving.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).ok();
+    fn conditions_distinguish_ready_serving_and_terminating() {
+        let mut terminating = Pod::clone(&pod(1, true));
+        terminating.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).ok();
         let cases = [
-            (plain(), Arc::new(leaving), json!({"ready": false, "serving": true, "terminating": true})),
+            (plain(), Arc::new(terminating), json!({"ready": false, "serving": true, "terminating": true})),
             (plain(), pod(1, true), json!({"ready": true, "serving": true, "terminating": false})),
             (
                 service(json!({"clusterIP": "10.0.0.1", "publishNotReadyAddresses": true, "ports": [{"port": 80}]})),
@@ -390,54 +397,55 @@ mod tests {
         ];
         for (service, pod, conditions) in cases {
             let plan = plan(&service, &[pod], &[], in_z1);
-            let endpoint = serde_json::to_value(&held(&plan.create[0])[0]).expect("JSON");
+            let endpoint = serde_json::to_value(&endpoints_of(&plan.create[0])[0]).expect("JSON");
             assert_eq!(endpoint["conditions"], conditions);
             assert_eq!((&endpoint["zone"], &endpoint["nodeName"]), (&json!("z1"), &json!("node")));
         }
     }
 
     #[test]
-    fn a_service_without_endpoints_has_an_empty_slice_that_stays() {
+    fn service_without_endpoints_keeps_placeholder_slice() {
         let first = plan(&plain(), &[], &[], in_z1);
-        assert!(held(&first.create[0]).is_empty());
+        assert!(endpoints_of(&first.create[0]).is_empty());
         let slices = apply(&first, Vec::new(), &mut 0);
         assert!(plan(&plain(), &[], &slices, in_z1).is_empty());
         let filled = plan(&plain(), &[pod(1, true)], &slices, in_z1);
         assert_eq!(
             (filled.create.len(), filled.update.len(), filled.delete.len()),
             (0, 1, 0),
-            "it is turned into another"
+            "the placeholder is reused"
         );
     }
 
     #[test]
-    fn a_pod_of_an_unknown_node_is_left_out() {
+    fn pod_on_unknown_node_is_skipped() {
         let plan = plan(&plain(), &[pod(1, true)], &[], |_| None);
-        assert!(held(&plan.create[0]).is_empty());
+        assert!(endpoints_of(&plan.create[0]).is_empty());
     }
 
     #[test]
-    fn traffic_that_should_stay_near_is_hinted() {
+    fn traffic_distribution_sets_hints_on_ready_endpoints() {
         let spec = json!({"clusterIP": "10.0.0.1", "trafficDistribution": "PreferSameNode", "ports": [{"port": 80}]});
         let plan = plan(&service(spec), &[pod(1, true), pod(2, false)], &[], in_z1);
-        let hints: Vec<_> = held(&plan.create[0]).iter().map(|endpoint| json!(endpoint.hints)).collect();
+        let hints: Vec<_> = endpoints_of(&plan.create[0]).iter().map(|endpoint| json!(endpoint.hints)).collect();
         assert_eq!(hints, [json!({"forZones": [{"name": "z1"}], "forNodes": [{"name": "node"}]}), Value::Null]);
     }
 
     proptest! {
-        /// Whatever pods come and go, the slices come to hold each once, none overfull, and then rest.
+        /// After any sequence of Pod changes, each Pod is in exactly one slice, no slice is overfull, and no writes
+        /// remain.
         #[test]
-        fn slices_hold_every_pod_once(rounds in prop::collection::vec(prop::collection::btree_map(0usize..400, any::<bool>(), 0..300), 1..5)) {
+        fn slices_contain_each_pod_once(rounds in prop::collection::vec(prop::collection::btree_map(0usize..400, any::<bool>(), 0..300), 1..5)) {
             let (mut slices, mut names) = (Vec::new(), 0);
             for pods in rounds {
                 let pods: Vec<_> = pods.into_iter().map(|(number, ready)| pod(number, ready)).collect();
                 slices = apply(&plan(&plain(), &pods, &slices, in_z1), slices, &mut names);
-                let mut all: Vec<_> = slices.iter().flat_map(|slice| held(slice).iter().map(identity)).collect();
+                let mut all: Vec<_> = slices.iter().flat_map(|slice| endpoints_of(slice).iter().map(identity)).collect();
                 all.sort();
                 let before = all.len();
                 all.dedup();
                 prop_assert_eq!((all.len(), before), (pods.len(), pods.len()));
-                prop_assert!(slices.iter().all(|slice| held(slice).len() <= MAX_ENDPOINTS));
+                prop_assert!(slices.iter().all(|slice| endpoints_of(slice).len() <= MAX_ENDPOINTS));
                 prop_assert!(plan(&plain(), &pods, &slices, in_z1).is_empty());
             }
         }

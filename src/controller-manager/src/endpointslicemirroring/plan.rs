@@ -1,4 +1,4 @@
-//! What slices mirror Endpoints that somebody made by hand for a Service without a selector.
+//! Computes the EndpointSlices that mirror the Endpoints of a Service without a selector.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,49 +15,49 @@ use k8s_openapi::{
 };
 
 use crate::{
-    endpoints::plan::{LAST_CHANGE, LEADER},
-    endpointslice::plan::{MANAGED_BY, Plan, SERVICE_NAME, key_of},
+    endpoints::plan::{LAST_CHANGE_TRIGGER_TIME, LEADER},
+    endpointslice::plan::{MANAGED_BY, Plan, SERVICE_NAME, ports_key},
     framework::controller_ref,
 };
 
-/// This controller, as slices say it.
+/// This controller's value of the `managed-by` label.
 pub const CONTROLLER: &str = "endpointslicemirroring-controller.k8s.io";
-const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
-const APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// More addresses of a subset than that are not mirrored.
+const SKIP_MIRROR: &str = "endpointslice.kubernetes.io/skip-mirror";
+const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+/// Maximum mirrored addresses per subset.
 pub const MAX_ADDRESSES: usize = 1000;
 
-/// What is to be done, and what cannot be.
+/// The writes of one reconcile, and counts of the addresses that cannot be mirrored.
 #[derive(Debug, Default, PartialEq)]
-pub struct Mirrored {
-    /// The slices.
+pub struct MirrorPlan {
+    /// The EndpointSlice writes.
     pub plan: Plan,
-    /// So many addresses are none.
+    /// Number of addresses that are not valid IPs.
     pub invalid: usize,
-    /// So many are too many.
+    /// Number of addresses beyond [`MAX_ADDRESSES`].
     pub skipped: usize,
 }
 
-/// Compares what is with what should be.
-pub fn plan(service: Option<&Service>, endpoints: Option<&Endpoints>, slices: &[Arc<EndpointSlice>]) -> Mirrored {
-    let mut mirrored = Mirrored::default();
+/// Plans one reconcile.
+pub fn plan(service: Option<&Service>, endpoints: Option<&Endpoints>, slices: &[Arc<EndpointSlice>]) -> MirrorPlan {
+    let mut mirrored = MirrorPlan::default();
     let endpoints = endpoints.filter(|endpoints| is_mirrored(service, endpoints));
     let mut existing: BTreeMap<_, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
     for slice in slices.iter().filter(|slice| slice.metadata.deletion_timestamp.is_none()) {
-        let key = (slice.address_type.clone(), key_of(slice.ports.as_deref().unwrap_or_default()));
+        let key = (slice.address_type.clone(), ports_key(slice.ports.as_deref().unwrap_or_default()));
         existing.entry(key).or_default().push(slice.clone());
     }
-    for slice in endpoints.map(|endpoints| wanted(endpoints, &mut mirrored)).unwrap_or_default() {
-        let key = (slice.address_type.clone(), key_of(slice.ports.as_deref().unwrap_or_default()));
-        let there = existing.get_mut(&key).and_then(Vec::pop);
-        match there {
+    for slice in endpoints.map(|endpoints| desired_slices(endpoints, &mut mirrored)).unwrap_or_default() {
+        let key = (slice.address_type.clone(), ports_key(slice.ports.as_deref().unwrap_or_default()));
+        let current = existing.get_mut(&key).and_then(Vec::pop);
+        match current {
             None => mirrored.plan.create.push(slice),
-            Some(there) if is_same(&there, &slice) => {}
-            Some(there) => {
+            Some(current) if is_same(&current, &slice) => {}
+            Some(current) => {
                 let mut slice = slice;
-                slice.metadata.generate_name.clone_from(&there.metadata.generate_name);
-                slice.metadata.name.clone_from(&there.metadata.name);
-                slice.metadata.resource_version.clone_from(&there.metadata.resource_version);
+                slice.metadata.generate_name.clone_from(&current.metadata.generate_name);
+                slice.metadata.name.clone_from(&current.metadata.name);
+                slice.metadata.resource_version.clone_from(&current.metadata.resource_version);
                 mirrored.plan.update.push(slice);
             }
         }
@@ -71,28 +71,29 @@ fn is_mirrored(service: Option<&Service>, endpoints: &Endpoints) -> bool {
         service.spec.as_ref().and_then(|spec| spec.selector.as_ref()).is_some_and(|selector| !selector.is_empty())
     };
     let labels = endpoints.metadata.labels.as_ref();
-    let skip = labels.and_then(|labels| labels.get(SKIP)).is_some_and(|value| value == "true");
-    let lock = endpoints.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(LEADER));
-    service.is_some_and(|service| !selects(service)) && !skip && !lock
+    let skip = labels.and_then(|labels| labels.get(SKIP_MIRROR)).is_some_and(|value| value == "true");
+    let is_leader_lock =
+        endpoints.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(LEADER));
+    service.is_some_and(|service| !selects(service)) && !skip && !is_leader_lock
 }
 
-fn is_same(there: &EndpointSlice, wanted: &EndpointSlice) -> bool {
+fn is_same(current: &EndpointSlice, desired: &EndpointSlice) -> bool {
     let annotations = |slice: &EndpointSlice| slice.metadata.annotations.clone().unwrap_or_default();
-    there.endpoints == wanted.endpoints
-        && there.metadata.labels == wanted.metadata.labels
-        && there.metadata.owner_references == wanted.metadata.owner_references
-        && annotations(there) == annotations(wanted)
+    current.endpoints == desired.endpoints
+        && current.metadata.labels == desired.metadata.labels
+        && current.metadata.owner_references == desired.metadata.owner_references
+        && annotations(current) == annotations(desired)
 }
 
-fn wanted(endpoints: &Endpoints, mirrored: &mut Mirrored) -> Vec<EndpointSlice> {
+fn desired_slices(endpoints: &Endpoints, mirrored: &mut MirrorPlan) -> Vec<EndpointSlice> {
     let mut slices: BTreeMap<_, EndpointSlice> = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
         let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
         let ready = subset.addresses.iter().flatten().map(|address| (address, true));
         let not_ready = subset.not_ready_addresses.iter().flatten().map(|address| (address, false));
-        let mut room = MAX_ADDRESSES;
+        let mut capacity = MAX_ADDRESSES;
         for (address, ready) in ready.chain(not_ready) {
-            if room == 0 {
+            if capacity == 0 {
                 mirrored.skipped += 1;
                 continue;
             }
@@ -102,13 +103,13 @@ fn wanted(endpoints: &Endpoints, mirrored: &mut Mirrored) -> Vec<EndpointSlice> 
             };
             let address_type = if ip.is_ipv6() { "IPv6" } else { "IPv4" };
             let slice = slices
-                .entry((address_type, key_of(&ports)))
+                .entry((address_type, ports_key(&ports)))
                 .or_insert_with(|| new_slice(endpoints, address_type, ports.clone()));
             let endpoint = endpoint(address, ready);
-            let held = slice.endpoints.get_or_insert_default();
-            if !held.contains(&endpoint) {
-                held.push(endpoint);
-                room -= 1;
+            let entries = slice.endpoints.get_or_insert_default();
+            if !entries.contains(&endpoint) {
+                entries.push(endpoint);
+                capacity -= 1;
             }
         }
     }
@@ -141,7 +142,7 @@ fn new_slice(endpoints: &Endpoints, address_type: &str, ports: Vec<EndpointPort>
     labels.insert(SERVICE_NAME.to_owned(), name.clone());
     labels.insert(MANAGED_BY.to_owned(), CONTROLLER.to_owned());
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
-    let dropped = BTreeSet::from([LAST_CHANGE, APPLIED]);
+    let dropped = BTreeSet::from([LAST_CHANGE_TRIGGER_TIME, LAST_APPLIED]);
     annotations.retain(|key, _| !dropped.contains(key.as_str()));
     EndpointSlice {
         metadata: ObjectMeta {
@@ -165,7 +166,7 @@ mod tests {
     use super::*;
 
     fn endpoints(subsets: &serde_json::Value) -> Endpoints {
-        let meta = json!({"name": "bare", "namespace": "n", "uid": "e", "annotations": {"a": "1", APPLIED: "{}"}});
+        let meta = json!({"name": "bare", "namespace": "n", "uid": "e", "annotations": {"a": "1", LAST_APPLIED: "{}"}});
         serde_json::from_value(json!({"metadata": meta, "subsets": subsets})).expect("endpoints")
     }
 
@@ -175,23 +176,31 @@ mod tests {
     }
 
     #[test]
-    fn addresses_become_endpoints_by_family_and_ports() {
-        let made = endpoints(&json!([{"addresses": [{"ip": "10.7.0.1"}, {"ip": "fd00::1"}, {"ip": "x"}],
+    fn addresses_are_mirrored_by_family_and_ports() {
+        let source = endpoints(&json!([{"addresses": [{"ip": "10.7.0.1"}, {"ip": "fd00::1"}, {"ip": "x"}],
             "notReadyAddresses": [{"ip": "10.7.0.2"}], "ports": [{"port": 80}]}]));
         let bare = service(&serde_json::Value::Null);
-        let mirrored = plan(Some(&bare), Some(&made), &[]);
+        let mirrored = plan(Some(&bare), Some(&source), &[]);
         let slices = json!(mirrored.plan.create);
         assert_eq!(slices.as_array().map(Vec::len), Some(2));
         assert_eq!(mirrored.invalid, 1);
-        let ready: Vec<_> =
-            slices[0]["endpoints"].as_array().expect("a list").iter().map(|one| one["conditions"].clone()).collect();
+        let ready: Vec<_> = slices[0]["endpoints"]
+            .as_array()
+            .expect("a list")
+            .iter()
+            .map(|endpoint| endpoint["conditions"].clone())
+            .collect();
         assert_eq!(ready, [json!({"ready": true}), json!({"ready": false})]);
         assert_eq!(slices[0]["metadata"]["annotations"], json!({"a": "1"}));
-        let there: Vec<_> = mirrored.plan.create.into_iter().map(Arc::new).collect();
-        assert!(plan(Some(&bare), Some(&made), &there).plan.is_empty(), "it has come to rest");
+        let current: Vec<_> = mirrored.plan.create.into_iter().map(Arc::new).collect();
+        assert!(plan(Some(&bare), Some(&source), &current).plan.is_empty(), "up-to-date slices need no write");
         let selecting = service(&json!({"app": "w"}));
-        for (service, endpoints) in [(Some(&selecting), Some(&made)), (None, Some(&made)), (Some(&bare), None)] {
-            assert_eq!(plan(service, endpoints, &there).plan.delete.len(), 2, "nothing to mirror any more");
+        for (service, endpoints) in [(Some(&selecting), Some(&source)), (None, Some(&source)), (Some(&bare), None)] {
+            assert_eq!(
+                plan(service, endpoints, &current).plan.delete.len(),
+                2,
+                "slices are deleted when mirroring stops"
+            );
         }
     }
 }

@@ -1,23 +1,25 @@
-//! Many like requests at once, but not all at once while the first may fail.
+//! Slow-start batching of similar API requests, like upstream's `slowStartBatch`.
 
 use std::future::Future;
 
 use futures::future::join_all;
 
-/// So many at first: what most owners want is then made durable in one go.
-const FIRST: usize = 4;
+/// Size of the first batch. Most workloads fit in it, so their writes share one storage commit.
+const INITIAL_BATCH_SIZE: usize = 4;
 
-/// Calls `start` for 0 up to `count`, a few at a time, then twice as many and so on, and stops after a round in which one failed: a
-/// quota that is exhausted, say, is then met a few times and not five hundred. Returns what succeeded, and the first failure.
+/// Calls `start` for `0..count` in concurrent batches that double in size, stopping after the first batch with an
+/// error. An exhausted quota thus causes a few failed requests instead of hundreds.
+///
+/// Returns the successful results and the first error.
 pub async fn slow_start<T, E, Fut>(count: usize, start: impl Fn(usize) -> Fut) -> (Vec<T>, Option<E>)
 where
     Fut: Future<Output = Result<T, E>>,
 {
-    let (mut done, mut size, mut succeeded) = (0, FIRST, Vec::with_capacity(count));
+    let (mut done, mut size, mut succeeded) = (0, INITIAL_BATCH_SIZE, Vec::with_capacity(count));
     while done < count {
-        let size_now = size.min(count - done);
+        let batch_size = size.min(count - done);
         let mut failure = None;
-        for result in join_all((done..done + size_now).map(&start)).await {
+        for result in join_all((done..done + batch_size).map(&start)).await {
             match result {
                 Ok(value) => succeeded.push(value),
                 Err(error) => failure = failure.or(Some(error)),
@@ -26,7 +28,7 @@ where
         if failure.is_some() {
             return (succeeded, failure);
         }
-        (done, size) = (done + size_now, size * 2);
+        (done, size) = (done + batch_size, size * 2);
     }
     (succeeded, None)
 }
@@ -38,7 +40,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_failure_ends_the_round_it_happens_in() {
+    async fn stops_after_batch_with_error() {
         let calls = AtomicUsize::new(0);
         let (succeeded, failure) = slow_start(100, |n| {
             calls.fetch_add(1, Ordering::Relaxed);

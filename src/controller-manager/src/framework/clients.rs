@@ -1,30 +1,30 @@
-//! Under which name each controller speaks.
+//! API clients with per-controller identities.
 
 use std::{fmt, sync::Arc};
 
 use kube::Client;
 
-/// A user as the API server knows it.
+/// The user that a client authenticates as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The user's name.
+    /// Username, as matched by RBAC subjects.
     pub name: String,
-    /// Its groups.
+    /// Groups that the user belongs to.
     pub groups: Vec<String>,
 }
 
-/// Makes clients, each under one identity.
+/// A factory of API clients, like upstream's `ControllerClientBuilder`.
 #[derive(Clone)]
 pub struct Clients(Arc<dyn Fn(Identity) -> Client + Send + Sync>);
 
 impl Clients {
-    /// Clients as `make` makes them.
+    /// Wraps a function that builds a client for an identity.
     pub fn new(make: impl Fn(Identity) -> Client + Send + Sync + 'static) -> Self {
         Self(Arc::new(make))
     }
 
-    /// A client of a controller's own service account, as `--use-service-account-credentials` gives it: `name` is for
-    /// example `deployment-controller`.
+    /// Returns a client for the `kube-system` ServiceAccount `name` (such as `deployment-controller`), as with
+    /// `--use-service-account-credentials`.
     pub fn controller(&self, name: &str) -> Client {
         let groups = ["system:serviceaccounts", "system:serviceaccounts:kube-system", "system:authenticated"];
         (self.0)(Identity {
@@ -33,7 +33,7 @@ impl Clients {
         })
     }
 
-    /// A client of the controller manager itself, which may list and watch everything.
+    /// Returns a client for `system:kube-controller-manager`, which can list and watch all resources.
     pub fn manager(&self) -> Client {
         (self.0)(Identity {
             name: "system:kube-controller-manager".to_owned(),

@@ -1,4 +1,4 @@
-//! What a controller is given when it starts.
+//! Shared dependencies passed to each controller at startup.
 
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use event_recorder::{Broadcaster, Source};
@@ -6,64 +6,64 @@ use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Client;
 
-use super::{Clients, Informers, Recorder, sleepers::Sleepers};
+use super::{Clients, Informers, Recorder, clock_jumps::ClockJumpHandlers};
 use crate::Config;
 
 /// Maximum number of unwritten events across all controllers; further events are dropped.
 const EVENT_QUEUE_CAPACITY: usize = 8_192;
 
-/// Everything that controllers share.
+/// Dependencies shared by all controllers, like upstream's `ControllerContext`.
 #[derive(Clone)]
 pub struct Context {
-    /// Makes a client a controller.
+    /// Builds each controller's API client.
     pub clients: Clients,
-    /// The shared caches.
+    /// The shared informer factory.
     pub informers: Informers,
-    /// What time it is.
+    /// Source of wall-clock time.
     pub clock: SharedClock,
-    /// Randomness.
+    /// Source of randomness.
     pub entropy: SharedEntropy,
-    /// Who waits for a time of day.
-    pub sleepers: Sleepers,
-    /// Where tasks run.
+    /// Callbacks to run when the wall clock jumps.
+    pub clock_jumps: ClockJumpHandlers,
+    /// The task group that controllers spawn into.
     pub tasks: Tasks,
-    /// The authority of the API server's certificate, in PEM.
+    /// PEM certificate of the CA that signed the API server's serving certificate.
     pub root_ca: String,
     events: Broadcaster,
 }
 
 impl Context {
-    /// The shared parts; nothing is watched before a controller asks for it.
+    /// Builds the context. No watch starts until a controller requests an informer.
     pub fn new(config: Config, tasks: &Tasks) -> Self {
         let Config { clients, clock, entropy, root_ca, .. } = config;
         let informers = Informers::new(clients.manager(), tasks.clone());
-        let sleepers = Sleepers::default();
-        tasks.spawn("sleepers", sleepers.clone().follow(clock.clone()));
+        let clock_jumps = ClockJumpHandlers::default();
+        tasks.spawn("clock-jumps", clock_jumps.clone().run(clock.clone()));
         let (events, event_writer) = Broadcaster::new(clock.clone(), EVENT_QUEUE_CAPACITY);
         tasks.spawn("events", event_writer);
-        Self { informers, events, clients, clock, entropy, sleepers, tasks: tasks.clone(), root_ca }
+        Self { informers, events, clients, clock, entropy, clock_jumps, tasks: tasks.clone(), root_ca }
     }
 
-    /// The client and the event recorder of a controller, for example `deployment-controller`.
-    pub fn identity(&self, name: &'static str) -> (Client, Recorder) {
-        self.identity_as(name, name)
+    /// Returns the client and event recorder for a controller such as `deployment-controller`.
+    pub fn client_and_recorder(&self, name: &'static str) -> (Client, Recorder) {
+        self.client_and_recorder_as(name, name)
     }
 
-    /// Like [`Context::identity`], for a controller whose account is not called as its events say.
-    pub fn identity_as(&self, account: &str, component: &'static str) -> (Client, Recorder) {
+    /// Like [`Context::client_and_recorder`], for a controller whose ServiceAccount name differs from its event source.
+    pub fn client_and_recorder_as(&self, account: &str, component: &'static str) -> (Client, Recorder) {
         let client = self.clients.controller(account);
         let recorder = self.events.recorder(client.clone(), Source { component, host: None });
         (client, recorder)
     }
 
-    /// The present second, as objects have it.
+    /// Returns the current time, truncated to seconds.
     pub fn now(&self) -> Time {
         now(&self.clock)
     }
 }
 
-/// The present second, as objects have it: they have no fractions, and what is compared with them must not either.
+/// Returns the current time truncated to seconds, so that it compares correctly with API timestamps.
 pub fn now(clock: &SharedClock) -> Time {
     let second = clock.now().as_second();
-    Time(Timestamp::from_second(second).expect("a second of a valid time is one"))
+    Time(Timestamp::from_second(second).expect("truncated timestamp is in range"))
 }

@@ -1,4 +1,4 @@
-//! Shared caches: one watch a kind and process, each object decoded once, read by all controllers.
+//! Shared informers. Each kind is watched and decoded once per process, and all controllers read the same cache.
 
 use std::{
     any::{Any, TypeId},
@@ -21,47 +21,47 @@ use super::{
     trim,
 };
 
-/// The informers of this process.
+/// Starts and shares informers, like client-go's `SharedInformerFactory`.
 #[derive(Clone)]
 pub struct Informers {
     client: Client,
     tasks: Tasks,
-    started: Arc<Mutex<HashMap<TypeId, Started>>>,
+    started: Arc<Mutex<HashMap<TypeId, Entry>>>,
 }
 
-struct Started {
+struct Entry {
     informer: Box<dyn Any + Send + Sync>,
     synced: watch::Receiver<bool>,
 }
 
 impl Informers {
-    /// None yet; `client` lists and watches.
+    /// Creates an empty factory whose informers list and watch with `client`.
     pub fn new(client: Client, tasks: Tasks) -> Self {
         Self { client, tasks, started: Arc::default() }
     }
 
-    /// The informer of a kind; the first who asks starts its watch.
+    /// Returns the shared informer for `K`, starting it on first use.
     pub fn of<K>(&self) -> Informer<K>
     where
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
     {
         let mut started = self.started.lock();
         if let Some(started) = started.get(&TypeId::of::<K>()) {
-            return started.informer.downcast_ref::<Informer<K>>().expect("kept under its own type").clone();
+            return started.informer.downcast_ref::<Informer<K>>().expect("informers are keyed by TypeId").clone();
         }
         let informer = Informer::new();
         let source = reflector::Source::of::<K>();
         self.tasks.spawn("informer", reflector::run(self.client.clone(), source, informer.clone()));
-        let kept = Started { informer: Box::new(informer.clone()), synced: informer.0.synced.subscribe() };
-        started.insert(TypeId::of::<K>(), kept);
+        let entry = Entry { informer: Box::new(informer.clone()), synced: informer.0.synced.subscribe() };
+        started.insert(TypeId::of::<K>(), entry);
         informer
     }
 
-    /// Waits until every informer that was asked for knows its objects.
+    /// Waits until every informer started so far has completed its initial list.
     pub async fn synced(&self) {
-        let waiting: Vec<_> = self.started.lock().values().map(|started| started.synced.clone()).collect();
-        for mut synced in waiting {
-            // The sender lives in the informer, which the map keeps.
+        let receivers: Vec<_> = self.started.lock().values().map(|started| started.synced.clone()).collect();
+        for mut synced in receivers {
+            // Cannot fail: the map keeps the informer, which owns the sender.
             let _ = synced.wait_for(|synced| *synced).await;
         }
     }
@@ -75,8 +75,9 @@ struct Shared<K> {
     synced: watch::Sender<bool>,
 }
 
-/// The cache of one kind, and who is told of its changes. Objects in it are trimmed (see `trim`): never write one back whole,
-/// patch it.
+/// The cache and event handlers for one kind.
+///
+/// Cached objects are trimmed (see `trim`), so never use one in a full update. Patch instead.
 pub struct Informer<K>(Arc<Shared<K>>);
 
 impl<K> Clone for Informer<K> {
@@ -86,49 +87,50 @@ impl<K> Clone for Informer<K> {
 }
 
 impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
-    /// An empty one that nobody fills yet; for [`Informers`], and for tests that fill it by hand.
+    /// Creates an empty informer with no watch. Used by [`Informers`] and by tests that fill it directly.
     pub fn new() -> Self {
         let (store, handlers) = (RwLock::new(Store::new()), RwLock::default());
         Self(Arc::new(Shared { store, handlers, synced: watch::channel(false).0 }))
     }
 
-    /// Calls `handler` with every change from now on, and with what is there as new. It must be quick: it puts keys into
-    /// queues. Changes may reach it out of order, so it must only take them for a reason to look.
+    /// Registers an event handler and replays the existing objects to it as additions.
+    ///
+    /// The handler must not block and should only enqueue keys, because changes can arrive out of order.
     pub fn on_change(&self, handler: impl Fn(&Change<K>) + Send + Sync + 'static) {
         let handler: Handler<K> = Arc::new(handler);
-        // Registered first: what changes meanwhile is told twice rather than never.
+        // Register before replaying, so that a concurrent change is delivered twice rather than missed.
         self.0.handlers.write().push(handler.clone());
         for object in self.list() {
             handler(&Change { old: None, new: Some(object) });
         }
     }
 
-    /// Adds an index by the values that `by` finds in an object, unless one of that name is there.
+    /// Indexes objects by the values that `by` returns. Does nothing if the index already exists.
     pub fn add_index(&self, name: &'static str, by: impl Fn(&K) -> Vec<String> + Send + Sync + 'static) {
         self.0.store.write().add_index(name, Box::new(by));
     }
 
-    /// One object.
+    /// Returns the cached object with this key.
     pub fn get(&self, key: &Key) -> Option<Arc<K>> {
         self.0.store.read().get(key)
     }
 
-    /// All objects, in no order.
+    /// Returns all cached objects in arbitrary order.
     pub fn list(&self) -> Vec<Arc<K>> {
         self.0.store.read().all()
     }
 
-    /// The objects of a namespace, by name.
+    /// Returns the objects in a namespace, sorted by name.
     pub fn in_namespace(&self, namespace: &str) -> Vec<Arc<K>> {
         self.by_index(NAMESPACE, namespace)
     }
 
-    /// The objects whose controlling owner has this uid, by name.
+    /// Returns the objects whose controller has this UID, sorted by name.
     pub fn controlled_by(&self, uid: &str) -> Vec<Arc<K>> {
         self.by_index(CONTROLLER, uid)
     }
 
-    /// What an owner with this uid may claim: what it controls, and what nobody controls in its namespace.
+    /// Returns the objects that the owner `uid` controls, followed by the orphans in its namespace.
     pub fn claimable(&self, namespace: &str, uid: &str) -> Vec<Arc<K>> {
         let store = self.0.store.read();
         let mut objects = store.by_index(CONTROLLER, uid);
@@ -136,44 +138,44 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
         objects
     }
 
-    /// The objects that an index has under `value`, by namespace and name.
+    /// Returns the objects indexed under `value`, sorted by namespace and name.
     pub fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
         self.0.store.read().by_index(index, value)
     }
 
-    /// How many objects there are.
+    /// Returns the number of cached objects.
     pub fn len(&self) -> usize {
         self.0.store.read().len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the cache is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 
-    /// Whether the first list has come.
+    /// Returns whether the initial list has completed.
     pub fn is_synced(&self) -> bool {
         *self.0.synced.borrow()
     }
 
-    /// Takes in the answer to an own create, update or patch, so that the next look sees it.
-    pub fn written(&self, mut object: K) {
+    /// Caches the response to a create, update or patch, so that the next reconcile sees the write.
+    pub fn observe_write(&self, mut object: K) {
         trim::trim(&mut object);
-        self.tell(|store| store.written(object));
+        self.update_and_notify(|store| store.observe_write(object));
     }
 
-    /// Takes in that an own deletion was accepted: the object counts as terminating from here on.
-    pub fn deleting(&self, key: &Key, uid: &str, now: Time) {
-        self.tell(|store| store.deleting(key, uid, now));
+    /// Marks an object as terminating after the API server has accepted its deletion.
+    pub fn observe_delete(&self, key: &Key, uid: &str, now: Time) {
+        self.update_and_notify(|store| store.observe_delete(key, uid, now));
     }
 
     pub(super) fn applied(&self, mut object: K) {
         trim::trim(&mut object);
-        self.tell(|store| store.applied(object));
+        self.update_and_notify(|store| store.applied(object));
     }
 
     pub(super) fn deleted(&self, object: &K) {
-        self.tell(|store| store.deleted(object));
+        self.update_and_notify(|store| store.deleted(object));
     }
 
     pub(super) fn bookmark(&self, version: u64) {
@@ -182,11 +184,11 @@ impl<K: Resource + Clone + Send + Sync + 'static> Informer<K> {
 
     pub(super) fn replaced(&self, mut objects: Vec<K>, version: u64) {
         objects.iter_mut().for_each(trim::trim);
-        self.tell(|store| store.replaced(objects, version));
+        self.update_and_notify(|store| store.replaced(objects, version));
         self.0.synced.send_replace(true);
     }
 
-    fn tell<C: IntoIterator<Item = Change<K>>>(&self, change: impl FnOnce(&mut Store<K>) -> C) {
+    fn update_and_notify<C: IntoIterator<Item = Change<K>>>(&self, change: impl FnOnce(&mut Store<K>) -> C) {
         let changes = change(&mut self.0.store.write());
         let handlers = self.0.handlers.read().clone();
         for change in changes {

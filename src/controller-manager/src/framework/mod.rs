@@ -1,38 +1,38 @@
-//! What every controller stands on: clients, shared caches, work queues, writes that the caches see, events.
+//! Building blocks for controllers: clients, shared informers, work queues, write-through caching and events.
 //!
 //! ```text
-//!   watch ──► Informer<K> ──► handlers ──► Queue<Key> ──► workers: plan, then Objects<K>
+//!   watch ──► Informer<K> ──► handlers ──► Queue<Key> ──► workers: plan, then CachedApi<K>
 //!                  ▲                                                        │
-//!                  └──────────────── answers to own writes ─────────────────┘
+//!                  └──────────────────── write responses ───────────────────┘
 //! ```
 //!
-//! A controller's `start(&Context)` takes the informers it needs, registers handlers that put keys into its queue, and calls
+//! A controller's `start(&Context)` obtains its informers, registers handlers that enqueue keys, and calls
 //! [`spawn_workers`].
 
 mod batch;
+mod cached_api;
 mod clients;
+mod clock_jumps;
 mod context;
+mod controller_ref;
+mod enqueue;
 mod informer;
-mod objects;
 mod queue;
 mod reflector;
-mod refs;
 mod selectors;
-mod sleepers;
 mod store;
 mod trim;
-mod wake;
 mod workers;
 
 pub use batch::slow_start;
+pub use cached_api::{CachedApi, error_message, is_conflict, is_not_found, is_terminating_namespace};
 pub use clients::{Clients, Identity};
 pub use context::{Context, now};
+pub use controller_ref::{Claim, adopt_patch, claim, controller_of, controller_ref, owner_ref, release_patch};
+pub use enqueue::{enqueue_controller, enqueue_controller_or_adopters};
 pub use event_recorder::{Recorder, Severity, object_reference};
 pub use informer::{Change, Informer, Informers};
-pub use objects::{Objects, is_conflict, is_gone, is_terminating_namespace, message_of};
 pub use queue::Queue;
-pub use refs::{Claim, adopt_patch, claim, controller_of, controller_ref, owner_ref, release_patch};
-pub use selectors::{labels_of, parse_selector, show_selector};
+pub use selectors::{format_selector, labels_of, parse_selector};
 pub use store::Key;
-pub use wake::{wake_controller, wake_owner_or_claimants};
 pub use workers::{Outcome, SyncError, spawn_workers};

@@ -1,5 +1,7 @@
-//! Work queues: a key is in line once, is worked on by one worker at a time, and comes back after a failure when its
-//! back-off says.
+//! A rate-limited, delaying work queue, like client-go's `workqueue`.
+//!
+//! A key is queued at most once and processed by one worker at a time. Failed keys are retried with exponential
+//! backoff.
 
 use std::{
     cmp::Reverse,
@@ -15,15 +17,15 @@ use jiff::Timestamp;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
-/// The first back-off after a failure, which doubles up to the longest: those of client-go.
-const FIRST_BACKOFF: Duration = Duration::from_millis(5);
-const LONGEST_BACKOFF: Duration = Duration::from_secs(1000);
+/// Bounds of the per-key exponential backoff, as in client-go.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(5);
+const MAX_BACKOFF: Duration = Duration::from_secs(1000);
 
-/// A queue that handlers fill and workers empty.
+/// A work queue shared by event handlers and workers. Cheap to clone.
 pub struct Queue<T>(Arc<Shared<T>>);
 
 struct Shared<T> {
-    line: Mutex<Line<T>>,
+    state: Mutex<State<T>>,
     changed: Notify,
     clock: SharedClock,
 }
@@ -35,127 +37,127 @@ impl<T> Clone for Queue<T> {
 }
 
 impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
-    /// An empty queue; `clock` is what [`Queue::add_at`] speaks of.
+    /// Creates an empty queue. `clock` is used by [`Queue::add_at`].
     pub fn new(clock: SharedClock) -> Self {
-        Self(Arc::new(Shared { line: Mutex::new(Line::default()), changed: Notify::new(), clock }))
+        Self(Arc::new(Shared { state: Mutex::new(State::default()), changed: Notify::new(), clock }))
     }
 
-    /// In line, unless it is already; what is being worked on comes again afterwards.
+    /// Enqueues `key` unless it is already queued. A key that is being processed is requeued when it is done.
     pub fn add(&self, key: T) {
-        if self.0.line.lock().add(key) {
+        if self.0.state.lock().add(key) {
             self.0.changed.notify_one();
         }
     }
 
-    /// In line after `delay`; of several, the soonest counts.
+    /// Enqueues `key` after `delay`. If a key has several delays pending, only the earliest applies.
     pub fn add_after(&self, key: T, delay: Duration) {
         if delay.is_zero() {
             return self.add(key);
         }
-        self.0.line.lock().add_at(key, Instant::now() + delay);
+        self.0.state.lock().add_at(key, Instant::now() + delay);
         self.0.changed.notify_one();
     }
 
-    /// In line when the clock shows `time`.
+    /// Enqueues `key` at a wall-clock time.
     pub fn add_at(&self, key: T, time: Timestamp) {
         let delay = time.duration_since(self.0.clock.now());
         self.add_after(key, Duration::try_from(delay).unwrap_or_default());
     }
 
-    /// All that waits is in line now: the clock jumped, so nobody knows for how long.
-    pub fn look_again(&self) {
-        self.0.line.lock().look_again();
+    /// Enqueues all delayed keys immediately. Called after a clock jump, which invalidates their delays.
+    pub fn requeue_delayed(&self) {
+        self.0.state.lock().requeue_delayed();
         self.0.changed.notify_one();
     }
 
-    /// In line after its back-off, which grows with every call until [`Queue::forget`].
+    /// Enqueues `key` after its backoff, which doubles with each call until [`Queue::forget`].
     pub fn add_rate_limited(&self, key: T) {
-        let delay = self.0.line.lock().backoff(&key);
+        let delay = self.0.state.lock().backoff(&key);
         self.add_after(key, delay);
     }
 
-    /// How often in a row it has been added rate-limited.
+    /// Returns the number of rate-limited requeues since the last [`Queue::forget`].
     pub fn failures(&self, key: &T) -> u32 {
-        self.0.line.lock().failures.get(key).copied().unwrap_or_default()
+        self.0.state.lock().failures.get(key).copied().unwrap_or_default()
     }
 
-    /// It succeeded: the next back-off is the first again.
+    /// Resets the backoff of `key`.
     pub fn forget(&self, key: &T) {
-        self.0.line.lock().failures.remove(key);
+        self.0.state.lock().failures.remove(key);
     }
 
-    /// The next key, which is the caller's until [`Queue::done`].
+    /// Waits for the next key. No other worker receives it until the caller calls [`Queue::done`].
     pub async fn get(&self) -> T {
         loop {
             let changed = self.0.changed.notified();
-            let (key, wake) = {
-                let mut line = self.0.line.lock();
-                (line.get(Instant::now()), line.next_wake())
+            let (key, deadline) = {
+                let mut state = self.0.state.lock();
+                (state.get(Instant::now()), state.next_deadline())
             };
             if let Some(key) = key {
-                // More may be in line: another worker looks too.
+                // Wake another worker in case more keys are ready.
                 self.0.changed.notify_one();
                 return key;
             }
             tokio::select! {
                 () = changed => {}
-                () = until(wake) => {}
+                () = sleep_until_deadline(deadline) => {}
             }
         }
     }
 
-    /// The caller has worked on it.
+    /// Marks `key` as processed, and requeues it if it was added in the meantime.
     pub fn done(&self, key: &T) {
-        if self.0.line.lock().done(key) {
+        if self.0.state.lock().done(key) {
             self.0.changed.notify_one();
         }
     }
 
-    /// How many keys are in line.
+    /// Returns the number of keys ready for processing.
     pub fn len(&self) -> usize {
-        self.0.line.lock().ready.len()
+        self.0.state.lock().ready.len()
     }
 
-    /// Whether no key is in line.
+    /// Returns whether no key is ready for processing.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
 }
 
-async fn until(time: Option<Instant>) {
+async fn sleep_until_deadline(time: Option<Instant>) {
     match time {
         Some(time) => tokio::time::sleep_until(time).await,
         None => std::future::pending().await,
     }
 }
 
-struct Line<T> {
+struct State<T> {
     ready: VecDeque<T>,
-    /// In line, or to come again when it is done.
+    /// Keys that are ready, or that will be requeued when their processing is done.
     dirty: HashSet<T>,
-    working: HashSet<T>,
+    processing: HashSet<T>,
     waiting: BinaryHeap<Reverse<(Instant, T)>>,
-    wakes: HashMap<T, Instant>,
+    deadlines: HashMap<T, Instant>,
     failures: HashMap<T, u32>,
 }
 
-impl<T: Ord> Default for Line<T> {
+impl<T: Ord> Default for State<T> {
     fn default() -> Self {
         Self {
             ready: VecDeque::new(),
             dirty: HashSet::new(),
-            working: HashSet::new(),
+            processing: HashSet::new(),
             waiting: BinaryHeap::new(),
-            wakes: HashMap::new(),
+            deadlines: HashMap::new(),
             failures: HashMap::new(),
         }
     }
 }
 
-impl<T: Clone + Debug + Eq + Hash + Ord> Line<T> {
-    /// Whether a worker should look.
+impl<T: Clone + Debug + Eq + Hash + Ord> State<T> {
+    /// Returns whether the key became ready, in which case a worker should be woken.
     fn add(&mut self, key: T) -> bool {
-        if !self.dirty.insert(key.clone()) || self.working.contains(&key) {
+        if !self.dirty.insert(key.clone()) || self.processing.contains(&key) {
             return false;
         }
         self.ready.push_back(key);
@@ -163,51 +165,51 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Line<T> {
     }
 
     fn add_at(&mut self, key: T, time: Instant) {
-        if self.wakes.get(&key).is_some_and(|sooner| *sooner <= time) {
+        if self.deadlines.get(&key).is_some_and(|earlier| *earlier <= time) {
             return;
         }
-        self.wakes.insert(key.clone(), time);
+        self.deadlines.insert(key.clone(), time);
         self.waiting.push(Reverse((time, key)));
     }
 
     fn get(&mut self, now: Instant) -> Option<T> {
-        while self.next_wake().is_some_and(|time| time <= now) {
+        while self.next_deadline().is_some_and(|time| time <= now) {
             let Some(Reverse((time, key))) = self.waiting.pop() else { break };
-            if self.wakes.get(&key) == Some(&time) {
-                self.wakes.remove(&key);
+            if self.deadlines.get(&key) == Some(&time) {
+                self.deadlines.remove(&key);
                 self.add(key);
             }
         }
         let key = self.ready.pop_front()?;
         self.dirty.remove(&key);
-        self.working.insert(key.clone());
+        self.processing.insert(key.clone());
         Some(key)
     }
 
-    fn look_again(&mut self) {
+    fn requeue_delayed(&mut self) {
         self.waiting.clear();
-        let waiting: Vec<T> = self.wakes.drain().map(|(key, _)| key).collect();
+        let waiting: Vec<T> = self.deadlines.drain().map(|(key, _)| key).collect();
         for key in waiting {
             self.add(key);
         }
     }
 
     fn done(&mut self, key: &T) -> bool {
-        self.working.remove(key);
-        let again = self.dirty.contains(key);
-        if again {
+        self.processing.remove(key);
+        let requeue = self.dirty.contains(key);
+        if requeue {
             self.ready.push_back(key.clone());
         }
-        again
+        requeue
     }
 
-    fn next_wake(&self) -> Option<Instant> {
+    fn next_deadline(&self) -> Option<Instant> {
         self.waiting.peek().map(|Reverse((time, _))| *time)
     }
 
     fn backoff(&mut self, key: &T) -> Duration {
         let failures = self.failures.entry(key.clone()).or_default();
-        let delay = FIRST_BACKOFF.saturating_mul(2_u32.saturating_pow(*failures)).min(LONGEST_BACKOFF);
+        let delay = INITIAL_BACKOFF.saturating_mul(2_u32.saturating_pow(*failures)).min(MAX_BACKOFF);
         *failures = failures.saturating_add(1);
         delay
     }
@@ -222,51 +224,51 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn a_key_is_in_line_once_and_comes_again_when_it_changed_meanwhile() {
-        let (mut line, now) = (Line::default(), Instant::now());
-        assert!(line.add("a") && !line.add("a"));
-        assert_eq!(line.get(now), Some("a"));
-        assert!(!line.add("a"), "another worker must not take it now");
-        assert_eq!(line.get(now), None);
-        assert!(line.done(&"a"));
-        assert_eq!((line.get(now), line.done(&"a")), (Some("a"), false));
+    fn key_is_deduplicated_and_requeued_if_added_during_processing() {
+        let (mut state, now) = (State::default(), Instant::now());
+        assert!(state.add("a") && !state.add("a"));
+        assert_eq!(state.get(now), Some("a"));
+        assert!(!state.add("a"), "another worker must not take it now");
+        assert_eq!(state.get(now), None);
+        assert!(state.done(&"a"));
+        assert_eq!((state.get(now), state.done(&"a")), (Some("a"), false));
     }
 
     #[test]
-    fn of_several_delays_the_soonest_counts() {
-        let (mut line, now) = (Line::default(), Instant::now());
+    fn earliest_delay_wins() {
+        let (mut state, now) = (State::default(), Instant::now());
         for seconds in [9, 2, 5] {
-            line.add_at("a", now + SECOND * seconds);
+            state.add_at("a", now + SECOND * seconds);
         }
-        assert_eq!(line.get(now + SECOND), None);
-        assert_eq!(line.get(now + SECOND * 2), Some("a"));
-        line.done(&"a");
-        assert_eq!(line.get(now + SECOND * 60), None, "once is enough");
+        assert_eq!(state.get(now + SECOND), None);
+        assert_eq!(state.get(now + SECOND * 2), Some("a"));
+        state.done(&"a");
+        assert_eq!(state.get(now + SECOND * 60), None, "later delays are discarded");
     }
 
     #[test]
-    fn after_a_jump_of_the_clock_nobody_waits() {
-        let (mut line, now) = (Line::default(), Instant::now());
-        line.add_at("a", now + SECOND * 3600);
-        assert_eq!(line.get(now), None);
-        line.look_again();
-        assert_eq!(line.get(now), Some("a"));
-        line.done(&"a");
-        assert_eq!(line.get(now + SECOND * 3600), None, "once is enough");
+    fn clock_jump_requeues_delayed_keys() {
+        let (mut state, now) = (State::default(), Instant::now());
+        state.add_at("a", now + SECOND * 3600);
+        assert_eq!(state.get(now), None);
+        state.requeue_delayed();
+        assert_eq!(state.get(now), Some("a"));
+        state.done(&"a");
+        assert_eq!(state.get(now + SECOND * 3600), None, "the original delay is discarded");
     }
 
     #[test]
-    fn back_off_doubles_up_to_its_end() {
-        let mut line = Line::default();
-        let delays: Vec<_> = (0..40).map(|_| line.backoff(&"a")).collect();
+    fn backoff_doubles_up_to_maximum() {
+        let mut state = State::default();
+        let delays: Vec<_> = (0..40).map(|_| state.backoff(&"a")).collect();
         assert_eq!(delays[..3], [5, 10, 20].map(Duration::from_millis));
-        assert_eq!(delays[39], LONGEST_BACKOFF);
-        line.failures.remove("a");
-        assert_eq!(line.backoff(&"a"), FIRST_BACKOFF);
+        assert_eq!(delays[39], MAX_BACKOFF);
+        state.failures.remove("a");
+        assert_eq!(state.backoff(&"a"), INITIAL_BACKOFF);
     }
 
     #[tokio::test]
-    async fn workers_wait_until_there_is_something() {
+    async fn get_waits_for_a_key() {
         let queue = Queue::new(std::sync::Arc::new(SystemClock));
         let worker = tokio::spawn({
             let queue = queue.clone();
@@ -274,7 +276,7 @@ mod tests {
         });
         queue.add_after("late", Duration::from_millis(20));
         queue.add("early");
-        let got = tokio::time::timeout(SECOND * 10, worker).await.expect("in time").expect("no panic");
+        let got = tokio::time::timeout(SECOND * 10, worker).await.expect("worker timed out").expect("worker panicked");
         assert_eq!(got, ["early", "late"]);
     }
 }

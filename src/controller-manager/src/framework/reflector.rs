@@ -1,4 +1,4 @@
-//! Fills an informer: lists a kind, then watches it from there, and again when the watch ends or has fallen behind.
+//! The list-and-watch loop that fills an informer. It relists after an error or an expired resource version.
 
 use std::{fmt::Debug, time::Duration};
 
@@ -14,15 +14,15 @@ use serde_json::value::RawValue;
 
 use super::{Informer, store};
 
-/// So many objects are asked for at a time.
-const PAGE: u32 = 500;
-/// The first pause after a failure, which doubles up to the longest.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
-/// So long a watch lasts before it is asked for again; the API server allows no more than 295 s.
-const WATCH_SECONDS: u32 = 290;
+/// Maximum number of objects per list request.
+const PAGE_SIZE: u32 = 500;
+/// Bounds of the exponential backoff after a failed list or watch.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Timeout of each watch request. It must stay below the limit of 295 s.
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
 
-/// Where a kind is served.
+/// The URL path of a kind's collection.
 #[derive(Debug, Clone)]
 pub(super) struct Source(String);
 
@@ -32,8 +32,8 @@ impl Source {
     }
 }
 
-// Objects are kept as text until they are decoded by the one decoder there is of each kind: a list, a watch and an answer
-// decoded in their own ways would each compile every kind again.
+// Objects stay raw JSON until `decode`. Deserializing them inside lists, watch events and responses would instantiate
+// each kind's deserializer once per wrapper.
 #[derive(Deserialize)]
 struct List {
     metadata: ListMeta,
@@ -42,7 +42,7 @@ struct List {
 }
 
 #[derive(Deserialize)]
-struct Told<'a> {
+struct RawWatchEvent<'a> {
     r#type: &'a str,
     #[serde(borrow)]
     object: &'a RawValue,
@@ -62,25 +62,25 @@ struct ListMeta {
     r#continue: String,
 }
 
-/// Runs for ever.
+/// Keeps `informer` up to date. Never returns.
 pub(super) async fn run<K>(client: Client, source: Source, informer: Informer<K>)
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let ended = match list(&client, &source).await {
+        let result = match list(&client, &source).await {
             Ok((objects, version)) => {
                 informer.replaced(objects, version);
-                pause = FIRST_PAUSE;
-                follow(&client, &source, &informer, version).await
+                backoff = INITIAL_BACKOFF;
+                watch_from(&client, &source, &informer, version).await
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = ended {
-            tracing::warn!(%error, kind = source.0, "cannot list or watch; trying again");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+        if let Err(error) = result {
+            tracing::warn!(%error, kind = source.0, "failed to list or watch; retrying");
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
@@ -90,7 +90,7 @@ where
     K: Resource<DynamicType = ()> + DeserializeOwned,
 {
     let request = Request::new(&source.0);
-    let mut params = ListParams::default().limit(PAGE);
+    let mut params = ListParams::default().limit(PAGE_SIZE);
     let mut objects = Vec::new();
     loop {
         let request = request.list(&params).map_err(kube::Error::BuildRequest)?;
@@ -103,12 +103,12 @@ where
     }
 }
 
-/// Watches from `version` on, through as many watches as it takes; ends well when the version is too old to watch from.
-async fn follow<K>(client: &Client, source: &Source, informer: &Informer<K>, mut version: u64) -> kube::Result<()>
+/// Watches from `version`, reconnecting after each timeout. Returns `Ok` on 410 Gone, when the caller must relist.
+async fn watch_from<K>(client: &Client, source: &Source, informer: &Informer<K>, mut version: u64) -> kube::Result<()>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + Sync + 'static,
 {
-    let params = WatchParams::default().timeout(WATCH_SECONDS);
+    let params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
     loop {
         let request = Request::new(&source.0).watch(&params, &version.to_string());
         let lines = match client.request_stream(request.map_err(kube::Error::BuildRequest)?).await {
@@ -118,10 +118,10 @@ where
         };
         let mut lines = std::pin::pin!(lines);
         while let Some(line) = lines.try_next().await.map_err(kube::Error::ReadEvents)? {
-            let told: Told<'_> = serde_json::from_str(&line).map_err(kube::Error::SerdeError)?;
-            match told.r#type {
+            let event: RawWatchEvent<'_> = serde_json::from_str(&line).map_err(kube::Error::SerdeError)?;
+            match event.r#type {
                 "ADDED" | "MODIFIED" => {
-                    let item = Item::<K>::decode(told.object);
+                    let item = Item::<K>::decode(event.object);
                     version = version.max(store::version(&item));
                     match item.into_object() {
                         Some(object) => informer.applied(object),
@@ -129,20 +129,20 @@ where
                     }
                 }
                 "DELETED" => {
-                    let item = Item::<K>::decode(told.object);
+                    let item = Item::<K>::decode(event.object);
                     version = version.max(store::version(&item));
                     if let Some(object) = item.into_deleted() {
                         informer.deleted(&object);
                     }
                 }
                 "BOOKMARK" => {
-                    let bookmark: Bookmark = decode(told.object)?;
-                    let told = version_of(&bookmark.metadata);
-                    version = version.max(told);
-                    informer.bookmark(told);
+                    let bookmark: Bookmark = decode(event.object)?;
+                    let bookmark_version = version_of(&bookmark.metadata);
+                    version = version.max(bookmark_version);
+                    informer.bookmark(bookmark_version);
                 }
                 _ => {
-                    let status: Status = decode(told.object)?;
+                    let status: Status = decode(event.object)?;
                     return if status.code == 410 { Ok(()) } else { Err(kube::Error::Api(Box::new(status))) };
                 }
             }

@@ -8,34 +8,37 @@ use kube::Resource;
 
 use super::SyncError;
 
-/// Reads an object's selector: none selects nothing, an empty one everything.
+/// Parses a label selector. A missing selector matches nothing and an empty one matches everything.
 ///
 /// # Errors
-/// When a key, value or operator is none.
+/// Fails if a key, value or operator is invalid.
 pub fn parse_selector(selector: Option<&v1::LabelSelector>) -> Result<LabelSelector, SyncError> {
     let Some(selector) = selector else { return Ok(LabelSelector::nothing()) };
     let value = serde_json::to_value(selector).map_err(|error| SyncError::Other(error.to_string()))?;
     LabelSelector::from_value(&value).map_err(|error| SyncError::Other(error.to_string()))
 }
 
-/// The labels of an object.
+/// Returns an object's labels, or an empty map.
 pub fn labels_of<K: Resource>(object: &K) -> &BTreeMap<String, String> {
     static NONE: BTreeMap<String, String> = BTreeMap::new();
     object.meta().labels.as_ref().unwrap_or(&NONE)
 }
 
-/// A selector as Go prints one.
-pub fn show_selector(selector: Option<&v1::LabelSelector>) -> String {
+/// Formats a selector like Go's `LabelSelector.String()`, for messages that mirror Kubernetes.
+pub fn format_selector(selector: Option<&v1::LabelSelector>) -> String {
     let Some(selector) = selector else { return "nil".to_owned() };
     let mut text = "&LabelSelector{MatchLabels:map[string]string{".to_owned();
     for (key, value) in selector.match_labels.iter().flatten() {
         let _ = write!(text, "{key}: {value},");
     }
     text.push_str("},MatchExpressions:[]LabelSelectorRequirement{");
-    for one in selector.match_expressions.iter().flatten() {
-        let values = one.values.as_deref().unwrap_or_default().join(" ");
-        let _ =
-            write!(text, "LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},", one.key, one.operator);
+    for requirement in selector.match_expressions.iter().flatten() {
+        let values = requirement.values.as_deref().unwrap_or_default().join(" ");
+        let _ = write!(
+            text,
+            "LabelSelectorRequirement{{Key:{},Operator:{},Values:[{values}],}},",
+            requirement.key, requirement.operator
+        );
     }
     text.push_str("},}");
     text
@@ -48,11 +51,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn selectors_look_as_go_prints_them() {
-        let of = |value| show_selector(Some(&from_value(value).expect("a selector")));
-        assert_eq!(show_selector(None), "nil");
+    fn selector_format_matches_go() {
+        let format = |value| format_selector(Some(&from_value(value).expect("a selector")));
+        assert_eq!(format_selector(None), "nil");
         assert_eq!(
-            of(
+            format(
                 json!({"matchLabels": {"a": "b"}, "matchExpressions": [{"key": "k", "operator": "In", "values": ["v", "w"]}]})
             ),
             "&LabelSelector{MatchLabels:map[string]string{a: b,},MatchExpressions:[]LabelSelectorRequirement{\

@@ -1,8 +1,8 @@
-//! The objects of one kind as last heard of, and their indexes. Pure: what is told goes in, what changed comes out.
+//! The indexed cache behind an informer. Performs no I/O: each update returns the resulting changes.
 //!
-//! Two sources tell: the watch, in the order of resource versions, and the answers to this process's own writes, which
-//! may come sooner. An answer counts only when the watch has not passed it yet: otherwise the watch has told the same, or
-//! of something later such as its deletion.
+//! Updates come from the watch, in resource version order, and from responses to this process's writes, which can
+//! arrive earlier. A response is applied only if it is ahead of the watch. Otherwise the watch has already delivered
+//! that version or a later one, possibly a deletion.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -13,24 +13,24 @@ use std::{
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::Resource;
 
-use super::refs::controller_of;
+use super::controller_of;
 
-/// Namespace and name of an object; the namespace of a cluster-scoped one is empty.
+/// The namespace and name of an object.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key {
-    /// The namespace, or nothing.
+    /// Empty for cluster-scoped objects.
     pub namespace: Arc<str>,
-    /// The name.
+    /// The object's `metadata.name`.
     pub name: Arc<str>,
 }
 
 impl Key {
-    /// The key of what is called so.
+    /// Creates a key. Pass an empty namespace for a cluster-scoped object.
     pub fn new(namespace: impl Into<Arc<str>>, name: impl Into<Arc<str>>) -> Self {
         Self { namespace: namespace.into(), name: name.into() }
     }
 
-    /// The key of an object.
+    /// Returns the key of `object`.
     pub fn of<K: Resource>(object: &K) -> Self {
         let meta = object.meta();
         Self::new(meta.namespace.as_deref().unwrap_or_default(), meta.name.as_deref().unwrap_or_default())
@@ -53,27 +53,27 @@ impl fmt::Display for Key {
     }
 }
 
-/// What changed of one object: `old` is missing when it is new, `new` when it is gone.
+/// An addition, update or deletion of one object.
 #[derive(Debug, Clone)]
 pub struct Change<K> {
-    /// As it was.
+    /// The previous state, or `None` for an addition.
     pub old: Option<Arc<K>>,
-    /// As it is.
+    /// The current state, or `None` for a deletion.
     pub new: Option<Arc<K>>,
 }
 
 impl<K> Change<K> {
-    /// The object as it is, or as it last was.
+    /// Returns the current state, or the last known state of a deleted object.
     pub fn object(&self) -> &Arc<K> {
-        self.new.as_ref().or(self.old.as_ref()).expect("a change has a before or an after")
+        self.new.as_ref().or(self.old.as_ref()).expect("a change has an old or a new object")
     }
 }
 
-/// The values under which an index finds an object.
-pub(super) type IndexBy<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
+/// Returns the values under which an object is indexed.
+pub(super) type IndexFn<K> = Box<dyn Fn(&K) -> Vec<String> + Send + Sync>;
 
 struct Index<K> {
-    by: IndexBy<K>,
+    by: IndexFn<K>,
     entries: HashMap<String, BTreeMap<Key, Arc<K>>>,
 }
 
@@ -96,26 +96,27 @@ impl<K> Index<K> {
     }
 }
 
-/// See the module.
+/// The cached objects of one kind and their indexes.
 pub(super) struct Store<K> {
     objects: HashMap<Key, Arc<K>>,
     indexes: HashMap<&'static str, Index<K>>,
-    /// How far the watch has told.
-    seen: u64,
-    /// What this process has had deleted, by uid, and when, until the watch says so.
+    /// The highest resource version delivered by the list or watch.
+    watch_version: u64,
+    /// Deletion times, by UID, of objects that this process deleted and that the watch has not yet confirmed.
     deleting: HashMap<String, Time>,
 }
 
-/// The index of namespaces.
+/// Index by namespace.
 pub(super) const NAMESPACE: &str = "namespace";
-/// The index of the uids of controlling owners.
+/// Index by the UID of the controller.
 pub(super) const CONTROLLER: &str = "controller";
-/// The index of the namespaces of objects that nobody controls.
+/// Index of objects without a controller, by namespace.
 pub(super) const ORPHAN: &str = "orphan";
 
 impl<K: Resource + Clone> Store<K> {
     pub(super) fn new() -> Self {
-        let mut store = Self { objects: HashMap::new(), indexes: HashMap::new(), seen: 0, deleting: HashMap::new() };
+        let mut store =
+            Self { objects: HashMap::new(), indexes: HashMap::new(), watch_version: 0, deleting: HashMap::new() };
         store.add_index(NAMESPACE, Box::new(|object| object.meta().namespace.iter().cloned().collect()));
         let controller = |object: &K| controller_of(object).map(|owner| owner.uid.clone()).into_iter().collect();
         store.add_index(CONTROLLER, Box::new(controller));
@@ -127,8 +128,8 @@ impl<K: Resource + Clone> Store<K> {
         store
     }
 
-    /// Adds an index, unless one of that name is there.
-    pub(super) fn add_index(&mut self, name: &'static str, by: IndexBy<K>) {
+    /// Adds an index unless one with that name exists.
+    pub(super) fn add_index(&mut self, name: &'static str, by: IndexFn<K>) {
         if self.indexes.contains_key(name) {
             return;
         }
@@ -145,7 +146,7 @@ impl<K: Resource + Clone> Store<K> {
         self.objects.values().cloned().collect()
     }
 
-    /// By name order of their keys.
+    /// Returns the objects indexed under `value`, sorted by key.
     pub(super) fn by_index(&self, index: &str, value: &str) -> Vec<Arc<K>> {
         let entries = self.indexes.get(index).and_then(|index| index.entries.get(value));
         entries.map(|objects| objects.values().cloned().collect()).unwrap_or_default()
@@ -155,67 +156,67 @@ impl<K: Resource + Clone> Store<K> {
         self.objects.len()
     }
 
-    /// The watch tells that an object is there.
+    /// Handles an `ADDED` or `MODIFIED` watch event.
     pub(super) fn applied(&mut self, object: K) -> Option<Change<K>> {
-        self.seen = self.seen.max(version(&object));
-        self.put(object)
+        self.watch_version = self.watch_version.max(version(&object));
+        self.insert_if_newer(object)
     }
 
-    /// The watch tells that an object is gone.
+    /// Handles a `DELETED` watch event.
     pub(super) fn deleted(&mut self, object: &K) -> Option<Change<K>> {
-        self.seen = self.seen.max(version(object));
+        self.watch_version = self.watch_version.max(version(object));
         object.meta().uid.as_ref().map(|uid| self.deleting.remove(uid));
         let key = Key::of(object);
-        // A later object of the same name that this process has made already stays.
-        let there = self.objects.get(&key)?;
-        if version(&**there) > version(object) {
+        // Keep a newer object with the same name that this process has already created.
+        let cached = self.objects.get(&key)?;
+        if version(&**cached) > version(object) {
             return None;
         }
-        self.take(&key)
+        self.remove_and_unindex(&key)
     }
 
-    /// The watch tells how far it is.
+    /// Handles a `BOOKMARK` watch event.
     pub(super) fn bookmark(&mut self, version: u64) {
-        self.seen = self.seen.max(version);
+        self.watch_version = self.watch_version.max(version);
     }
 
-    /// A list tells all that was there at `version`.
-    pub(super) fn replaced(&mut self, objects: Vec<K>, version_of_list: u64) -> Vec<Change<K>> {
-        self.seen = self.seen.max(version_of_list);
+    /// Replaces the contents with a list result. Objects written after the list's resource version are kept.
+    pub(super) fn replaced(&mut self, objects: Vec<K>, list_version: u64) -> Vec<Change<K>> {
+        self.watch_version = self.watch_version.max(list_version);
         let listed: std::collections::HashSet<Key> = objects.iter().map(Key::of).collect();
-        let gone: Vec<Key> = self
+        let removed: Vec<Key> = self
             .objects
             .iter()
-            .filter(|(key, object)| !listed.contains(key) && version(&***object) <= version_of_list)
+            .filter(|(key, object)| !listed.contains(key) && version(&***object) <= list_version)
             .map(|(key, _)| key.clone())
             .collect();
-        let mut changes: Vec<_> = gone.iter().filter_map(|key| self.take(key)).collect();
-        changes.extend(objects.into_iter().filter_map(|object| self.put(object)));
+        let mut changes: Vec<_> = removed.iter().filter_map(|key| self.remove_and_unindex(key)).collect();
+        changes.extend(objects.into_iter().filter_map(|object| self.insert_if_newer(object)));
         let alive: std::collections::HashSet<&str> =
             self.objects.values().filter_map(|object| object.meta().uid.as_deref()).collect();
         self.deleting.retain(|uid, _| alive.contains(uid.as_str()));
         changes
     }
 
-    /// The answer to an own write.
-    pub(super) fn written(&mut self, object: K) -> Option<Change<K>> {
-        if version(&object) <= self.seen { None } else { self.put(object) }
+    /// Handles the response to a write by this process.
+    pub(super) fn observe_write(&mut self, object: K) -> Option<Change<K>> {
+        if version(&object) <= self.watch_version { None } else { self.insert_if_newer(object) }
     }
 
-    /// The answer to an own deletion at `now`: it counts as terminating from here on.
-    pub(super) fn deleting(&mut self, key: &Key, uid: &str, now: Time) -> Option<Change<K>> {
-        let there = self.objects.get(key).filter(|object| object.meta().uid.as_deref() == Some(uid))?;
-        if there.meta().deletion_timestamp.is_some() {
+    /// Handles an accepted delete request by marking the object as terminating since `now`.
+    pub(super) fn observe_delete(&mut self, key: &Key, uid: &str, now: Time) -> Option<Change<K>> {
+        let cached = self.objects.get(key).filter(|object| object.meta().uid.as_deref() == Some(uid))?;
+        if cached.meta().deletion_timestamp.is_some() {
             return None;
         }
         self.deleting.insert(uid.to_owned(), now);
-        let mut object = K::clone(there);
-        self.mark(&mut object);
-        self.exchange(key.clone(), object)
+        let mut object = K::clone(cached);
+        self.apply_pending_deletion(&mut object);
+        self.insert_and_index(key.clone(), object)
     }
 
-    /// Gives an object the time at which this process has had it deleted, which the watch has not told yet.
-    fn mark(&mut self, object: &mut K) {
+    /// Sets `deletionTimestamp` on an object whose deletion the watch has not yet confirmed.
+    fn apply_pending_deletion(&mut self, object: &mut K) {
         let meta = object.meta_mut();
         let Some(uid) = &meta.uid else { return };
         if meta.deletion_timestamp.is_some() {
@@ -225,17 +226,17 @@ impl<K: Resource + Clone> Store<K> {
         }
     }
 
-    fn put(&mut self, mut object: K) -> Option<Change<K>> {
+    fn insert_if_newer(&mut self, mut object: K) -> Option<Change<K>> {
         let key = Key::of(&object);
-        let known = self.objects.get(&key).map(|known| version(&**known));
-        if known.is_some_and(|known| known >= version(&object)) {
+        let cached = self.objects.get(&key).map(|cached| version(&**cached));
+        if cached.is_some_and(|cached| cached >= version(&object)) {
             return None;
         }
-        self.mark(&mut object);
-        self.exchange(key, object)
+        self.apply_pending_deletion(&mut object);
+        self.insert_and_index(key, object)
     }
 
-    fn exchange(&mut self, key: Key, object: K) -> Option<Change<K>> {
+    fn insert_and_index(&mut self, key: Key, object: K) -> Option<Change<K>> {
         let object = Arc::new(object);
         let old = self.objects.insert(key.clone(), object.clone());
         for index in self.indexes.values_mut() {
@@ -247,14 +248,14 @@ impl<K: Resource + Clone> Store<K> {
         Some(Change { old, new: Some(object) })
     }
 
-    fn take(&mut self, key: &Key) -> Option<Change<K>> {
+    fn remove_and_unindex(&mut self, key: &Key) -> Option<Change<K>> {
         let old = self.objects.remove(key)?;
         self.indexes.values_mut().for_each(|index| index.remove(key, &old));
         Some(Change { old: Some(old), new: None })
     }
 }
 
-/// The store's revision at which an object was written; 0 when it says none.
+/// Returns an object's resource version as a number, or 0 if it has none.
 pub(super) fn version<K: Resource>(object: &K) -> u64 {
     object.meta().resource_version.as_deref().and_then(|version| version.parse().ok()).unwrap_or_default()
 }

@@ -4,10 +4,10 @@ use serde_json::{Value, from_value, json};
 
 use super::*;
 
-fn object(name: &str, version: u64, more: Value) -> ConfigMap {
+fn object(name: &str, version: u64, overrides: Value) -> ConfigMap {
     let mut metadata =
         json!({"name": name, "namespace": "default", "uid": name, "resourceVersion": version.to_string()});
-    json_patch::merge(&mut metadata, &more);
+    json_patch::merge(&mut metadata, &overrides);
     ConfigMap { metadata: from_value(metadata).expect("ObjectMeta"), ..ConfigMap::default() }
 }
 
@@ -16,7 +16,7 @@ fn time() -> Time {
 }
 
 #[test]
-fn indexes_follow_namespace_controller_and_labels() {
+fn indexes_track_namespace_controller_and_labels() {
     let mut store = Store::new();
     let owner =
         json!({"ownerReferences": [{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": "u", "controller": true}]});
@@ -45,32 +45,33 @@ fn indexes_follow_namespace_controller_and_labels() {
 }
 
 #[test]
-fn what_was_deleted_here_stays_so_until_the_watch_has_told() {
+fn deleted_object_stays_terminating_until_watch_confirms() {
     let mut store = Store::new();
     let key = Key::new("default", "a");
-    let going = |store: &Store<ConfigMap>| store.get(&key).map(|map| map.metadata.deletion_timestamp.is_some());
+    let is_terminating =
+        |store: &Store<ConfigMap>| store.get(&key).map(|map| map.metadata.deletion_timestamp.is_some());
     store.applied(object("a", 1, json!({})));
-    assert!(store.deleting(&key, "another", time()).is_none(), "one that took its name since is not meant");
-    assert!(store.deleting(&key, "a", time()).is_some());
+    assert!(store.observe_delete(&key, "another", time()).is_none(), "a different UID is ignored");
+    assert!(store.observe_delete(&key, "a", time()).is_some());
     store.applied(object("a", 2, json!({"labels": {"written": "before"}})));
-    assert_eq!(going(&store), Some(true), "an older change does not bring it back");
+    assert_eq!(is_terminating(&store), Some(true), "an older update does not clear the deletion");
     store.applied(object("a", 3, json!({"deletionTimestamp": "2024-01-01T00:00:09Z"})));
     store.deleted(&object("a", 4, json!({})));
-    assert_eq!(going(&store), None);
+    assert_eq!(is_terminating(&store), None);
     store.applied(object("a", 5, json!({})));
-    assert_eq!(going(&store), Some(false), "its successor is another matter");
+    assert_eq!(is_terminating(&store), Some(false), "a re-created object is not terminating");
 }
 
-/// What happens at a server, and what the store is told of it.
+/// A write at the API server, or a delivery to the store.
 #[derive(Debug, Clone)]
 enum Step {
-    /// An object is made, changed or (when it is there and `delete`) deleted, by this process or another.
+    /// Creates or updates an object, or deletes it if it exists and `delete` is set. The writer may be any client.
     Write { name: usize, delete: bool },
-    /// The watch tells the next thing.
+    /// The watch delivers its next event.
     Watch,
-    /// The answer to the write with that number comes in.
-    Answer(usize),
-    /// The watch fell behind and all is listed.
+    /// The response to the write with this index arrives.
+    Response(usize),
+    /// The watch expires and the reflector relists.
     List,
 }
 
@@ -78,7 +79,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         4 => (0_usize..3, prop::bool::weighted(0.3)).prop_map(|(name, delete)| Step::Write { name, delete }),
         4 => Just(Step::Watch),
-        3 => (0_usize..40).prop_map(Step::Answer),
+        3 => (0_usize..40).prop_map(Step::Response),
         1 => Just(Step::List),
     ];
     prop::collection::vec(step, 1..60)
@@ -86,12 +87,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 
 proptest! {
     #[test]
-    fn whatever_comes_first_nothing_is_seen_older_than_an_answer_and_nothing_stays_that_is_gone(steps in steps()) {
+    fn store_reads_its_writes_and_converges_in_any_delivery_order(steps in steps()) {
         let mut store = Store::new();
-        // All that happened: the version, the name, and whether it was deleted then.
+        // Every write as (resource version, name, is deletion).
         let mut log: Vec<(u64, usize, bool)> = Vec::new();
-        let mut told = 0;
-        let made = |name: usize, version: u64| object(&name.to_string(), version, json!({}));
+        let mut delivered = 0;
+        let build = |name: usize, version: u64| object(&name.to_string(), version, json!({}));
         let state = |log: &[(u64, usize, bool)], upto: usize| -> BTreeMap<usize, u64> {
             let mut state = BTreeMap::new();
             for (version, name, deleted) in &log[..upto] {
@@ -103,30 +104,30 @@ proptest! {
             match step {
                 Step::Write { name, delete } => {
                     let delete = delete && state(&log, log.len()).contains_key(&name);
-                    log.push((u64::try_from(log.len()).expect("few") + 1, name, delete));
+                    log.push((u64::try_from(log.len()).expect("fits in u64") + 1, name, delete));
                 }
-                Step::Watch if told < log.len() => {
-                    let (version, name, deleted) = log[told];
-                    told += 1;
-                    if deleted { store.deleted(&made(name, version)); } else { store.applied(made(name, version)); }
+                Step::Watch if delivered < log.len() => {
+                    let (version, name, deleted) = log[delivered];
+                    delivered += 1;
+                    if deleted { store.deleted(&build(name, version)); } else { store.applied(build(name, version)); }
                 }
-                Step::Answer(at) if at < log.len() && !log[at].2 => {
+                Step::Response(at) if at < log.len() && !log[at].2 => {
                     let (version, name, _) = log[at];
-                    store.written(made(name, version));
+                    store.observe_write(build(name, version));
                     let seen = store.get(&Key::new("default", name.to_string())).map(|map| super::version(&*map));
-                    let gone_since = log[at..told.max(at)].iter().any(|(_, other, deleted)| *other == name && *deleted);
-                    prop_assert!(gone_since || seen >= Some(version), "{seen:?} after the answer {version}");
+                    let deleted_since = log[at..delivered.max(at)].iter().any(|(_, other, deleted)| *other == name && *deleted);
+                    prop_assert!(deleted_since || seen >= Some(version), "{seen:?} after the response {version}");
                 }
                 Step::List => {
-                    told = log.len();
-                    let objects = state(&log, told).into_iter().map(|(name, version)| made(name, version)).collect();
-                    store.replaced(objects, u64::try_from(told).expect("few"));
+                    delivered = log.len();
+                    let objects = state(&log, delivered).into_iter().map(|(name, version)| build(name, version)).collect();
+                    store.replaced(objects, u64::try_from(delivered).expect("fits in u64"));
                 }
-                Step::Watch | Step::Answer(_) => {}
+                Step::Watch | Step::Response(_) => {}
             }
         }
-        for (version, name, deleted) in &log[told..] {
-            if *deleted { store.deleted(&made(*name, *version)); } else { store.applied(made(*name, *version)); }
+        for (version, name, deleted) in &log[delivered..] {
+            if *deleted { store.deleted(&build(*name, *version)); } else { store.applied(build(*name, *version)); }
         }
         let seen: BTreeMap<usize, u64> = store.all().iter().map(|map| {
             let ObjectMeta { name, .. } = &map.metadata;

@@ -1,23 +1,23 @@
-//! What of an object no controller reads, and the caches therefore do not keep.
+//! Removes fields that no controller reads before objects are cached, to save memory.
 
 use std::any::Any;
 
 use k8s_openapi::api::core::v1::{Container, Node, Pod};
 use kube::Resource;
 
-/// Drops it.
+/// Removes `managedFields` from any object, and unused parts of Pods and Nodes.
 pub(super) fn trim<K: Resource + 'static>(object: &mut K) {
     object.meta_mut().managed_fields = None;
     if let Some(pod) = (object as &mut dyn Any).downcast_mut::<Pod>() {
         trim_pod(pod);
     }
-    // The images that a node has are most of it.
+    // The image list is most of a Node's size.
     if let Some(status) = (object as &mut dyn Any).downcast_mut::<Node>().and_then(|node| node.status.as_mut()) {
         status.images = None;
     }
 }
 
-/// A pod keeps its metadata, status, resources, ports, scheduling and those volumes that are claims.
+/// Keeps a Pod's metadata, status, resources, ports, scheduling fields and PVC-backed volumes.
 fn trim_pod(pod: &mut Pod) {
     let Some(spec) = &mut pod.spec else { return };
     let containers = spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten());

@@ -1,4 +1,4 @@
-//! Workers: take a key, bring what it names nearer to what is wanted, and say when to look again.
+//! The worker loop that takes keys from a queue and reconciles them.
 
 use std::{fmt::Debug, future::Future, hash::Hash, sync::Arc, time::Duration};
 
@@ -6,33 +6,35 @@ use tracing::Instrument;
 
 use super::{Context, Queue, is_conflict, is_terminating_namespace};
 
-/// How a key was left.
+/// The result of a successful reconcile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// As far as can be: something will change before there is more to do.
+    /// Nothing more to do until a watched object changes.
     Done,
-    /// As far as can be for now: there is more to do after that time.
-    After(Duration),
+    /// Reconcile the key again after this delay.
+    RequeueAfter(Duration),
 }
 
 impl From<Option<Duration>> for Outcome {
     fn from(delay: Option<Duration>) -> Self {
-        delay.map_or(Self::Done, Self::After)
+        delay.map_or(Self::Done, Self::RequeueAfter)
     }
 }
 
-/// Why a key could not be worked on; it comes back after its back-off.
+/// A failed reconcile. The key is retried with backoff.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
-    /// The API server refused or did not answer.
+    /// An API request failed.
     #[error(transparent)]
     Api(#[from] kube::Error),
-    /// Something else, in words.
+    /// Any other failure, described by a message.
     #[error("{0}")]
     Other(String),
 }
 
-/// Runs `count` workers that call `sync` with the queue's keys, once all informers that were asked for know their objects.
+/// Spawns `count` workers that wait for the informers to sync and then call `sync` for each key in `queue`.
+///
+/// Each call runs in a `reconcile` span that records the controller `name` and the key.
 pub fn spawn_workers<T, F, Fut>(context: &Context, name: &'static str, count: usize, queue: &Queue<T>, sync: F)
 where
     T: Clone + Debug + Eq + Hash + Ord + Send + Sync + 'static,
@@ -40,8 +42,8 @@ where
     Fut: Future<Output = Result<Outcome, SyncError>> + Send + 'static,
 {
     let sync = Arc::new(sync);
-    let waiting = queue.clone();
-    context.sleepers.add(move || waiting.look_again());
+    let delayed = queue.clone();
+    context.clock_jumps.add(move || delayed.requeue_delayed());
     for _ in 0..count {
         let (queue, sync, informers) = (queue.clone(), sync.clone(), context.informers.clone());
         context.tasks.spawn(name, async move {
@@ -62,7 +64,7 @@ fn handle_result<T: Clone + Debug + Eq + Hash + Ord>(queue: &Queue<T>, key: &T, 
     match result {
         Ok(outcome) => {
             queue.forget(key);
-            if let Outcome::After(delay) = outcome {
+            if let Outcome::RequeueAfter(delay) = outcome {
                 queue.add_after(key.clone(), delay);
             }
         }

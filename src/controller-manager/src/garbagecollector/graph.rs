@@ -1,7 +1,7 @@
-//! Who owns whom: the graph that the garbage collector works on. Pure: what is told goes in, who is to be looked at comes out.
+//! The garbage collector's ownership graph. Performs no I/O: each update returns the objects that need processing.
 //!
-//! It holds names, uids and owners, nothing else, since it holds all objects there are. What depends on an owner is kept by the
-//! owner's uid whether the owner has been seen or not.
+//! The graph has a node for every object in the cluster, so nodes store only identity, owners and deletion state.
+//! Dependents are indexed by owner UID even if the owner has not been observed.
 
 use std::{
     collections::{HashMap, HashSet, VecDeque},
@@ -10,51 +10,47 @@ use std::{
 
 use crate::inventory::{Meta, Owner, Resource};
 
-/// Finalizer by which dependents are left alone.
+/// The finalizer for orphan deletion, which keeps the dependents.
 pub const ORPHAN: &str = "orphan";
-/// Finalizer by which dependents go first.
+/// The finalizer for foreground deletion, which deletes the dependents first.
 pub const FOREGROUND: &str = "foregroundDeletion";
-/// So many owners that went are remembered: their dependents need not ask for them.
-const GONE_MAX: usize = 1024;
+/// Number of deleted owners to remember, which saves an API request for each of their dependents.
+const MAX_ABSENT_OWNERS: usize = 1024;
 
-/// An identifier of an object, shared by all who name it.
+/// An object UID, shared between the object's node and the references to it.
 pub type Uid = Arc<str>;
 
-/// An object.
+/// An object in the graph.
 #[derive(Debug, Clone)]
 pub struct Node {
-    /// What it is.
+    /// The object's API resource.
     pub resource: Arc<Resource>,
-    /// Where it is.
+    /// Empty for cluster-scoped objects.
     pub namespace: Arc<str>,
-    /// Its name.
+    /// The object's name.
     pub name: Box<str>,
-    /// Its owners.
-    pub owners: Box<[Ref]>,
-    /// Whether it is being deleted.
+    /// The object's owner references.
+    pub owners: Box<[OwnerRef]>,
+    /// Whether the object has a deletion timestamp.
     pub deleting: bool,
-    /// Whether it waits for its dependents to go.
+    /// Whether the object is terminating with the [`FOREGROUND`] finalizer.
     pub foreground: bool,
-    /// Whether it waits for its dependents to be let go.
+    /// Whether the object is terminating with the [`ORPHAN`] finalizer.
     pub orphaning: bool,
 }
 
-/// A reference to an owner.
+/// An owner reference with interned strings.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ref {
-    /// Its uid.
+pub struct OwnerRef {
     pub uid: Uid,
-    /// Group and version of its kind.
     pub api_version: Arc<str>,
-    /// Its kind.
     pub kind: Arc<str>,
-    /// Its name.
     pub name: Box<str>,
-    /// Whether its deletion in the foreground waits.
+    /// The value of `blockOwnerDeletion`.
     pub blocks: bool,
 }
 
-impl PartialEq<&Owner> for &Ref {
+impl PartialEq<&Owner> for &OwnerRef {
     fn eq(&self, owner: &&Owner) -> bool {
         *self.uid == *owner.uid
             && *self.api_version == *owner.api_version
@@ -64,40 +60,41 @@ impl PartialEq<&Owner> for &Ref {
     }
 }
 
-/// Who is to be looked at.
+/// The objects that a graph update leaves to process.
 #[derive(Debug, Default, PartialEq)]
 pub struct Work {
-    /// Whether they are to be deleted.
+    /// Objects that may need to be deleted.
     pub delete: Vec<Uid>,
-    /// Their dependents are to be let go.
+    /// Owners whose dependents must be orphaned.
     pub orphan: Vec<Uid>,
-    /// An object, by uid, names an owner of another namespace.
-    pub misplaced: Vec<(Uid, Ref)>,
+    /// Objects, by UID, that refer to an owner in another namespace.
+    pub cross_namespace: Vec<(Uid, OwnerRef)>,
 }
 
-/// See the module.
+/// All objects and the ownership edges between them.
 #[derive(Debug, Default)]
 pub struct Graph {
     nodes: HashMap<Uid, Node>,
-    /// By the uid of the owner.
+    /// Dependent UIDs by owner UID.
     dependents: HashMap<Uid, HashSet<Uid>>,
-    words: HashSet<Arc<str>>,
-    gone: HashSet<Uid>,
-    gone_order: VecDeque<Uid>,
+    strings: HashSet<Arc<str>>,
+    /// Recently deleted owners, evicted in the order of `absent_order`.
+    absent_owners: HashSet<Uid>,
+    absent_order: VecDeque<Uid>,
 }
 
 impl Graph {
-    /// An object.
+    /// Looks up an object by UID.
     pub fn get(&self, uid: &str) -> Option<&Node> {
         self.nodes.get(uid)
     }
 
-    /// The uids of what an object owns.
+    /// Returns the UIDs of an object's dependents.
     pub fn dependents(&self, uid: &str) -> impl Iterator<Item = &Uid> {
         self.dependents.get(uid).into_iter().flatten()
     }
 
-    /// Those of its dependents for which it waits in the foreground.
+    /// Returns the dependents that block an object's foreground deletion.
     pub fn blocking(&self, uid: &str) -> Vec<Uid> {
         let blocks = |dependent: &&Uid| {
             let node = self.nodes.get(*dependent);
@@ -106,9 +103,9 @@ impl Graph {
         self.dependents(uid).filter(blocks).cloned().collect()
     }
 
-    /// Whether an object of this uid is known to be gone, for ever.
-    pub fn is_gone(&self, uid: &str) -> bool {
-        self.gone.contains(uid)
+    /// Returns whether this UID belongs to a recently deleted owner. UIDs are never reused.
+    pub fn is_absent(&self, uid: &str) -> bool {
+        self.absent_owners.contains(uid)
     }
 
     #[cfg(test)]
@@ -116,41 +113,41 @@ impl Graph {
         self.nodes.len()
     }
 
-    fn word(&mut self, text: &str) -> Arc<str> {
-        if let Some(word) = self.words.get(text) {
-            return word.clone();
+    fn intern(&mut self, text: &str) -> Arc<str> {
+        if let Some(interned) = self.strings.get(text) {
+            return interned.clone();
         }
-        let word: Arc<str> = text.into();
-        self.words.insert(word.clone());
-        word
+        let interned: Arc<str> = text.into();
+        self.strings.insert(interned.clone());
+        interned
     }
 
-    fn owner(&mut self, owner: &Owner) -> Ref {
-        let known = self.nodes.get_key_value(owner.uid.as_str()).map(|(uid, _)| uid.clone());
-        let known = known.or_else(|| self.dependents.get_key_value(owner.uid.as_str()).map(|(uid, _)| uid.clone()));
-        Ref {
-            uid: known.unwrap_or_else(|| owner.uid.as_str().into()),
-            api_version: self.word(&owner.api_version),
-            kind: self.word(&owner.kind),
-            name: owner.name.as_str().into(),
-            blocks: owner.block_owner_deletion,
+    fn intern_owner(&mut self, reference: &Owner) -> OwnerRef {
+        let known = self.nodes.get_key_value(reference.uid.as_str()).map(|(uid, _)| uid.clone());
+        let known = known.or_else(|| self.dependents.get_key_value(reference.uid.as_str()).map(|(uid, _)| uid.clone()));
+        OwnerRef {
+            uid: known.unwrap_or_else(|| reference.uid.as_str().into()),
+            api_version: self.intern(&reference.api_version),
+            kind: self.intern(&reference.kind),
+            name: reference.name.as_str().into(),
+            blocks: reference.block_owner_deletion,
         }
     }
 
-    /// An object is there, new or changed.
-    pub fn seen(&mut self, resource: &Arc<Resource>, meta: &Meta) -> Work {
+    /// Adds or updates an object.
+    pub fn upsert(&mut self, resource: &Arc<Resource>, meta: &Meta) -> Work {
         let mut work = Work::default();
         let deleting = meta.deletion_timestamp.is_some();
-        let waits = |finalizer: &str| deleting && meta.finalizers.iter().any(|one| one == finalizer);
-        let (foreground, orphaning) = (waits(FOREGROUND), waits(ORPHAN));
+        let is_blocked_by = |finalizer: &str| deleting && meta.finalizers.iter().any(|name| name == finalizer);
+        let (foreground, orphaning) = (is_blocked_by(FOREGROUND), is_blocked_by(ORPHAN));
         if let Some(node) = self.nodes.get(meta.uid.as_str())
             && (node.deleting, node.foreground, node.orphaning) == (deleting, foreground, orphaning)
             && node.owners.iter().eq(&meta.owner_references)
         {
-            // Most changes are of something else.
+            // Most updates do not affect ownership or deletion.
             return work;
         }
-        let owners: Box<[Ref]> = meta.owner_references.iter().map(|owner| self.owner(owner)).collect();
+        let owners: Box<[OwnerRef]> = meta.owner_references.iter().map(|owner| self.intern_owner(owner)).collect();
         let uid: Uid =
             match (self.nodes.get_key_value(meta.uid.as_str()), self.dependents.get_key_value(meta.uid.as_str())) {
                 (Some((uid, _)), _) => uid.clone(),
@@ -159,7 +156,7 @@ impl Graph {
             };
         let node = Node {
             resource: resource.clone(),
-            namespace: self.word(&meta.namespace),
+            namespace: self.intern(&meta.namespace),
             name: meta.name.as_str().into(),
             owners,
             deleting,
@@ -169,25 +166,28 @@ impl Graph {
         let before = self.nodes.insert(uid.clone(), node);
         let node = self.nodes[&uid].clone();
         if before.is_none() {
-            // Those that waited for it may have waited for another.
+            // Recheck dependents whose reference has this UID but a different kind, name or namespace.
             for dependent in self.dependents.get(&uid).into_iter().flatten() {
-                let refers = |dependent: &Node| {
-                    dependent.owners.iter().any(|owner| owner.uid == uid && !fits(owner, &dependent.namespace, &node))
+                let is_mismatched = |dependent: &Node| {
+                    dependent
+                        .owners
+                        .iter()
+                        .any(|owner| owner.uid == uid && !refers_to(owner, &dependent.namespace, &node))
                 };
-                if self.nodes.get(dependent).is_some_and(refers) {
+                if self.nodes.get(dependent).is_some_and(is_mismatched) {
                     work.delete.push(dependent.clone());
                 }
             }
         }
         let old_owners = before.as_ref().map(|before| before.owners.clone()).unwrap_or_default();
         for old in &old_owners {
-            let now = node.owners.iter().find(|owner| owner.uid == old.uid);
-            if now.is_none() {
-                self.no_dependent(&old.uid, &uid);
+            let current = node.owners.iter().find(|owner| owner.uid == old.uid);
+            if current.is_none() {
+                self.remove_dependent(&old.uid, &uid);
             }
-            // Who waited for it need not any more.
+            // An owner in foreground deletion is no longer blocked by this object.
             if old.blocks
-                && now.is_none_or(|now| !now.blocks)
+                && current.is_none_or(|current| !current.blocks)
                 && self.nodes.get(&old.uid).is_some_and(|owner| owner.foreground)
             {
                 work.delete.push(old.uid.clone());
@@ -196,21 +196,21 @@ impl Graph {
         for owner in node.owners.iter().filter(|owner| !old_owners.iter().any(|old| old.uid == owner.uid)) {
             self.dependents.entry(owner.uid.clone()).or_default().insert(uid.clone());
             match self.nodes.get(&owner.uid) {
-                Some(known) if fits(owner, &node.namespace, known) => {}
+                Some(known) if refers_to(owner, &node.namespace, known) => {}
                 Some(known) => {
                     if known.resource.namespaced && known.namespace != node.namespace {
-                        work.misplaced.push((uid.clone(), owner.clone()));
+                        work.cross_namespace.push((uid.clone(), owner.clone()));
                     }
                     work.delete.push(uid.clone());
                 }
                 None => work.delete.push(uid.clone()),
             }
         }
-        self.transitions(&uid, before.as_ref(), &node, &mut work);
+        self.enqueue_deletion_transitions(&uid, before.as_ref(), &node, &mut work);
         work
     }
 
-    fn transitions(&self, uid: &Uid, before: Option<&Node>, node: &Node, work: &mut Work) {
+    fn enqueue_deletion_transitions(&self, uid: &Uid, before: Option<&Node>, node: &Node, work: &mut Work) {
         if node.orphaning && !before.is_some_and(|before| before.orphaning) {
             work.orphan.push(uid.clone());
         } else if node.foreground && !before.is_some_and(|before| before.foreground) {
@@ -219,32 +219,32 @@ impl Graph {
         }
     }
 
-    /// An object is gone.
-    pub fn gone(&mut self, uid: &str) -> Work {
+    /// Removes a deleted object.
+    pub fn remove(&mut self, uid: &str) -> Work {
         let mut work = Work::default();
         let Some((uid, node)) = self.nodes.remove_entry(uid) else { return work };
         for owner in &node.owners {
-            self.no_dependent(&owner.uid, &uid);
+            self.remove_dependent(&owner.uid, &uid);
             if self.nodes.get(&owner.uid).is_some_and(|owner| owner.foreground) {
                 work.delete.push(owner.uid.clone());
             }
         }
         if let Some(dependents) = self.dependents.get(&uid) {
             work.delete.extend(dependents.iter().cloned());
-            if self.gone.insert(uid.clone()) {
-                self.gone_order.push_back(uid);
+            if self.absent_owners.insert(uid.clone()) {
+                self.absent_order.push_back(uid);
             }
-            if self.gone_order.len() > GONE_MAX
-                && let Some(oldest) = self.gone_order.pop_front()
+            if self.absent_order.len() > MAX_ABSENT_OWNERS
+                && let Some(oldest) = self.absent_order.pop_front()
             {
-                self.gone.remove(&oldest);
+                self.absent_owners.remove(&oldest);
             }
         }
         work
     }
 
-    /// Of a resource, only objects of these uids are there.
-    pub fn listed(&mut self, resource: &Resource, uids: &HashSet<String>) -> Work {
+    /// Removes the objects of `resource` that are missing from a full list.
+    pub fn retain_listed(&mut self, resource: &Resource, uids: &HashSet<String>) -> Work {
         let missing: Vec<Uid> = self
             .nodes
             .iter()
@@ -257,12 +257,12 @@ impl Graph {
             .collect();
         let mut work = Work::default();
         for uid in missing {
-            work.delete.extend(self.gone(&uid).delete);
+            work.delete.extend(self.remove(&uid).delete);
         }
         work
     }
 
-    fn no_dependent(&mut self, owner: &Uid, uid: &Uid) {
+    fn remove_dependent(&mut self, owner: &Uid, uid: &Uid) {
         if let Some(dependents) = self.dependents.get_mut(owner) {
             dependents.remove(uid);
             if dependents.is_empty() {
@@ -272,8 +272,8 @@ impl Graph {
     }
 }
 
-/// Whether a reference, from an object in `namespace`, is to `node`.
-fn fits(owner: &Ref, namespace: &str, node: &Node) -> bool {
+/// Returns whether an owner reference from an object in `namespace` matches `node`.
+fn refers_to(owner: &OwnerRef, namespace: &str, node: &Node) -> bool {
     let (group, _) = apimachinery::kinds::split_api_version(&owner.api_version);
     group == node.resource.group
         && *owner.kind == *node.resource.kind
@@ -285,15 +285,15 @@ fn fits(owner: &Ref, namespace: &str, node: &Node) -> bool {
 mod tests {
     use super::*;
 
-    fn maps() -> Arc<Resource> {
-        let words = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+    fn config_maps() -> Arc<Resource> {
+        let strings = |strings: &[&str]| strings.iter().map(|string| (*string).to_owned()).collect();
         Arc::new(Resource {
             group: String::new(),
             version: "v1".to_owned(),
             kind: "ConfigMap".to_owned(),
             plural: "configmaps".to_owned(),
             namespaced: true,
-            verbs: words(&["get", "list", "watch", "delete"]),
+            verbs: strings(&["get", "list", "watch", "delete"]),
         })
     }
 
@@ -314,7 +314,7 @@ mod tests {
         }
     }
 
-    fn going(mut meta: Meta, finalizer: &str) -> Meta {
+    fn terminating(mut meta: Meta, finalizer: &str) -> Meta {
         meta.deletion_timestamp = Some("2026-01-01T00:00:00Z".to_owned());
         meta.finalizers = vec![finalizer.to_owned()];
         meta
@@ -327,56 +327,56 @@ mod tests {
     }
 
     #[test]
-    fn what_an_owner_owned_is_looked_at_when_it_goes() {
+    fn deleting_owner_enqueues_dependents() {
         let mut graph = Graph::default();
-        assert_eq!(graph.seen(&maps(), &map("a", &[])), Work::default());
-        assert_eq!(graph.seen(&maps(), &map("b", &[("a", false)])), Work::default());
-        assert_eq!(uids(&graph.gone("u-a").delete), ["u-b"]);
-        assert!(graph.is_gone("u-a"));
+        assert_eq!(graph.upsert(&config_maps(), &map("a", &[])), Work::default());
+        assert_eq!(graph.upsert(&config_maps(), &map("b", &[("a", false)])), Work::default());
+        assert_eq!(uids(&graph.remove("u-a").delete), ["u-b"]);
+        assert!(graph.is_absent("u-a"));
     }
 
     #[test]
-    fn who_names_an_owner_that_nobody_has_seen_is_looked_at() {
+    fn object_with_unknown_owner_is_enqueued() {
         let mut graph = Graph::default();
-        assert_eq!(uids(&graph.seen(&maps(), &map("b", &[("a", false)])).delete), ["u-b"]);
-        assert_eq!(graph.seen(&maps(), &map("a", &[])), Work::default(), "it is the one that was meant");
+        assert_eq!(uids(&graph.upsert(&config_maps(), &map("b", &[("a", false)])).delete), ["u-b"]);
+        assert_eq!(graph.upsert(&config_maps(), &map("a", &[])), Work::default(), "the owner matches the reference");
         let mut elsewhere = map("c", &[("a", false)]);
         elsewhere.namespace = "other".to_owned();
-        let work = graph.seen(&maps(), &elsewhere);
-        assert_eq!((uids(&work.delete), work.misplaced.len()), (vec!["u-c"], 1));
+        let work = graph.upsert(&config_maps(), &elsewhere);
+        assert_eq!((uids(&work.delete), work.cross_namespace.len()), (vec!["u-c"], 1));
     }
 
     #[test]
-    fn a_deletion_in_the_foreground_waits_for_those_that_block() {
+    fn foreground_deletion_waits_for_blocking_dependents() {
         let mut graph = Graph::default();
-        graph.seen(&maps(), &map("a", &[]));
-        graph.seen(&maps(), &map("b", &[("a", true)]));
-        graph.seen(&maps(), &map("c", &[("a", false)]));
-        let work = graph.seen(&maps(), &going(map("a", &[]), FOREGROUND));
+        graph.upsert(&config_maps(), &map("a", &[]));
+        graph.upsert(&config_maps(), &map("b", &[("a", true)]));
+        graph.upsert(&config_maps(), &map("c", &[("a", false)]));
+        let work = graph.upsert(&config_maps(), &terminating(map("a", &[]), FOREGROUND));
         assert_eq!(uids(&work.delete), ["u-a", "u-b", "u-c"]);
         assert_eq!(uids(&graph.blocking("u-a")), ["u-b"]);
-        let unblocked = graph.seen(&maps(), &map("b", &[("a", false)]));
-        assert_eq!(uids(&unblocked.delete), ["u-a"], "the owner may go now");
-        assert_eq!(uids(&graph.gone("u-c").delete), ["u-a"]);
+        let unblocked = graph.upsert(&config_maps(), &map("b", &[("a", false)]));
+        assert_eq!(uids(&unblocked.delete), ["u-a"], "the owner is no longer blocked");
+        assert_eq!(uids(&graph.remove("u-c").delete), ["u-a"]);
     }
 
     #[test]
-    fn orphans_are_let_go_once() {
+    fn orphaning_is_enqueued_once() {
         let mut graph = Graph::default();
-        graph.seen(&maps(), &map("b", &[("a", true)]));
-        let orphaning = going(map("a", &[]), ORPHAN);
-        assert_eq!(uids(&graph.seen(&maps(), &orphaning).orphan), ["u-a"]);
-        assert_eq!(graph.seen(&maps(), &orphaning), Work::default());
-        graph.seen(&maps(), &map("b", &[]));
+        graph.upsert(&config_maps(), &map("b", &[("a", true)]));
+        let orphaning = terminating(map("a", &[]), ORPHAN);
+        assert_eq!(uids(&graph.upsert(&config_maps(), &orphaning).orphan), ["u-a"]);
+        assert_eq!(graph.upsert(&config_maps(), &orphaning), Work::default());
+        graph.upsert(&config_maps(), &map("b", &[]));
         assert_eq!(graph.dependents("u-a").count(), 0);
     }
 
     #[test]
-    fn what_a_list_does_not_mention_is_gone() {
+    fn object_missing_from_list_is_removed() {
         let mut graph = Graph::default();
-        graph.seen(&maps(), &map("a", &[]));
-        graph.seen(&maps(), &map("b", &[("a", false)]));
-        let work = graph.listed(&maps(), &HashSet::from(["u-b".to_owned()]));
+        graph.upsert(&config_maps(), &map("a", &[]));
+        graph.upsert(&config_maps(), &map("b", &[("a", false)]));
+        let work = graph.retain_listed(&config_maps(), &HashSet::from(["u-b".to_owned()]));
         assert_eq!((uids(&work.delete), graph.len()), (vec!["u-b"], 1));
     }
 }

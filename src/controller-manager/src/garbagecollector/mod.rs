@@ -1,7 +1,8 @@
-//! The garbage collector: what was owned goes when all its owners are gone, or is let go when it was asked to be.
+//! The garbage collector. Deletes objects whose owners have all been deleted, and implements foreground and orphan
+//! deletion.
 //!
-//! The [`graph`] says whom to look at; each is then looked at as the API server has it, and the [`plan`] decides. The graph may
-//! lag behind: nothing is deleted but at the uid and version that was just read.
+//! The [`graph`] selects the candidates. Each is then read from the API server and passed to [`plan`]. Because the
+//! graph can be stale, every delete has UID and resource version preconditions from that read.
 
 pub mod graph;
 pub mod plan;
@@ -22,12 +23,12 @@ use self::{
     plan::{OwnerState, Step},
 };
 use crate::{
-    framework::{Context, Outcome, Queue, Recorder, Severity, SyncError, is_conflict, is_gone, spawn_workers},
-    inventory::{Inventory, Meta, Owner, Partial, Resource, Told},
+    framework::{Context, Outcome, Queue, Recorder, Severity, SyncError, is_conflict, is_not_found, spawn_workers},
+    inventory::{Inventory, InventoryEvent, Meta, Owner, PartialObject, Resource},
 };
 
 const NAME: &str = "generic-garbage-collector";
-/// How many objects are worked on at a time.
+/// Number of deletion candidates processed concurrently.
 const WORKERS: usize = 8;
 
 struct Collector {
@@ -39,9 +40,9 @@ struct Collector {
     recorder: Recorder,
 }
 
-/// Starts it.
+/// Starts the garbage collector.
 pub fn start(context: &Context, inventory: &Inventory) {
-    let (client, recorder) = context.identity_as(NAME, "garbage-collector-controller");
+    let (client, recorder) = context.client_and_recorder_as(NAME, "garbage-collector-controller");
     let collector = Arc::new(Collector {
         client,
         inventory: inventory.clone(),
@@ -50,18 +51,18 @@ pub fn start(context: &Context, inventory: &Inventory) {
         orphan: Queue::new(context.clock.clone()),
         recorder,
     });
-    let told = collector.clone();
-    inventory.on_change(move |change| told.take_in(change));
-    let (one, two) = (collector.clone(), collector.clone());
+    let handler = collector.clone();
+    inventory.on_change(move |change| handler.handle_event(change));
+    let (deleter, orphaner) = (collector.clone(), collector.clone());
     spawn_workers(context, NAME, WORKERS, &collector.delete, move |uid| {
-        let collector = one.clone();
+        let collector = deleter.clone();
         async move {
             collector.inventory.synced().await;
             collector.attempt_to_delete(&uid).await.map(|()| Outcome::Done)
         }
     });
     spawn_workers(context, NAME, 2, &collector.orphan, move |uid| {
-        let collector = two.clone();
+        let collector = orphaner.clone();
         async move {
             collector.inventory.synced().await;
             collector.attempt_to_orphan(&uid).await.map(|()| Outcome::Done)
@@ -70,22 +71,22 @@ pub fn start(context: &Context, inventory: &Inventory) {
 }
 
 impl Collector {
-    fn take_in(&self, told: &Told) {
+    fn handle_event(&self, event: &InventoryEvent) {
         let work = {
             let mut graph = self.graph.lock();
-            match told {
-                Told::Seen(resource, meta) => graph.seen(resource, meta),
-                Told::Gone(_, meta) => graph.gone(&meta.uid),
-                Told::Listed(resource, uids) => graph.listed(resource, uids),
+            match event {
+                InventoryEvent::Applied(resource, meta) => graph.upsert(resource, meta),
+                InventoryEvent::Deleted(_, meta) => graph.remove(&meta.uid),
+                InventoryEvent::Listed(resource, uids) => graph.retain_listed(resource, uids),
             }
         };
-        self.report(&work);
+        self.report_invalid_owners(&work);
         work.delete.into_iter().for_each(|uid| self.delete.add(uid));
         work.orphan.into_iter().for_each(|uid| self.orphan.add(uid));
     }
 
-    fn report(&self, work: &Work) {
-        for (uid, owner) in &work.misplaced {
+    fn report_invalid_owners(&self, work: &Work) {
+        for (uid, owner) in &work.cross_namespace {
             let Some(node) = self.node(uid) else { continue };
             let object = ObjectReference {
                 api_version: Some(node.resource.api_version()),
@@ -95,11 +96,11 @@ impl Collector {
                 uid: Some(uid.to_string()),
                 ..ObjectReference::default()
             };
-            let words = format!(
+            let message = format!(
                 "ownerRef [{}/{}, namespace: {}, name: {}, uid: {}] does not exist in namespace {:?}",
                 owner.api_version, owner.kind, node.namespace, owner.name, owner.uid, &*node.namespace
             );
-            self.recorder.record(object, Severity::Warning, "OwnerRefInvalidNamespace", words);
+            self.recorder.record(object, Severity::Warning, "OwnerRefInvalidNamespace", message);
         }
     }
 
@@ -110,7 +111,7 @@ impl Collector {
     async fn attempt_to_delete(&self, uid: &Uid) -> Result<(), SyncError> {
         let Some(node) = self.node(uid) else { return Ok(()) };
         if node.deleting && !node.foreground {
-            // It is on its way; its dependents follow when it is gone.
+            // The object is already terminating. Its dependents are processed once it is deleted.
             return Ok(());
         }
         let Some(latest) = self.get(&node.resource, &node.namespace, &node.name).await? else { return Ok(()) };
@@ -122,19 +123,19 @@ impl Collector {
         }
         let mut states = Vec::with_capacity(latest.owner_references.len());
         for owner in &latest.owner_references {
-            states.push(self.state_of(owner, &node).await?);
+            states.push(self.classify_owner(owner, &node).await?);
         }
-        let (has_dependents, circle) = {
+        let (has_dependents, may_have_cycle) = {
             let graph = self.graph.lock();
             let mut dependents = graph.dependents(uid).peekable();
-            let has = dependents.peek().is_some();
-            (has, dependents.any(|uid| graph.get(uid).is_some_and(|node| node.foreground)))
+            let has_dependents = dependents.peek().is_some();
+            (has_dependents, dependents.any(|uid| graph.get(uid).is_some_and(|node| node.foreground)))
         };
         match plan::plan(&latest, &states, has_dependents) {
-            Step::Stay => Ok(()),
-            Step::Disown(uids) => self.disown(&node, uid, &uids).await,
+            Step::Keep => Ok(()),
+            Step::RemoveOwners(uids) => self.remove_owners(&node, uid, &uids).await,
             Step::Delete(policy) => {
-                if policy == PropagationPolicy::Foreground && circle && states.contains(&OwnerState::Waiting) {
+                if policy == PropagationPolicy::Foreground && may_have_cycle && states.contains(&OwnerState::Waiting) {
                     self.unblock(&node, uid).await?;
                 }
                 self.delete(&node, &latest, policy).await
@@ -142,7 +143,8 @@ impl Collector {
         }
     }
 
-    /// An owner that waits for its dependents.
+    /// Advances an owner's foreground deletion: enqueues its blocking dependents, or removes the finalizer if there are
+    /// none.
     async fn process_dependents(&self, uid: &Uid, node: &Node) -> Result<(), SyncError> {
         let blocking = self.graph.lock().blocking(uid);
         if blocking.is_empty() {
@@ -163,33 +165,33 @@ impl Collector {
             let graph = self.graph.lock();
             graph.dependents(uid).filter_map(|uid| Some((uid.clone(), graph.get(uid)?.clone()))).collect()
         };
-        for (dependent, of) in &dependents {
-            self.disown(of, dependent, &[uid.to_string()]).await?;
+        for (dependent, dependent_node) in &dependents {
+            self.remove_owners(dependent_node, dependent, &[uid.to_string()]).await?;
         }
         self.remove_finalizer(&node, uid, ORPHAN).await
     }
 
-    /// What an owner turned out to be, as the API server has it.
-    async fn state_of(&self, owner: &Owner, of: &Node) -> Result<OwnerState, SyncError> {
-        if self.graph.lock().is_gone(&owner.uid) {
+    /// Classifies an owner by reading it from the API server.
+    async fn classify_owner(&self, owner: &Owner, dependent_node: &Node) -> Result<OwnerState, SyncError> {
+        if self.graph.lock().is_absent(&owner.uid) {
             return Ok(OwnerState::Dangling);
         }
         let (group, _) = apimachinery::kinds::split_api_version(&owner.api_version);
-        let resource = self.inventory.of_kind(group, &owner.kind).ok_or_else(|| {
-            let found = self.inventory.found().error.map(|error| format!(" ({error})")).unwrap_or_default();
+        let resource = self.inventory.resource_for_kind(group, &owner.kind).ok_or_else(|| {
+            let cause = self.inventory.last_discovery().error.map(|error| format!(" ({error})")).unwrap_or_default();
             SyncError::Other(format!(
-                "owner {} {} of {} is of a kind that is not served{found}",
-                owner.api_version, owner.kind, of.name
+                "failed to resolve owner {} {} of {}: the kind is not served{cause}",
+                owner.api_version, owner.kind, dependent_node.name
             ))
         })?;
-        if resource.namespaced && of.namespace.is_empty() {
-            // No object of the whole cluster can be owned by one in a namespace; it is left alone.
+        if resource.namespaced && dependent_node.namespace.is_empty() {
+            // A cluster-scoped object cannot have a namespaced owner. Leave the object alone.
             return Ok(OwnerState::Solid);
         }
-        Ok(match self.get(&resource, &of.namespace, &owner.name).await? {
+        Ok(match self.get(&resource, &dependent_node.namespace, &owner.name).await? {
             Some(found) if found.uid != owner.uid => OwnerState::Dangling,
             Some(found)
-                if found.deletion_timestamp.is_some() && found.finalizers.iter().any(|one| one == FOREGROUND) =>
+                if found.deletion_timestamp.is_some() && found.finalizers.iter().any(|entry| entry == FOREGROUND) =>
             {
                 OwnerState::Waiting
             }
@@ -200,9 +202,9 @@ impl Collector {
 
     async fn get(&self, resource: &Resource, namespace: &str, name: &str) -> Result<Option<Meta>, SyncError> {
         let request = Request::new(resource.path(namespace)).get_metadata(name, &Default::default());
-        match api_client::request::<Partial>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
+        match api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
             Ok(object) => Ok(Some(object.metadata)),
-            Err(error) if is_gone(&error) => Ok(None),
+            Err(error) if is_not_found(&error) => Ok(None),
             Err(error) => Err(error.into()),
         }
     }
@@ -210,21 +212,21 @@ impl Collector {
     async fn patch(&self, node: &Node, patch: &Value) -> Result<(), SyncError> {
         let request = Request::new(node.resource.path(&node.namespace));
         let request = request.patch_metadata(&node.name, &PatchParams::default(), &Patch::Merge(patch));
-        match api_client::request::<Partial>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if !is_gone(&error) => Err(error.into()),
+        match api_client::request::<PartialObject>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
+            Err(error) if !is_not_found(&error) => Err(error.into()),
             _ => Ok(()),
         }
     }
 
-    /// Takes owners away from an object.
-    async fn disown(&self, node: &Node, uid: &Uid, owners: &[String]) -> Result<(), SyncError> {
+    /// Removes the given owner UIDs from an object's owner references.
+    async fn remove_owners(&self, node: &Node, uid: &Uid, owners: &[String]) -> Result<(), SyncError> {
         self.change_owners(node, uid, |all| {
             all.retain(|owner| !owners.iter().any(|uid| owner.get("uid").and_then(Value::as_str) == Some(uid)));
         })
         .await
     }
 
-    /// Lets an object's owners go without it: it is in a circle.
+    /// Clears `blockOwnerDeletion` on an object's owner references, to break a possible ownership cycle.
     async fn unblock(&self, node: &Node, uid: &Uid) -> Result<(), SyncError> {
         self.change_owners(node, uid, |all| {
             all.iter_mut().for_each(|owner| owner["blockOwnerDeletion"] = false.into());
@@ -237,10 +239,10 @@ impl Collector {
     }
 
     async fn remove_finalizer(&self, node: &Node, uid: &Uid, finalizer: &str) -> Result<(), SyncError> {
-        self.change_list(node, uid, "finalizers", |all| all.retain(|one| one.as_str() != Some(finalizer))).await
+        self.change_list(node, uid, "finalizers", |all| all.retain(|entry| entry.as_str() != Some(finalizer))).await
     }
 
-    /// Reads a list of the metadata, changes it and writes it back if nobody else did meanwhile.
+    /// Modifies a metadata list with an optimistic read-modify-write.
     async fn change_list(
         &self,
         node: &Node,
@@ -250,8 +252,8 @@ impl Collector {
     ) -> Result<(), SyncError> {
         let request = Request::new(node.resource.path(&node.namespace)).get_metadata(&node.name, &Default::default());
         let object: Value = match self.client.request(request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if is_gone(&error) => return Ok(()),
-            answer => answer?,
+            Err(error) if is_not_found(&error) => return Ok(()),
+            response => response?,
         };
         let meta = &object["metadata"];
         let before = meta[field].as_array().cloned().unwrap_or_default();
@@ -264,17 +266,18 @@ impl Collector {
         self.patch(node, &patch).await
     }
 
-    /// Deletes the object as it was read.
+    /// Deletes the object if it has not changed since `latest` was read.
     async fn delete(&self, node: &Node, latest: &Meta, policy: PropagationPolicy) -> Result<(), SyncError> {
-        let only =
+        let preconditions =
             Preconditions { uid: Some(latest.uid.clone()), resource_version: Some(latest.resource_version.clone()) };
-        let params = DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(only);
+        let params =
+            DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(preconditions);
         let request = Request::new(node.resource.path(&node.namespace)).delete(&node.name, &params);
         match self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if is_gone(&error) => Ok(()),
-            // It has changed since: it is looked at again.
+            Err(error) if is_not_found(&error) => Ok(()),
+            // The object has changed, so retry with its new state.
             Err(error) if is_conflict(&error) => Err(error.into()),
-            done => Ok(done.map(|_| ())?),
+            result => Ok(result.map(|_| ())?),
         }
     }
 }

@@ -1,48 +1,48 @@
-//! What becomes of an object, by what its owners turned out to be.
+//! Decides whether to delete an object, based on the state of its owners.
 
 use kube::api::PropagationPolicy;
 
 use super::graph::{FOREGROUND, ORPHAN};
 use crate::inventory::Meta;
 
-/// What an owner turned out to be.
+/// The state of an owner, in the terms of upstream's `classifyReferences`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnerState {
-    /// It is there and stays.
+    /// The owner exists and is not in foreground deletion.
     Solid,
-    /// It is gone, or never was.
+    /// The owner does not exist.
     Dangling,
-    /// It waits for its dependents to go.
+    /// The owner is in foreground deletion and waits for its dependents.
     Waiting,
 }
 
-/// What is to be done with the object.
+/// The action to take on an object.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Nothing.
-    Stay,
-    /// It stays, without the owners of these uids.
-    Disown(Vec<String>),
-    /// It goes, and says how its own dependents go.
+    /// Leave the object unchanged.
+    Keep,
+    /// Keep the object and remove the owner references with these UIDs.
+    RemoveOwners(Vec<String>),
+    /// Delete the object with this propagation policy.
     Delete(PropagationPolicy),
 }
 
-/// Decides. `states` are of the object's owner references, in order; `has_dependents` says whether it owns something itself.
+/// Returns the action for `object`. `states` corresponds to its owner references, in order.
 pub fn plan(object: &Meta, states: &[OwnerState], has_dependents: bool) -> Step {
-    let of = |state: OwnerState| states.contains(&state);
-    if states.is_empty() || !of(OwnerState::Dangling) && !of(OwnerState::Waiting) {
-        return Step::Stay;
+    let any_owner = |state: OwnerState| states.contains(&state);
+    if states.is_empty() || !any_owner(OwnerState::Dangling) && !any_owner(OwnerState::Waiting) {
+        return Step::Keep;
     }
-    if of(OwnerState::Solid) {
-        let lost = object.owner_references.iter().zip(states).filter(|(_, state)| **state != OwnerState::Solid);
-        return Step::Disown(lost.map(|(owner, _)| owner.uid.clone()).collect());
+    if any_owner(OwnerState::Solid) {
+        let stale = object.owner_references.iter().zip(states).filter(|(_, state)| **state != OwnerState::Solid);
+        return Step::RemoveOwners(stale.map(|(owner, _)| owner.uid.clone()).collect());
     }
-    let has = |finalizer: &str| object.finalizers.iter().any(|one| one == finalizer);
-    Step::Delete(if of(OwnerState::Waiting) && has_dependents {
+    let has_finalizer = |finalizer: &str| object.finalizers.iter().any(|name| name == finalizer);
+    Step::Delete(if any_owner(OwnerState::Waiting) && has_dependents {
         PropagationPolicy::Foreground
-    } else if has(ORPHAN) {
+    } else if has_finalizer(ORPHAN) {
         PropagationPolicy::Orphan
-    } else if has(FOREGROUND) {
+    } else if has_finalizer(FOREGROUND) {
         PropagationPolicy::Foreground
     } else {
         PropagationPolicy::Background
@@ -58,12 +58,12 @@ mod tests {
     use crate::inventory::Owner;
 
     #[test]
-    fn one_solid_owner_holds_an_object_and_the_others_are_let_go() {
+    fn object_is_deleted_only_without_solid_owner() {
         let cases: [(&[OwnerState], &[&str], bool, Step); 9] = [
-            (&[], &[], false, Step::Stay),
-            (&[Solid], &[], false, Step::Stay),
-            (&[Solid, Dangling], &[], false, Step::Disown(vec!["1".to_owned()])),
-            (&[Waiting, Solid], &[], true, Step::Disown(vec!["0".to_owned()])),
+            (&[], &[], false, Step::Keep),
+            (&[Solid], &[], false, Step::Keep),
+            (&[Solid, Dangling], &[], false, Step::RemoveOwners(vec!["1".to_owned()])),
+            (&[Waiting, Solid], &[], true, Step::RemoveOwners(vec!["0".to_owned()])),
             (&[Dangling], &[], false, Step::Delete(Background)),
             (&[Dangling], &[ORPHAN], false, Step::Delete(Orphan)),
             (&[Dangling], &[FOREGROUND], false, Step::Delete(Foreground)),
@@ -74,7 +74,7 @@ mod tests {
             let owners = (0..states.len()).map(|uid| Owner { uid: uid.to_string(), ..Owner::default() });
             let object = Meta {
                 owner_references: owners.collect(),
-                finalizers: finalizers.iter().map(|one| (*one).to_owned()).collect(),
+                finalizers: finalizers.iter().map(|name| (*name).to_owned()).collect(),
                 ..Meta::default()
             };
             assert_eq!(plan(&object, states, has_dependents), step, "{states:?} {finalizers:?} {has_dependents}");

@@ -1,7 +1,7 @@
-//! The metadata of all objects of all resources, for who works on objects whatever they are: the garbage collector, the
-//! deletion of namespaces, quotas by count.
+//! API discovery and metadata-only watches of every resource, for the controllers that handle arbitrary kinds: garbage
+//! collection, namespace deletion and object count quotas.
 //!
-//! Nothing is kept here but what is served: each change is handed on, decoded to the few fields that matter.
+//! Only the discovery result is cached. Object changes are reduced to a few metadata fields and passed to handlers.
 
 mod watch;
 
@@ -26,41 +26,42 @@ use serde::Deserialize;
 use tokio::sync::{Notify, watch as signal};
 use tokio_util::sync::CancellationToken;
 
-use crate::framework::{Context, is_gone};
+use crate::framework::{Context, is_not_found};
 
-/// The pause after a failed discovery.
-const PAUSE: Duration = Duration::from_secs(1);
-/// Nobody tells when another server of the API comes to serve something else. Kubernetes asks as often.
-const DISCOVER_EVERY: Duration = Duration::from_secs(30);
-/// Where custom resources are defined, each under the name `PLURAL.GROUP`.
-const DEFINITIONS: &str = "customresourcedefinitions";
-/// How long who needs all kinds waits for one that cannot be listed: what serves or converts it may be gone for good.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// Delay before retrying a failed discovery.
+const DISCOVERY_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// No watch reports when an aggregated API server changes its resources, so discovery is polled, as often as upstream.
+const DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
+/// The resource name of CRDs. Each CRD is named `PLURAL.GROUP`.
+const CRDS: &str = "customresourcedefinitions";
+/// How long [`Inventory::synced`] waits for a resource that cannot be listed. Its aggregated API server or conversion
+/// webhook may never come back.
+const INITIAL_LIST_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A resource that is served.
+/// An API resource found by discovery.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Resource {
-    /// Its group; empty for the core.
+    /// Empty for the core group.
     pub group: String,
-    /// The version to speak.
+    /// The version used in requests.
     pub version: String,
-    /// The kind of its objects.
+    /// The kind of the resource's objects.
     pub kind: String,
-    /// Its name in paths.
+    /// The resource name used in URL paths.
     pub plural: String,
-    /// Whether its objects are in namespaces.
+    /// Whether the resource is namespace-scoped.
     pub namespaced: bool,
-    /// What can be done with it.
+    /// Supported verbs.
     pub verbs: Vec<String>,
 }
 
 impl Resource {
-    /// Whether it has a verb.
-    pub fn can(&self, verb: &str) -> bool {
-        self.verbs.iter().any(|one| one == verb)
+    /// Returns whether the resource supports `verb`.
+    pub fn supports(&self, verb: &str) -> bool {
+        self.verbs.iter().any(|supported| supported == verb)
     }
 
-    /// Where its objects are, of one namespace or of all.
+    /// Returns the collection's URL path. An empty `namespace` means all namespaces.
     pub fn path(&self, namespace: &str) -> String {
         let mut path = if self.group.is_empty() {
             format!("/api/{}", self.version)
@@ -74,138 +75,128 @@ impl Resource {
         path + "/" + &self.plural
     }
 
-    /// Group and version as objects say it.
+    /// Returns the `apiVersion` of the resource's objects.
     pub fn api_version(&self) -> String {
         apimachinery::kinds::api_version(&self.group, &self.version)
     }
 
-    /// Events are neither owned nor missed.
+    /// Returns whether to watch the resource. Events are skipped because they take no part in ownership.
     fn is_watched(&self) -> bool {
-        self.plural != "events" && [verbs::LIST, verbs::WATCH, verbs::DELETE].iter().all(|verb| self.can(verb))
+        self.plural != "events" && [verbs::LIST, verbs::WATCH, verbs::DELETE].iter().all(|verb| self.supports(verb))
     }
 }
 
-/// What is kept of an object.
+/// The subset of `ObjectMeta` that handlers need.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Meta {
-    /// The namespace, or nothing.
+    /// Empty for cluster-scoped objects.
     pub namespace: String,
-    /// The name.
     pub name: String,
-    /// The uid.
     pub uid: String,
-    /// The version it was read at.
     pub resource_version: String,
-    /// Since when it is being deleted.
+    /// Set while the object is terminating.
     pub deletion_timestamp: Option<String>,
-    /// What has to be done before it may go.
     pub finalizers: Vec<String>,
-    /// Its owners.
     pub owner_references: Vec<Owner>,
 }
 
-/// A reference to an owner.
+/// The subset of `OwnerReference` that the garbage collector needs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Owner {
-    /// Group and version of its kind.
     pub api_version: String,
-    /// Its kind.
     pub kind: String,
-    /// Its name.
     pub name: String,
-    /// Its uid.
     pub uid: String,
-    /// Whether its deletion in the foreground waits for the object.
+    /// Whether foreground deletion of the owner waits for this dependent.
     pub block_owner_deletion: bool,
 }
 
-/// An object of any kind, as far as it is read here.
+/// A `PartialObjectMetadata` response.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-pub struct Partial {
-    /// Its metadata.
+pub struct PartialObject {
     #[serde(default)]
     pub metadata: Meta,
 }
 
-/// What is told.
+/// A notification passed to inventory handlers.
 #[derive(Debug, Clone)]
-pub enum Told {
-    /// An object is there, new or changed.
-    Seen(Arc<Resource>, Meta),
-    /// An object is gone.
-    Gone(Arc<Resource>, Meta),
-    /// These are all there are, by uid.
+pub enum InventoryEvent {
+    /// An object was listed, added or modified.
+    Applied(Arc<Resource>, Meta),
+    /// An object was deleted.
+    Deleted(Arc<Resource>, Meta),
+    /// A list completed with exactly these UIDs.
     Listed(Arc<Resource>, HashSet<String>),
 }
 
-type Handler = Arc<dyn Fn(&Told) + Send + Sync>;
+type Handler = Arc<dyn Fn(&InventoryEvent) + Send + Sync>;
 
-/// What is watched, and what ends that.
+/// A watched resource and the token that stops its watch.
 type Watch = (Arc<Resource>, CancellationToken);
 
-/// See the module.
+/// A handle to the discovery cache and the metadata watches. Cheap to clone.
 #[derive(Clone)]
 pub struct Inventory(Arc<Shared>);
 
 struct Shared {
     client: Client,
     handlers: RwLock<Vec<Handler>>,
-    found: RwLock<Found>,
-    /// By group and name: the watches that run.
+    last_discovery: RwLock<DiscoveryResult>,
+    /// Running watches, by group and plural name.
     running: Mutex<HashMap<(String, String), Watch>>,
-    /// The names of the definitions that were seen.
-    defined: Mutex<HashSet<String>>,
-    /// The kinds of which the first list has not come; `None` before the first discovery.
+    /// Names of all CRDs seen so far.
+    crd_names: Mutex<HashSet<String>>,
+    /// Number of resources whose initial list is outstanding, or `None` before the first discovery.
     pending: signal::Sender<Option<usize>>,
     rediscover: Notify,
 }
 
-/// What discovery said last.
+/// The latest discovery result.
 #[derive(Debug, Clone, Default)]
-pub struct Found {
-    /// By group and kind.
+pub struct DiscoveryResult {
+    /// Resources by group and kind.
     pub resources: Arc<BTreeMap<(String, String), Arc<Resource>>>,
-    /// Why it said less than there is.
+    /// The error of the last discovery attempt. If set, `resources` may be incomplete.
     pub error: Option<String>,
 }
 
 impl Inventory {
-    /// Begins to look; `context`'s garbage collector may list and watch everything.
+    /// Starts discovery and the watches as the garbage collector, which can list and watch all resources.
     pub fn start(context: &Context) -> Self {
-        Self::over(context.identity("generic-garbage-collector").0, &context.tasks)
+        Self::with_client(context.client_and_recorder("generic-garbage-collector").0, &context.tasks)
     }
 
-    fn over(client: Client, tasks: &Tasks) -> Self {
+    fn with_client(client: Client, tasks: &Tasks) -> Self {
         let inventory = Self(Arc::new(Shared {
             client,
             handlers: RwLock::default(),
-            found: RwLock::default(),
+            last_discovery: RwLock::default(),
             running: Mutex::default(),
-            defined: Mutex::default(),
+            crd_names: Mutex::default(),
             pending: signal::channel(None).0,
             rediscover: Notify::new(),
         }));
-        let (running, own) = (inventory.clone(), tasks.clone());
+        let (this, watch_tasks) = (inventory.clone(), tasks.clone());
         tasks.spawn("inventory", async move {
             let mut unserved = Vec::new();
             loop {
-                let wait = running.0.rediscover.notified();
-                match running.discover().await {
+                let wait = this.0.rediscover.notified();
+                match this.discover().await {
                     Ok(()) => {
-                        unserved.extend(running.follow(&own));
+                        unserved.extend(this.sync_watches(&watch_tasks));
                         for resource in std::mem::take(&mut unserved) {
-                            if running.is_in_doubt(&resource).await {
+                            if this.poll_crd_deletion(&resource).await {
                                 unserved.push(resource);
                             }
                         }
-                        let _ = tokio::time::timeout(DISCOVER_EVERY, wait).await;
+                        let _ = tokio::time::timeout(DISCOVERY_INTERVAL, wait).await;
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "discovery failed; trying again");
-                        running.0.found.write().error = Some(error.to_string());
-                        tokio::time::sleep(PAUSE).await;
+                        tracing::warn!(%error, "failed to discover API resources; retrying");
+                        this.0.last_discovery.write().error = Some(error.to_string());
+                        tokio::time::sleep(DISCOVERY_RETRY_DELAY).await;
                     }
                 }
             }
@@ -213,31 +204,31 @@ impl Inventory {
         inventory
     }
 
-    /// Calls `handler` with all that is told from now on; it must be quick.
-    pub fn on_change(&self, handler: impl Fn(&Told) + Send + Sync + 'static) {
+    /// Registers a handler for all future events. It must not block.
+    pub fn on_change(&self, handler: impl Fn(&InventoryEvent) + Send + Sync + 'static) {
         self.0.handlers.write().push(Arc::new(handler));
     }
 
-    /// What is served.
-    pub fn found(&self) -> Found {
-        self.0.found.read().clone()
+    /// Returns the latest discovery result, which is empty until the first discovery completes.
+    pub fn last_discovery(&self) -> DiscoveryResult {
+        self.0.last_discovery.read().clone()
     }
 
-    /// The resource of a kind, whatever the version.
-    pub fn of_kind(&self, group: &str, kind: &str) -> Option<Arc<Resource>> {
-        self.0.found.read().resources.get(&(group.to_owned(), kind.to_owned())).cloned()
+    /// Looks up a resource by group and kind.
+    pub fn resource_for_kind(&self, group: &str, kind: &str) -> Option<Arc<Resource>> {
+        self.0.last_discovery.read().resources.get(&(group.to_owned(), kind.to_owned())).cloned()
     }
 
-    /// What is served, once that has been found out: until then nothing seems to be.
-    pub async fn discovered(&self) -> Found {
-        // The sender is in the same allocation.
+    /// Waits for the first discovery and returns the latest result.
+    pub async fn discovered(&self) -> DiscoveryResult {
+        // Cannot fail: `self` owns the sender.
         let _ = self.0.pending.subscribe().wait_for(Option::is_some).await;
-        self.found()
+        self.last_discovery()
     }
 
-    /// Waits until all kinds have been listed once that can be.
+    /// Waits until every watched resource has been listed once or has timed out.
     pub async fn synced(&self) {
-        // The sender is in the same allocation.
+        // Cannot fail: `self` owns the sender.
         let _ = self.0.pending.subscribe().wait_for(|pending| *pending == Some(0)).await;
     }
 
@@ -255,14 +246,14 @@ impl Inventory {
             };
             resources.insert((resource.group.clone(), resource.kind.clone()), Arc::new(resource));
         }
-        *self.0.found.write() = Found { resources: Arc::new(resources), error: None };
+        *self.0.last_discovery.write() = DiscoveryResult { resources: Arc::new(resources), error: None };
         Ok(())
     }
 
-    /// A watch for each resource that has none, and none for what is not served any more, which is returned.
-    fn follow(&self, tasks: &Tasks) -> Vec<Arc<Resource>> {
-        let found = self.found();
-        let watched: HashMap<_, _> = found
+    /// Starts watches for new resources and stops those of resources that are no longer served. Returns the latter.
+    fn sync_watches(&self, tasks: &Tasks) -> Vec<Arc<Resource>> {
+        let last_discovery = self.last_discovery();
+        let watched: HashMap<_, _> = last_discovery
             .resources
             .values()
             .filter(|resource| resource.is_watched())
@@ -282,72 +273,76 @@ impl Inventory {
             let (inventory, resource) = (self.clone(), resource.clone());
             tasks.spawn("inventory", async move {
                 let is_pending = AtomicBool::new(true);
-                // Whether it was waited for until now.
-                let settle = || {
+                // Stops `synced` from waiting for this resource. Returns whether it was still waiting.
+                let mark_synced = || {
                     let was_pending = is_pending.swap(false, Ordering::Relaxed);
                     if was_pending {
-                        inventory.one_less();
+                        inventory.decrement_pending();
                     }
                     was_pending
                 };
-                let watched = watch::run(&inventory.0.client, &resource, |told| {
-                    let listed = matches!(told, Told::Listed(..));
-                    inventory.tell(&told);
+                let watched = watch::run(&inventory.0.client, &resource, |event| {
+                    let listed = matches!(event, InventoryEvent::Listed(..));
+                    inventory.dispatch(&event);
                     if listed {
-                        settle();
+                        mark_synced();
                     }
                 });
-                let patience = async {
-                    tokio::time::sleep(PATIENCE).await;
-                    if settle() {
+                let list_timeout = async {
+                    tokio::time::sleep(INITIAL_LIST_TIMEOUT).await;
+                    if mark_synced() {
                         let Resource { plural, group, .. } = &*resource;
-                        tracing::warn!(plural, group, "objects of a kind cannot be listed; going on without them");
+                        tracing::warn!(plural, group, "timed out listing resource; continuing without it");
                     }
                     std::future::pending::<()>().await;
                 };
                 tokio::select! {
                     () = watched => {}
-                    () = patience => {}
+                    () = list_timeout => {}
                     () = stop.cancelled() => {}
                 }
-                settle();
+                mark_synced();
             });
         }
         unserved
     }
 
-    /// Whether it is still open what becomes of the objects of a resource that is not watched any more. They are there as long as
-    /// their definition is; when that is gone it is told that they are, since they go unheard.
-    async fn is_in_doubt(&self, resource: &Arc<Resource>) -> bool {
+    /// Checks whether the CRD of a resource that is no longer served has been deleted. Returns `true` to be called
+    /// again later.
+    ///
+    /// Custom resources exist as long as their CRD does. Once it is deleted, no watch reports their deletion, so this
+    /// dispatches an empty list.
+    async fn poll_crd_deletion(&self, resource: &Arc<Resource>) -> bool {
         let name = format!("{}.{}", resource.plural, resource.group);
         let is_served = self.0.running.lock().contains_key(&(resource.group.clone(), resource.plural.clone()));
-        if is_served || !self.0.defined.lock().contains(&name) {
+        if is_served || !self.0.crd_names.lock().contains(&name) {
             return false;
         }
-        let definitions = Request::new(format!("/apis/apiextensions.k8s.io/v1/{DEFINITIONS}"));
-        let Ok(request) = definitions.get_metadata(&name, &GetParams::default()) else { return false };
-        let is_undefined = self.0.client.request::<Partial>(request).await.is_err_and(|error| is_gone(&error));
-        if is_undefined {
-            self.tell(&Told::Listed(resource.clone(), HashSet::new()));
+        let crds = Request::new(format!("/apis/apiextensions.k8s.io/v1/{CRDS}"));
+        let Ok(request) = crds.get_metadata(&name, &GetParams::default()) else { return false };
+        let crd_deleted =
+            self.0.client.request::<PartialObject>(request).await.is_err_and(|error| is_not_found(&error));
+        if crd_deleted {
+            self.dispatch(&InventoryEvent::Listed(resource.clone(), HashSet::new()));
         }
-        !is_undefined
+        !crd_deleted
     }
 
-    fn one_less(&self) {
+    fn decrement_pending(&self) {
         self.0.pending.send_modify(|pending| *pending = pending.map(|pending| pending.saturating_sub(1)));
     }
 
-    fn tell(&self, told: &Told) {
-        if let Told::Seen(resource, meta) | Told::Gone(resource, meta) = told
-            && matches!(resource.plural.as_str(), DEFINITIONS | "apiservices")
+    fn dispatch(&self, event: &InventoryEvent) {
+        if let InventoryEvent::Applied(resource, meta) | InventoryEvent::Deleted(resource, meta) = event
+            && matches!(resource.plural.as_str(), CRDS | "apiservices")
         {
-            if resource.plural == DEFINITIONS {
-                self.0.defined.lock().insert(meta.name.clone());
+            if resource.plural == CRDS {
+                self.0.crd_names.lock().insert(meta.name.clone());
             }
             self.0.rediscover.notify_one();
         }
         let handlers = self.0.handlers.read().clone();
-        handlers.iter().for_each(|handler| handler(told));
+        handlers.iter().for_each(|handler| handler(event));
     }
 }
 
@@ -359,8 +354,8 @@ mod tests {
 
     use super::*;
 
-    /// A server of two kinds, of which one cannot be listed.
-    async fn answer(request: Request<Body>) -> Result<Response<Body>, std::convert::Infallible> {
+    /// A mock API server with two resources, one of which fails to list.
+    async fn mock_api_server(request: Request<Body>) -> Result<Response<Body>, std::convert::Infallible> {
         let uri = request.uri().to_string();
         let resource = |plural: &str| {
             json!({"resource": plural, "responseKind": {"group": "g", "version": "v1", "kind": plural}, "scope": "Cluster",
@@ -383,19 +378,23 @@ mod tests {
                 json!({"kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": groups}),
             ),
         };
-        Ok(Response::builder().status(code).body(Body::from(body.to_string().into_bytes())).expect("it is well formed"))
+        Ok(Response::builder().status(code).body(Body::from(body.to_string().into_bytes())).expect("valid response"))
     }
 
     #[tokio::test]
-    async fn who_asks_before_the_first_discovery_is_not_told_that_there_is_nothing() {
-        let inventory = Inventory::over(Client::new(tower::service_fn(answer), "default"), &Tasks::new());
+    async fn discovered_waits_for_first_discovery() {
+        let inventory =
+            Inventory::with_client(Client::new(tower::service_fn(mock_api_server), "default"), &Tasks::new());
         assert_eq!(inventory.discovered().await.resources.len(), 2);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_kind_that_cannot_be_listed_does_not_hold_up_the_others_for_ever() {
-        let inventory = Inventory::over(Client::new(tower::service_fn(answer), "default"), &Tasks::new());
-        tokio::time::timeout(PATIENCE * 2, inventory.synced()).await.expect("nobody waits for it longer");
-        assert_eq!(inventory.found().resources.len(), 2);
+    async fn unlistable_resource_does_not_block_sync() {
+        let inventory =
+            Inventory::with_client(Client::new(tower::service_fn(mock_api_server), "default"), &Tasks::new());
+        tokio::time::timeout(INITIAL_LIST_TIMEOUT * 2, inventory.synced())
+            .await
+            .expect("sync completes after the list timeout");
+        assert_eq!(inventory.last_discovery().resources.len(), 2);
     }
 }

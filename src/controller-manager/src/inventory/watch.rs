@@ -1,4 +1,4 @@
-//! Lists and watches the metadata of one resource, for ever.
+//! The metadata-only list-and-watch loop for one resource.
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
 
@@ -10,18 +10,18 @@ use kube::{
 };
 use serde::Deserialize;
 
-use super::{Partial, Resource, Told};
+use super::{InventoryEvent, PartialObject, Resource};
 
-const PAGE: u32 = 500;
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-const WATCH_SECONDS: u32 = 290;
+const PAGE_SIZE: u32 = 500;
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
+const WATCH_TIMEOUT_SECONDS: u32 = 290;
 
 #[derive(Deserialize)]
 struct List {
     metadata: ListMeta,
     #[serde(default)]
-    items: Vec<Partial>,
+    items: Vec<PartialObject>,
 }
 
 #[derive(Deserialize)]
@@ -32,55 +32,59 @@ struct ListMeta {
     r#continue: String,
 }
 
-/// Tells of all objects of `resource` and of what becomes of them.
-pub(super) async fn run(client: &Client, resource: &Arc<Resource>, mut tell: impl FnMut(Told)) {
-    let mut pause = FIRST_PAUSE;
+/// Passes every object of `resource`, and every later change, to `emit`. Never returns.
+pub(super) async fn run(client: &Client, resource: &Arc<Resource>, mut emit: impl FnMut(InventoryEvent)) {
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let ended = match list(client, resource, &mut tell).await {
+        let result = match list(client, resource, &mut emit).await {
             Ok(version) => {
-                pause = FIRST_PAUSE;
-                follow(client, resource, version, &mut tell).await
+                backoff = INITIAL_BACKOFF;
+                watch_from(client, resource, version, &mut emit).await
             }
             Err(error) => Err(error),
         };
-        if let Err(error) = ended {
-            tracing::debug!(%error, resource = resource.plural, "cannot list or watch; trying again");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(LONGEST_PAUSE);
+        if let Err(error) = result {
+            tracing::debug!(%error, resource = resource.plural, "failed to list or watch; retrying");
+            tokio::time::sleep(backoff).await;
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }
 
-async fn list(client: &Client, resource: &Arc<Resource>, tell: &mut impl FnMut(Told)) -> kube::Result<String> {
+async fn list(
+    client: &Client,
+    resource: &Arc<Resource>,
+    emit: &mut impl FnMut(InventoryEvent),
+) -> kube::Result<String> {
     let request = Request::new(resource.path(""));
-    let mut params = ListParams::default().limit(PAGE);
+    let mut params = ListParams::default().limit(PAGE_SIZE);
     let mut uids = HashSet::new();
     loop {
         let page: List =
             api_client::request(client, request.list_metadata(&params).map_err(kube::Error::BuildRequest)?).await?;
         for object in page.items {
             uids.insert(object.metadata.uid.clone());
-            tell(Told::Seen(resource.clone(), object.metadata));
+            emit(InventoryEvent::Applied(resource.clone(), object.metadata));
         }
         if page.metadata.r#continue.is_empty() {
-            tell(Told::Listed(resource.clone(), uids));
+            emit(InventoryEvent::Listed(resource.clone(), uids));
             return Ok(page.metadata.resource_version);
         }
         params = params.continue_token(&page.metadata.r#continue);
     }
 }
 
-/// Watches from `version` on; ends well when that is too old.
-async fn follow(
+/// Watches from `version`. Returns `Ok` on 410 Gone, when the caller must relist.
+async fn watch_from(
     client: &Client,
     resource: &Arc<Resource>,
     mut version: String,
-    tell: &mut impl FnMut(Told),
+    emit: &mut impl FnMut(InventoryEvent),
 ) -> kube::Result<()> {
-    let params = WatchParams::default().timeout(WATCH_SECONDS);
+    let params = WatchParams::default().timeout(WATCH_TIMEOUT_SECONDS);
     loop {
         let request = Request::new(resource.path("")).watch_metadata(&params, &version);
-        let events = client.request_events::<Partial>(request.map_err(kube::Error::BuildRequest)?).await;
+        let events = client.request_events::<PartialObject>(request.map_err(kube::Error::BuildRequest)?).await;
         let mut events = match events {
             Ok(events) => std::pin::pin!(events),
             Err(kube::Error::Api(status)) if status.code == 410 => return Ok(()),
@@ -90,11 +94,11 @@ async fn follow(
             match event {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => {
                     version.clone_from(&object.metadata.resource_version);
-                    tell(Told::Seen(resource.clone(), object.metadata));
+                    emit(InventoryEvent::Applied(resource.clone(), object.metadata));
                 }
                 WatchEvent::Deleted(object) => {
                     version.clone_from(&object.metadata.resource_version);
-                    tell(Told::Gone(resource.clone(), object.metadata));
+                    emit(InventoryEvent::Deleted(resource.clone(), object.metadata));
                 }
                 WatchEvent::Bookmark(bookmark) => version = bookmark.metadata.resource_version,
                 WatchEvent::Error(status) if status.code == 410 => return Ok(()),

@@ -1,4 +1,4 @@
-//! How far a Job is, and which pods it makes and deletes next. Pure.
+//! Evaluates a Job's progress and decides which Pods to create and delete.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -15,141 +15,142 @@ use k8s_openapi::{
 };
 
 use super::{
-    backoff::{self, Failures},
+    backoff::{self, BackoffRecord},
     indexes::Indexes,
     pod, policy,
-    policy::Verdict,
+    policy::FailureAction,
 };
 use crate::pods;
 
-/// So many pods are created or deleted before the next look.
-const BURST: usize = 500;
+/// Maximum number of Pods created or removed in one reconcile.
+const MAX_PODS_PER_SYNC: usize = 500;
 
-/// How a Job ends, as the conditions that announce it say.
+/// The outcome of a finishing Job, as reported in its conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Ending {
-    /// Well or not.
+pub struct JobOutcome {
+    /// Whether the Job succeeded.
     pub success: bool,
-    /// Why, in a word.
+    /// The condition's reason.
     pub reason: String,
-    /// And in a sentence.
+    /// The condition's message.
     pub message: String,
 }
 
-impl Ending {
+impl JobOutcome {
     fn new(success: bool, reason: &str, message: &str) -> Self {
         Self { success, reason: reason.to_owned(), message: message.to_owned() }
     }
 }
 
-/// What there is to know about a Job, from itself and its pods.
+/// The state of a Job, derived from its status and its Pods.
 #[derive(Debug)]
-pub struct Progress<'a> {
-    /// The Job.
+pub struct JobState<'a> {
+    /// The Job being reconciled.
     pub job: &'a Job,
-    /// All its pods.
+    /// All Pods that the Job controls.
     pub pods: &'a [Arc<Pod>],
-    /// The present second.
+    /// The current time, truncated to seconds.
     pub now: Time,
-    /// Its pods that count.
+    /// Pods that are neither finished nor being deleted.
     pub active: Vec<Arc<Pod>>,
-    /// How many of those are ready.
+    /// Number of active Pods that are ready.
     pub ready: i32,
-    /// How many pods are going.
+    /// Number of terminating Pods.
     pub terminating: i32,
-    /// How many have succeeded, those among them that are not counted in the status yet.
+    /// Number of succeeded Pods, including those not yet counted in the status.
     pub succeeded: i32,
-    /// The indexes that the status says have succeeded.
-    pub told_succeeded: Indexes,
-    /// And those that have.
+    /// The indexes in `status.completedIndexes`.
+    pub recorded_succeeded: Indexes,
+    /// All succeeded indexes, including those not yet in the status.
     pub succeeded_indexes: Indexes,
-    /// The indexes that have failed for good, if that is counted.
+    /// Permanently failed indexes, or `None` without `backoffLimitPerIndex`.
     pub failed_indexes: Option<Indexes>,
-    /// The last failed pod of each index that is to be tried again: it stays uncounted, since it remembers how often.
-    pub remembered: BTreeMap<i32, Arc<Pod>>,
-    /// How it ends, if it does.
-    pub ending: Option<Ending>,
-    /// What is known of its failures, with those that are new.
-    pub failures: Failures,
-    /// Since when it runs.
+    /// The last failed Pod of each index that awaits a retry. It keeps its finalizer, because its annotations hold the
+    /// index's failure count.
+    pub awaiting_retry: BTreeMap<i32, Arc<Pod>>,
+    /// The Job's outcome, if it is finishing.
+    pub outcome: Option<JobOutcome>,
+    /// The backoff record, including new failures.
+    pub failures: BackoffRecord,
+    /// The Job's start time.
     pub started: Option<Time>,
 }
 
-impl<'a> Progress<'a> {
-    /// Looks at a Job; `failures` is what was known of its failures before.
-    pub fn new(job: &'a Job, pods: &'a [Arc<Pod>], failures: &Failures, now: Time) -> Self {
+impl<'a> JobState<'a> {
+    /// Evaluates a Job. `failures` is the backoff record from the previous reconcile.
+    pub fn new(job: &'a Job, pods: &'a [Arc<Pod>], failures: &BackoffRecord, now: Time) -> Self {
         let status = job.status.clone().unwrap_or_default();
         let active: Vec<_> = pods.iter().filter(|pod| pods::is_active(pod)).cloned().collect();
-        let uncounted = Uncounted::new(&status);
-        let new = |uncounted: &HashSet<String>, ended: &dyn Fn(&Pod) -> bool| {
+        let uncounted = UncountedPods::new(&status);
+        let new = |uncounted: &HashSet<String>, is_finished_pod: &dyn Fn(&Pod) -> bool| {
             let new = pods.iter().filter(|pod| pod::is_tracked(pod) && !uncounted.contains(pod::uid(pod)));
-            new.filter(|pod| pod::counts(job, pod) && ended(pod)).cloned().collect::<Vec<_>>()
+            new.filter(|pod| pod::has_valid_index(job, pod) && is_finished_pod(pod)).cloned().collect::<Vec<_>>()
         };
         let new_succeeded = new(&uncounted.succeeded, &pod::has_succeeded);
         let new_failed = new(&uncounted.failed, &|pod| pod::has_failed(job, pod));
-        let counted = new_failed.iter().filter(|pod| policy::counts(job, pod)).count();
-        let failed = status.failed.unwrap_or_default() + number(counted) + number(uncounted.failed.len());
-        let waiting = number(new_succeeded.len()) + number(uncounted.succeeded.len());
+        let counted = new_failed.iter().filter(|pod| policy::counts_as_failure(job, pod)).count();
+        let failed = status.failed.unwrap_or_default() + to_i32(counted) + to_i32(uncounted.failed.len());
+        let waiting = to_i32(new_succeeded.len()) + to_i32(uncounted.succeeded.len());
         let suspended = is_suspended(job);
-        let mut progress = Self {
+        let mut state = Self {
             job,
             pods,
-            ready: number(active.iter().filter(|pod| pods::is_ready(pod)).count()),
+            ready: to_i32(active.iter().filter(|pod| pods::is_ready(pod)).count()),
             active,
-            terminating: number(pods.iter().filter(|pod| pods::is_terminating(pod)).count()),
+            terminating: to_i32(pods.iter().filter(|pod| pods::is_terminating(pod)).count()),
             succeeded: status.succeeded.unwrap_or_default() + waiting,
-            told_succeeded: Indexes::default(),
+            recorded_succeeded: Indexes::default(),
             succeeded_indexes: Indexes::default(),
             failed_indexes: None,
-            remembered: BTreeMap::new(),
-            ending: None,
+            awaiting_retry: BTreeMap::new(),
+            outcome: None,
             failures: failures.with(&new_succeeded, &new_failed),
             started: status.start_time.clone().or_else(|| (!suspended).then(|| now.clone())),
             now,
         };
-        progress.ending = progress.announced(&status).or_else(|| progress.failed_by_policy());
-        if progress.ending.is_none() {
-            progress.ending = progress.beyond_limits(failed);
+        state.outcome = state.recorded_outcome(&status).or_else(|| state.failed_by_policy());
+        if state.outcome.is_none() {
+            state.outcome = state.exceeded_limit(failed);
         }
         if pod::is_indexed(job) {
-            progress.look_at_indexes(&status);
+            state.evaluate_indexes(&status);
         }
-        progress
+        state
     }
 
-    /// An ending that an earlier look has announced.
-    fn announced(&self, status: &JobStatus) -> Option<Ending> {
+    /// Returns the outcome that an earlier reconcile recorded in a `SuccessCriteriaMet` or `FailureTarget` condition.
+    fn recorded_outcome(&self, status: &JobStatus) -> Option<JobOutcome> {
         let find = |type_: &str| {
             status.conditions.iter().flatten().find(|condition| condition.type_ == type_ && condition.status == "True")
         };
-        let of = |condition: &JobCondition, success| Ending {
+        let to_outcome = |condition: &JobCondition, success| JobOutcome {
             success,
             reason: condition.reason.clone().unwrap_or_default(),
             message: condition.message.clone().unwrap_or_default(),
         };
-        let success = find("SuccessCriteriaMet").map(|condition| of(condition, true));
-        success.or_else(|| find("FailureTarget").map(|condition| of(condition, false)))
+        let success = find("SuccessCriteriaMet").map(|condition| to_outcome(condition, true));
+        success.or_else(|| find("FailureTarget").map(|condition| to_outcome(condition, false)))
     }
 
-    fn failed_by_policy(&self) -> Option<Ending> {
+    fn failed_by_policy(&self) -> Option<JobOutcome> {
         let failed = self.pods.iter().filter(|pod| pod::has_failed(self.job, pod));
-        failed.into_iter().find_map(|pod| match policy::judge(self.job, pod) {
-            Verdict::FailJob(message) => Some(Ending::new(false, "PodFailurePolicy", &message)),
+        failed.into_iter().find_map(|pod| match policy::match_failure_policy(self.job, pod) {
+            FailureAction::FailJob(message) => Some(JobOutcome::new(false, "PodFailurePolicy", &message)),
             _ => None,
         })
     }
 
-    fn beyond_limits(&self, failed: i32) -> Option<Ending> {
+    fn exceeded_limit(&self, failed: i32) -> Option<JobOutcome> {
         let spec = self.job.spec.as_ref()?;
         let limit = spec.backoff_limit.unwrap_or(6);
         if failed > limit || self.restarted_too_often(limit) {
-            return Some(Ending::new(false, "BackoffLimitExceeded", "Job has reached the specified backoff limit"));
+            return Some(JobOutcome::new(false, "BackoffLimitExceeded", "Job has reached the specified backoff limit"));
         }
-        let over = self.deadline().is_some_and(|deadline| deadline <= self.now.0);
-        over.then(|| Ending::new(false, "DeadlineExceeded", "Job was active longer than specified deadline"))
+        let exceeded = self.deadline().is_some_and(|deadline| deadline <= self.now.0);
+        exceeded.then(|| JobOutcome::new(false, "DeadlineExceeded", "Job was active longer than specified deadline"))
     }
 
-    /// Containers that are restarted in place count as pods that failed.
+    /// With `restartPolicy: OnFailure`, container restarts count toward the backoff limit.
     fn restarted_too_often(&self, limit: i32) -> bool {
         let policy = self.job.spec.as_ref().and_then(|spec| spec.template.spec.as_ref()?.restart_policy.as_deref());
         if policy != Some("OnFailure") {
@@ -160,7 +161,7 @@ impl<'a> Progress<'a> {
         if limit == 0 { restarts > 0 } else { restarts >= limit }
     }
 
-    /// When it has run too long.
+    /// Returns when `activeDeadlineSeconds` expires. A suspended Job has no deadline.
     pub fn deadline(&self) -> Option<Timestamp> {
         let seconds = self.job.spec.as_ref()?.active_deadline_seconds?;
         if is_suspended(self.job) {
@@ -169,37 +170,37 @@ impl<'a> Progress<'a> {
         self.started.as_ref()?.0.checked_add(SignedDuration::from_secs(seconds)).ok()
     }
 
-    fn look_at_indexes(&mut self, status: &JobStatus) {
+    fn evaluate_indexes(&mut self, status: &JobStatus) {
         let (job, completions) = (self.job, pod::completions(self.job));
-        let told = |text: &Option<String>| Indexes::parse(text.as_deref().unwrap_or_default(), completions);
-        let of = |which: &dyn Fn(&Pod) -> bool| {
-            let tracked = self.pods.iter().filter(|pod| pod::is_tracked(pod) && which(pod));
+        let parse = |text: &Option<String>| Indexes::parse(text.as_deref().unwrap_or_default(), completions);
+        let indexes_where = |predicate: &dyn Fn(&Pod) -> bool| {
+            let tracked = self.pods.iter().filter(|pod| pod::is_tracked(pod) && predicate(pod));
             tracked.filter_map(|pod| pod::index(job, pod)).collect::<Indexes>()
         };
-        self.told_succeeded = told(&status.completed_indexes);
-        self.succeeded_indexes = self.told_succeeded.with(&of(&pod::has_succeeded));
+        self.recorded_succeeded = parse(&status.completed_indexes);
+        self.succeeded_indexes = self.recorded_succeeded.union(&indexes_where(&pod::has_succeeded));
         self.succeeded = self.succeeded_indexes.total();
-        if pod::limit_per_index(job).is_some() {
+        if pod::backoff_limit_per_index(job).is_some() {
             let failed = |pod: &Pod| pod::has_failed(job, pod) && policy::fails_index(job, pod);
-            let failed = told(&status.failed_indexes).with(&of(&failed));
-            self.ending = self.ending.take().or_else(|| self.failed_by_indexes(&failed, completions));
-            self.remembered = self.last_failures(&failed);
+            let failed = parse(&status.failed_indexes).union(&indexes_where(&failed));
+            self.outcome = self.outcome.take().or_else(|| self.failed_by_indexes(&failed, completions));
+            self.awaiting_retry = self.last_failures(&failed);
             self.failed_indexes = Some(failed);
         }
-        if self.ending.is_none() {
-            let met = policy::success(job, &self.succeeded_indexes);
-            self.ending = met.map(|message| Ending::new(true, "SuccessPolicy", &message));
+        if self.outcome.is_none() {
+            let met = policy::match_success_policy(job, &self.succeeded_indexes);
+            self.outcome = met.map(|message| JobOutcome::new(true, "SuccessPolicy", &message));
         }
     }
 
-    fn failed_by_indexes(&self, failed: &Indexes, completions: i32) -> Option<Ending> {
-        let most = self.job.spec.as_ref().and_then(|spec| spec.max_failed_indexes);
-        if most.is_some_and(|most| failed.total() > most) {
+    fn failed_by_indexes(&self, failed: &Indexes, completions: i32) -> Option<JobOutcome> {
+        let max = self.job.spec.as_ref().and_then(|spec| spec.max_failed_indexes);
+        if max.is_some_and(|max| failed.total() > max) {
             let message = "Job has exceeded the specified maximal number of failed indexes";
-            return Some(Ending::new(false, "MaxFailedIndexesExceeded", message));
+            return Some(JobOutcome::new(false, "MaxFailedIndexesExceeded", message));
         }
         let all = failed.total() > 0 && failed.total() + self.succeeded_indexes.total() >= completions;
-        all.then(|| Ending::new(false, "FailedIndexes", "Job has failed indexes"))
+        all.then(|| JobOutcome::new(false, "FailedIndexes", "Job has failed indexes"))
     }
 
     fn last_failures(&self, failed: &Indexes) -> BTreeMap<i32, Arc<Pod>> {
@@ -207,10 +208,10 @@ impl<'a> Progress<'a> {
         let mut last: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
         for pod in self.pods.iter().filter(|pod| pod::is_tracked(pod) && pod::has_failed(self.job, pod)) {
             let Some(index) = pod::index(self.job, pod) else { continue };
-            if active.contains(&index) || self.succeeded_indexes.has(index) || failed.has(index) {
+            if active.contains(&index) || self.succeeded_indexes.contains(index) || failed.contains(index) {
                 continue;
             }
-            let order = |pod: &Pod| (pod::failures_with(pod), pod::finished_at(pod));
+            let order = |pod: &Pod| (pod::total_failures(pod), pod::finished_at(pod));
             if last.get(&index).is_none_or(|other| order(other) <= order(pod)) {
                 last.insert(index, pod.clone());
             }
@@ -218,10 +219,10 @@ impl<'a> Progress<'a> {
         last
     }
 
-    /// What is to be done about pods.
+    /// Decides which Pods to create and delete.
     pub fn pods_plan(&self) -> PodsPlan {
         let mut plan = PodsPlan::default();
-        if self.ending.is_some() {
+        if self.outcome.is_some() {
             plan.end = self.active.clone();
         } else if self.job.metadata.deletion_timestamp.is_none() {
             self.manage(&mut plan);
@@ -230,24 +231,24 @@ impl<'a> Progress<'a> {
     }
 
     fn manage(&self, plan: &mut PodsPlan) {
-        let active = number(self.active.len());
+        let active = to_i32(self.active.len());
         if is_suspended(self.job) {
             plan.remove.clone_from(&self.active);
             return;
         }
-        let wanted = self.wanted(active);
-        let surplus = usize::try_from(active - wanted).unwrap_or_default();
+        let desired_active = self.desired_active(active);
+        let surplus = usize::try_from(active - desired_active).unwrap_or_default();
         plan.remove = self.surplus(surplus);
-        plan.remove.truncate(BURST);
+        plan.remove.truncate(MAX_PODS_PER_SYNC);
         if !plan.remove.is_empty() {
             return;
         }
-        let going = if pod::waits_for_end(self.job) { self.terminating } else { 0 };
-        let missing = usize::try_from(wanted - going - active).unwrap_or_default().min(BURST);
+        let terminating = if pod::replaces_only_failed(self.job) { self.terminating } else { 0 };
+        let missing = usize::try_from(desired_active - terminating - active).unwrap_or_default().min(MAX_PODS_PER_SYNC);
         if missing == 0 {
             return;
         }
-        if pod::limit_per_index(self.job).is_none() {
+        if pod::backoff_limit_per_index(self.job).is_none() {
             let wait = self.failures.wait(self.now.0);
             if let Some(wait) = wait {
                 plan.after = Some(wait);
@@ -255,96 +256,98 @@ impl<'a> Progress<'a> {
             }
         }
         if pod::is_indexed(self.job) {
-            self.make_indexes(missing, plan);
+            self.create_indexed_pods(missing, plan);
         } else {
-            plan.create = std::iter::repeat_with(|| pod::make(self.job, None, None)).take(missing).collect();
+            plan.create = std::iter::repeat_with(|| pod::build(self.job, None, None)).take(missing).collect();
         }
     }
 
-    /// How many pods are to run.
-    fn wanted(&self, active: i32) -> i32 {
+    /// Returns the desired number of active Pods.
+    fn desired_active(&self, active: i32) -> i32 {
         let spec = self.job.spec.as_ref();
         let parallelism = spec.and_then(|spec| spec.parallelism).unwrap_or(1);
         match spec.and_then(|spec| spec.completions) {
             Some(completions) => (completions - self.succeeded).clamp(0, parallelism),
-            // One success is enough, and who runs may finish.
+            // Without `completions`, no Pods are created after the first success, but running ones may finish.
             None if self.succeeded > 0 => active,
             None => parallelism,
         }
     }
 
-    /// At least that many pods to do without: first those whose index another has.
+    /// Selects at least `at_least` Pods to delete, always including those with a duplicate or invalid index.
     fn surplus(&self, at_least: usize) -> Vec<Arc<Pod>> {
-        let mut left = self.active.clone();
-        left.sort_by_key(|pod| dispensable(pod));
+        let mut candidates = self.active.clone();
+        candidates.sort_by_key(|pod| deletion_order(pod));
         let mut surplus = Vec::new();
         if pod::is_indexed(self.job) {
-            let mut taken = HashSet::new();
-            // The least dispensable of an index stays.
-            left.reverse();
-            let (keep, double): (Vec<_>, Vec<_>) =
-                left.into_iter().partition(|pod| pod::index(self.job, pod).is_some_and(|index| taken.insert(index)));
-            (left, surplus) = (keep, double);
-            left.reverse();
+            let mut seen = HashSet::new();
+            // Keep the most advanced Pod of each index.
+            candidates.reverse();
+            let (keep, duplicates): (Vec<_>, Vec<_>) = candidates
+                .into_iter()
+                .partition(|pod| pod::index(self.job, pod).is_some_and(|index| seen.insert(index)));
+            (candidates, surplus) = (keep, duplicates);
+            candidates.reverse();
         }
         let more = at_least.saturating_sub(surplus.len());
-        surplus.extend(left.into_iter().take(more));
+        surplus.extend(candidates.into_iter().take(more));
         surplus
     }
 
-    fn make_indexes(&self, missing: usize, plan: &mut PodsPlan) {
-        let waits = pod::waits_for_end(self.job);
+    fn create_indexed_pods(&self, missing: usize, plan: &mut PodsPlan) {
+        let waits = pod::replaces_only_failed(self.job);
         let busy = self.pods.iter().filter(|pod| pods::is_active(pod) || (waits && pods::is_terminating(pod)));
         let busy: Indexes = busy.filter_map(|pod| pod::index(self.job, pod)).collect();
-        let busy = busy.with(&self.succeeded_indexes).with(self.failed_indexes.as_ref().unwrap_or(&Indexes::default()));
+        let busy =
+            busy.union(&self.succeeded_indexes).union(self.failed_indexes.as_ref().unwrap_or(&Indexes::default()));
         let mut soonest: Option<SignedDuration> = None;
         for index in busy.missing(pod::completions(self.job)).take(missing) {
-            let replaced = self.remembered.get(&index);
-            let wait = replaced.and_then(|pod| backoff::wait_after(pod, self.now.0));
+            let replaced = self.awaiting_retry.get(&index);
+            let wait = replaced.and_then(|pod| backoff::remaining_for_index(pod, self.now.0));
             match wait {
                 Some(wait) => soonest = Some(soonest.map_or(wait, |soonest| soonest.min(wait))),
-                None => plan.create.push(pod::make(self.job, Some(index), replaced.map(|pod| &**pod))),
+                None => plan.create.push(pod::build(self.job, Some(index), replaced.map(|pod| &**pod))),
             }
         }
         plan.after = soonest;
     }
 }
 
-/// What is to be done about a Job's pods.
+/// The Pod writes of one reconcile.
 #[derive(Debug, Default)]
 pub struct PodsPlan {
-    /// Delete these: the Job ends.
+    /// Pods to delete because the Job is finishing.
     pub end: Vec<Arc<Pod>>,
-    /// Delete these without counting them: there are too many, or the Job is suspended.
+    /// Pods to delete without counting them, because they are excess or the Job is suspended.
     pub remove: Vec<Arc<Pod>>,
-    /// Make these.
+    /// Pods to create.
     pub create: Vec<Pod>,
-    /// More can be made after that time.
+    /// The remaining backoff before more Pods can be created.
     pub after: Option<SignedDuration>,
 }
 
-/// What came of it.
+/// The result of applying a [`PodsPlan`].
 #[derive(Debug, Default, Clone, Copy)]
-pub struct Done {
-    /// So many pods were deleted.
+pub struct PodChanges {
+    /// Number of Pods deleted.
     pub deleted: i32,
-    /// So many of those had been ready.
+    /// Number of deleted Pods that were ready.
     pub deleted_ready: i32,
-    /// So many were made.
+    /// Number of Pods created.
     pub created: i32,
 }
 
-/// The uids in the status of pods that have ended and may still bear the finalizer.
+/// The UIDs in `status.uncountedTerminatedPods`. These Pods may still have the finalizer.
 #[derive(Debug, Default)]
-pub struct Uncounted {
-    /// Of those that succeeded.
+pub struct UncountedPods {
+    /// UIDs of succeeded Pods.
     pub succeeded: HashSet<String>,
-    /// Of those that failed.
+    /// UIDs of failed Pods.
     pub failed: HashSet<String>,
 }
 
-impl Uncounted {
-    /// Reads a status.
+impl UncountedPods {
+    /// Reads the UIDs from a status.
     pub fn new(status: &JobStatus) -> Self {
         let uncounted = status.uncounted_terminated_pods.clone().unwrap_or_default();
         Self {
@@ -354,28 +357,28 @@ impl Uncounted {
     }
 }
 
-/// Whether it is suspended.
+/// Returns whether `spec.suspend` is set.
 pub fn is_suspended(job: &Job) -> bool {
     job.spec.as_ref().and_then(|spec| spec.suspend) == Some(true)
 }
 
-/// Whether it is over.
+/// Returns whether the Job has a true `Complete` or `Failed` condition.
 pub fn is_finished(job: &Job) -> bool {
     let conditions = job.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let mut over = conditions.filter(|condition| condition.status == "True");
-    over.any(|condition| matches!(condition.type_.as_str(), "Complete" | "Failed"))
+    let mut true_conditions = conditions.filter(|condition| condition.status == "True");
+    true_conditions.any(|condition| matches!(condition.type_.as_str(), "Complete" | "Failed"))
 }
 
-/// The order in which pods go: those that have done least first.
-fn dispensable(pod: &Pod) -> (bool, bool, bool, std::cmp::Reverse<Option<Timestamp>>, String) {
+/// Returns the sort key for deletion, which puts the least advanced Pods first.
+fn deletion_order(pod: &Pod) -> (bool, bool, bool, std::cmp::Reverse<Option<Timestamp>>, String) {
     let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
     let running = pods::phase(pod) == "Running";
-    let placed = !pods::node_name(pod).is_empty();
-    (placed, running, pods::is_ready(pod), std::cmp::Reverse(created), pod::uid(pod).to_owned())
+    let scheduled = !pods::node_name(pod).is_empty();
+    (scheduled, running, pods::is_ready(pod), std::cmp::Reverse(created), pod::uid(pod).to_owned())
 }
 
-/// A count as the API has it.
-pub fn number(count: usize) -> i32 {
+/// Converts a count to the API's `i32`, saturating.
+pub fn to_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 

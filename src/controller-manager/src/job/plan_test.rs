@@ -20,37 +20,43 @@ fn job(overrides: Value) -> Job {
     from_value(job).expect("a Job")
 }
 
-/// A Job with its pods, whose controller can be stopped after each of its writes, and whose node is played.
+/// A simulated Job with its Pods and a fake kubelet. The controller can be interrupted after each write.
 struct Cluster {
     job: Job,
     pods: Vec<Pod>,
-    made: usize,
-    failures: Failures,
+    created: usize,
+    failures: BackoffRecord,
     events: Vec<String>,
 }
 
 impl Cluster {
     fn new(overrides: Value) -> Self {
-        Self { job: job(overrides), pods: Vec::new(), made: 0, failures: Failures::default(), events: Vec::new() }
+        Self {
+            job: job(overrides),
+            pods: Vec::new(),
+            created: 0,
+            failures: BackoffRecord::default(),
+            events: Vec::new(),
+        }
     }
 
-    /// One round; it ends early after `writes` of its writes, as if the controller died there.
-    fn round(&mut self, writes: usize) {
+    /// Reconciles once, stopping after `writes` writes to simulate a controller crash.
+    fn reconcile(&mut self, writes: usize) {
         if is_finished(&self.job) {
             return;
         }
         let (job, pods) = (self.job.clone(), self.pods.iter().cloned().map(Arc::new).collect::<Vec<_>>());
-        let progress = Progress::new(&job, &pods, &self.failures, now());
-        let PodsPlan { end, remove, create, .. } = progress.pods_plan();
-        let mut done = Done { created: number(create.len()), ..Done::default() };
+        let state = JobState::new(&job, &pods, &self.failures, now());
+        let PodsPlan { end, remove, create, .. } = state.pods_plan();
+        let mut changes = PodChanges { created: to_i32(create.len()), ..PodChanges::default() };
         for pod in end.iter().chain(&remove) {
-            done.deleted += 1;
-            done.deleted_ready += i32::from(pods::is_ready(pod));
+            changes.deleted += 1;
+            changes.deleted_ready += i32::from(pods::is_ready(pod));
             self.delete(pod::uid(pod), remove.iter().any(|other| Arc::ptr_eq(other, pod)));
         }
         for mut pod in create {
-            self.made += 1;
-            pod.metadata.name = Some(format!("p{}", self.made));
+            self.created += 1;
+            pod.metadata.name = Some(format!("p{}", self.created));
             pod.metadata.uid.clone_from(&pod.metadata.name);
             pod.metadata.creation_timestamp = Some(now());
             pod.status = from_value(json!({"phase": "Running"})).expect("a status");
@@ -59,32 +65,32 @@ impl Cluster {
         if writes == 0 {
             return;
         }
-        let books = accounting::books(&progress, done, true);
-        self.job.status = Some(books.status.clone());
+        let update = accounting::plan_status_update(&state, changes, true);
+        self.job.status = Some(update.status.clone());
         if writes == 1 {
             return;
         }
-        for pod in &books.release {
+        for pod in &update.release {
             self.release(pod::uid(pod));
         }
         if writes == 2 {
             return;
         }
-        self.failures = progress.failures;
+        self.failures = state.failures;
         let mut tracked = accounting::tracked(&pods);
-        books.release.iter().for_each(|pod| {
+        update.release.iter().for_each(|pod| {
             tracked.remove(pod::uid(pod));
         });
-        let (status, over) = accounting::settle(&books, &tracked, &now());
+        let (status, finished) = accounting::finalize_status(&update, &tracked, &now());
         self.job.status = Some(status);
-        self.events.extend(books.ending.filter(|_| over).map(|ending| ending.reason));
+        self.events.extend(update.outcome.filter(|_| finished).map(|outcome| outcome.reason));
     }
 
     fn delete(&mut self, uid: &str, uncounted: bool) {
         if uncounted {
             self.release(uid);
         }
-        let pod = self.pods.iter_mut().find(|pod| pod::uid(pod) == uid).expect("only what is there is deleted");
+        let pod = self.pods.iter_mut().find(|pod| pod::uid(pod) == uid).expect("deleted pod exists");
         pod.metadata.deletion_timestamp = Some(now());
     }
 
@@ -94,29 +100,29 @@ impl Cluster {
         }
     }
 
-    /// The node stops pods that are being deleted; those without finalizers are then gone.
-    fn node_follows(&mut self) {
+    /// Simulates the kubelet: fails terminating Pods and removes those without a finalizer.
+    fn sync_kubelet(&mut self) {
         for pod in self.pods.iter_mut().filter(|pod| pods::is_terminating(pod)) {
             pod.status = from_value(json!({"phase": "Failed"})).expect("a status");
         }
         self.pods.retain(|pod| !pods::is_deleting(pod) || pod::is_tracked(pod));
     }
 
-    /// The node ends the pod that has run longest.
-    fn end_one(&mut self, code: i32) -> bool {
+    /// Finishes the oldest active Pod with exit code `code`. Returns `false` if there is none.
+    fn finish_one(&mut self, code: i32) -> bool {
         let Some(pod) = self.pods.iter_mut().find(|pod| pods::is_active(pod)) else { return false };
         let phase = if code == 0 { "Succeeded" } else { "Failed" };
-        let ended = json!({"exitCode": code, "finishedAt": "2024-01-01T00:00:00Z"});
+        let terminated = json!({"exitCode": code, "finishedAt": "2024-01-01T00:00:00Z"});
         let container = json!({"name": "c", "image": "i", "imageID": "", "ready": false, "restartCount": 0,
-            "state": {"terminated": ended}});
+            "state": {"terminated": terminated}});
         pod.status = from_value(json!({"phase": phase, "containerStatuses": [container]})).expect("a status");
         true
     }
 
     fn settle(&mut self) {
         for _ in 0..6 {
-            self.round(usize::MAX);
-            self.node_follows();
+            self.reconcile(usize::MAX);
+            self.sync_kubelet();
         }
     }
 
@@ -129,43 +135,44 @@ impl Cluster {
         let conditions = fields.remove("conditions").unwrap_or_default();
         let types = conditions.as_array().into_iter().flatten();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let types =
-            types.map(|one| format!("{}={} {}", text(&one["type"]), text(&one["status"]), text(&one["reason"])));
+        let types = types.map(|condition| {
+            format!("{}={} {}", text(&condition["type"]), text(&condition["status"]), text(&condition["reason"]))
+        });
         fields.insert("conditions".to_owned(), json!(types.collect::<Vec<_>>()));
         status
     }
 }
 
 #[test]
-fn it_runs_as_many_at_a_time_as_it_may_until_all_have_succeeded() {
+fn runs_up_to_parallelism_until_completions_reached() {
     let mut cluster = Cluster::new(json!({"spec": {"parallelism": 2, "completions": 3}}));
     cluster.settle();
     assert_eq!(cluster.status(), json!({"active": 2, "ready": 0, "terminating": 0, "conditions": []}));
     assert!(cluster.pods.iter().all(pod::is_tracked));
-    cluster.end_one(0);
+    cluster.finish_one(0);
     cluster.settle();
     assert_eq!(cluster.status(), json!({"active": 2, "succeeded": 1, "ready": 0, "terminating": 0, "conditions": []}));
-    cluster.end_one(0);
+    cluster.finish_one(0);
     cluster.settle();
-    cluster.end_one(0);
+    cluster.finish_one(0);
     cluster.settle();
     let conditions = ["SuccessCriteriaMet=True CompletionsReached", "Complete=True CompletionsReached"];
     assert_eq!(cluster.status(), json!({"succeeded": 3, "ready": 0, "terminating": 0, "conditions": conditions}));
-    assert_eq!((cluster.events.as_slice(), cluster.made), (&["CompletionsReached".to_owned()][..], 3));
-    assert!(cluster.pods.iter().all(|pod| !pod::is_tracked(pod)), "all are counted");
+    assert_eq!((cluster.events.as_slice(), cluster.created), (&["CompletionsReached".to_owned()][..], 3));
+    assert!(cluster.pods.iter().all(|pod| !pod::is_tracked(pod)), "all pods are counted");
 }
 
 #[test]
-fn it_fails_for_the_reasons_of_kubernetes_and_takes_its_pods_with_it() {
+fn failure_reasons_match_kubernetes_and_active_pods_are_deleted() {
     let indexed = json!({"completionMode": "Indexed", "completions": 2, "parallelism": 2});
-    let with = |more: Value| {
+    let with = |overrides: Value| {
         let mut spec = indexed.clone();
-        json_patch::merge(&mut spec, &more);
+        json_patch::merge(&mut spec, &overrides);
         spec
     };
     let policy =
         |action: &str| json!({"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [42]}}]});
-    // What the spec says, how pods end, and how the Job does.
+    // Job spec, Pod exit codes, the expected failure reason and the expected `status.failed`.
     let cases: &[(Value, &[i32], &str, i32)] = &[
         (json!({"backoffLimit": 1}), &[1, 1], "BackoffLimitExceeded", 2),
         (json!({"backoffLimit": 0, "parallelism": 3, "completions": 3}), &[1], "BackoffLimitExceeded", 3),
@@ -179,11 +186,11 @@ fn it_fails_for_the_reasons_of_kubernetes_and_takes_its_pods_with_it() {
             2,
         ),
     ];
-    for (spec, ends, reason, failed) in cases {
+    for (spec, exits, reason, failed) in cases {
         let mut cluster = Cluster::new(json!({"spec": spec}));
         cluster.settle();
-        for code in *ends {
-            assert!(cluster.end_one(*code), "{reason}: a pod runs");
+        for code in *exits {
+            assert!(cluster.finish_one(*code), "{reason}: expected an active pod");
             cluster.settle();
         }
         let status = cluster.status();
@@ -198,22 +205,22 @@ fn it_fails_for_the_reasons_of_kubernetes_and_takes_its_pods_with_it() {
 }
 
 #[test]
-fn a_failure_that_a_rule_ignores_does_not_count() {
+fn failure_ignored_by_policy_is_not_counted() {
     let policy = json!({"rules": [{"action": "Ignore", "onPodConditions": [{"type": "DisruptionTarget"}]}]});
     let mut cluster = Cluster::new(json!({"spec": {"backoffLimit": 0, "podFailurePolicy": policy}}));
     cluster.settle();
-    cluster.end_one(9);
+    cluster.finish_one(9);
     let disrupted = json!([{"type": "DisruptionTarget", "status": "True"}]);
     cluster.pods[0].status.get_or_insert_default().conditions = from_value(disrupted).expect("conditions");
     cluster.settle();
-    assert_eq!((cluster.made, cluster.status()["active"].clone()), (2, json!(1)));
-    cluster.end_one(0);
+    assert_eq!((cluster.created, cluster.status()["active"].clone()), (2, json!(1)));
+    cluster.finish_one(0);
     cluster.settle();
     assert_eq!(cluster.events, ["CompletionsReached"]);
 }
 
 #[test]
-fn suspending_takes_pods_away_uncounted_and_resuming_starts_anew() {
+fn suspend_deletes_pods_uncounted_and_resume_recreates_them() {
     let mut cluster = Cluster::new(json!({"spec": {"parallelism": 2, "completions": 2}}));
     cluster.settle();
     cluster.job.spec.get_or_insert_default().suspend = Some(true);
@@ -223,7 +230,7 @@ fn suspending_takes_pods_away_uncounted_and_resuming_starts_anew() {
     cluster.job.spec.get_or_insert_default().suspend = Some(false);
     cluster.settle();
     assert_eq!(cluster.status()["active"], 2);
-    while cluster.end_one(0) {
+    while cluster.finish_one(0) {
         cluster.settle();
     }
     let conditions = [
@@ -235,7 +242,7 @@ fn suspending_takes_pods_away_uncounted_and_resuming_starts_anew() {
 }
 
 #[test]
-fn every_index_succeeds_once_and_its_pod_knows_it() {
+fn indexed_job_labels_pods_and_tracks_failures_per_index() {
     let spec = json!({"completionMode": "Indexed", "completions": 4, "parallelism": 3, "backoffLimitPerIndex": 1,
         "successPolicy": {"rules": [{"succeededIndexes": "0,3", "succeededCount": 2}]}});
     let mut cluster = Cluster::new(json!({"spec": spec}));
@@ -245,12 +252,16 @@ fn every_index_succeeds_once_and_its_pod_knows_it() {
     assert_eq!(pod["metadata"]["labels"], json!({"job": "work", pod::INDEX: "1"}));
     assert_eq!(pod["spec"]["hostname"], "work-1");
     assert_eq!(pod["spec"]["containers"][0]["env"][0]["name"], "JOB_COMPLETION_INDEX");
-    cluster.end_one(7);
+    cluster.finish_one(7);
     cluster.settle();
-    let again = cluster.pods.iter().filter(|pod| pods::is_active(pod));
-    let again = again.filter(|pod| pod::index(&cluster.job, pod) == Some(0)).collect::<Vec<_>>();
-    assert_eq!((again.len(), pod::failures(again[0])), (1, (1, 0)), "the index remembers that it failed");
-    while cluster.end_one(0) {
+    let retries = cluster.pods.iter().filter(|pod| pods::is_active(pod));
+    let retries = retries.filter(|pod| pod::index(&cluster.job, pod) == Some(0)).collect::<Vec<_>>();
+    assert_eq!(
+        (retries.len(), pod::failures(retries[0])),
+        (1, (1, 0)),
+        "the replacement pod carries the failure count"
+    );
+    while cluster.finish_one(0) {
         cluster.settle();
     }
     assert_eq!(cluster.status()["conditions"][0], "SuccessCriteriaMet=True SuccessPolicy");
@@ -258,8 +269,8 @@ fn every_index_succeeds_once_and_its_pod_knows_it() {
 }
 
 #[test]
-fn pauses_double_with_failures_and_end_with_a_success() {
-    let ended = |phase: &str, second: i64| {
+fn backoff_doubles_with_failures_and_resets_on_success() {
+    let terminated = |phase: &str, second: i64| {
         let time = Time(now().0 - SignedDuration::from_secs(second));
         Arc::new(Pod {
             metadata: Default::default(),
@@ -271,43 +282,43 @@ fn pauses_double_with_failures_and_end_with_a_success() {
             .expect("a status"),
         })
     };
-    let none = Failures::default();
-    let wait = |failures: &Failures| failures.wait(now().0).map(|wait| wait.as_secs());
-    let once = none.with(&[], &[ended("Failed", 1)]);
-    let twice = once.with(&[], &[ended("Failed", 0)]);
+    let none = BackoffRecord::default();
+    let wait = |failures: &BackoffRecord| failures.wait(now().0).map(|wait| wait.as_secs());
+    let once = none.with(&[], &[terminated("Failed", 1)]);
+    let twice = once.with(&[], &[terminated("Failed", 0)]);
     assert_eq!((wait(&none), wait(&once), wait(&twice)), (None, Some(9), Some(20)));
-    let many = (0..40).fold(none, |failures, _| failures.with(&[], &[ended("Failed", 0)]));
+    let many = (0..40).fold(none, |failures, _| failures.with(&[], &[terminated("Failed", 0)]));
     assert_eq!(wait(&many), Some(600));
-    assert_eq!(wait(&many.with(&[ended("Succeeded", 0)], &[])), None);
+    assert_eq!(wait(&many.with(&[terminated("Succeeded", 0)], &[])), None);
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn however_often_it_is_interrupted_every_pod_is_counted_once(
+    fn each_pod_is_counted_once_despite_interruptions(
         parallelism in 1_i32..4, completions in 1_i32..6, indexed in any::<bool>(),
-        ends in prop::collection::vec((0_i32..2, 0_usize..4), 1..30),
+        exits in prop::collection::vec((0_i32..2, 0_usize..4), 1..30),
     ) {
         let mode = if indexed { "Indexed" } else { "NonIndexed" };
         let spec = json!({"parallelism": parallelism, "completions": completions, "backoffLimit": 100, "completionMode": mode});
         let mut cluster = Cluster::new(json!({"spec": spec}));
         let (mut succeeded, mut failed) = (0, 0);
-        for (code, writes) in ends {
-            cluster.round(writes);
-            if cluster.end_one(code) {
+        for (code, writes) in exits {
+            cluster.reconcile(writes);
+            if cluster.finish_one(code) {
                 succeeded += i32::from(code == 0);
                 failed += i32::from(code != 0);
             }
-            cluster.round(writes);
-            prop_assert!(number(cluster.pods.iter().filter(|pod| pods::is_active(pod)).count()) <= parallelism);
+            cluster.reconcile(writes);
+            prop_assert!(to_i32(cluster.pods.iter().filter(|pod| pods::is_active(pod)).count()) <= parallelism);
         }
         cluster.settle();
         let status = cluster.job.status.clone().unwrap_or_default();
         prop_assert_eq!(status.succeeded.unwrap_or_default(), succeeded);
         prop_assert_eq!(status.failed.unwrap_or_default(), failed);
         prop_assert!(succeeded <= completions);
-        while cluster.end_one(0) {
+        while cluster.finish_one(0) {
             cluster.settle();
         }
         prop_assert_eq!(&cluster.events, &["CompletionsReached"]);

@@ -1,4 +1,4 @@
-//! What a Job asks of its pods, and the pods it makes. Pure.
+//! Predicates on a Job's Pods, and construction of new ones.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::{
@@ -9,49 +9,49 @@ use k8s_openapi::api::{
 use super::policy;
 use crate::{framework::controller_ref, pods};
 
-/// Keeps a pod until it is counted.
+/// The tracking finalizer, which keeps a Pod until the Job has counted it.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
-/// The label and annotation that has the pod's index.
+/// The label and annotation that hold a Pod's completion index.
 pub const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-/// The annotation that counts how often the index has failed.
+/// The annotation that counts the index's earlier failures.
 const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-/// The annotation that counts those failures that do not count.
+/// The annotation that counts the index's earlier failures ignored by the Pod failure policy.
 const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-/// The variable by which a container learns its index.
+/// The environment variable that exposes the completion index.
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 
-/// Whether the Job's pods have indexes.
+/// Returns whether `completionMode` is `Indexed`.
 pub fn is_indexed(job: &Job) -> bool {
     job.spec.as_ref().and_then(|spec| spec.completion_mode.as_deref()) == Some("Indexed")
 }
 
-/// How many indexes there are; no bound when they are not counted.
+/// Returns `spec.completions`, or `i32::MAX` if it is not set.
 pub fn completions(job: &Job) -> i32 {
     job.spec.as_ref().and_then(|spec| spec.completions).unwrap_or(i32::MAX)
 }
 
-/// How often an index may fail, if that is counted for each.
-pub fn limit_per_index(job: &Job) -> Option<i32> {
+/// Returns `spec.backoffLimitPerIndex`.
+pub fn backoff_limit_per_index(job: &Job) -> Option<i32> {
     job.spec.as_ref().and_then(|spec| spec.backoff_limit_per_index)
 }
 
-/// Whether a pod that is going is only replaced when it has ended.
-pub fn waits_for_end(job: &Job) -> bool {
+/// Returns whether a terminating Pod is replaced only after it has failed.
+pub fn replaces_only_failed(job: &Job) -> bool {
     let Some(spec) = &job.spec else { return false };
     spec.pod_replacement_policy.as_deref() == Some("Failed") || spec.pod_failure_policy.is_some()
 }
 
-/// Whether it is not counted yet.
+/// Returns whether the Pod still has the tracking finalizer.
 pub fn is_tracked(pod: &Pod) -> bool {
     pod.metadata.finalizers.iter().flatten().any(|finalizer| finalizer == FINALIZER)
 }
 
-/// Its uid.
+/// Returns the Pod's UID, or an empty string.
 pub fn uid(pod: &Pod) -> &str {
     pod.metadata.uid.as_deref().unwrap_or_default()
 }
 
-/// Its index, if it has one that the Job has too.
+/// Returns the Pod's completion index, if it is within the Job's range.
 pub fn index(job: &Job, pod: &Pod) -> Option<i32> {
     let index = annotation(pod, INDEX)?.parse().ok()?;
     (0..completions(job)).contains(&index).then_some(index)
@@ -61,33 +61,33 @@ fn annotation<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     pod.metadata.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// Whether it has an index that counts, or needs none.
-pub fn counts(job: &Job, pod: &Pod) -> bool {
+/// Returns whether the Pod has a valid index or the Job is not indexed.
+pub fn has_valid_index(job: &Job, pod: &Pod) -> bool {
     !is_indexed(job) || index(job, pod).is_some()
 }
 
-/// Whether it has succeeded.
+/// Returns whether the phase is `Succeeded`.
 pub fn has_succeeded(pod: &Pod) -> bool {
     pods::phase(pod) == "Succeeded"
 }
 
-/// Whether it has failed, or will never have the chance to.
+/// Returns whether the Pod has failed. A terminating Pod counts as failed unless the Job replaces only failed Pods.
 pub fn has_failed(job: &Job, pod: &Pod) -> bool {
     match pods::phase(pod) {
         "Failed" => true,
         "Succeeded" => false,
-        _ => pods::is_deleting(pod) && !waits_for_end(job),
+        _ => pods::is_deleting(pod) && !replaces_only_failed(job),
     }
 }
 
-/// How often the index failed before this pod, and how often without counting.
+/// Returns the counted and the ignored failures of the index before this Pod.
 pub fn failures(pod: &Pod) -> (i32, i32) {
     let count = |name| annotation(pod, name).and_then(|count| count.parse().ok()).unwrap_or_default();
     (count(FAILURES), count(IGNORED_FAILURES))
 }
 
-/// All that an index has failed up to and with this pod.
-pub fn failures_with(pod: &Pod) -> i32 {
+/// Returns all failures of the index, including this Pod's.
+pub fn total_failures(pod: &Pod) -> i32 {
     let (counted, ignored) = failures(pod);
     counted.saturating_add(ignored).saturating_add(1)
 }
@@ -96,13 +96,15 @@ fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     pod.status.iter().flat_map(|status| status.container_statuses.iter().flatten())
 }
 
-/// When it ended: its last container did, else when it was no longer ready, was deleted, or was made.
+/// Returns when the Pod's last container terminated. Falls back to when the Pod became unready, was deleted or was
+/// created.
 pub fn finished_at(pod: &Pod) -> Option<Timestamp> {
-    let ends = statuses(pod).map(|status| {
-        let ended = status.state.as_ref().and_then(|state| state.terminated.as_ref());
-        ended.and_then(|ended| ended.finished_at.as_ref()).map(|time| time.0)
+    let finish_times = statuses(pod).map(|status| {
+        let terminated = status.state.as_ref().and_then(|state| state.terminated.as_ref());
+        terminated.and_then(|terminated| terminated.finished_at.as_ref()).map(|time| time.0)
     });
-    let by_containers = ends.collect::<Option<Vec<_>>>().and_then(|ends| ends.into_iter().max());
+    let by_containers =
+        finish_times.collect::<Option<Vec<_>>>().and_then(|finish_times| finish_times.into_iter().max());
     let unready = || {
         let ready = pods::condition(pod, "Ready").filter(|condition| condition.status == "False");
         ready.and_then(|condition| condition.last_transition_time.as_ref()).map(|time| time.0)
@@ -112,18 +114,18 @@ pub fn finished_at(pod: &Pod) -> Option<Timestamp> {
         let deleted = pod.metadata.deletion_timestamp.as_ref()?.0;
         deleted.checked_sub(SignedDuration::from_secs(grace)).ok()
     };
-    let made = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    by_containers.or_else(unready).or_else(deleted).or_else(made)
+    let created = || pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
+    by_containers.or_else(unready).or_else(deleted).or_else(created)
 }
 
-/// The restarts of its containers, those that initialize among them.
+/// Returns the total restart count of the Pod's containers and init containers.
 pub fn restarts(pod: &Pod) -> i32 {
-    let initial = pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
-    statuses(pod).chain(initial).map(|status| status.restart_count).fold(0, i32::saturating_add)
+    let init_statuses = pod.status.iter().flat_map(|status| status.init_container_statuses.iter().flatten());
+    statuses(pod).chain(init_statuses).map(|status| status.restart_count).fold(0, i32::saturating_add)
 }
 
-/// A pod of the Job, for an index if it has them; `replaced` is the one that failed before.
-pub fn make(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
+/// Builds a Pod for the Job. For an indexed Job, `replaced` is the previous failed Pod of `index`.
+pub fn build(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
     let name = job.metadata.name.as_deref().unwrap_or_default();
     let template = job.spec.as_ref().map(|spec| spec.template.clone()).unwrap_or_default();
     let mut pod = pods::from_template(&template, name, controller_ref(job));
@@ -132,10 +134,10 @@ pub fn make(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
         finalizers.push(FINALIZER.to_owned());
     }
     let Some(index) = index else { return pod };
-    pod.metadata.generate_name = Some(format!("{}-{index}-", shortened(name, index)));
+    pod.metadata.generate_name = Some(format!("{}-{index}-", truncate_name(name, index)));
     let annotations = pod.metadata.annotations.get_or_insert_default();
     annotations.insert(INDEX.to_owned(), index.to_string());
-    if limit_per_index(job).is_some() {
+    if backoff_limit_per_index(job).is_some() {
         let (counted, ignored) = failures_after(job, replaced);
         annotations.insert(FAILURES.to_owned(), counted.to_string());
         if ignored > 0 {
@@ -154,18 +156,18 @@ pub fn make(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
     pod
 }
 
-/// What there is room for beside an index and a random suffix.
-fn shortened(name: &str, index: i32) -> &str {
-    /// Kubernetes cuts the fixed part of a generated name there.
-    const GENERATED_MAX: usize = 58;
-    let room = GENERATED_MAX.saturating_sub(index.to_string().len() + 2);
-    name.get(..room).unwrap_or(name)
+/// Truncates the Job name to leave space for the index and the random suffix.
+fn truncate_name(name: &str, index: i32) -> &str {
+    /// The API server truncates `generateName` to this length.
+    const MAX_GENERATE_NAME_LEN: usize = 58;
+    let max_len = MAX_GENERATE_NAME_LEN.saturating_sub(index.to_string().len() + 2);
+    name.get(..max_len).unwrap_or(name)
 }
 
 fn failures_after(job: &Job, replaced: Option<&Pod>) -> (i32, i32) {
     let Some(replaced) = replaced else { return (0, 0) };
     let (counted, ignored) = failures(replaced);
-    if policy::counts(job, replaced) { (counted + 1, ignored) } else { (counted, ignored + 1) }
+    if policy::counts_as_failure(job, replaced) { (counted + 1, ignored) } else { (counted, ignored + 1) }
 }
 
 fn index_variable() -> EnvVar {

@@ -1,7 +1,7 @@
-//! The namespace controller: empties namespaces that are being deleted, and lets them go.
+//! The namespace controller. Deletes the contents of terminating namespaces and then removes their finalizer.
 //!
-//! Pods go first, since what they use should outlive them. What is left behind (by graceful deletion or finalizers) wakes the
-//! controller when it goes: the inventory tells.
+//! Pods are deleted first, because the objects that they use should outlive them. If graceful deletion or finalizers
+//! delay an object, its deletion event from the inventory requeues the namespace.
 
 pub mod plan;
 
@@ -23,50 +23,50 @@ use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use self::plan::Found;
+use self::plan::DeletionResult;
 use crate::{
-    framework::{Context, Informer, Key, Outcome, Queue, SyncError, is_gone, spawn_workers},
-    inventory::{Inventory, Partial, Resource, Told},
+    framework::{Context, Informer, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers},
+    inventory::{Inventory, InventoryEvent, PartialObject, Resource},
 };
 
 const NAME: &str = "namespace-controller";
-/// Content that nobody tells about (of a resource that cannot be watched) is looked for again after that time.
-const LOOK_AGAIN: Duration = Duration::from_secs(15);
+/// Recheck interval while content remains, for resources that cannot be watched.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 struct Controller {
     client: Client,
     namespaces: Informer<Namespace>,
     inventory: Inventory,
     clock: SharedClock,
-    /// Those that are being emptied.
-    going: Arc<Mutex<HashSet<String>>>,
+    /// Namespaces whose content is being deleted.
+    terminating: Arc<Mutex<HashSet<String>>>,
 }
 
-/// Starts it.
+/// Starts the namespace controller.
 pub fn start(context: &Context, inventory: &Inventory) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let namespaces = context.informers.of::<Namespace>();
     let queue = Queue::new(context.clock.clone());
-    let going: Arc<Mutex<HashSet<String>>> = Arc::default();
-    let (marked, left) = (queue.clone(), going.clone());
+    let terminating: Arc<Mutex<HashSet<String>>> = Arc::default();
+    let (namespace_queue, tracked) = (queue.clone(), terminating.clone());
     namespaces.on_change(move |change| match &change.new {
-        Some(namespace) if namespace.metadata.deletion_timestamp.is_some() => marked.add(namespace.name_any()),
+        Some(namespace) if namespace.metadata.deletion_timestamp.is_some() => namespace_queue.add(namespace.name_any()),
         Some(_) => {}
         None => {
-            left.lock().remove(&change.object().name_any());
+            tracked.lock().remove(&change.object().name_any());
         }
     });
-    let (told, emptied) = (queue.clone(), going.clone());
+    let (inventory_queue, watched) = (queue.clone(), terminating.clone());
     inventory.on_change(move |change| {
-        if let Told::Gone(_, meta) = change
+        if let InventoryEvent::Deleted(_, meta) = change
             && !meta.namespace.is_empty()
-            && emptied.lock().contains(&meta.namespace)
+            && watched.lock().contains(&meta.namespace)
         {
-            told.add(meta.namespace.clone());
+            inventory_queue.add(meta.namespace.clone());
         }
     });
     let (inventory, clock) = (inventory.clone(), context.clock.clone());
-    let controller = Arc::new(Controller { client, namespaces, inventory, clock, going });
+    let controller = Arc::new(Controller { client, namespaces, inventory, clock, terminating });
     spawn_workers(context, NAME, 5, &queue, move |name: String| {
         let controller = controller.clone();
         async move { controller.sync(&name).await }
@@ -76,7 +76,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
 #[derive(Deserialize)]
 struct List {
     #[serde(default)]
-    items: Vec<Partial>,
+    items: Vec<PartialObject>,
 }
 
 impl Controller {
@@ -86,90 +86,98 @@ impl Controller {
         }
         let path = Request::new("/api/v1/namespaces").get(name, &Default::default());
         let namespace: Value = match self.client.request(path.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if is_gone(&error) => return Ok(Outcome::Done),
-            answer => answer?,
+            Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
+            response => response?,
         };
         let finalizers = namespace.pointer("/spec/finalizers").and_then(Value::as_array);
         if namespace["metadata"]["deletionTimestamp"].is_null() || finalizers.is_none_or(Vec::is_empty) {
             return Ok(Outcome::Done);
         }
-        // From here on what goes is a reason to look again.
-        self.going.lock().insert(name.to_owned());
-        let found = self.empty(name).await;
-        let namespace = self.report(namespace, &found).await?;
-        if !found.failures.is_empty() {
-            return Err(SyncError::Other(found.failures.join(", ")));
+        // From now on, every deletion in this namespace requeues it.
+        self.terminating.lock().insert(name.to_owned());
+        let result = self.delete_content(name).await;
+        let namespace = self.update_status(namespace, &result).await?;
+        if !result.failures.is_empty() {
+            return Err(SyncError::Other(result.failures.join(", ")));
         }
-        if let Some(error) = found.discovery {
+        if let Some(error) = result.discovery {
             return Err(SyncError::Other(error));
         }
-        if !found.remaining.is_empty() {
-            return Ok(Outcome::After(LOOK_AGAIN));
+        if !result.remaining.is_empty() {
+            return Ok(Outcome::RequeueAfter(RECHECK_INTERVAL));
         }
         self.finalize(namespace).await?;
         Ok(Outcome::Done)
     }
 
-    /// Deletes what there is, and says what is left.
-    async fn empty(&self, namespace: &str) -> Found {
-        let discovered = self.inventory.found();
-        let mut found = Found { discovery: discovered.error, ..Found::default() };
+    /// Deletes the namespace's content and reports what remains.
+    async fn delete_content(&self, namespace: &str) -> DeletionResult {
+        let discovered = self.inventory.last_discovery();
+        let mut result = DeletionResult { discovery: discovered.error, ..DeletionResult::default() };
         let deletable: Vec<_> = discovered
             .resources
             .values()
-            .filter(|resource| resource.namespaced && resource.can(verbs::DELETE) && resource.can(verbs::LIST))
+            .filter(|resource| {
+                resource.namespaced && resource.supports(verbs::DELETE) && resource.supports(verbs::LIST)
+            })
             .collect();
-        if deletable.is_empty() && found.discovery.is_none() {
-            found.discovery = Some("no resources have been discovered yet".to_owned());
+        if deletable.is_empty() && result.discovery.is_none() {
+            result.discovery = Some("no resources have been discovered yet".to_owned());
         }
         let (pods, others): (Vec<_>, Vec<_>) =
             deletable.into_iter().partition(|resource| resource.group.is_empty() && resource.plural == "pods");
         for resources in [pods, others] {
             for resource in resources {
-                if let Err(error) = self.empty_of(resource, namespace, &mut found).await {
-                    found.failures.push(error.to_string());
+                if let Err(error) = self.delete_resource(resource, namespace, &mut result).await {
+                    result.failures.push(error.to_string());
                 }
             }
-            if !found.remaining.is_empty() {
+            if !result.remaining.is_empty() {
                 break;
             }
         }
-        found
+        result
     }
 
-    async fn empty_of(&self, resource: &Resource, namespace: &str, found: &mut Found) -> Result<(), SyncError> {
-        let there = self.list(resource, namespace).await?;
-        if there.is_empty() {
+    async fn delete_resource(
+        &self,
+        resource: &Resource,
+        namespace: &str,
+        result: &mut DeletionResult,
+    ) -> Result<(), SyncError> {
+        let existing = self.list(resource, namespace).await?;
+        if existing.is_empty() {
             return Ok(());
         }
         let request = Request::new(resource.path(namespace));
         let params =
             DeleteParams { propagation_policy: Some(PropagationPolicy::Background), ..DeleteParams::default() };
-        if resource.can(verbs::DELETE_COLLECTION) {
+        if resource.supports(verbs::DELETE_COLLECTION) {
             let request = request.delete_collection(&params, &ListParams::default());
             self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await?;
         } else {
-            for object in &there {
+            for object in &existing {
                 let request = request.delete(&object.metadata.name, &params).map_err(kube::Error::BuildRequest)?;
                 match self.client.request::<Value>(request).await {
-                    Err(error) if !is_gone(&error) => return Err(error.into()),
+                    Err(error) if !is_not_found(&error) => return Err(error.into()),
                     _ => {}
                 }
             }
         }
-        let left = self.list(resource, namespace).await?;
-        if left.is_empty() {
+        let remaining = self.list(resource, namespace).await?;
+        if remaining.is_empty() {
             return Ok(());
         }
-        found.remaining.insert(format!("{}.{}", resource.plural, resource.group), left.len());
+        result.remaining.insert(format!("{}.{}", resource.plural, resource.group), remaining.len());
         let mut finalizers: BTreeMap<&String, usize> = BTreeMap::new();
-        left.iter()
+        remaining
+            .iter()
             .flat_map(|object| &object.metadata.finalizers)
-            .for_each(|one| *finalizers.entry(one).or_default() += 1);
+            .for_each(|finalizer| *finalizers.entry(finalizer).or_default() += 1);
         for (finalizer, count) in finalizers {
-            *found.finalizers.entry(finalizer.clone()).or_default() += count;
+            *result.finalizers.entry(finalizer.clone()).or_default() += count;
         }
-        if left.iter().any(|object| object.metadata.deletion_timestamp.is_none()) {
+        if remaining.iter().any(|object| object.metadata.deletion_timestamp.is_none()) {
             let api = format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
             return Err(SyncError::Other(format!(
                 "unexpected items still remain in namespace: {namespace} for gvr: {api}"
@@ -178,28 +186,28 @@ impl Controller {
         Ok(())
     }
 
-    async fn list(&self, resource: &Resource, namespace: &str) -> Result<Vec<Partial>, SyncError> {
+    async fn list(&self, resource: &Resource, namespace: &str) -> Result<Vec<PartialObject>, SyncError> {
         let request = Request::new(resource.path(namespace)).list_metadata(&ListParams::default());
         match api_client::request::<List>(&self.client, request.map_err(kube::Error::BuildRequest)?).await {
-            // The resource went meanwhile, or is not served yet.
+            // The resource was removed in the meantime or is not served yet.
             Err(kube::Error::Api(status)) if matches!(status.code, 404 | 405) => Ok(Vec::new()),
-            answer => Ok(answer?.items),
+            response => Ok(response?.items),
         }
     }
 
-    /// Writes phase and conditions where they differ.
-    async fn report(&self, mut namespace: Value, found: &Found) -> Result<Value, SyncError> {
+    /// Writes the phase and conditions if they have changed.
+    async fn update_status(&self, mut namespace: Value, result: &DeletionResult) -> Result<Value, SyncError> {
         let current = namespace.pointer("/status/conditions").and_then(Value::as_array).cloned().unwrap_or_default();
-        let conditions = plan::conditions(&current, found, self.clock.now());
+        let conditions = plan::conditions(&current, result, self.clock.now());
         if conditions.is_none() && namespace["status"]["phase"] == "Terminating" {
             return Ok(namespace);
         }
         namespace["status"] = json!({"phase": "Terminating", "conditions": conditions.unwrap_or(current)});
         let name = namespace["metadata"]["name"].as_str().unwrap_or_default().to_owned();
-        self.put(&name, "status", &namespace).await.map(|answer| answer.unwrap_or(namespace))
+        self.put(&name, "status", &namespace).await.map(|response| response.unwrap_or(namespace))
     }
 
-    /// Takes this controller's finalizer away.
+    /// Removes the `kubernetes` finalizer.
     async fn finalize(&self, mut namespace: Value) -> Result<(), SyncError> {
         if let Some(finalizers) = namespace.pointer_mut("/spec/finalizers").and_then(Value::as_array_mut) {
             finalizers.retain(|finalizer| finalizer != "kubernetes");
@@ -208,14 +216,14 @@ impl Controller {
         self.put(&name, "finalize", &namespace).await.map(|_| ())
     }
 
-    /// Replaces a subresource; `None` when the namespace is gone.
+    /// Replaces a subresource. Returns `None` if the namespace no longer exists.
     async fn put(&self, name: &str, subresource: &'static str, namespace: &Value) -> Result<Option<Value>, SyncError> {
         let body = serde_json::to_vec(namespace).map_err(kube::Error::SerdeError)?;
         let request = Request::new("/api/v1/namespaces");
         let request = request.replace_subresource(subresource, name, &Default::default(), body);
         match self.client.request(request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if is_gone(&error) => Ok(None),
-            answer => Ok(Some(answer?)),
+            Err(error) if is_not_found(&error) => Ok(None),
+            response => Ok(Some(response?)),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What a namespace that is going says of itself: five conditions, worded as kube-controller-manager words them.
+//! Computes the five conditions of a terminating namespace. Reasons and messages match kube-controller-manager.
 
 use std::collections::BTreeMap;
 
@@ -6,56 +6,60 @@ use apimachinery::meta;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-/// What emptying a namespace came to.
+/// The result of one attempt to delete a namespace's content.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Found {
-    /// Why not all resources are known.
+pub struct DeletionResult {
+    /// The discovery error, if some resources may be unknown.
     pub discovery: Option<String>,
-    /// Why content could not be deleted, a line a resource.
+    /// One error message for each resource whose objects could not be deleted.
     pub failures: Vec<String>,
-    /// How many objects of a resource (`pods.`, `deployments.apps`) are left.
+    /// Number of remaining objects by resource, such as `pods.` or `deployments.apps`.
     pub remaining: BTreeMap<String, usize>,
-    /// How many of them a finalizer holds.
+    /// Number of remaining objects by finalizer.
     pub finalizers: BTreeMap<String, usize>,
 }
 
-struct Kind {
+struct ConditionType {
     name: &'static str,
     reason: &'static str,
     message: &'static str,
 }
 
-/// The types in their order, with what they say when all is well.
-const KINDS: [Kind; 5] = [
-    Kind {
+/// The condition types in order, each with the reason and message used when it is false.
+const CONDITION_TYPES: [ConditionType; 5] = [
+    ConditionType {
         name: "NamespaceDeletionDiscoveryFailure",
         reason: "ResourcesDiscovered",
         message: "All resources successfully discovered",
     },
-    Kind {
+    ConditionType {
         name: "NamespaceDeletionGroupVersionParsingFailure",
         reason: "ParsedGroupVersions",
         message: "All legacy kube types successfully parsed",
     },
-    Kind {
+    ConditionType {
         name: "NamespaceDeletionContentFailure",
         reason: "ContentDeleted",
         message: "All content successfully deleted, may be waiting on finalization",
     },
-    Kind { name: "NamespaceContentRemaining", reason: "ContentRemoved", message: "All content successfully removed" },
-    Kind {
+    ConditionType {
+        name: "NamespaceContentRemaining",
+        reason: "ContentRemoved",
+        message: "All content successfully removed",
+    },
+    ConditionType {
         name: "NamespaceFinalizersRemaining",
         reason: "ContentHasNoFinalizers",
         message: "All content-preserving finalizers finished",
     },
 ];
 
-/// The conditions as they should be; `None` when they are.
-pub fn conditions(current: &[Value], found: &Found, now: Timestamp) -> Option<Vec<Value>> {
+/// Returns the updated conditions, or `None` if they are unchanged.
+pub fn conditions(current: &[Value], result: &DeletionResult, now: Timestamp) -> Option<Vec<Value>> {
     let mut conditions = current.to_vec();
-    for kind in &KINDS {
-        let trouble = trouble(kind.name, found);
-        let (status, (reason, message)) = match trouble {
+    for kind in &CONDITION_TYPES {
+        let problem = problem(kind.name, result);
+        let (status, (reason, message)) = match problem {
             Some((reason, message)) => ("True", (reason, message)),
             None => ("False", (kind.reason, kind.message.to_owned())),
         };
@@ -77,13 +81,13 @@ pub fn conditions(current: &[Value], found: &Found, now: Timestamp) -> Option<Ve
     (conditions != current).then_some(conditions)
 }
 
-/// What one condition has to report.
-fn trouble(kind: &str, found: &Found) -> Option<(&'static str, String)> {
-    let list = |words: Vec<String>| words.join(", ");
+/// Returns the reason and message of a condition if it is true.
+fn problem(kind: &str, result: &DeletionResult) -> Option<(&'static str, String)> {
+    let list = |parts: Vec<String>| parts.join(", ");
     match kind {
-        "NamespaceDeletionDiscoveryFailure" => found.discovery.clone().map(|error| ("DiscoveryFailed", error)),
-        "NamespaceDeletionContentFailure" if !found.failures.is_empty() => {
-            let mut failures = found.failures.clone();
+        "NamespaceDeletionDiscoveryFailure" => result.discovery.clone().map(|error| ("DiscoveryFailed", error)),
+        "NamespaceDeletionContentFailure" if !result.failures.is_empty() => {
+            let mut failures = result.failures.clone();
             failures.sort();
             let count = failures.len();
             Some((
@@ -91,14 +95,14 @@ fn trouble(kind: &str, found: &Found) -> Option<(&'static str, String)> {
                 format!("Failed to delete all resource types, {count} remaining: {}", list(failures)),
             ))
         }
-        "NamespaceContentRemaining" if !found.remaining.is_empty() => {
-            let words = found.remaining.iter().map(|(what, count)| format!("{what} has {count} resource instances"));
-            Some(("SomeResourcesRemain", format!("Some resources are remaining: {}", list(words.collect()))))
+        "NamespaceContentRemaining" if !result.remaining.is_empty() => {
+            let parts = result.remaining.iter().map(|(name, count)| format!("{name} has {count} resource instances"));
+            Some(("SomeResourcesRemain", format!("Some resources are remaining: {}", list(parts.collect()))))
         }
-        "NamespaceFinalizersRemaining" if !found.finalizers.is_empty() => {
-            let words = found.finalizers.iter().map(|(what, count)| format!("{what} in {count} resource instances"));
-            let words = list(words.collect());
-            Some(("SomeFinalizersRemain", format!("Some content in the namespace has finalizers remaining: {words}")))
+        "NamespaceFinalizersRemaining" if !result.finalizers.is_empty() => {
+            let parts = result.finalizers.iter().map(|(name, count)| format!("{name} in {count} resource instances"));
+            let parts = list(parts.collect());
+            Some(("SomeFinalizersRemain", format!("Some content in the namespace has finalizers remaining: {parts}")))
         }
         _ => None,
     }
@@ -109,19 +113,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_is_said_and_then_that_nothing_is() {
-        let at = |text: &str| text.parse::<Timestamp>().expect("a moment");
-        let mut found = Found::default();
-        found.remaining.insert("configmaps.".to_owned(), 2);
-        found.finalizers.insert("a.test/hold".to_owned(), 1);
-        let held = conditions(&[], &found, at("2026-01-01T00:00:00Z")).expect("new ones");
-        let said: Vec<_> = held.iter().map(|one| (one["status"].as_str(), one["message"].as_str())).collect();
-        assert_eq!(said[2], (Some("False"), Some("All content successfully deleted, may be waiting on finalization")));
-        assert_eq!(said[3], (Some("True"), Some("Some resources are remaining: configmaps. has 2 resource instances")));
+    fn conditions_report_remaining_content_until_it_is_deleted() {
+        let at = |text: &str| text.parse::<Timestamp>().expect("a timestamp");
+        let mut result = DeletionResult::default();
+        result.remaining.insert("configmaps.".to_owned(), 2);
+        result.finalizers.insert("a.test/hold".to_owned(), 1);
+        let blocked = conditions(&[], &result, at("2026-01-01T00:00:00Z")).expect("new ones");
+        let reported: Vec<_> =
+            blocked.iter().map(|condition| (condition["status"].as_str(), condition["message"].as_str())).collect();
+        assert_eq!(
+            reported[2],
+            (Some("False"), Some("All content successfully deleted, may be waiting on finalization"))
+        );
+        assert_eq!(
+            reported[3],
+            (Some("True"), Some("Some resources are remaining: configmaps. has 2 resource instances"))
+        );
         let finalizers = "Some content in the namespace has finalizers remaining: a.test/hold in 1 resource instances";
-        assert_eq!(said[4], (Some("True"), Some(finalizers)));
-        assert_eq!(conditions(&held, &found, at("2026-01-01T00:01:00Z")), None);
-        let empty = conditions(&held, &Found::default(), at("2026-01-01T00:02:00Z")).expect("changed");
+        assert_eq!(reported[4], (Some("True"), Some(finalizers)));
+        assert_eq!(conditions(&blocked, &result, at("2026-01-01T00:01:00Z")), None);
+        let empty = conditions(&blocked, &DeletionResult::default(), at("2026-01-01T00:02:00Z")).expect("changed");
         assert_eq!(
             (&empty[3]["reason"], &empty[3]["lastTransitionTime"]),
             (&json!("ContentRemoved"), &json!("2026-01-01T00:02:00Z"))

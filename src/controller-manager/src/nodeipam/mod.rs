@@ -1,4 +1,4 @@
-//! The node IPAM controller: gives every node a range of pod addresses of its own.
+//! The node IPAM controller. Allocates a Pod CIDR to each node.
 
 pub mod plan;
 
@@ -9,51 +9,51 @@ use kube::ResourceExt;
 use serde_json::json;
 
 use crate::{
-    framework::{Context, Key, Objects, Outcome, Queue, Severity, is_gone, spawn_workers},
+    framework::{CachedApi, Context, Key, Outcome, Queue, Severity, is_not_found, spawn_workers},
     pods,
 };
 
 const NAME: &str = "node-ipam-controller";
-/// The account that it works as is the node controller's.
-const IDENTITY: &str = "node-controller";
+/// This controller runs under the node controller's ServiceAccount.
+const SERVICE_ACCOUNT: &str = "node-controller";
 
-/// The addresses of all pods.
+/// The cluster CIDR and the size of the Pod CIDRs allocated from it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodRange {
-    /// Of the cluster, as `127.64.0.0/12`.
+    /// The CIDR of all Pod IPs, such as `127.64.0.0/12`.
     pub cluster_cidr: String,
-    /// How many bits the prefix of a node's part has.
+    /// The prefix length of each node's Pod CIDR.
     pub node_bits: u8,
 }
 
-/// Starts it.
+/// Starts the node IPAM controller.
 pub fn start(context: &Context, range: PodRange) {
-    let (client, recorder) = context.identity_as(IDENTITY, "cidrAllocator");
+    let (client, recorder) = context.client_and_recorder_as(SERVICE_ACCOUNT, "cidrAllocator");
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let queue = Queue::new(context.clock.clone());
-    let (changed, all) = (queue.clone(), nodes.clone());
+    let (node_queue, node_cache) = (queue.clone(), nodes.clone());
     nodes.on_change(move |change| match &change.new {
-        Some(node) => changed.add(Key::of(&**node)),
-        // What it had may be what others wait for.
-        None => all.list().iter().for_each(|node| changed.add(Key::of(&**node))),
+        Some(node) => node_queue.add(Key::of(&**node)),
+        // A deleted node frees a CIDR that other nodes may be waiting for.
+        None => node_cache.list().iter().for_each(|node| node_queue.add(Key::of(&**node))),
     });
-    let nodes = Objects::new(client, nodes, context.clock.clone());
-    // One worker: two would give the same range twice.
+    let nodes = CachedApi::new(client, nodes, context.clock.clone());
+    // Use a single worker, because two could allocate the same CIDR.
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (nodes, pods, recorder, range) = (nodes.clone(), pods.clone(), recorder.clone(), range.clone());
         async move {
-            let own =
+            let pod_cidr_of =
                 |node: &Node| node.spec.as_ref().and_then(|spec| spec.pod_cidr.clone()).filter(|cidr| !cidr.is_empty());
-            let Some(node) = nodes.cache().get(&key).filter(|node| own(node).is_none()) else {
+            let Some(node) = nodes.cache().get(&key).filter(|node| pod_cidr_of(node).is_none()) else {
                 return Ok(Outcome::Done);
             };
-            let taken: Vec<String> = nodes.cache().list().iter().filter_map(|node| own(node)).collect();
-            let (mut here, mut elsewhere) = (Vec::new(), Vec::new());
+            let taken: Vec<String> = nodes.cache().list().iter().filter_map(|node| pod_cidr_of(node)).collect();
+            let (mut local_ips, mut remote_ips) = (Vec::new(), Vec::new());
             for pod in pods.list() {
-                let addresses = if pods::node_name(&pod) == &*key.name { &mut here } else { &mut elsewhere };
-                addresses.extend(address_of(&pod));
+                let addresses = if pods::node_name(&pod) == &*key.name { &mut local_ips } else { &mut remote_ips };
+                addresses.extend(pod_ip(&pod));
             }
-            let free = plan::choose(&range.cluster_cidr, range.node_bits, &taken, &here, &elsewhere);
+            let free = plan::choose(&range.cluster_cidr, range.node_bits, &taken, &local_ips, &remote_ips);
             let Some(cidr) = free else {
                 let object = ObjectReference {
                     api_version: Some("v1".to_owned()),
@@ -62,21 +62,21 @@ pub fn start(context: &Context, range: PodRange) {
                     uid: node.uid(),
                     ..ObjectReference::default()
                 };
-                let words = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
-                recorder.record(object, Severity::Normal, "CIDRNotAvailable", words);
+                let message = format!("Node {} status is now: CIDRNotAvailable", node.name_any());
+                recorder.record(object, Severity::Normal, "CIDRNotAvailable", message);
                 return Ok(Outcome::Done);
             };
             let meta = json!({"resourceVersion": node.metadata.resource_version});
             match nodes.patch(&key, &json!({"metadata": meta, "spec": {"podCIDR": cidr, "podCIDRs": [cidr]}})).await {
-                Err(error) if !is_gone(&error) => Err(error.into()),
+                Err(error) if !is_not_found(&error) => Err(error.into()),
                 _ => Ok(Outcome::Done),
             }
         }
     });
 }
 
-/// The address that a pod has out of its node's range.
-fn address_of(pod: &Pod) -> Option<Ipv4Addr> {
-    let has_own = !pods::is_finished(pod) && pod.spec.as_ref()?.host_network != Some(true);
-    pod.status.as_ref()?.pod_ip.as_ref().filter(|_| has_own)?.parse().ok()
+/// Returns the Pod's IP if it occupies one in its node's Pod CIDR.
+fn pod_ip(pod: &Pod) -> Option<Ipv4Addr> {
+    let uses_pod_network = !pods::is_finished(pod) && pod.spec.as_ref()?.host_network != Some(true);
+    pod.status.as_ref()?.pod_ip.as_ref().filter(|_| uses_pod_network)?.parse().ok()
 }

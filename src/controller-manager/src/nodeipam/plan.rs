@@ -1,9 +1,11 @@
-//! Which range of pod addresses a node gets.
+//! Chooses a node's Pod CIDR.
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
-/// A range of `node_bits` in `cluster` that no node has `taken`. A node may have been deleted while its pods ran on: it gets the
-/// range of its `own` pods' addresses again, and one with addresses of `others` only where nothing else is left.
+/// Chooses a CIDR of length `node_bits` in `cluster` that does not overlap `taken`.
+///
+/// Pods can outlive their Node object. A re-created node therefore gets back the CIDR that contains its `own` Pod IPs,
+/// and a CIDR that contains the Pod IPs of `others` is used only as a last resort.
 pub fn choose(cluster: &str, node_bits: u8, taken: &[String], own: &[Ipv4Addr], others: &[Ipv4Addr]) -> Option<String> {
     let taken = || taken.iter().map(String::as_str);
     let range_of = |address: &Ipv4Addr| format!("{address}/{node_bits}");
@@ -16,7 +18,7 @@ pub fn choose(cluster: &str, node_bits: u8, taken: &[String], own: &[Ipv4Addr], 
         .or_else(|| allocate(cluster, node_bits, taken()))
 }
 
-/// The first range of `node_bits` in `cluster` (as `127.64.0.0/12`) that none of `taken` overlaps; `None` when there is none, or
+/// Returns the first CIDR of length `node_bits` in `cluster` that does not overlap `taken`, or `None` if there is none.
 /// `cluster` is no range.
 fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let (first, bits) = parse(cluster)?;
@@ -54,26 +56,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_range_stays_with_the_pods_that_run_in_it() {
+    fn cidr_follows_running_pods() {
         let choose = |taken: &[&str], own: &[&str], others: &[&str]| {
             let addresses = |all: &[&str]| all.iter().map(|one| one.parse().expect("an address")).collect::<Vec<_>>();
             let taken: Vec<String> = taken.iter().map(|range| (*range).to_owned()).collect();
             choose("10.0.0.0/22", 24, &taken, &addresses(own), &addresses(others)).expect("one is free")
         };
         assert_eq!(choose(&[], &["10.0.2.7"], &[]), "10.0.2.0/24");
-        assert_eq!(choose(&["10.0.2.0/23"], &["10.0.3.7"], &[]), "10.0.0.0/24", "another node has it by now");
-        assert_eq!(choose(&[], &["192.168.0.7"], &[]), "10.0.0.0/24", "it is not the cluster's");
+        assert_eq!(choose(&["10.0.2.0/23"], &["10.0.3.7"], &[]), "10.0.0.0/24", "the CIDR now belongs to another node");
+        assert_eq!(choose(&[], &["192.168.0.7"], &[]), "10.0.0.0/24", "the IP is outside the cluster CIDR");
         assert_eq!(choose(&[], &[], &["10.0.0.7"]), "10.0.1.0/24");
-        assert_eq!(choose(&["10.0.0.0/23", "10.0.2.0/24"], &[], &["10.0.3.7"]), "10.0.3.0/24", "nothing else is left");
+        assert_eq!(choose(&["10.0.0.0/23", "10.0.2.0/24"], &[], &["10.0.3.7"]), "10.0.3.0/24", "no other CIDR is free");
     }
 
     #[test]
-    fn ranges_are_given_in_order_and_once() {
+    fn cidrs_are_allocated_in_order_without_overlap() {
         let allocate = |taken: &[&str]| allocate("10.0.0.0/22", 24, taken.iter().copied());
         assert_eq!(allocate(&[]).as_deref(), Some("10.0.0.0/24"));
         assert_eq!(allocate(&["10.0.0.0/24", "10.0.2.0/24"]).as_deref(), Some("10.0.1.0/24"));
-        assert_eq!(allocate(&["10.0.0.0/23"]).as_deref(), Some("10.0.2.0/24"), "a larger one takes all of its own");
-        assert_eq!(allocate(&["192.168.0.0/24"]).as_deref(), Some("10.0.0.0/24"), "another's does not matter");
+        assert_eq!(allocate(&["10.0.0.0/23"]).as_deref(), Some("10.0.2.0/24"), "a larger CIDR occupies several blocks");
+        assert_eq!(allocate(&["192.168.0.0/24"]).as_deref(), Some("10.0.0.0/24"), "a foreign CIDR is ignored");
         assert_eq!(allocate(&["10.0.0.0/22"]), None);
         assert_eq!(super::allocate("nonsense", 24, []), None);
     }

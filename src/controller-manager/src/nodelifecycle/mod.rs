@@ -1,7 +1,8 @@
-//! The node lifecycle controller: notices nodes that have fallen silent, and taints nodes by how they are.
+//! The node lifecycle controller. Detects nodes whose heartbeats have stopped, and taints nodes according to their
+//! conditions.
 //!
-//! A kubelet is heard by its Lease and its status. Time counts from when this process heard of it, so that a server that starts,
-//! or was away, blames nobody.
+//! A heartbeat is a Lease renewal or a status update. The grace period starts when this process observes it, so a
+//! server that has just started or was disconnected does not mark healthy nodes as unreachable.
 
 pub mod plan;
 
@@ -21,88 +22,88 @@ use parking_lot::Mutex;
 use serde_json::json;
 
 use crate::framework::{
-    Context, Informer, Key, Objects, Outcome, Queue, Recorder, Severity, SyncError, is_gone, spawn_workers,
+    CachedApi, Context, Informer, Key, Outcome, Queue, Recorder, Severity, SyncError, is_not_found, spawn_workers,
 };
 
 const NAME: &str = "node-controller";
-const LEASES: &str = "kube-node-lease";
-/// The index of pods by the node they are bound to.
+const LEASE_NAMESPACE: &str = "kube-node-lease";
+/// Index of Pods by `spec.nodeName`.
 pub(crate) const BY_NODE: &str = "node";
 
-/// Whom to look at.
+/// A work queue item.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-enum Turn {
-    /// The node of that name.
+enum Work {
+    /// Reconcile the node with this name.
     Node(String),
-    /// All that are not ready: whether pods are driven off them depends on how the others are.
+    /// Requeue all nodes that are not ready, because eviction depends on the health of the other nodes.
     NotReady,
 }
 
-/// When a node was last heard.
+/// A node's last heartbeat and the local time at which it was observed.
 #[derive(Debug, Clone, PartialEq)]
-struct Heard {
+struct Heartbeat {
     renewed: Option<MicroTime>,
     heartbeat: Option<Time>,
-    at: Timestamp,
+    observed_at: Timestamp,
 }
 
 struct Controller {
-    queue: Queue<Turn>,
-    nodes: Objects<Node>,
-    pods: Objects<Pod>,
+    queue: Queue<Work>,
+    nodes: CachedApi<Node>,
+    pods: CachedApi<Pod>,
     leases: Informer<Lease>,
     recorder: Recorder,
     clock: SharedClock,
-    heard: Mutex<HashMap<String, Heard>>,
-    /// When pods may next be driven off a node, by zone.
+    heartbeats: Mutex<HashMap<String, Heartbeat>>,
+    /// The earliest time at which the next node may get a `NoExecute` taint, by zone.
     next_eviction: Mutex<HashMap<String, Timestamp>>,
 }
 
-/// Lets pods be found by their node.
+/// Adds the [`BY_NODE`] index.
 pub(crate) fn index_by_node(pods: &Informer<Pod>) {
     pods.add_index(BY_NODE, |pod| pod.spec.iter().filter_map(|spec| spec.node_name.clone()).collect());
 }
 
-/// Starts it.
+/// Starts the node lifecycle controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity(NAME);
+    let (client, recorder) = context.client_and_recorder(NAME);
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let leases = context.informers.of::<Lease>();
     index_by_node(&pods);
     let queue = Queue::new(context.clock.clone());
-    let of_node = queue.clone();
+    let node_queue = queue.clone();
     nodes.on_change(move |change| {
-        of_node.add(Turn::Node(change.object().name_any()));
-        let counts_as = |node: &Node| (plan::readiness(node) == "True", plan::zone(node));
-        if change.old.as_deref().map(counts_as) != change.new.as_deref().map(counts_as) {
-            of_node.add(Turn::NotReady);
+        node_queue.add(Work::Node(change.object().name_any()));
+        let health = |node: &Node| (plan::readiness(node) == "True", plan::zone(node));
+        if change.old.as_deref().map(health) != change.new.as_deref().map(health) {
+            node_queue.add(Work::NotReady);
         }
     });
-    let of_lease = queue.clone();
+    let lease_queue = queue.clone();
     leases.on_change(move |change| {
-        if change.object().namespace().as_deref() == Some(LEASES) {
-            of_lease.add(Turn::Node(change.object().name_any()));
+        if change.object().namespace().as_deref() == Some(LEASE_NAMESPACE) {
+            lease_queue.add(Work::Node(change.object().name_any()));
         }
     });
     let controller = Arc::new(Controller {
         queue: queue.clone(),
-        nodes: Objects::new(client.clone(), nodes, context.clock.clone()),
-        pods: Objects::new(client, pods, context.clock.clone()),
+        nodes: CachedApi::new(client.clone(), nodes, context.clock.clone()),
+        pods: CachedApi::new(client, pods, context.clock.clone()),
         leases,
         recorder,
         clock: context.clock.clone(),
-        heard: Mutex::default(),
+        heartbeats: Mutex::default(),
         next_eviction: Mutex::default(),
     });
-    spawn_workers(context, NAME, 2, &queue, move |turn| {
+    spawn_workers(context, NAME, 2, &queue, move |work| {
         let controller = controller.clone();
         async move {
-            match turn {
-                Turn::Node(name) => controller.sync(&name).await,
-                Turn::NotReady => {
+            match work {
+                Work::Node(name) => controller.sync(&name).await,
+                Work::NotReady => {
                     let nodes = controller.nodes.cache().list();
                     let not_ready = nodes.iter().filter(|node| plan::readiness(node) != "True");
-                    not_ready.for_each(|node| controller.queue.add(Turn::Node(node.name_any())));
+                    not_ready.for_each(|node| controller.queue.add(Work::Node(node.name_any())));
                     Ok(Outcome::Done)
                 }
             }
@@ -110,8 +111,8 @@ pub fn start(context: &Context) {
     });
 }
 
-/// A reference to a node, as events of this controller have it.
-fn of_node(name: &str, uid: Option<String>) -> ObjectReference {
+/// Builds the reference used in events about a node.
+fn node_reference(name: &str, uid: Option<String>) -> ObjectReference {
     ObjectReference {
         api_version: Some("v1".to_owned()),
         kind: Some("Node".to_owned()),
@@ -125,9 +126,9 @@ impl Controller {
     async fn sync(&self, name: &str) -> Result<Outcome, SyncError> {
         let key = Key::new("", name);
         let Some(node) = self.nodes.cache().get(&key) else {
-            if self.heard.lock().remove(name).is_some() {
-                self.say(
-                    of_node(name, None),
+            if self.heartbeats.lock().remove(name).is_some() {
+                self.record_event(
+                    node_reference(name, None),
                     "RemovingNode",
                     format!("Node {name} event: Removing Node {name} from Controller"),
                 );
@@ -135,20 +136,20 @@ impl Controller {
             return Ok(Outcome::Done);
         };
         let now = self.clock.now();
-        let silent_at = self.listen(name, &node, now);
+        let grace_deadline = self.observe_heartbeat(name, &node, now);
         let mut node = node;
-        if now >= silent_at
-            && let Some(conditions) = plan::silent(&node, now)
+        if now >= grace_deadline
+            && let Some(conditions) = plan::unknown_conditions(&node, now)
         {
             let was_ready = plan::readiness(&node) == "True";
             let patch = json!({"metadata": {"resourceVersion": node.metadata.resource_version}, "status": {"conditions": conditions}});
             node = match self.nodes.patch_status(&key, &patch).await {
-                Err(error) if is_gone(&error) => return Ok(Outcome::Done),
-                answer => Arc::new(answer?),
+                Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
+                response => Arc::new(response?),
             };
             if was_ready {
-                let words = format!("Node {name} status is now: NodeNotReady");
-                self.say(of_node(name, node.uid()), "NodeNotReady", words);
+                let message = format!("Node {name} status is now: NodeNotReady");
+                self.record_event(node_reference(name, node.uid()), "NodeNotReady", message);
             }
         }
         let may_evict = self.may_evict(&node, now);
@@ -164,50 +165,53 @@ impl Controller {
                 patch["metadata"]["labels"] = json!(labels);
             }
             match self.nodes.patch(&key, &patch).await {
-                Err(error) if is_gone(&error) => return Ok(Outcome::Done),
-                answer => answer?,
+                Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
+                response => response?,
             };
         }
-        // Not only as it falls silent: that try may have failed, or have been another leader's.
-        if plan::has_fallen_silent(&node) {
-            self.pods_not_ready(name).await?;
+        // Do this on every reconcile, because the attempt at the transition may have failed or been made by another
+        // leader.
+        if plan::has_stopped_posting_status(&node) {
+            self.mark_pods_not_ready(name).await?;
         }
         let wait = |until: Timestamp| Duration::try_from(until.duration_since(now)).unwrap_or_default();
         Ok(match may_evict {
-            Err(next) => Outcome::After(wait(next)),
-            Ok(_) if silent_at > now => Outcome::After(wait(silent_at)),
+            Err(next) => Outcome::RequeueAfter(wait(next)),
+            Ok(_) if grace_deadline > now => Outcome::RequeueAfter(wait(grace_deadline)),
             Ok(_) => Outcome::Done,
         })
     }
 
-    /// Takes in what is heard of a node; until when it need not say more.
-    fn listen(&self, name: &str, node: &Node, now: Timestamp) -> Timestamp {
+    /// Records any new heartbeat and returns when the node's grace period ends.
+    fn observe_heartbeat(&self, name: &str, node: &Node, now: Timestamp) -> Timestamp {
         let ready = plan::condition(node, "Ready");
-        let lease = self.leases.get(&Key::new(LEASES, name));
+        let lease = self.leases.get(&Key::new(LEASE_NAMESPACE, name));
         let renewed = lease.and_then(|lease| lease.spec.as_ref()?.renew_time.clone());
         let heartbeat = ready.and_then(|ready| ready.last_heartbeat_time.clone());
-        let mut heard = self.heard.lock();
-        let last = match heard.get_mut(name) {
+        let mut heartbeats = self.heartbeats.lock();
+        let last = match heartbeats.get_mut(name) {
             None => {
-                let words = format!("Node {name} event: Registered Node {name} in Controller");
-                self.say(of_node(name, node.uid()), "RegisteredNode", words);
-                heard.entry(name.to_owned()).or_insert(Heard { renewed, heartbeat, at: now })
+                let message = format!("Node {name} event: Registered Node {name} in Controller");
+                self.record_event(node_reference(name, node.uid()), "RegisteredNode", message);
+                heartbeats.entry(name.to_owned()).or_insert(Heartbeat { renewed, heartbeat, observed_at: now })
             }
             Some(last) => {
-                // What this controller wrote itself is not the kubelet's voice.
-                let spoke = ready.is_some_and(|ready| ready.status != "Unknown") && last.heartbeat != heartbeat;
-                if last.renewed != renewed || spoke {
-                    last.at = now;
+                // Ignore status changes that this controller wrote itself.
+                let status_updated =
+                    ready.is_some_and(|ready| ready.status != "Unknown") && last.heartbeat != heartbeat;
+                if last.renewed != renewed || status_updated {
+                    last.observed_at = now;
                 }
                 (last.renewed, last.heartbeat) = (renewed, heartbeat);
                 last
             }
         };
         let grace = if ready.is_some() { plan::GRACE_SECONDS } else { plan::STARTUP_GRACE_SECONDS };
-        last.at.checked_add(SignedDuration::from_secs(grace)).unwrap_or(now)
+        last.observed_at.checked_add(SignedDuration::from_secs(grace)).unwrap_or(now)
     }
 
-    /// Whether pods may be driven off a node that is not ready; else when that is to be asked again.
+    /// Returns whether the node may get a `NoExecute` taint now. `Err` holds the time at which the zone's rate limit
+    /// allows it.
     fn may_evict(&self, node: &Node, now: Timestamp) -> Result<bool, Timestamp> {
         if plan::readiness(node) == "True" {
             return Ok(false);
@@ -229,11 +233,13 @@ impl Controller {
         }
     }
 
-    /// Nobody knows of the pods of a silent node; they take no more requests.
-    async fn pods_not_ready(&self, node: &str) -> Result<(), SyncError> {
+    /// Marks the Pods of an unreachable node as not ready, which removes them from Service endpoints.
+    async fn mark_pods_not_ready(&self, node: &str) -> Result<(), SyncError> {
         for pod in self.pods.cache().by_index(BY_NODE, node) {
             let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-            let Some(ready) = conditions.iter_mut().find(|one| one.type_ == "Ready" && one.status != "False") else {
+            let Some(ready) =
+                conditions.iter_mut().find(|condition| condition.type_ == "Ready" && condition.status != "False")
+            else {
                 continue;
             };
             ready.status = "False".to_owned();
@@ -242,14 +248,14 @@ impl Controller {
             let patch = json!({"metadata": meta, "status": {"conditions": conditions}});
             self.recorder.warning(&*pod, "NodeNotReady", "Node is not ready");
             match self.pods.patch_status(&Key::of(&*pod), &patch).await {
-                Err(error) if !is_gone(&error) => return Err(error.into()),
+                Err(error) if !is_not_found(&error) => return Err(error.into()),
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn say(&self, node: ObjectReference, reason: &'static str, words: String) {
-        self.recorder.record(node, Severity::Normal, reason, words);
+    fn record_event(&self, node: ObjectReference, reason: &'static str, message: String) {
+        self.recorder.record(node, Severity::Normal, reason, message);
     }
 }

@@ -1,4 +1,4 @@
-//! What the controller makes of a node: its conditions when it is silent, its taints by its conditions.
+//! Computes a node's conditions after missed heartbeats, its condition taints, and each zone's eviction rate.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -8,15 +8,15 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::Time,
 };
 
-/// A node whose kubelet has been silent for that long is not known to be well.
+/// Time without a heartbeat after which a node's conditions become `Unknown`.
 pub const GRACE_SECONDS: i64 = 50;
-/// The same for one whose kubelet has not said anything yet.
+/// The grace period of a node whose kubelet has never posted a status.
 pub const STARTUP_GRACE_SECONDS: i64 = 60;
 
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// Which status of which condition is which taint.
+/// Condition type, condition status and the resulting taint key.
 const TAINTS: [(&str, &str, &str); 6] = [
     ("Ready", "False", NOT_READY),
     ("Ready", "Unknown", UNREACHABLE),
@@ -25,36 +25,37 @@ const TAINTS: [(&str, &str, &str); 6] = [
     ("NetworkUnavailable", "True", "node.kubernetes.io/network-unavailable"),
     ("PIDPressure", "True", "node.kubernetes.io/pid-pressure"),
 ];
-/// What is not known of a silent node.
-const UNKNOWN: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
-/// The reason of that.
-const SILENT: &str = "NodeStatusUnknown";
+/// The conditions that become `Unknown` when heartbeats stop.
+const HEARTBEAT_CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
+/// The reason set on those conditions.
+const REASON_STATUS_UNKNOWN: &str = "NodeStatusUnknown";
 const REGION: &str = "topology.kubernetes.io/region";
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// Labels that older clients know by another name.
-const OLD_NAMES: [(&str, &str); 2] =
+/// Stable labels and their deprecated beta equivalents.
+const BETA_LABELS: [(&str, &str); 2] =
     [("kubernetes.io/os", "beta.kubernetes.io/os"), ("kubernetes.io/arch", "beta.kubernetes.io/arch")];
 
-/// A condition of a node.
+/// Returns the node's condition of type `kind`.
 pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
     node.status.as_ref()?.conditions.as_ref()?.iter().find(|condition| condition.type_ == kind)
 }
 
-/// The status of a node's `Ready` condition; nothing said is unknown.
+/// Returns the status of the `Ready` condition, or `Unknown` if it is absent.
 pub fn readiness(node: &Node) -> &str {
     condition(node, "Ready").map_or("Unknown", |condition| &condition.status)
 }
 
-/// Whether a node's conditions say that its kubelet has stopped speaking.
-pub fn has_fallen_silent(node: &Node) -> bool {
-    condition(node, "Ready").is_some_and(|ready| ready.status == "Unknown" && ready.reason.as_deref() == Some(SILENT))
+/// Returns whether the node's conditions record that its kubelet stopped posting status.
+pub fn has_stopped_posting_status(node: &Node) -> bool {
+    condition(node, "Ready")
+        .is_some_and(|ready| ready.status == "Unknown" && ready.reason.as_deref() == Some(REASON_STATUS_UNKNOWN))
 }
 
-/// The conditions of a node that is silent; `None` when they say so already.
-pub fn silent(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
+/// Returns the conditions for a node whose heartbeats have stopped, or `None` if they are already set.
+pub fn unknown_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
     let current = node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let mut conditions = current.clone();
-    for kind in UNKNOWN {
+    for kind in HEARTBEAT_CONDITIONS {
         match conditions.iter_mut().find(|condition| condition.type_ == kind) {
             None => conditions.push(NodeCondition {
                 type_: kind.to_owned(),
@@ -67,7 +68,7 @@ pub fn silent(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
             Some(condition) if condition.status == "Unknown" => {}
             Some(condition) => {
                 condition.status = "Unknown".to_owned();
-                condition.reason = Some(SILENT.to_owned());
+                condition.reason = Some(REASON_STATUS_UNKNOWN.to_owned());
                 condition.message = Some("Kubelet stopped posting node status.".to_owned());
                 condition.last_transition_time = Some(Time(now));
             }
@@ -76,35 +77,39 @@ pub fn silent(node: &Node, now: Timestamp) -> Option<Vec<NodeCondition>> {
     (conditions != current).then_some(conditions)
 }
 
-/// The taints as they should be; `None` when they are. `evict` says whether pods may be driven off a node that is not ready.
+/// Returns the node's desired taints, or `None` if they are unchanged. `evict` allows a `NoExecute` taint on a node
+/// that is not ready.
 pub fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
     let current = node.spec.as_ref().and_then(|spec| spec.taints.clone()).unwrap_or_default();
-    let mut wanted: Vec<(&str, &str)> = TAINTS
+    let mut desired: Vec<(&str, &str)> = TAINTS
         .iter()
         .filter(|(kind, status, _)| condition(node, kind).is_some_and(|condition| condition.status == *status))
         .map(|(_, _, key)| (*key, "NoSchedule"))
         .collect();
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) {
-        wanted.push((UNSCHEDULABLE, "NoSchedule"));
+        desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
     match condition(node, "Ready").map(|condition| condition.status.as_str()) {
-        Some("False") if evict => wanted.push((NOT_READY, "NoExecute")),
-        Some("Unknown") if evict => wanted.push((UNREACHABLE, "NoExecute")),
+        Some("False") if evict => desired.push((NOT_READY, "NoExecute")),
+        Some("Unknown") if evict => desired.push((UNREACHABLE, "NoExecute")),
         _ => {}
     }
-    let is = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
-    let ours = |taint: &Taint| match taint.effect.as_str() {
+    let matches = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
+    let is_managed = |taint: &Taint| match taint.effect.as_str() {
         "NoSchedule" => taint.key == UNSCHEDULABLE || TAINTS.iter().any(|(_, _, key)| taint.key == *key),
         "NoExecute" => matches!(taint.key.as_str(), NOT_READY | UNREACHABLE),
         _ => false,
     };
-    let mut taints: Vec<Taint> =
-        current.iter().filter(|taint| !ours(taint) || wanted.iter().any(|one| is(taint, *one))).cloned().collect();
-    for one in wanted {
-        if !taints.iter().any(|taint| is(taint, one)) {
+    let mut taints: Vec<Taint> = current
+        .iter()
+        .filter(|taint| !is_managed(taint) || desired.iter().any(|key_and_effect| matches(taint, *key_and_effect)))
+        .cloned()
+        .collect();
+    for key_and_effect in desired {
+        if !taints.iter().any(|taint| matches(taint, key_and_effect)) {
             taints.push(Taint {
-                key: one.0.to_owned(),
-                effect: one.1.to_owned(),
+                key: key_and_effect.0.to_owned(),
+                effect: key_and_effect.1.to_owned(),
                 time_added: Some(Time(now)),
                 ..Taint::default()
             });
@@ -113,32 +118,32 @@ pub fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
     (taints != current).then_some(taints)
 }
 
-/// The labels to add, by which older clients know the node.
+/// Returns the beta labels that are missing or differ from their stable equivalents.
 pub fn labels(node: &Node) -> BTreeMap<&'static str, String> {
     let labels = node.metadata.labels.as_ref();
     let value = |key: &str| labels.and_then(|labels| labels.get(key));
-    let missing = OLD_NAMES.iter().filter_map(|(key, old)| Some((*old, value(key)?.clone(), value(old))));
+    let missing = BETA_LABELS.iter().filter_map(|(key, old)| Some((*old, value(key)?.clone(), value(old))));
     missing.filter(|(_, new, old)| *old != Some(new)).map(|(key, value, _)| (key, value)).collect()
 }
 
-/// How a zone's nodes are.
+/// The health of a zone, as in upstream's node lifecycle controller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ZoneState {
-    /// Most are ready.
+    /// Neither partially nor fully disrupted.
     Normal,
-    /// More than half, and more than two, are not: it is the zone that is ill.
-    Partial,
-    /// None is.
-    Full,
+    /// At least three nodes, and at least 55% of the zone, are not ready.
+    PartialDisruption,
+    /// No node is ready.
+    FullDisruption,
 }
 
-/// In which zone a node is.
+/// Returns the node's zone key, `<region>:<zone>`.
 pub fn zone(node: &Node) -> String {
     let label = |key: &str| node.metadata.labels.as_ref().and_then(|labels| labels.get(key)).map_or("", String::as_str);
     format!("{}:{}", label(REGION), label(ZONE))
 }
 
-/// The state of every zone, and how many nodes it has.
+/// Returns the state and node count of every zone.
 pub fn zones<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> HashMap<String, (ZoneState, usize)> {
     let mut counts: HashMap<String, (usize, usize)> = HashMap::new();
     for node in nodes {
@@ -146,23 +151,23 @@ pub fn zones<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> HashMap<String, (
         *(if readiness(node) == "True" { ready } else { not_ready }) += 1;
     }
     let state = |ready: usize, not_ready: usize| match (ready, not_ready) {
-        (0, 1..) => ZoneState::Full,
-        // 55 % are a zone's trouble.
-        (ready, 3..) if not_ready * 100 >= (ready + not_ready) * 55 => ZoneState::Partial,
+        (0, 1..) => ZoneState::FullDisruption,
+        // The default `--unhealthy-zone-threshold` of kube-controller-manager.
+        (ready, 3..) if not_ready * 100 >= (ready + not_ready) * 55 => ZoneState::PartialDisruption,
         _ => ZoneState::Normal,
     };
     counts.into_iter().map(|(zone, (ready, not))| (zone, (state(ready, not), ready + not))).collect()
 }
 
-/// How many seconds are between two nodes of a zone that pods are driven off; `None` when they are not.
+/// Returns the minimum seconds between `NoExecute` taints in a zone, or `None` if evictions are suspended.
 pub fn eviction_interval(zones: &HashMap<String, (ZoneState, usize)>, zone: &str) -> Option<i64> {
-    if zones.values().all(|(state, _)| *state == ZoneState::Full) {
-        // It is this server that sees nobody.
+    if zones.values().all(|(state, _)| *state == ZoneState::FullDisruption) {
+        // If no node at all is ready, the control plane's own connectivity is the likely problem.
         return None;
     }
     match zones.get(zone)? {
-        (ZoneState::Normal | ZoneState::Full, _) => Some(10),
-        (ZoneState::Partial, nodes) => (*nodes > 50).then_some(100),
+        (ZoneState::Normal | ZoneState::FullDisruption, _) => Some(10),
+        (ZoneState::PartialDisruption, nodes) => (*nodes > 50).then_some(100),
     }
 }
 
@@ -182,7 +187,7 @@ mod tests {
     }
 
     fn now() -> Timestamp {
-        "2026-01-01T00:00:00Z".parse().expect("a moment")
+        "2026-01-01T00:00:00Z".parse().expect("a timestamp")
     }
 
     fn keys(taints: Option<Vec<Taint>>) -> Vec<String> {
@@ -190,21 +195,23 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_is_unknown_once() {
-        let silent_node = |conditions| {
+    fn missed_heartbeats_set_conditions_to_unknown_once() {
+        let node_with = |conditions| {
             let mut node = node("True", &json!([]));
             node.status.as_mut().expect("a status").conditions = conditions;
             node
         };
-        let first = silent(&node("True", &json!([])), now()).expect("changed");
-        let said: Vec<_> =
-            first.iter().map(|one| (one.type_.as_str(), one.reason.as_deref().unwrap_or_default())).collect();
-        assert_eq!(said[..2], [("Ready", "NodeStatusUnknown"), ("MemoryPressure", "NodeStatusNeverUpdated")]);
-        assert_eq!(silent(&silent_node(Some(first)), now()), None);
+        let first = unknown_conditions(&node("True", &json!([])), now()).expect("changed");
+        let reasons: Vec<_> = first
+            .iter()
+            .map(|condition| (condition.type_.as_str(), condition.reason.as_deref().unwrap_or_default()))
+            .collect();
+        assert_eq!(reasons[..2], [("Ready", "NodeStatusUnknown"), ("MemoryPressure", "NodeStatusNeverUpdated")]);
+        assert_eq!(unknown_conditions(&node_with(Some(first)), now()), None);
     }
 
     #[test]
-    fn conditions_are_taints_and_others_taints_stay() {
+    fn conditions_map_to_taints_and_other_taints_are_kept() {
         let other = json!([{"key": "mine", "effect": "NoExecute"}]);
         let unknown = node("Unknown", &other);
         let tainted = taints(&unknown, true, now());
@@ -219,11 +226,15 @@ mod tests {
     }
 
     #[test]
-    fn nobody_is_driven_off_when_no_node_is_heard_of() {
-        let (well, ill) = (node("True", &json!([])), node("Unknown", &json!([])));
-        let interval = |nodes: &[&Node]| eviction_interval(&zones(nodes.iter().copied()), &zone(&well));
-        assert_eq!(interval(&[&ill]), None);
-        assert_eq!(interval(&[&ill, &well]), Some(10));
-        assert_eq!(interval(&[&ill, &ill, &ill, &well]), None, "the zone is ill");
+    fn eviction_stops_when_all_or_most_nodes_are_not_ready() {
+        let (healthy, unhealthy) = (node("True", &json!([])), node("Unknown", &json!([])));
+        let interval = |nodes: &[&Node]| eviction_interval(&zones(nodes.iter().copied()), &zone(&healthy));
+        assert_eq!(interval(&[&unhealthy]), None);
+        assert_eq!(interval(&[&unhealthy, &healthy]), Some(10));
+        assert_eq!(
+            interval(&[&unhealthy, &unhealthy, &unhealthy, &healthy]),
+            None,
+            "a small, partially disrupted zone"
+        );
     }
 }

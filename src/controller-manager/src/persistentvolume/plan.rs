@@ -1,4 +1,5 @@
-//! The next step that brings a claim or a volume nearer to rest. Each is small and can be lost: the next look takes it up.
+//! Computes the next step in binding or releasing a PVC or PV. Each step is a single write, and the next reconcile
+//! repeats one that was lost.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,43 +19,43 @@ use serde_json::json;
 
 use crate::framework::{Severity, labels_of, parse_selector};
 
-/// Says of a claim that it has been bound, once.
+/// The annotation on a PVC that has been bound at some point.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-const BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Says for which node a claim's volume is to be made.
+const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
+/// The PVC annotation that names the node to provision the volume for.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// Say who is to make a claim's volume.
+/// The beta and stable PVC annotations that name the provisioner.
 pub const PROVISIONERS: [&str; 2] =
     ["volume.beta.kubernetes.io/storage-provisioner", "volume.kubernetes.io/storage-provisioner"];
-const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
-/// Says of a class that it is that of claims which name none.
+const BETA_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
+/// The annotation that marks the default StorageClass.
 pub const DEFAULT_CLASS: &str = "storageclass.kubernetes.io/is-default-class";
 
-/// What is said of an object.
-pub type Said = (Severity, &'static str, String);
+/// The type, reason and message of an event to record.
+pub type PlannedEvent = (Severity, &'static str, String);
 
-/// One step.
+/// The next write, and any event to record after it.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Step {
-    /// Nothing more can be done; this is said.
-    Rest(Option<Said>),
-    /// The volume is replaced.
+    /// No write is needed.
+    Done(Option<PlannedEvent>),
+    /// Update the PV.
     Volume(Box<PersistentVolume>),
-    /// The volume's status is replaced; this is said.
-    VolumeStatus(Box<PersistentVolume>, Option<Said>),
-    /// The claim is replaced.
+    /// Update the PV's status.
+    VolumeStatus(Box<PersistentVolume>, Option<PlannedEvent>),
+    /// Update the PVC.
     Claim(Box<PersistentVolumeClaim>),
-    /// The claim's status is replaced; this is said.
-    ClaimStatus(Box<PersistentVolumeClaim>, Option<Said>),
+    /// Update the PVC's status.
+    ClaimStatus(Box<PersistentVolumeClaim>, Option<PlannedEvent>),
 }
 
-/// What a claim is judged by.
-pub struct View<'a> {
-    /// All volumes.
+/// The cluster state that a PVC's next step depends on.
+pub struct ClusterView<'a> {
+    /// All PVs.
     pub volumes: &'a [Arc<PersistentVolume>],
-    /// All storage classes.
+    /// All StorageClasses.
     pub classes: &'a [Arc<StorageClass>],
-    /// The pods without a node that use the claim.
+    /// Names of the unscheduled Pods that use the PVC.
     pub waiting: Vec<String>,
 }
 
@@ -67,23 +68,23 @@ fn annotations<K: kube::Resource>(object: &K) -> &BTreeMap<String, String> {
     object.meta().annotations.as_ref().unwrap_or(&NONE)
 }
 
-/// The class that a claim names.
+/// Returns a PVC's StorageClass name. The beta annotation takes precedence over the field.
 pub fn class_of_claim(claim: &PersistentVolumeClaim) -> Option<&str> {
     let own = claim.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-    annotation(annotations(claim), OLD_CLASS).or(own)
+    annotation(annotations(claim), BETA_CLASS).or(own)
 }
 
 fn class_of_volume(volume: &PersistentVolume) -> &str {
     let own = volume.spec.as_ref().and_then(|spec| spec.storage_class_name.as_deref());
-    annotation(annotations(volume), OLD_CLASS).or(own).unwrap_or_default()
+    annotation(annotations(volume), BETA_CLASS).or(own).unwrap_or_default()
 }
 
 fn claim_ref(volume: &PersistentVolume) -> Option<&ObjectReference> {
     volume.spec.as_ref().and_then(|spec| spec.claim_ref.as_ref())
 }
 
-/// Whether a volume says that it is this claim's.
-fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
+/// Returns whether the PV's `claimRef` refers to this PVC.
+fn is_bound_to(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     claim_ref(volume).is_some_and(|reference| {
         reference.name == claim.metadata.name
             && reference.namespace == claim.metadata.namespace
@@ -93,7 +94,7 @@ fn is_for(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
 
 fn quantity(map: Option<&BTreeMap<String, resource::Quantity>>) -> Quantity {
     map.and_then(|map| map.get("storage"))
-        .and_then(|amount| Quantity::from_json(&json!(amount)).ok())
+        .and_then(|size| Quantity::from_json(&json!(size)).ok())
         .unwrap_or_else(Quantity::zero)
 }
 
@@ -115,39 +116,44 @@ fn mode(mode: Option<&String>) -> &str {
     mode.map_or("Filesystem", String::as_str)
 }
 
-/// Why a volume cannot be a claim's; `None` when it can.
+/// Returns why the PV does not satisfy the PVC, or `None` if it does.
 fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<&'static str> {
-    let (have, want) = (volume.spec.as_ref()?, claim.spec.as_ref()?);
-    let modes = have.access_modes.as_deref().unwrap_or_default();
+    let (volume_spec, claim_spec) = (volume.spec.as_ref()?, claim.spec.as_ref()?);
+    let modes = volume_spec.access_modes.as_deref().unwrap_or_default();
     if capacity(volume) < requested(claim) {
         Some("requested PV is too small")
     } else if class_of_volume(volume) != class_of_claim(claim).unwrap_or_default() {
         Some("storageClassName does not match")
-    } else if mode(have.volume_mode.as_ref()) != mode(want.volume_mode.as_ref()) {
+    } else if mode(volume_spec.volume_mode.as_ref()) != mode(claim_spec.volume_mode.as_ref()) {
         Some("incompatible volumeMode")
-    } else if want.access_modes.iter().flatten().any(|mode| !modes.contains(mode)) {
+    } else if claim_spec.access_modes.iter().flatten().any(|mode| !modes.contains(mode)) {
         Some("incompatible accessMode")
     } else {
         None
     }
 }
 
-/// The volume for a claim: one that names it, else the smallest that is large enough.
-fn best<'a>(claim: &PersistentVolumeClaim, view: &'a View<'_>, delayed: bool) -> Option<&'a Arc<PersistentVolume>> {
-    let given = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    let selector = given.map_or_else(LabelSelector::everything, |selector| {
+/// Returns the PV that is pre-bound to the PVC, or else the smallest matching one. With `delayed` binding, only a
+/// pre-bound PV qualifies.
+fn find_best_match<'a>(
+    claim: &PersistentVolumeClaim,
+    view: &'a ClusterView<'_>,
+    delayed: bool,
+) -> Option<&'a Arc<PersistentVolume>> {
+    let spec_selector = claim.spec.as_ref().and_then(|spec| spec.selector.as_ref());
+    let selector = spec_selector.map_or_else(LabelSelector::everything, |selector| {
         parse_selector(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing())
     });
     let fits = |volume: &&Arc<PersistentVolume>| {
         volume.metadata.deletion_timestamp.is_none()
             && match mismatch(volume, claim) {
                 None => true,
-                // One that names the claim need not be of its class.
-                Some(why) => is_for(volume, claim) && why == "storageClassName does not match",
+                // A pre-bound PV may have a different StorageClass.
+                Some(cause) => is_bound_to(volume, claim) && cause == "storageClassName does not match",
             }
     };
     let fitting = || view.volumes.iter().filter(fits);
-    if let Some(named) = fitting().find(|volume| is_for(volume, claim)) {
+    if let Some(named) = fitting().find(|volume| is_bound_to(volume, claim)) {
         return Some(named);
     }
     if delayed {
@@ -157,13 +163,11 @@ fn best<'a>(claim: &PersistentVolumeClaim, view: &'a View<'_>, delayed: bool) ->
         .filter(|volume| {
             claim_ref(volume).is_none() && phase(volume) == "Available" && selector.matches(labels_of(&***volume))
         })
-        .min_by(|one, other| {
-            capacity(one).cmp(&capacity(other)).then_with(|| one.metadata.name.cmp(&other.metadata.name))
-        })
+        .min_by(|a, b| capacity(a).cmp(&capacity(b)).then_with(|| a.metadata.name.cmp(&b.metadata.name)))
 }
 
-/// The next step of a claim.
-pub fn claim(claim: &PersistentVolumeClaim, view: &View<'_>) -> Step {
+/// Returns the next step for a PVC.
+pub fn claim(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
     let spec = claim.spec.clone().unwrap_or_default();
     let name = spec.volume_name.as_deref().unwrap_or_default();
     let volume = view.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(name));
@@ -175,41 +179,41 @@ pub fn claim(claim: &PersistentVolumeClaim, view: &View<'_>) -> Step {
                 "Bound claim has lost reference to PersistentVolume. Data on the volume is lost!",
             ),
             None => lost(claim, "ClaimLost", "Bound claim has lost its PersistentVolume. Data on the volume is lost!"),
-            Some(volume) if claim_ref(volume).is_none() || is_for(volume, claim) => bind(claim, volume),
+            Some(volume) if claim_ref(volume).is_none() || is_bound_to(volume, claim) => bind(claim, volume),
             Some(_) => {
                 lost(claim, "ClaimMisbound", "Two claims are bound to the same volume, this one is bound incorrectly")
             }
         };
     }
     if claim.metadata.deletion_timestamp.is_some() {
-        return Step::Rest(None);
+        return Step::Done(None);
     }
     if name.is_empty() {
         return unbound(claim, view);
     }
     match volume {
         None => pending(claim, None),
-        Some(volume) if is_for(volume, claim) => bind(claim, volume),
+        Some(volume) if is_bound_to(volume, claim) => bind(claim, volume),
         Some(volume) if claim_ref(volume).is_some() => pending(
             claim,
             Some((Severity::Warning, "FailedBinding", format!("volume {name:?} already bound to a different claim."))),
         ),
         Some(volume) => match mismatch(volume, claim) {
             None => bind(claim, volume),
-            Some(why) => {
-                let words = format!("Cannot bind to requested volume {name:?}: {why}");
-                pending(claim, Some((Severity::Warning, "VolumeMismatch", words)))
+            Some(cause) => {
+                let message = format!("Cannot bind to requested volume {name:?}: {cause}");
+                pending(claim, Some((Severity::Warning, "VolumeMismatch", message)))
             }
         },
     }
 }
 
-fn unbound(claim: &PersistentVolumeClaim, view: &View<'_>) -> Step {
+fn unbound(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
     let find = |name: &str| view.classes.iter().find(|class| class.metadata.name.as_deref() == Some(name));
     let named = class_of_claim(claim);
     let class = named.and_then(find);
-    let waits = class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"));
-    if let Some(volume) = best(claim, view, waits) {
+    let delayed = class.is_some_and(|class| class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer"));
+    if let Some(volume) = find_best_match(claim, view, delayed) {
         return bind(claim, volume);
     }
     if named.is_none()
@@ -219,9 +223,9 @@ fn unbound(claim: &PersistentVolumeClaim, view: &View<'_>) -> Step {
         claim.spec.get_or_insert_default().storage_class_name = default.metadata.name.clone();
         return Step::Claim(Box::new(claim));
     }
-    let warn = |words: String| Some((Severity::Warning, "ProvisioningFailed", words));
-    let said = match named.unwrap_or_default() {
-        _ if waits && !annotations(claim).contains_key(SELECTED_NODE) => Some(match view.waiting.as_slice() {
+    let warn = |message: String| Some((Severity::Warning, "ProvisioningFailed", message));
+    let event = match named.unwrap_or_default() {
+        _ if delayed && !annotations(claim).contains_key(SELECTED_NODE) => Some(match view.waiting.as_slice() {
             [] => (
                 Severity::Normal,
                 "WaitForFirstConsumer",
@@ -251,22 +255,22 @@ fn unbound(claim: &PersistentVolumeClaim, view: &View<'_>) -> Step {
                     all.extend(PROVISIONERS.map(|key| (key.to_owned(), class.provisioner.clone())));
                     return Step::Claim(Box::new(claim));
                 }
-                let words = format!(
+                let message = format!(
                     "Waiting for a volume to be created either by the external provisioner '{}' or manually by the system \
                      administrator. If volume creation is delayed, please verify that the provisioner is running and correctly registered.",
                     class.provisioner
                 );
-                Some((Severity::Normal, "ExternalProvisioning", words))
+                Some((Severity::Normal, "ExternalProvisioning", message))
             }
         },
     };
-    pending(claim, said)
+    pending(claim, event)
 }
 
-/// The class of claims that name none: the newest that says so.
+/// Returns the newest StorageClass that is marked as the default.
 fn default_class(classes: &[Arc<StorageClass>]) -> Option<&Arc<StorageClass>> {
-    let says = |class: &&Arc<StorageClass>| annotation(annotations(&***class), DEFAULT_CLASS) == Some("true");
-    classes.iter().filter(says).max_by_key(|class| {
+    let is_default = |class: &&Arc<StorageClass>| annotation(annotations(&***class), DEFAULT_CLASS) == Some("true");
+    classes.iter().filter(is_default).max_by_key(|class| {
         (class.metadata.creation_timestamp.as_ref().map(|time| time.0), std::cmp::Reverse(class.metadata.name.clone()))
     })
 }
@@ -275,32 +279,33 @@ fn claim_phase(claim: &PersistentVolumeClaim) -> &str {
     claim.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default()
 }
 
-fn pending(claim: &PersistentVolumeClaim, said: Option<Said>) -> Step {
+fn pending(claim: &PersistentVolumeClaim, event: Option<PlannedEvent>) -> Step {
     if claim_phase(claim) == "Pending" {
-        return Step::Rest(said);
+        return Step::Done(event);
     }
     let status =
         PersistentVolumeClaimStatus { phase: Some("Pending".to_owned()), ..claim.status.clone().unwrap_or_default() };
     Step::ClaimStatus(Box::new(PersistentVolumeClaim { status: Some(status), ..claim.clone() }), None)
 }
 
-fn lost(claim: &PersistentVolumeClaim, reason: &'static str, words: &str) -> Step {
+fn lost(claim: &PersistentVolumeClaim, reason: &'static str, message: &str) -> Step {
     if claim_phase(claim) == "Lost" {
-        return Step::Rest(None);
+        return Step::Done(None);
     }
     let status =
         PersistentVolumeClaimStatus { phase: Some("Lost".to_owned()), ..PersistentVolumeClaimStatus::default() };
     let claim = PersistentVolumeClaim { status: Some(status), ..claim.clone() };
-    Step::ClaimStatus(Box::new(claim), Some((Severity::Warning, reason, words.to_owned())))
+    Step::ClaimStatus(Box::new(claim), Some((Severity::Warning, reason, message.to_owned())))
 }
 
-/// The next step by which a volume and a claim become each other's: the volume first, since it can have one claim alone.
+/// Returns the next step in binding a PVC to a PV. The PV is updated first, because its single `claimRef` decides
+/// between competing claims.
 fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
     let reference = claim_ref(volume);
     if reference.and_then(|reference| reference.uid.as_ref()) != claim.metadata.uid.as_ref() {
         let mut bound = volume.clone();
-        if !is_for(volume, claim) {
-            bound.metadata.annotations.get_or_insert_default().insert(BY_CONTROLLER.to_owned(), "yes".to_owned());
+        if !is_bound_to(volume, claim) {
+            bound.metadata.annotations.get_or_insert_default().insert(BOUND_BY_CONTROLLER.to_owned(), "yes".to_owned());
         }
         bound.spec.get_or_insert_default().claim_ref =
             Some(ObjectReference { field_path: None, ..crate::framework::object_reference(claim) });
@@ -315,13 +320,13 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
         let all = bound.metadata.annotations.get_or_insert_default();
         all.insert(BIND_COMPLETED.to_owned(), "yes".to_owned());
         if !named {
-            all.insert(BY_CONTROLLER.to_owned(), "yes".to_owned());
+            all.insert(BOUND_BY_CONTROLLER.to_owned(), "yes".to_owned());
             bound.spec.get_or_insert_default().volume_name.clone_from(&volume.metadata.name);
         }
         return Step::Claim(Box::new(bound));
     }
     if claim_phase(claim) == "Bound" {
-        return Step::Rest(None);
+        return Step::Done(None);
     }
     let spec = volume.spec.clone().unwrap_or_default();
     let status = PersistentVolumeClaimStatus {
@@ -337,17 +342,17 @@ fn volume_phase(volume: &PersistentVolume, phase: &str, message: Option<String>)
     let status = PersistentVolumeStatus {
         phase: Some(phase.to_owned()),
         message,
-        // The server says since when it has lasted.
+        // The API server sets the transition time.
         last_phase_transition_time: None,
         reason: None,
     };
     Step::VolumeStatus(Box::new(PersistentVolume { status: Some(status), ..volume.clone() }), None)
 }
 
-/// The next step of a volume; `claim` is what has the name of the claim that it names.
+/// Returns the next step for a PV. `claim` is the PVC with the name in its `claimRef`, whose UID may differ.
 pub fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) -> Step {
-    let to = |wanted: &str| {
-        if phase(volume) == wanted { Step::Rest(None) } else { volume_phase(volume, wanted, None) }
+    let to = |target: &str| {
+        if phase(volume) == target { Step::Done(None) } else { volume_phase(volume, target, None) }
     };
     let Some(reference) = claim_ref(volume) else { return to("Available") };
     let Some(uid) = reference.uid.as_ref().filter(|uid| !uid.is_empty()) else { return to("Available") };
@@ -356,41 +361,42 @@ pub fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) 
     };
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_deref()).unwrap_or_default();
     if named.is_empty() {
-        // The claim's own turn binds it.
-        return Step::Rest(None);
+        // The PVC's own reconcile completes the binding.
+        return Step::Done(None);
     }
     if Some(named) == volume.metadata.name.as_deref() {
         return to("Bound");
     }
-    // The claim has another volume.
+    // The PVC is bound to another PV.
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     if annotations(volume).contains_key(PROVISIONED_BY) && policy == Some("Delete") {
         return released(volume);
     }
     let mut free = volume.clone();
-    let ours = free.metadata.annotations.as_mut().and_then(|all| all.remove(BY_CONTROLLER)).is_some();
+    let bound_by_controller =
+        free.metadata.annotations.as_mut().and_then(|all| all.remove(BOUND_BY_CONTROLLER)).is_some();
     let spec = free.spec.get_or_insert_default();
-    if ours {
+    if bound_by_controller {
         spec.claim_ref = None;
     } else if let Some(reference) = &mut spec.claim_ref {
-        // Somebody meant it for a claim of that name.
+        // A user pre-bound the PV, so keep it reserved for a PVC of that name.
         reference.uid = None;
         reference.resource_version = None;
     }
     Step::Volume(Box::new(free))
 }
 
-/// What becomes of a volume whose claim is gone.
+/// Returns the next step for a PV whose claim has been deleted.
 fn released(volume: &PersistentVolume) -> Step {
     if !matches!(phase(volume), "Released" | "Failed") {
         return volume_phase(volume, "Released", None);
     }
     let spec = volume.spec.clone().unwrap_or_default();
     let provisioner = annotation(annotations(volume), PROVISIONED_BY);
-    let why = match spec.persistent_volume_reclaim_policy.as_deref() {
-        // Whoever made it deletes it.
+    let cause = match spec.persistent_volume_reclaim_policy.as_deref() {
+        // The external provisioner deletes the PV.
         Some("Delete") if provisioner.is_some_and(|name| !name.starts_with("kubernetes.io/")) => {
-            return Step::Rest(None);
+            return Step::Done(None);
         }
         Some("Delete") => match &spec.host_path {
             Some(source) => format!("host_path deleter only supports /tmp/.+ but received provided {}", source.path),
@@ -400,18 +406,18 @@ fn released(volume: &PersistentVolume) -> Step {
             }
         },
         Some("Recycle") => "No recycler plugin found for the volume!".to_owned(),
-        _ => return Step::Rest(None),
+        _ => return Step::Done(None),
     };
     if phase(volume) == "Failed" {
-        return Step::Rest(None);
+        return Step::Done(None);
     }
     let reason = if spec.persistent_volume_reclaim_policy.as_deref() == Some("Recycle") {
         "VolumeFailedRecycle"
     } else {
         "VolumeFailedDelete"
     };
-    match volume_phase(volume, "Failed", Some(why.clone())) {
-        Step::VolumeStatus(volume, _) => Step::VolumeStatus(volume, Some((Severity::Warning, reason, why))),
+    match volume_phase(volume, "Failed", Some(cause.clone())) {
+        Step::VolumeStatus(volume, _) => Step::VolumeStatus(volume, Some((Severity::Warning, reason, cause))),
         other => other,
     }
 }
@@ -436,13 +442,13 @@ mod tests {
         .expect("a claim")
     }
 
-    fn asking(size: &str, class: Value) -> PersistentVolumeClaim {
+    fn pvc_requesting(size: &str, class: Value) -> PersistentVolumeClaim {
         pvc(
             json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": size}}, "storageClassName": class}),
         )
     }
 
-    /// Takes steps until there are none, as the controller does; what was said on the way.
+    /// Applies steps until none remain, as the controller does, and returns the reasons of the events.
     fn settle(
         claim_: &mut Option<PersistentVolumeClaim>,
         volumes: &mut Vec<Arc<PersistentVolume>>,
@@ -450,73 +456,74 @@ mod tests {
     ) -> Vec<&'static str> {
         let mut reasons = Vec::new();
         let put = |volumes: &mut Vec<Arc<PersistentVolume>>, volume: Box<PersistentVolume>| {
-            let at = volumes.iter().position(|one| one.metadata.name == volume.metadata.name).expect("it is there");
-            volumes[at] = Arc::new(*volume);
+            let index =
+                volumes.iter().position(|object| object.metadata.name == volume.metadata.name).expect("volume exists");
+            volumes[index] = Arc::new(*volume);
         };
         for _ in 0..20 {
-            let mut moved = false;
+            let mut wrote = false;
             let mut steps: Vec<Step> = volumes
                 .iter()
-                .map(|one| volume(one, claim_.as_ref()))
-                .filter(|step| !matches!(step, Step::Rest(_)))
+                .map(|object| volume(object, claim_.as_ref()))
+                .filter(|step| !matches!(step, Step::Done(_)))
                 .take(1)
                 .collect();
-            if let (Some(one), true) = (&*claim_, steps.is_empty()) {
-                let view = View { volumes, classes, waiting: Vec::new() };
-                steps.push(claim(one, &view));
+            if let (Some(object), true) = (&*claim_, steps.is_empty()) {
+                let view = ClusterView { volumes, classes, waiting: Vec::new() };
+                steps.push(claim(object, &view));
             }
             for step in steps {
-                let said = match step {
-                    Step::Rest(said) => said,
+                let event = match step {
+                    Step::Done(event) => event,
                     Step::Volume(volume) => {
-                        moved = true;
+                        wrote = true;
                         put(volumes, volume);
                         None
                     }
-                    Step::VolumeStatus(volume, said) => {
-                        moved = true;
+                    Step::VolumeStatus(volume, event) => {
+                        wrote = true;
                         put(volumes, volume);
-                        said
+                        event
                     }
                     Step::Claim(changed) => {
-                        moved = true;
+                        wrote = true;
                         *claim_ = Some(*changed);
                         None
                     }
-                    Step::ClaimStatus(changed, said) => {
-                        moved = true;
+                    Step::ClaimStatus(changed, event) => {
+                        wrote = true;
                         *claim_ = Some(*changed);
-                        said
+                        event
                     }
                 };
-                reasons.extend(said.map(|(_, reason, _)| reason));
+                reasons.extend(event.map(|(_, reason, _)| reason));
             }
-            if !moved {
+            if !wrote {
                 return reasons;
             }
         }
-        panic!("it does not come to rest");
+        panic!("binding did not converge");
     }
 
     #[test]
-    fn a_claim_gets_the_smallest_volume_that_is_large_enough_and_lets_it_go() {
+    fn claim_binds_smallest_sufficient_volume_and_releases_it() {
         let mut volumes: Vec<_> =
             [pv("big", "9Gi", "s"), pv("small", "500Mi", "s"), pv("right", "2Gi", "s"), pv("other", "1Gi", "t")]
                 .map(Arc::new)
                 .to_vec();
-        let mut claim = Some(asking("1Gi", json!("s")));
+        let mut claim = Some(pvc_requesting("1Gi", json!("s")));
         assert_eq!(settle(&mut claim, &mut volumes, &[]), Vec::<&str>::new());
         let bound = json!(claim);
         assert_eq!(bound["spec"]["volumeName"], "right");
-        assert_eq!(bound["metadata"]["annotations"], json!({BIND_COMPLETED: "yes", BY_CONTROLLER: "yes"}));
+        assert_eq!(bound["metadata"]["annotations"], json!({BIND_COMPLETED: "yes", BOUND_BY_CONTROLLER: "yes"}));
         assert_eq!(
             bound["status"],
             json!({"phase": "Bound", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}})
         );
         let volume = json!(volumes[2]);
         assert_eq!((&volume["status"]["phase"], &volume["spec"]["claimRef"]["uid"]), (&json!("Bound"), &json!("1")));
-        let mut gone = None;
-        settle(&mut gone, &mut volumes, &[]);
+        let mut deleted = None;
+        settle(&mut deleted, &mut volumes, &[]);
         assert_eq!(
             volumes.iter().map(|volume| phase(volume)).collect::<Vec<_>>(),
             ["Available", "Available", "Released", "Available"]
@@ -524,7 +531,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_without_a_volume_says_what_it_waits_for() {
+    fn unbound_claim_reports_why_it_is_pending() {
         let class = |name: &str, provisioner: &str, mode: &str, default: &str| -> Arc<StorageClass> {
             let meta = json!({"name": name, "annotations": {DEFAULT_CLASS: default}});
             Arc::new(
@@ -537,10 +544,10 @@ mod tests {
         let later = class("later", "a.test/p", "WaitForFirstConsumer", "false");
         let now = class("now", "a.test/p", "Immediate", "true");
         let cases = [
-            (asking("1Gi", json!("")), vec![], "FailedBinding"),
-            (asking("1Gi", json!("none")), vec![], "ProvisioningFailed"),
-            (asking("1Gi", json!("later")), vec![later.clone()], "WaitForFirstConsumer"),
-            (asking("1Gi", Value::Null), vec![later, now], "ExternalProvisioning"),
+            (pvc_requesting("1Gi", json!("")), vec![], "FailedBinding"),
+            (pvc_requesting("1Gi", json!("none")), vec![], "ProvisioningFailed"),
+            (pvc_requesting("1Gi", json!("later")), vec![later.clone()], "WaitForFirstConsumer"),
+            (pvc_requesting("1Gi", Value::Null), vec![later, now], "ExternalProvisioning"),
         ];
         for (claim, classes, reason) in cases {
             let mut claim = Some(claim);
@@ -550,34 +557,36 @@ mod tests {
     }
 
     #[test]
-    fn a_volume_can_be_meant_for_a_claim_and_a_claim_for_a_volume() {
-        let mut meant = pv("meant", "1Gi", "");
-        meant.spec.as_mut().expect("a spec").claim_ref =
+    fn pre_bound_volume_and_requested_volume_are_honoured() {
+        let mut pre_bound = pv("meant", "1Gi", "");
+        pre_bound.spec.as_mut().expect("a spec").claim_ref =
             Some(ObjectReference { name: Some("c".into()), namespace: Some("n".into()), ..Default::default() });
-        let mut volumes = vec![Arc::new(meant), Arc::new(pv("free", "1Gi", ""))];
-        let mut claim = Some(asking("1Gi", json!("")));
+        let mut volumes = vec![Arc::new(pre_bound), Arc::new(pv("free", "1Gi", ""))];
+        let mut claim = Some(pvc_requesting("1Gi", json!("")));
         settle(&mut claim, &mut volumes, &[]);
         assert_eq!(json!(claim)["spec"]["volumeName"], "meant");
-        assert!(!annotations(&*volumes[0]).contains_key(BY_CONTROLLER));
-        let mut second = asking("2Gi", json!(""));
+        assert!(!annotations(&*volumes[0]).contains_key(BOUND_BY_CONTROLLER));
+        let mut second = pvc_requesting("2Gi", json!(""));
         second.metadata.uid = Some("2".into());
         second.metadata.name = Some("d".into());
         second.spec.as_mut().expect("a spec").volume_name = Some("free".into());
-        let view = View { volumes: &volumes, classes: &[], waiting: Vec::new() };
-        let said = pending(&second, None);
-        assert!(matches!(said, Step::ClaimStatus(..)));
+        let view = ClusterView { volumes: &volumes, classes: &[], waiting: Vec::new() };
+        let step = pending(&second, None);
+        assert!(matches!(step, Step::ClaimStatus(..)));
         second.status = Some(PersistentVolumeClaimStatus { phase: Some("Pending".into()), ..Default::default() });
-        let Step::Rest(Some((_, reason, words))) = super::claim(&second, &view) else { panic!("it is too small") };
+        let Step::Done(Some((_, reason, message))) = super::claim(&second, &view) else {
+            panic!("expected a mismatch event")
+        };
         assert_eq!(
-            (reason, words.as_str()),
+            (reason, message.as_str()),
             ("VolumeMismatch", "Cannot bind to requested volume \"free\": requested PV is too small")
         );
     }
 
     #[test]
-    fn a_claim_whose_volume_went_is_lost_and_a_volume_that_nobody_deletes_has_failed() {
+    fn deleted_volume_makes_claim_lost_and_undeletable_volume_fails() {
         let mut volumes = vec![Arc::new(pv("v", "1Gi", ""))];
-        let mut claim = Some(asking("1Gi", json!("")));
+        let mut claim = Some(pvc_requesting("1Gi", json!("")));
         settle(&mut claim, &mut volumes, &[]);
         assert_eq!(settle(&mut claim, &mut Vec::new(), &[]), ["ClaimLost"]);
         let mut volume = PersistentVolume::clone(&volumes[0]);

@@ -1,94 +1,100 @@
-//! How fast an autoscaler may move: what was recommended and done before, and the limits that follow. Pure.
+//! Applies an HPA's scaling behavior: stabilization windows and rate limits, based on past recommendations and scale
+//! events.
 
 use std::cmp::{max, min};
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::autoscaling::v2::{HPAScalingPolicy, HPAScalingRules, HorizontalPodAutoscalerBehavior};
 
-/// How long the highest recommendation holds before there are fewer, unless the autoscaler says so itself.
+/// The default scale-down stabilization window, in seconds.
 const STABILIZATION_DOWN: i32 = 300;
-/// Who says nothing about it at most doubles, or goes to four.
+/// Without `spec.behavior`, one step scales up to at most twice the replicas or to four, whichever is higher.
 const UP_FACTOR: i32 = 2;
 const UP_MINIMUM: i32 = 4;
 
-const TOO_FAST_UP: Limit = Limit {
+const TOO_FAST_UP: Explanation = Explanation {
     reason: "ScaleUpLimit",
     message: "the desired replica count is increasing faster than the maximum scale rate",
 };
-const TOO_FAST_DOWN: Limit = Limit {
+const TOO_FAST_DOWN: Explanation = Explanation {
     reason: "ScaleDownLimit",
     message: "the desired replica count is decreasing faster than the maximum scale rate",
 };
-const TOO_MANY: Limit =
-    Limit { reason: "TooManyReplicas", message: "the desired replica count is more than the maximum replica count" };
-const TOO_FEW: Limit =
-    Limit { reason: "TooFewReplicas", message: "the desired replica count is less than the minimum replica count" };
-const WITHIN: Limit =
-    Limit { reason: "DesiredWithinRange", message: "the desired count is within the acceptable range" };
-const STABILIZED_UP: Limit = Limit {
+const TOO_MANY: Explanation = Explanation {
+    reason: "TooManyReplicas",
+    message: "the desired replica count is more than the maximum replica count",
+};
+const TOO_FEW: Explanation = Explanation {
+    reason: "TooFewReplicas",
+    message: "the desired replica count is less than the minimum replica count",
+};
+const WITHIN_RANGE: Explanation =
+    Explanation { reason: "DesiredWithinRange", message: "the desired count is within the acceptable range" };
+const STABILIZED_UP: Explanation = Explanation {
     reason: "ScaleUpStabilized",
     message: "recent recommendations were lower than current one, applying the lowest recent recommendation",
 };
-const STABILIZED_DOWN: Limit = Limit {
+const STABILIZED_DOWN: Explanation = Explanation {
     reason: "ScaleDownStabilized",
     message: "recent recommendations were higher than current one, applying the highest recent recommendation",
 };
-const AS_RECOMMENDED: Limit = Limit { reason: "ReadyForNewScale", message: "recommended size matches current size" };
+const AS_RECOMMENDED: Explanation =
+    Explanation { reason: "ReadyForNewScale", message: "recommended size matches current size" };
 
-/// Why a number is what it is, for a condition.
+/// The reason and message of a condition that explains a replica count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Limit {
-    /// In a word.
+pub struct Explanation {
+    /// The condition's reason.
     pub reason: &'static str,
-    /// In words.
+    /// The condition's message.
     pub message: &'static str,
 }
 
-/// What an autoscaler has recommended and done, as far back as it matters.
+/// An HPA's recent recommendations and scale events.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     recommendations: Vec<(Timestamp, i32)>,
-    /// How many were added (or, below zero, taken away).
+    /// Replicas added by each scale event. Negative for a scale-down.
     changes: Vec<(Timestamp, i32)>,
 }
 
-/// Between which numbers of replicas.
+/// The current replica count and the HPA's bounds.
 #[derive(Debug, Clone, Copy)]
-pub struct Range {
-    /// So many there are.
+pub struct ReplicaRange {
+    /// The target's `spec.replicas`.
     pub current: i32,
-    /// At least.
+    /// The HPA's `minReplicas`.
     pub min: i32,
-    /// At most.
+    /// The HPA's `maxReplicas`.
     pub max: i32,
 }
 
-/// What became of a recommendation.
+/// A recommendation after stabilization and limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Normalized {
-    /// So many there should be now.
+    /// The replica count to scale to.
     pub replicas: i32,
-    /// Whether earlier recommendations counted.
-    pub stabilized: Limit,
-    /// Whether limits counted, and which.
+    /// The explanation for the `AbleToScale` condition.
+    pub stabilized: Explanation,
+    /// Whether a bound or a rate limit changed the count.
     pub limited: bool,
-    /// Which.
-    pub limit: Limit,
+    /// The explanation for the `ScalingLimited` condition.
+    pub limit: Explanation,
 }
 
 impl History {
-    /// What there is counts as recommended when nothing was yet.
-    pub fn begin(&mut self, current: i32, now: Timestamp) {
+    /// Seeds an empty history with the current replica count as its first recommendation.
+    pub fn seed(&mut self, current: i32, now: Timestamp) {
         if self.recommendations.is_empty() {
             self.recommendations.push((now, current));
         }
     }
 
-    /// Takes in a recommendation, and holds it back as the autoscaler says.
+    /// Records a recommendation and applies stabilization, rate limits and bounds to it.
     pub fn normalize(
         &mut self,
         behavior: Option<&HorizontalPodAutoscalerBehavior>,
-        range: Range,
+        range: ReplicaRange,
         desired: i32,
         now: Timestamp,
     ) -> Normalized {
@@ -101,19 +107,19 @@ impl History {
             (false, _) => STABILIZED_DOWN,
         };
         let (replicas, limit) = match &rules {
-            Some(rules) => self.within_rates(rules, range, recent, now),
-            None => within_defaults(range, recent),
+            Some(rules) => self.apply_rate_limits(rules, range, recent, now),
+            None => apply_default_limits(range, recent),
         };
         Normalized { replicas, stabilized, limited: replicas != recent, limit }
     }
 
-    fn stabilize(&mut self, current: i32, desired: i32, up: i32, down: i32, both: bool, now: Timestamp) -> i32 {
+    fn stabilize(&mut self, current: i32, desired: i32, up: i32, down: i32, has_behavior: bool, now: Timestamp) -> i32 {
         let (up_from, down_from) = (before(now, up), before(now, down));
         let since = |from: Timestamp| {
             self.recommendations.iter().filter(move |(at, _)| *at > from).map(|(_, recommended)| *recommended)
         };
         let highest = since(down_from).fold(desired, max);
-        let recommendation = if both {
+        let recommendation = if has_behavior {
             let lowest = since(up_from).fold(desired, min);
             current.max(lowest).min(highest)
         } else {
@@ -124,27 +130,33 @@ impl History {
         recommendation
     }
 
-    fn within_rates(&self, rules: &Rules<'_>, range: Range, desired: i32, now: Timestamp) -> (i32, Limit) {
+    fn apply_rate_limits(
+        &self,
+        rules: &Rules<'_>,
+        range: ReplicaRange,
+        desired: i32,
+        now: Timestamp,
+    ) -> (i32, Explanation) {
         if desired > range.current {
-            let rate = self.most(rules.up, range.current, now).max(range.current);
-            let (most, limit) = if range.max > rate { (rate, TOO_FAST_UP) } else { (range.max, TOO_MANY) };
-            if desired > most {
-                return (most, limit);
+            let rate = self.scale_up_limit(rules.up, range.current, now).max(range.current);
+            let (max_allowed, limit) = if range.max > rate { (rate, TOO_FAST_UP) } else { (range.max, TOO_MANY) };
+            if desired > max_allowed {
+                return (max_allowed, limit);
             }
         } else if desired < range.current {
-            let rate = self.fewest(rules.down, range.current, now).min(range.current);
-            let (fewest, limit) = if range.min < rate { (rate, TOO_FAST_DOWN) } else { (range.min, TOO_FEW) };
-            if desired < fewest {
-                return (fewest, limit);
+            let rate = self.scale_down_limit(rules.down, range.current, now).min(range.current);
+            let (min_allowed, limit) = if range.min < rate { (rate, TOO_FAST_DOWN) } else { (range.min, TOO_FEW) };
+            if desired < min_allowed {
+                return (min_allowed, limit);
             }
         }
-        (desired, WITHIN)
+        (desired, WITHIN_RANGE)
     }
 
-    /// How many the policies allow at most.
-    fn most(&self, rules: Option<&HPAScalingRules>, current: i32, now: Timestamp) -> i32 {
+    /// Returns the highest replica count that the scale-up policies allow.
+    fn scale_up_limit(&self, rules: Option<&HPAScalingRules>, current: i32, now: Timestamp) -> i32 {
         let proposed = |policy: &HPAScalingPolicy| {
-            let before = self.at_start(policy, current, now);
+            let before = self.replicas_at_period_start(policy, current, now);
             match policy.type_.as_str() {
                 "Percent" => to_i32((f64::from(before) * (1.0 + f64::from(policy.value) / 100.0)).ceil()),
                 _ => before.saturating_add(policy.value),
@@ -158,10 +170,10 @@ impl History {
         }
     }
 
-    /// How many the policies leave at least.
-    fn fewest(&self, rules: Option<&HPAScalingRules>, current: i32, now: Timestamp) -> i32 {
+    /// Returns the lowest replica count that the scale-down policies allow.
+    fn scale_down_limit(&self, rules: Option<&HPAScalingRules>, current: i32, now: Timestamp) -> i32 {
         let proposed = |policy: &HPAScalingPolicy| {
-            let before = self.at_start(policy, current, now);
+            let before = self.replicas_at_period_start(policy, current, now);
             match policy.type_.as_str() {
                 "Percent" => to_i32((f64::from(before) * (1.0 - f64::from(policy.value) / 100.0)).trunc()),
                 _ => before.saturating_sub(policy.value),
@@ -175,15 +187,21 @@ impl History {
         }
     }
 
-    /// How many there were when the period of a policy began.
-    fn at_start(&self, policy: &HPAScalingPolicy, current: i32, now: Timestamp) -> i32 {
+    /// Returns the replica count at the start of a policy's period.
+    fn replicas_at_period_start(&self, policy: &HPAScalingPolicy, current: i32, now: Timestamp) -> i32 {
         let from = before(now, policy.period_seconds);
         let changed = self.changes.iter().filter(|(at, _)| *at > from).map(|(_, change)| *change);
         changed.fold(current, i32::saturating_sub)
     }
 
-    /// Takes in that there are as many as were wanted.
-    pub fn scaled(&mut self, behavior: Option<&HorizontalPodAutoscalerBehavior>, from: i32, to: i32, now: Timestamp) {
+    /// Records a scale event, for the rate limits of `behavior`.
+    pub fn record_scale_event(
+        &mut self,
+        behavior: Option<&HorizontalPodAutoscalerBehavior>,
+        from: i32,
+        to: i32,
+        now: Timestamp,
+    ) {
         let Some(behavior) = behavior else { return };
         let rules = behavior.scale_up.iter().chain(&behavior.scale_down);
         let periods = rules.flat_map(|rules| rules.policies.iter().flatten()).map(|policy| policy.period_seconds);
@@ -193,7 +211,7 @@ impl History {
     }
 }
 
-/// What an autoscaler says about its speed.
+/// An HPA's `spec.behavior` with default stabilization windows filled in.
 struct Rules<'a> {
     up: Option<&'a HPAScalingRules>,
     down: Option<&'a HPAScalingRules>,
@@ -214,15 +232,15 @@ impl<'a> Rules<'a> {
     }
 }
 
-fn within_defaults(range: Range, desired: i32) -> (i32, Limit) {
+fn apply_default_limits(range: ReplicaRange, desired: i32) -> (i32, Explanation) {
     let rate = range.current.saturating_mul(UP_FACTOR).max(UP_MINIMUM);
-    let (most, limit) = if range.max > rate { (rate, TOO_FAST_UP) } else { (range.max, TOO_MANY) };
+    let (max_allowed, limit) = if range.max > rate { (rate, TOO_FAST_UP) } else { (range.max, TOO_MANY) };
     if desired < range.min {
         (range.min, TOO_FEW)
-    } else if desired > most {
-        (most, limit)
+    } else if desired > max_allowed {
+        (max_allowed, limit)
     } else {
-        (desired, WITHIN)
+        (desired, WITHIN_RANGE)
     }
 }
 
@@ -230,7 +248,7 @@ fn before(now: Timestamp, seconds: i32) -> Timestamp {
     now.checked_sub(SignedDuration::from_secs(seconds.into())).unwrap_or(Timestamp::MIN)
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "the cast saturates, which is what is wanted")]
+#[expect(clippy::cast_possible_truncation, reason = "saturation is intended")]
 fn to_i32(value: f64) -> i32 {
     value as i32
 }
@@ -249,42 +267,42 @@ mod tests {
         from_value(value).expect("a behavior")
     }
 
-    fn wide(current: i32) -> Range {
-        Range { current, min: 1, max: 1000 }
+    fn wide(current: i32) -> ReplicaRange {
+        ReplicaRange { current, min: 1, max: 1000 }
     }
 
     #[test]
-    fn without_rules_it_at_most_doubles_and_the_highest_of_five_minutes_holds() {
+    fn default_behavior_limits_scale_up_and_stabilizes_scale_down() {
         let cases = [
             (wide(1), 9, 4, true, "ScaleUpLimit"),
             (wide(10), 30, 20, true, "ScaleUpLimit"),
             (wide(10), 15, 15, false, "DesiredWithinRange"),
-            (Range { current: 10, min: 1, max: 12 }, 15, 12, true, "TooManyReplicas"),
+            (ReplicaRange { current: 10, min: 1, max: 12 }, 15, 12, true, "TooManyReplicas"),
         ];
         for (range, desired, replicas, limited, reason) in cases {
-            let got = History::default().normalize(None, range, desired, at(0));
+            let actual = History::default().normalize(None, range, desired, at(0));
             assert_eq!(
-                (got.replicas, got.limited, got.limit.reason),
+                (actual.replicas, actual.limited, actual.limit.reason),
                 (replicas, limited, reason),
                 "{range:?} to {desired}"
             );
         }
         let mut history = History::default();
-        history.begin(10, at(0));
-        let held = history.normalize(None, wide(10), 2, at(100));
-        assert_eq!((held.replicas, held.stabilized.reason), (10, "ScaleDownStabilized"));
-        let freed = history.normalize(None, wide(10), 3, at(301));
+        history.seed(10, at(0));
+        let stabilized = history.normalize(None, wide(10), 2, at(100));
+        assert_eq!((stabilized.replicas, stabilized.stabilized.reason), (10, "ScaleDownStabilized"));
+        let released = history.normalize(None, wide(10), 3, at(301));
         assert_eq!(
-            (freed.replicas, freed.stabilized.reason),
+            (released.replicas, released.stabilized.reason),
             (3, "ReadyForNewScale"),
-            "2 of 100 s is lower, 10 is over"
+            "the recommendation of 10 has left the window"
         );
-        let few = History::default().normalize(None, Range { current: 10, min: 5, max: 20 }, 2, at(0));
+        let few = History::default().normalize(None, ReplicaRange { current: 10, min: 5, max: 20 }, 2, at(0));
         assert_eq!((few.replicas, few.limit.reason), (5, "TooFewReplicas"));
     }
 
     #[test]
-    fn policies_limit_the_rate_and_the_select_policy_says_which_counts() {
+    fn select_policy_chooses_between_rate_limits() {
         let up = |select: &str| {
             behavior(json!({"scaleUp": {"selectPolicy": select, "stabilizationWindowSeconds": 0, "policies": [
                 {"type": "Pods", "value": 4, "periodSeconds": 60}, {"type": "Percent", "value": 25, "periodSeconds": 60}]}}))
@@ -305,13 +323,17 @@ mod tests {
             (down("Disabled"), 10, 1, 10, "ScaleDownLimit"),
         ];
         for (behavior, current, desired, replicas, reason) in cases {
-            let got = History::default().normalize(Some(&behavior), wide(current), desired, at(0));
-            assert_eq!((got.replicas, got.limit.reason), (replicas, reason), "{behavior:?}: {current} to {desired}");
+            let actual = History::default().normalize(Some(&behavior), wide(current), desired, at(0));
+            assert_eq!(
+                (actual.replicas, actual.limit.reason),
+                (replicas, reason),
+                "{behavior:?}: {current} to {desired}"
+            );
         }
     }
 
     #[test]
-    fn what_changed_within_the_period_counts_against_the_rate() {
+    fn scale_events_within_period_count_toward_rate_limit() {
         let behavior = behavior(json!({
             "scaleUp": {"stabilizationWindowSeconds": 0, "policies": [{"type": "Pods", "value": 4, "periodSeconds": 60}]},
             "scaleDown": {"stabilizationWindowSeconds": 0, "policies": [{"type": "Percent", "value": 50, "periodSeconds": 60}]}}));
@@ -319,7 +341,7 @@ mod tests {
         let mut step = |current: i32, desired: i32, second: i64| {
             let to = history.normalize(Some(&behavior), wide(current), desired, at(second)).replicas;
             if to != current {
-                history.scaled(Some(&behavior), current, to, at(second));
+                history.record_scale_event(Some(&behavior), current, to, at(second));
             }
             to
         };
@@ -333,20 +355,24 @@ mod tests {
     }
 
     #[test]
-    fn windows_hold_back_in_both_directions() {
+    fn stabilization_windows_apply_in_both_directions() {
         let behavior = behavior(json!({
             "scaleUp": {"stabilizationWindowSeconds": 60, "policies": [{"type": "Percent", "value": 900, "periodSeconds": 15}]},
             "scaleDown": {"stabilizationWindowSeconds": 120, "policies": [{"type": "Percent", "value": 100, "periodSeconds": 15}]}}));
         let mut history = History::default();
-        history.begin(10, at(0));
-        let mut ask = |desired: i32, second: i64| {
-            let got = history.normalize(Some(&behavior), wide(10), desired, at(second));
-            (got.replicas, got.stabilized.reason)
+        history.seed(10, at(0));
+        let mut recommend = |desired: i32, second: i64| {
+            let actual = history.normalize(Some(&behavior), wide(10), desired, at(second));
+            (actual.replicas, actual.stabilized.reason)
         };
-        assert_eq!(ask(20, 30), (10, "ScaleUpStabilized"), "ten was recommended within the minute");
-        assert_eq!(ask(15, 59), (10, "ScaleUpStabilized"));
-        assert_eq!(ask(18, 61), (15, "ScaleUpStabilized"), "the lowest of the last minute");
-        assert_eq!(ask(4, 100), (10, "ScaleDownStabilized"), "no higher than now, no lower than what was recommended");
-        assert_eq!(ask(4, 182), (4, "ReadyForNewScale"));
+        assert_eq!(recommend(20, 30), (10, "ScaleUpStabilized"), "ten was recommended within the minute");
+        assert_eq!(recommend(15, 59), (10, "ScaleUpStabilized"));
+        assert_eq!(recommend(18, 61), (15, "ScaleUpStabilized"), "the lowest of the last minute");
+        assert_eq!(
+            recommend(4, 100),
+            (10, "ScaleDownStabilized"),
+            "recent higher recommendations prevent scaling down"
+        );
+        assert_eq!(recommend(4, 182), (4, "ReadyForNewScale"));
     }
 }

@@ -1,4 +1,4 @@
-//! What the three metrics APIs say. Whoever serves them, they are asked through the API server.
+//! Clients for the resource, custom and external metrics APIs, all reached through the API server's aggregation layer.
 
 use apimachinery::{kinds::split_api_version, quantity::Quantity, selectors::LabelSelector};
 use jiff::{SignedDuration, Timestamp};
@@ -12,69 +12,70 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::{
+    client_errors,
     replicas::{Sample, Samples},
-    words,
 };
-use crate::{framework::show_selector, inventory::Inventory};
+use crate::{framework::format_selector, inventory::Inventory};
 
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const CUSTOM_VERSIONS: [&str; 2] = ["v1beta2", "v1beta1"];
-/// What a measurement spans when it does not say.
-const WINDOW: SignedDuration = SignedDuration::from_mins(1);
-/// What stands in paths and queries as it is.
-const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+/// The window of a sample that does not specify one.
+const DEFAULT_WINDOW: SignedDuration = SignedDuration::from_mins(1);
+/// Percent-encodes everything except the unreserved URI characters.
+const URI_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
-/// What was measured.
+/// The result of a metric query.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Measured {
-    /// Something of each pod.
+pub enum Measurement {
+    /// One sample per Pod.
     Pods(Samples),
-    /// One value for all, in thousandths.
+    /// A single value, in milli-units.
     Value(i64),
 }
 
-/// Asks them.
-pub struct Metrics {
+/// A client for the three metrics APIs.
+pub struct MetricsClient {
     client: Client,
     inventory: Inventory,
 }
 
-impl Metrics {
-    /// Asks as `client`.
+impl MetricsClient {
+    /// Creates a metrics client that sends its requests with `client`.
     pub fn new(client: Client, inventory: Inventory) -> Self {
         Self { client, inventory }
     }
 
-    /// What `spec` asks to be measured, of the pods that `selector` selects.
+    /// Fetches the metric in `spec` for the Pods that match `selector`.
     ///
     /// # Errors
-    /// Why there is none, in Kubernetes' words.
-    pub async fn measure(&self, spec: &MetricSpec, namespace: &str, selector: &str) -> Result<Measured, String> {
+    /// Fails with the same message as kube-controller-manager if the metric is unavailable.
+    pub async fn measure(&self, spec: &MetricSpec, namespace: &str, selector: &str) -> Result<Measurement, String> {
         if let Some(source) = &spec.resource {
-            return self.resource(&source.name, None, namespace, selector).await.map(Measured::Pods);
+            return self.resource(&source.name, None, namespace, selector).await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.container_resource {
             let container = Some(source.container.as_str());
-            return self.resource(&source.name, container, namespace, selector).await.map(Measured::Pods);
+            return self.resource(&source.name, container, namespace, selector).await.map(Measurement::Pods);
         }
         if let Some(source) = &spec.pods {
-            let measured = self.of_pods(&source.metric, namespace, selector).await;
+            let measured = self.pods_metric(&source.metric, namespace, selector).await;
             return measured
-                .map(Measured::Pods)
+                .map(Measurement::Pods)
                 .map_err(|error| format!("unable to get metric {}: {error}", source.metric.name));
         }
         if let Some(source) = &spec.object {
             let (name, object) = (&source.metric.name, &source.described_object);
-            let measured = self.of_object(&source.metric, namespace, object).await;
-            let on =
+            let measured = self.object_metric(&source.metric, namespace, object).await;
+            let add_context =
                 |error| format!("unable to get metric {name}: {} on {namespace} {}/{error}", object.kind, object.name);
-            return measured.map(Measured::Value).map_err(on);
+            return measured.map(Measurement::Value).map_err(add_context);
         }
         if let Some(source) = &spec.external {
             let metric = &source.metric;
-            let shown = show_selector(metric.selector.as_ref());
-            let of = |error| format!("unable to get external metric {namespace}/{}/{shown}: {error}", metric.name);
-            return self.external(metric, namespace).await.map(Measured::Value).map_err(of);
+            let shown = format_selector(metric.selector.as_ref());
+            let add_context =
+                |error| format!("unable to get external metric {namespace}/{}/{shown}: {error}", metric.name);
+            return self.external(metric, namespace).await.map(Measurement::Value).map_err(add_context);
         }
         Err(format!("unknown metric source type {:?}", spec.type_))
     }
@@ -88,17 +89,17 @@ impl Metrics {
     ) -> Result<Samples, String> {
         let path =
             format!("/apis/metrics.k8s.io/v1beta1/namespaces/{namespace}/pods?labelSelector={}", encoded(selector));
-        let told = match self.get::<List<PodMetrics>>(&path).await {
+        let samples = match self.get::<List<PodMetrics>>(&path).await {
             Ok(list) => samples_of(list.items, resource, container, namespace),
             Err(error) => {
-                let error = words::of(&error, "get", "pods.metrics.k8s.io", None);
+                let error = client_errors::format_error(&error, "get", "pods.metrics.k8s.io", None);
                 Err(format!("unable to fetch metrics from resource metrics API: {error}"))
             }
         };
-        told.map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))
+        samples.map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))
     }
 
-    async fn of_pods(&self, metric: &MetricIdentifier, namespace: &str, selector: &str) -> Result<Samples, String> {
+    async fn pods_metric(&self, metric: &MetricIdentifier, namespace: &str, selector: &str) -> Result<Samples, String> {
         let path = format!(
             "namespaces/{namespace}/pods/*/{}?labelSelector={}{}",
             encoded(&metric.name),
@@ -112,7 +113,7 @@ impl Metrics {
         Ok(list.into_iter().map(|value| (value.described_object.name.clone(), value.sample())).collect())
     }
 
-    async fn of_object(
+    async fn object_metric(
         &self,
         metric: &MetricIdentifier,
         namespace: &str,
@@ -123,7 +124,7 @@ impl Metrics {
         let (path, resource) = if group.is_empty() && object.kind == "Namespace" {
             (format!("namespaces/{namespace}/metrics/{name}{query}"), "metrics".to_owned())
         } else {
-            let found = self.inventory.of_kind(group, &object.kind).ok_or_else(|| {
+            let found = self.inventory.resource_for_kind(group, &object.kind).ok_or_else(|| {
                 format!(
                     "unable to map kind {} to resource: no matches for kind {:?} in group {group:?}",
                     object.kind, object.kind
@@ -132,8 +133,8 @@ impl Metrics {
             let plural = if group.is_empty() { found.plural.clone() } else { format!("{}.{group}", found.plural) };
             (format!("namespaces/{namespace}/{plural}/{}/{name}{query}", encoded(&object.name)), plural)
         };
-        let asked = if resource == "metrics" { &metric.name } else { &object.name };
-        let list = self.custom(&path, &resource, asked).await?;
+        let requested_name = if resource == "metrics" { &metric.name } else { &object.name };
+        let list = self.custom(&path, &resource, requested_name).await?;
         match list.as_slice() {
             [value] => Ok(value.value.milli_value()),
             more => Err(format!(
@@ -144,37 +145,40 @@ impl Metrics {
         }
     }
 
-    /// Asks the version of the custom metrics API that is served.
+    /// Queries the custom metrics API in whichever supported version is served.
     async fn custom(&self, path: &str, resource: &str, name: &str) -> Result<Vec<MetricValue>, String> {
         let failed = |error: String| format!("unable to fetch metrics from custom metrics API: {error}");
         let group: Result<Group, _> = self.get(&format!("/apis/{CUSTOM}")).await;
         let version = match group {
             Ok(group) => group.version(),
             Err(kube::Error::Api(status)) if status.code == 404 => None,
-            Err(error) => return Err(failed(words::of(&error, "get", CUSTOM, None))),
+            Err(error) => return Err(failed(client_errors::format_error(&error, "get", CUSTOM, None))),
         };
         let version = version.ok_or_else(|| failed(format!("no custom metrics API ({CUSTOM}) registered")))?;
         match self.get::<List<MetricValue>>(&format!("/apis/{CUSTOM}/{version}/{path}")).await {
             Ok(list) => Ok(list.items),
-            Err(error) => Err(failed(words::of(&error, "get", &format!("{resource}.{CUSTOM}"), Some(name)))),
+            Err(error) => {
+                Err(failed(client_errors::format_error(&error, "get", &format!("{resource}.{CUSTOM}"), Some(name))))
+            }
         }
     }
 
     async fn external(&self, metric: &MetricIdentifier, namespace: &str) -> Result<i64, String> {
         let name = encoded(&metric.name);
         let query = match &metric.selector {
-            Some(selector) => format!("?labelSelector={}", encoded(&text_of(selector)?)),
+            Some(selector) => format!("?labelSelector={}", encoded(&selector_string(selector)?)),
             None => String::new(),
         };
         let path = format!("/apis/external.metrics.k8s.io/v1beta1/namespaces/{namespace}/{name}{query}");
         let list = self.get::<List<ExternalValue>>(&path).await.map_err(|error| {
-            let error = words::of(&error, "get", &format!("{}.external.metrics.k8s.io", metric.name), None);
+            let error =
+                client_errors::format_error(&error, "get", &format!("{}.external.metrics.k8s.io", metric.name), None);
             format!("unable to fetch metrics from external metrics API: {error}")
         })?;
         if list.items.is_empty() {
             return Err("no metrics returned from external metrics API".to_owned());
         }
-        Ok(list.items.iter().fold(0, |sum, one| sum.saturating_add(one.value.milli_value())))
+        Ok(list.items.iter().fold(0, |sum, item| sum.saturating_add(item.value.milli_value())))
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> kube::Result<T> {
@@ -184,17 +188,17 @@ impl Metrics {
 }
 
 fn encoded(text: &str) -> String {
-    utf8_percent_encode(text, PLAIN).to_string()
+    utf8_percent_encode(text, URI_ENCODE_SET).to_string()
 }
 
-fn text_of(selector: &v1::LabelSelector) -> Result<String, String> {
+fn selector_string(selector: &v1::LabelSelector) -> Result<String, String> {
     let value = serde_json::to_value(selector).map_err(|error| error.to_string())?;
     LabelSelector::from_value(&value).map(|selector| selector.to_string()).map_err(|error| error.to_string())
 }
 
 fn metric_selector(before: char, selector: Option<&v1::LabelSelector>) -> Result<String, String> {
     let Some(selector) = selector else { return Ok(String::new()) };
-    Ok(format!("{before}metricLabelSelector={}", encoded(&text_of(selector)?)))
+    Ok(format!("{before}metricLabelSelector={}", encoded(&selector_string(selector)?)))
 }
 
 #[derive(Deserialize)]
@@ -226,7 +230,7 @@ impl Group {
 
 #[derive(Deserialize)]
 struct PodMetrics {
-    metadata: Named,
+    metadata: NameOnly,
     timestamp: Timestamp,
     #[serde(default)]
     window: String,
@@ -243,12 +247,15 @@ struct ContainerMetrics {
 
 impl ContainerMetrics {
     fn usage(&self, resource: &str) -> Option<i64> {
-        self.usage.get(resource).and_then(|value| Quantity::from_json(value).ok()).map(|amount| amount.milli_value())
+        self.usage
+            .get(resource)
+            .and_then(|value| Quantity::from_json(value).ok())
+            .map(|quantity| quantity.milli_value())
     }
 }
 
 #[derive(Deserialize)]
-struct Named {
+struct NameOnly {
     #[serde(default)]
     name: String,
 }
@@ -256,7 +263,7 @@ struct Named {
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct MetricValue {
-    described_object: Named,
+    described_object: NameOnly,
     timestamp: Timestamp,
     #[serde(alias = "window")]
     window_seconds: Option<i64>,
@@ -266,7 +273,7 @@ struct MetricValue {
 
 impl MetricValue {
     fn sample(&self) -> Sample {
-        let window = self.window_seconds.map_or(WINDOW, SignedDuration::from_secs);
+        let window = self.window_seconds.map_or(DEFAULT_WINDOW, SignedDuration::from_secs);
         Sample { value: self.value.milli_value(), at: self.timestamp, window }
     }
 }
@@ -281,7 +288,8 @@ fn quantity<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Quantity, D::Er
     Quantity::from_json(&Value::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
-/// What each pod, or one container of each, uses of a resource; a pod of which a container says nothing is left out.
+/// Returns each Pod's usage of a resource, or that of one container. A Pod is omitted if a relevant container has no
+/// usage value.
 fn samples_of(
     pods: Vec<PodMetrics>,
     resource: &str,
@@ -295,7 +303,7 @@ fn samples_of(
     for pod in pods {
         let used = match container {
             Some(container) => {
-                let found = pod.containers.iter().find(|one| one.name == container).ok_or_else(|| {
+                let found = pod.containers.iter().find(|item| item.name == container).ok_or_else(|| {
                     format!("container {container} not present in metrics for pod {namespace}/{}", pod.metadata.name)
                 })?;
                 found.usage(resource)
@@ -304,10 +312,11 @@ fn samples_of(
             None => pod
                 .containers
                 .iter()
-                .try_fold(0_i64, |sum, one| one.usage(resource).map(|used| sum.saturating_add(used))),
+                .try_fold(0_i64, |sum, item| item.usage(resource).map(|used| sum.saturating_add(used))),
         };
         if let Some(value) = used {
-            let window = apimachinery::duration::parse_go(&pod.window).map_or(WINDOW, SignedDuration::from_nanos);
+            let window =
+                apimachinery::duration::parse_go(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
             samples.insert(pod.metadata.name, Sample { value, at: pod.timestamp, window });
         }
     }
@@ -321,7 +330,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_uses_what_its_containers_use_when_all_say_so() {
+    fn pod_usage_is_sum_of_containers_when_all_report() {
         let list = || -> List<PodMetrics> {
             from_value(json!({"items": [
                 {"metadata": {"name": "a"}, "timestamp": "2026-01-01T00:00:00Z", "window": "20s", "containers": [
@@ -336,14 +345,14 @@ mod tests {
         let all = of("cpu", None).expect("samples");
         assert_eq!(all.keys().collect::<Vec<_>>(), ["a"]);
         assert_eq!((all["a"].value, all["a"].window), (2002, SignedDuration::from_secs(20)));
-        let error = of("cpu", Some("c")).expect_err("e has none");
+        let error = of("cpu", Some("c")).expect_err("pod e has no container c");
         assert_eq!(error, "container c not present in metrics for pod n/e");
         let none = samples_of(Vec::new(), "cpu", None, "n");
         assert_eq!(none, Err("no metrics returned from resource metrics API".to_owned()));
     }
 
     #[test]
-    fn the_preferred_version_that_is_known_is_asked() {
+    fn preferred_supported_version_is_chosen() {
         let version = |preferred: &str, served: &[&str]| {
             let served: Vec<_> = served.iter().map(|version| json!({"version": version})).collect();
             let group: Group =
@@ -356,9 +365,9 @@ mod tests {
     }
 
     #[test]
-    fn selectors_and_names_are_safe_in_a_query() {
+    fn selectors_and_names_are_percent_encoded() {
         let selector: v1::LabelSelector = from_value(json!({"matchLabels": {"a": "b c"}})).expect("a selector");
-        assert!(metric_selector('?', Some(&selector)).is_err(), "no label has that value");
+        assert!(metric_selector('?', Some(&selector)).is_err(), "invalid label value");
         let selector: v1::LabelSelector = from_value(json!({"matchLabels": {"a/x": "b"}})).expect("a selector");
         assert_eq!(metric_selector('?', Some(&selector)), Ok("?metricLabelSelector=a%2Fx%3Db".to_owned()));
         assert_eq!(encoded("a|b:c"), "a%7Cb%3Ac");

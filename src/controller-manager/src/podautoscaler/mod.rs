@@ -1,19 +1,19 @@
-//! The horizontal pod autoscaler: as many replicas as what is measured asks for.
+//! The HorizontalPodAutoscaler (HPA) controller. Scales a workload to match its metrics.
 //!
 //! ```text
-//!   scale of the target ── within the bounds? ──► metrics APIs ──► plan::ask, a metric each ──► plan::weigh ──► scale, status
-//!                                  │ no: to the nearer bound                                        ▲
-//!                                  └───────────────────────────────────────────         what was recommended and done
+//!   target's scale ── within bounds? ──► metrics APIs ──► plan::propose (per metric) ──► plan::combine ──► scale, status
+//!                           │ no: clamp to the bound                                           ▲
+//!                           └──────────────────────────────────────────  past recommendations and scale events
 //! ```
 //!
-//! An autoscaler is looked at when its spec changes, and every 15 seconds, as the API says; what it measures tells no changes.
+//! An HPA is reconciled when its spec changes and every 15 seconds, because metrics cannot be watched.
 
 mod behavior;
+mod client_errors;
 mod metrics;
 mod plan;
 mod replicas;
 mod target;
-mod words;
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -30,53 +30,53 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::{
-    behavior::{History, Range},
-    metrics::Metrics,
-    plan::{Aim, Draft, Verdict},
+    behavior::{History, ReplicaRange},
+    metrics::MetricsClient,
+    plan::{BoundsCheck, Recommendation, StatusBuilder},
     replicas::Observed,
     target::Target,
 };
 use crate::{
     framework::{
-        Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_gone, labels_of, spawn_workers,
+        Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_not_found, labels_of, spawn_workers,
     },
     inventory::Inventory,
 };
 
 const NAME: &str = "horizontal-pod-autoscaler";
-/// So many are looked at at a time.
+/// Number of HPAs reconciled concurrently.
 const WORKERS: usize = 5;
-/// How often each is looked at.
-const PERIOD: Duration = Duration::from_secs(15);
+/// The default `--horizontal-pod-autoscaler-sync-period` of kube-controller-manager.
+const SYNC_PERIOD: Duration = Duration::from_secs(15);
 
 struct Controller {
     client: Client,
     autoscalers: Informer<HorizontalPodAutoscaler>,
     pods: Informer<Pod>,
     inventory: Inventory,
-    metrics: Metrics,
+    metrics: MetricsClient,
     recorder: Recorder,
     clock: SharedClock,
-    /// What each has recommended and done.
+    /// Past recommendations and scale events, by HPA.
     histories: Mutex<HashMap<Key, History>>,
-    /// What selects the pods of each, as far as it was looked at.
+    /// The Pod selector of each HPA reconciled so far, for detecting overlaps.
     selectors: Mutex<BTreeMap<Key, LabelSelector>>,
 }
 
-/// Starts it.
+/// Starts the HPA controller.
 pub fn start(context: &Context, inventory: &Inventory) {
-    let (client, recorder) = context.identity(NAME);
+    let (client, recorder) = context.client_and_recorder(NAME);
     let autoscalers = context.informers.of::<HorizontalPodAutoscaler>();
     let queue = Queue::new(context.clock.clone());
-    let changed = queue.clone();
+    let hpa_queue = queue.clone();
     autoscalers.on_change(move |change| {
         let Change { old, new } = change;
         if old.as_ref().map(|old| &old.spec) != new.as_ref().map(|new| &new.spec) {
-            changed.add(Key::of(&**change.object()));
+            hpa_queue.add(Key::of(&**change.object()));
         }
     });
     let controller = Arc::new(Controller {
-        metrics: Metrics::new(client.clone(), inventory.clone()),
+        metrics: MetricsClient::new(client.clone(), inventory.clone()),
         client,
         autoscalers,
         pods: context.informers.of(),
@@ -94,28 +94,28 @@ pub fn start(context: &Context, inventory: &Inventory) {
 
 impl Controller {
     async fn sync(&self, key: &Key) -> Result<Outcome, SyncError> {
-        // A key is worked on once at a time, so that nobody misses what is taken out here.
+        // Taking the history out of the map is safe, because only one worker processes a key at a time.
         let mut history = self.histories.lock().remove(key).unwrap_or_default();
         let Some(hpa) = self.autoscalers.get(key) else {
             self.selectors.lock().remove(key);
             return Ok(Outcome::Done);
         };
-        let mut draft = Draft::of(&hpa, self.clock.now());
-        let done = self.scale(&hpa, key, &mut draft, &mut history).await;
+        let mut draft = StatusBuilder::of(&hpa, self.clock.now());
+        let result = self.scale(&hpa, key, &mut draft, &mut history).await;
         self.histories.lock().insert(key.clone(), history);
-        if let Err(error) = done {
-            tracing::debug!(%key, %error, "cannot scale");
+        if let Err(error) = result {
+            tracing::debug!(%key, %error, "failed to scale");
         }
         self.write(&hpa, key, draft).await?;
-        Ok(Outcome::After(PERIOD))
+        Ok(Outcome::RequeueAfter(SYNC_PERIOD))
     }
 
-    /// Scales the target, and drafts what there is to say about it.
+    /// Scales the target if necessary and records the result in `draft`.
     async fn scale(
         &self,
         hpa: &HorizontalPodAutoscaler,
         key: &Key,
-        draft: &mut Draft,
+        draft: &mut StatusBuilder,
         history: &mut History,
     ) -> Result<(), String> {
         let spec = &hpa.spec;
@@ -127,30 +127,30 @@ impl Controller {
         })?;
         let message = "the HPA controller was able to get the target's current scale";
         draft.condition("AbleToScale", true, "SucceededGetScale", message);
-        let (current, now) = (target.wanted(), self.clock.now());
-        history.begin(current, now);
-        let range = Range { current, min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas };
-        let (replicas, reason) = match plan::aim(current, range.min, range.max) {
-            Aim::Disabled => {
+        let (current, now) = (target.spec_replicas(), self.clock.now());
+        history.seed(current, now);
+        let range = ReplicaRange { current, min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas };
+        let (replicas, reason) = match plan::check_bounds(current, range.min, range.max) {
+            BoundsCheck::Disabled => {
                 let message = "scaling is disabled since the replica count of the target is zero";
                 draft.condition("ScalingActive", false, "ScalingDisabled", message);
                 draft.observed(current, None);
                 (current, String::new())
             }
-            Aim::Bound(replicas, reason) => {
+            BoundsCheck::Clamp(replicas, reason) => {
                 draft.observed(current, None);
                 (replicas, reason.to_owned())
             }
-            Aim::Measure => {
-                let verdict = self.measure(hpa, key, &target, range, draft, history).await;
-                match verdict {
-                    Verdict::Replicas(replicas, reason, partly) => {
-                        if let Some(error) = partly {
-                            tracing::debug!(%key, %error, "scaled by what could be measured");
+            BoundsCheck::InBounds => {
+                let recommendation = self.measure(hpa, key, &target, range, draft, history).await;
+                match recommendation {
+                    Recommendation::Replicas(replicas, reason, partial_error) => {
+                        if let Some(error) = partial_error {
+                            tracing::debug!(%key, %error, "some metrics are unavailable; using the others");
                         }
                         (replicas, reason)
                     }
-                    Verdict::Unknown(error) => {
+                    Recommendation::Unknown(error) => {
                         self.recorder.warning(hpa, "FailedComputeMetricsReplicas", error.as_str());
                         return Err(error);
                     }
@@ -174,61 +174,61 @@ impl Controller {
         let message = format!("the HPA controller was able to update the target scale to {replicas}");
         draft.condition("AbleToScale", true, "SucceededRescale", message);
         self.recorder.normal(hpa, "SuccessfulRescale", format!("New size: {replicas}; reason: {reason}"));
-        history.scaled(spec.behavior.as_ref(), current, replicas, now);
+        history.record_scale_event(spec.behavior.as_ref(), current, replicas, now);
         draft.desired(replicas, true);
         Ok(())
     }
 
-    /// Measures what the autoscaler names, and weighs it.
+    /// Fetches the HPA's metrics and computes the desired replica count.
     async fn measure(
         &self,
         hpa: &HorizontalPodAutoscaler,
         key: &Key,
         target: &Target,
-        range: Range,
-        draft: &mut Draft,
+        range: ReplicaRange,
+        draft: &mut StatusBuilder,
         history: &mut History,
-    ) -> Verdict {
+    ) -> Recommendation {
         let pods = match self.pods_of(key, target.selector()) {
             Ok(pods) => pods,
-            Err(Unselected { event, reason, told, condition }) => {
-                self.recorder.warning(hpa, event, told.as_str());
+            Err(SelectorError { event, reason, message, condition }) => {
+                self.recorder.warning(hpa, event, message.as_str());
                 draft.condition("ScalingActive", false, reason, condition);
                 draft.observed(range.current, None);
-                return Verdict::Unknown(told);
+                return Recommendation::Unknown(message);
             }
         };
         let specs = hpa.spec.metrics.as_deref().unwrap_or_default();
         let measured = specs.iter().map(|spec| self.metrics.measure(spec, &key.namespace, target.selector()));
-        let seen = Observed {
-            wanted: range.current,
-            present: target.present(),
+        let observed = Observed {
+            spec_replicas: range.current,
+            status_replicas: target.status_replicas(),
             pods: &pods,
             tolerance: plan::tolerance(hpa),
             now: self.clock.now(),
         };
         let measured = join_all(measured).await;
-        let asked: Vec<_> =
-            specs.iter().zip(measured).map(|(spec, measured)| plan::ask(spec, measured, seen)).collect();
-        for failure in asked.iter().filter_map(|asked| asked.as_ref().err()) {
-            self.recorder.warning(hpa, failure.reason, failure.told.as_str());
+        let proposals: Vec<_> =
+            specs.iter().zip(measured).map(|(spec, measured)| plan::propose(spec, measured, observed)).collect();
+        for failure in proposals.iter().filter_map(|proposal| proposal.as_ref().err()) {
+            self.recorder.warning(hpa, failure.reason, failure.message.as_str());
         }
-        plan::weigh(draft, hpa, asked, range, history)
+        plan::combine(draft, hpa, proposals, range, history)
     }
 
-    /// The pods of the target, unless another autoscaler has some of them too.
-    fn pods_of(&self, key: &Key, selector: &str) -> Result<Vec<Arc<Pod>>, Unselected> {
+    /// Returns the target's Pods. Fails if the selector is invalid or another HPA selects any of them.
+    fn pods_of(&self, key: &Key, selector: &str) -> Result<Vec<Arc<Pod>>, SelectorError> {
         if selector.is_empty() {
-            return Err(Unselected {
+            return Err(SelectorError {
                 event: "SelectorRequired",
                 reason: "InvalidSelector",
-                told: "selector is required".to_owned(),
+                message: "selector is required".to_owned(),
                 condition: "the HPA target's scale is missing a selector".to_owned(),
             });
         }
         let parsed = LabelSelector::parse(selector).map_err(|error| {
-            let told = format!("couldn't convert selector into a corresponding internal selector object: {error}");
-            Unselected { event: "InvalidSelector", reason: "InvalidSelector", condition: told.clone(), told }
+            let message = format!("couldn't convert selector into a corresponding internal selector object: {error}");
+            SelectorError { event: "InvalidSelector", reason: "InvalidSelector", condition: message.clone(), message }
         })?;
         let mut pods = self.pods.in_namespace(&key.namespace);
         pods.retain(|pod| parsed.matches(labels_of(&**pod)));
@@ -239,24 +239,24 @@ impl Controller {
             selectors.iter().filter(|(other, selector)| other.namespace == key.namespace && selects(selector));
         let selecting: Vec<_> = selecting.map(|(other, _)| other.to_string()).collect();
         if selecting.len() > 1 {
-            let told =
+            let message =
                 format!("pods by selector {selector} are controlled by multiple HPAs: [{}]", selecting.join(" "));
-            return Err(Unselected {
+            return Err(SelectorError {
                 event: "AmbiguousSelector",
                 reason: "AmbiguousSelector",
-                condition: told.clone(),
-                told,
+                condition: message.clone(),
+                message,
             });
         }
         Ok(pods)
     }
 
-    async fn write(&self, hpa: &HorizontalPodAutoscaler, key: &Key, draft: Draft) -> Result<(), SyncError> {
+    async fn write(&self, hpa: &HorizontalPodAutoscaler, key: &Key, draft: StatusBuilder) -> Result<(), SyncError> {
         if hpa.status.as_ref() == Some(&draft.status) {
             return Ok(());
         }
         let mut body = json!(HorizontalPodAutoscaler { status: Some(draft.status), ..hpa.clone() });
-        // The field is not left out when there is nothing in it.
+        // Upstream serializes an empty `currentMetrics` as null instead of omitting it.
         if body["status"]["currentMetrics"].is_null() {
             body["status"]["currentMetrics"] = Value::Null;
         }
@@ -264,18 +264,18 @@ impl Controller {
         let request = Request::new(HorizontalPodAutoscaler::url_path(&(), Some(&key.namespace)));
         let request = request.replace_subresource("status", &key.name, &PostParams::default(), body);
         match self.client.request::<HorizontalPodAutoscaler>(request.map_err(kube::Error::BuildRequest)?).await {
-            Ok(written) => self.autoscalers.written(written),
-            Err(error) if is_gone(&error) => {}
+            Ok(written) => self.autoscalers.observe_write(written),
+            Err(error) if is_not_found(&error) => {}
             Err(error) => return Err(error.into()),
         }
         Ok(())
     }
 }
 
-/// Why it cannot be told which pods an autoscaler measures.
-struct Unselected {
+/// A missing, invalid or ambiguous Pod selector, with the event and condition that report it.
+struct SelectorError {
     event: &'static str,
     reason: &'static str,
-    told: String,
+    message: String,
     condition: String,
 }

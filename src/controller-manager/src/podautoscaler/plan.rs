@@ -1,4 +1,4 @@
-//! What an autoscaler makes of what was measured: the replicas it wants, and what it says of itself. Pure.
+//! Turns measurements into an HPA's desired replica count and status.
 
 use apimachinery::quantity::{Format, Quantity};
 use jiff::Timestamp;
@@ -12,45 +12,47 @@ use k8s_openapi::{
 };
 
 use super::{
-    behavior::{History, Range},
-    metrics::Measured,
+    behavior::{History, ReplicaRange},
+    metrics::Measurement,
     replicas::{self, Observed, Proposal, Tolerance},
 };
-use crate::framework::show_selector;
+use crate::framework::format_selector;
 
-/// How far a measurement may be off before anything changes, unless the autoscaler says so itself.
-const TOLERANCE: f64 = 0.1;
+/// The default relative deviation from the target that does not cause scaling.
+const DEFAULT_TOLERANCE: f64 = 0.1;
 
-/// What is to be done about a number of replicas before anything is measured.
+/// The result of checking the replica count against the HPA's bounds, before fetching metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Aim {
-    /// Nothing: who set it to zero meant it.
+pub enum BoundsCheck {
+    /// The target was scaled to zero, which disables autoscaling.
     Disabled,
-    /// It is outside the bounds.
-    Bound(i32, &'static str),
-    /// Measure.
-    Measure,
+    /// The count is out of bounds. Scale to this count for this reason.
+    Clamp(i32, &'static str),
+    /// The count is within bounds, so the metrics decide.
+    InBounds,
 }
 
-/// Says it.
-pub fn aim(current: i32, min: i32, max: i32) -> Aim {
+/// Checks `current` against `minReplicas` and `maxReplicas`.
+pub fn check_bounds(current: i32, min: i32, max: i32) -> BoundsCheck {
     if current == 0 && min != 0 {
-        Aim::Disabled
+        BoundsCheck::Disabled
     } else if current > max {
-        Aim::Bound(max, "Current number of replicas above Spec.MaxReplicas")
+        BoundsCheck::Clamp(max, "Current number of replicas above Spec.MaxReplicas")
     } else if current < min {
-        Aim::Bound(min, "Current number of replicas below Spec.MinReplicas")
+        BoundsCheck::Clamp(min, "Current number of replicas below Spec.MinReplicas")
     } else {
-        Aim::Measure
+        BoundsCheck::InBounds
     }
 }
 
-/// How far off is near enough for an autoscaler.
+/// Returns the HPA's scale-down and scale-up tolerances.
 pub fn tolerance(hpa: &HorizontalPodAutoscaler) -> Tolerance {
     let behavior = hpa.spec.behavior.as_ref();
     let of = |rules: Option<&HPAScalingRules>| {
-        let own = rules.and_then(|rules| rules.tolerance.as_ref()).and_then(|own| own.0.parse::<Quantity>().ok());
-        own.map_or(TOLERANCE, |own| own.as_f64())
+        let configured = rules
+            .and_then(|rules| rules.tolerance.as_ref())
+            .and_then(|configured| configured.0.parse::<Quantity>().ok());
+        configured.map_or(DEFAULT_TOLERANCE, |configured| configured.as_f64())
     };
     Tolerance {
         down: of(behavior.and_then(|behavior| behavior.scale_down.as_ref())),
@@ -58,177 +60,195 @@ pub fn tolerance(hpa: &HorizontalPodAutoscaler) -> Tolerance {
     }
 }
 
-/// What one metric asks for.
+/// The replica count proposed by one metric.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Asked {
-    /// So many replicas.
+pub struct MetricProposal {
+    /// The proposed count.
     pub replicas: i32,
-    /// What it is called.
+    /// The metric's description, as used in conditions and events.
     pub name: String,
-    /// What the status says of it.
+    /// The metric's entry in `status.currentMetrics`.
     pub status: MetricStatus,
 }
 
-/// Why a metric asks for nothing.
+/// A metric that could not be evaluated.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Failure {
-    /// In a word.
+pub struct MetricError {
+    /// The reason of the event and the condition.
     pub reason: &'static str,
-    /// As its event and condition say it.
-    pub told: String,
-    /// As the sum of all says it.
+    /// The message of the event and the condition.
+    pub message: String,
+    /// The message used in the summary of all invalid metrics.
     pub error: String,
 }
 
-/// What a metric asks for by what was measured.
+/// Computes one metric's proposal from its measurement.
 ///
 /// # Errors
-/// Why it asks for nothing.
-pub fn ask(spec: &MetricSpec, measured: Result<Measured, String>, seen: Observed<'_>) -> Result<Asked, Failure> {
+/// Fails if the measurement failed or is unusable, or if the metric spec is invalid.
+pub fn propose(
+    spec: &MetricSpec,
+    measured: Result<Measurement, String>,
+    observed: Observed<'_>,
+) -> Result<MetricProposal, MetricError> {
     if let Some(source) = &spec.resource {
-        let failed = |told: String| Failure {
+        let failed = |message: String| MetricError {
             reason: "FailedGetResourceMetric",
-            error: format!("failed to get {} resource metric value: {told}", source.name),
-            told,
+            error: format!("failed to get {} resource metric value: {message}", source.name),
+            message,
         };
         let (replicas, name, current) =
-            of_resource(&source.target, &source.name, None, measured, seen).map_err(failed)?;
+            propose_for_resource(&source.target, &source.name, None, measured, observed).map_err(failed)?;
         let resource = Some(ResourceMetricStatus { current, name: source.name.clone() });
-        return Ok(Asked { replicas, name, status: MetricStatus { resource, ..status("Resource") } });
+        return Ok(MetricProposal { replicas, name, status: MetricStatus { resource, ..status("Resource") } });
     }
     if let Some(source) = &spec.container_resource {
-        let failed = |told: String| Failure {
+        let failed = |message: String| MetricError {
             reason: "FailedGetContainerResourceMetric",
-            error: format!("failed to get {} container metric value: {told}", source.container),
-            told,
+            error: format!("failed to get {} container metric value: {message}", source.container),
+            message,
         };
         let (container, target) = (Some(source.container.as_str()), &source.target);
-        let (replicas, name, current) = of_resource(target, &source.name, container, measured, seen).map_err(failed)?;
+        let (replicas, name, current) =
+            propose_for_resource(target, &source.name, container, measured, observed).map_err(failed)?;
         let container = source.container.clone();
         let container_resource = Some(ContainerResourceMetricStatus { container, current, name: source.name.clone() });
-        return Ok(Asked {
+        return Ok(MetricProposal {
             replicas,
             name,
             status: MetricStatus { container_resource, ..status("ContainerResource") },
         });
     }
     if let Some(source) = &spec.pods {
-        let failed = |told: String| Failure {
+        let failed = |message: String| MetricError {
             reason: "FailedGetPodsMetric",
-            error: format!("failed to get pods metric value: {told}"),
-            told,
+            error: format!("failed to get pods metric value: {message}"),
+            message,
         };
         let target = milli(source.target.average_value.as_ref()).unwrap_or_default();
-        let found = pods_of(measured).and_then(|samples| replicas::by_average(seen, samples, None, target));
-        let found = found.map_err(failed)?;
-        let pods = Some(PodsMetricStatus { current: average(found, None), metric: source.metric.clone() });
+        let proposal = pods_of(measured).and_then(|samples| replicas::by_average(observed, samples, None, target));
+        let proposal = proposal.map_err(failed)?;
+        let pods = Some(PodsMetricStatus { current: average(proposal, None), metric: source.metric.clone() });
         let name = format!("pods metric {}", source.metric.name);
-        return Ok(Asked { replicas: found.replicas, name, status: MetricStatus { pods, ..status("Pods") } });
+        return Ok(MetricProposal {
+            replicas: proposal.replicas,
+            name,
+            status: MetricStatus { pods, ..status("Pods") },
+        });
     }
     if let Some(source) = &spec.object {
         let metric = &source.metric.name;
-        let shared = source.target.type_ == "AverageValue";
-        let failed = |told: String| Failure {
+        let is_average = source.target.type_ == "AverageValue";
+        let failed = |message: String| MetricError {
             reason: "FailedGetObjectMetric",
-            error: match shared {
-                true => format!("failed to get object metric value: failed to get {metric} object metric: {told}"),
-                false => format!("failed to get object metric value: {told}"),
+            error: match is_average {
+                true => format!("failed to get object metric value: failed to get {metric} object metric: {message}"),
+                false => format!("failed to get object metric value: {message}"),
             },
-            told,
+            message,
         };
         let value = measured.and_then(value_of);
-        let (found, current) = one_value(&source.target, value, seen, "object").map_err(failed)?;
-        let name = if shared {
-            format!("external metric {metric}({})", show_selector(source.metric.selector.as_ref()))
+        let (proposal, current) = propose_for_value(&source.target, value, observed, "object").map_err(failed)?;
+        let name = if is_average {
+            format!("external metric {metric}({})", format_selector(source.metric.selector.as_ref()))
         } else {
             format!("{} metric {metric}", source.described_object.kind)
         };
         let described_object = source.described_object.clone();
         let object = Some(ObjectMetricStatus { current, described_object, metric: source.metric.clone() });
-        return Ok(Asked { replicas: found.replicas, name, status: MetricStatus { object, ..status("Object") } });
+        return Ok(MetricProposal {
+            replicas: proposal.replicas,
+            name,
+            status: MetricStatus { object, ..status("Object") },
+        });
     }
     if let Some(source) = &spec.external {
         let metric = &source.metric.name;
-        let failed = |told: String| Failure {
+        let failed = |message: String| MetricError {
             reason: "FailedGetExternalMetric",
             error: match (&source.target.average_value, &source.target.value) {
                 (Some(_), _) => format!(
-                    "failed to get {metric} external metric value: failed to get {metric} external metric: {told}"
+                    "failed to get {metric} external metric value: failed to get {metric} external metric: {message}"
                 ),
                 (_, Some(_)) => format!(
-                    "failed to get {metric} external metric value: failed to get external metric {metric}: {told}"
+                    "failed to get {metric} external metric value: failed to get external metric {metric}: {message}"
                 ),
-                (None, None) => format!("failed to get {metric} external metric value: {told}"),
+                (None, None) => format!("failed to get {metric} external metric value: {message}"),
             },
-            told,
+            message,
         };
-        let (found, current) =
-            one_value(&source.target, measured.and_then(value_of), seen, "external").map_err(failed)?;
-        let name = format!("external metric {metric}({})", show_selector(source.metric.selector.as_ref()));
+        let (proposal, current) =
+            propose_for_value(&source.target, measured.and_then(value_of), observed, "external").map_err(failed)?;
+        let name = format!("external metric {metric}({})", format_selector(source.metric.selector.as_ref()));
         let external = Some(ExternalMetricStatus { current, metric: source.metric.clone() });
-        return Ok(Asked { replicas: found.replicas, name, status: MetricStatus { external, ..status("External") } });
+        return Ok(MetricProposal {
+            replicas: proposal.replicas,
+            name,
+            status: MetricStatus { external, ..status("External") },
+        });
     }
-    let told = format!("unknown metric source type {:?}", spec.type_);
-    Err(Failure { reason: "InvalidMetricSourceType", error: told.clone(), told })
+    let message = format!("unknown metric source type {:?}", spec.type_);
+    Err(MetricError { reason: "InvalidMetricSourceType", error: message.clone(), message })
 }
 
 fn status(kind: &str) -> MetricStatus {
     MetricStatus { type_: kind.to_owned(), ..MetricStatus::default() }
 }
 
-fn of_resource(
+fn propose_for_resource(
     target: &MetricTarget,
     resource: &str,
     container: Option<&str>,
-    measured: Result<Measured, String>,
-    seen: Observed<'_>,
+    measured: Result<Measurement, String>,
+    observed: Observed<'_>,
 ) -> Result<(i32, String, MetricValueStatus), String> {
     let failed = |error: String| format!("failed to get {resource} utilization: {error}");
     if let Some(target) = milli(target.average_value.as_ref()) {
-        let found = pods_of(measured).and_then(|samples| replicas::by_average(seen, samples, Some(resource), target));
-        let found = found.map_err(failed)?;
-        Ok((found.replicas, format!("{resource} resource"), average(found, None)))
+        let proposal =
+            pods_of(measured).and_then(|samples| replicas::by_average(observed, samples, Some(resource), target));
+        let proposal = proposal.map_err(failed)?;
+        Ok((proposal.replicas, format!("{resource} resource"), average(proposal, None)))
     } else if let Some(target) = target.average_utilization {
-        let found = pods_of(measured)
-            .and_then(|samples| replicas::by_utilization(seen, samples, resource, container, target))
+        let proposal = pods_of(measured)
+            .and_then(|samples| replicas::by_utilization(observed, samples, resource, container, target))
             .map_err(failed)?;
         let name = format!("{resource} resource utilization (percentage of request)");
-        Ok((found.replicas, name, average(found, found.percent)))
+        Ok((proposal.replicas, name, average(proposal, proposal.percent)))
     } else {
         Err("invalid resource metric source: neither a utilization target nor an average value target was set"
             .to_owned())
     }
 }
 
-/// One value for all, against what it should be or what each pod's share of it should be.
-fn one_value(
+/// Evaluates a single-valued metric against a `Value` or `AverageValue` target.
+fn propose_for_value(
     target: &MetricTarget,
     value: Result<i64, String>,
-    seen: Observed<'_>,
-    what: &str,
+    observed: Observed<'_>,
+    source_type: &str,
 ) -> Result<(Proposal, MetricValueStatus), String> {
     if let Some(target) = milli(target.average_value.as_ref()) {
-        let found = replicas::by_share(seen, value?, target);
-        Ok((found, average(found, None)))
+        let proposal = replicas::by_share(observed, value?, target);
+        Ok((proposal, average(proposal, None)))
     } else if let Some(target) = milli(target.value.as_ref()) {
-        let found = replicas::by_value(seen, value?, target)?;
-        Ok((found, MetricValueStatus { value: Some(quantity(found.value)), ..MetricValueStatus::default() }))
+        let proposal = replicas::by_value(observed, value?, target)?;
+        Ok((proposal, MetricValueStatus { value: Some(quantity(proposal.value)), ..MetricValueStatus::default() }))
     } else {
-        Err(format!("invalid {what} metric source: neither a value target nor an average value target was set"))
+        Err(format!("invalid {source_type} metric source: neither a value target nor an average value target was set"))
     }
 }
 
-fn pods_of(measured: Result<Measured, String>) -> Result<replicas::Samples, String> {
+fn pods_of(measured: Result<Measurement, String>) -> Result<replicas::Samples, String> {
     match measured? {
-        Measured::Pods(samples) => Ok(samples),
-        Measured::Value(_) => Err("one value was measured for all pods".to_owned()),
+        Measurement::Pods(samples) => Ok(samples),
+        Measurement::Value(_) => Err("expected per-pod samples, got a single value".to_owned()),
     }
 }
 
-fn value_of(measured: Measured) -> Result<i64, String> {
+fn value_of(measured: Measurement) -> Result<i64, String> {
     match measured {
-        Measured::Value(value) => Ok(value),
-        Measured::Pods(_) => Err("each pod was measured by itself".to_owned()),
+        Measurement::Value(value) => Ok(value),
+        Measurement::Pods(_) => Err("expected a single value, got per-pod samples".to_owned()),
     }
 }
 
@@ -240,35 +260,35 @@ fn quantity(millis: i64) -> resource::Quantity {
     resource::Quantity(Quantity::from_millis(millis, Format::DecimalSi).canonical())
 }
 
-fn average(found: Proposal, percent: Option<i32>) -> MetricValueStatus {
+fn average(proposal: Proposal, percent: Option<i32>) -> MetricValueStatus {
     MetricValueStatus {
         average_utilization: percent,
-        average_value: Some(quantity(found.value)),
+        average_value: Some(quantity(proposal.value)),
         ..MetricValueStatus::default()
     }
 }
 
-/// The status of an autoscaler as it is written.
+/// Builds an HPA's new status during a reconcile.
 #[derive(Debug, Clone)]
-pub struct Draft {
-    /// What it says so far.
+pub struct StatusBuilder {
+    /// The status so far.
     pub status: HorizontalPodAutoscalerStatus,
     now: Timestamp,
 }
 
-impl Draft {
-    /// What it says now, before anything is looked at.
+impl StatusBuilder {
+    /// Starts from the HPA's current status.
     pub fn of(hpa: &HorizontalPodAutoscaler, now: Timestamp) -> Self {
         Self { status: hpa.status.clone().unwrap_or_default(), now }
     }
 
-    /// A condition holds or not; when it began to counts from a change only.
-    pub fn condition(&mut self, kind: &str, holds: bool, reason: &str, message: impl Into<String>) {
-        let status = if holds { "True" } else { "False" };
+    /// Sets a condition. Its transition time changes only when its status does.
+    pub fn condition(&mut self, kind: &str, is_true: bool, reason: &str, message: impl Into<String>) {
+        let status = if is_true { "True" } else { "False" };
         let now = Some(Time(self.now));
         let conditions = self.status.conditions.get_or_insert_default();
-        let at = match conditions.iter().position(|condition| condition.type_ == kind) {
-            Some(at) => at,
+        let index = match conditions.iter().position(|condition| condition.type_ == kind) {
+            Some(index) => index,
             None => {
                 conditions.push(HorizontalPodAutoscalerCondition {
                     type_: kind.to_owned(),
@@ -278,7 +298,7 @@ impl Draft {
                 conditions.len() - 1
             }
         };
-        let condition = &mut conditions[at];
+        let condition = &mut conditions[index];
         if condition.status != status {
             condition.last_transition_time = now;
         }
@@ -287,13 +307,13 @@ impl Draft {
         condition.message = Some(message.into());
     }
 
-    /// So many there are, and this is what was measured.
+    /// Sets `currentReplicas` and `currentMetrics`.
     pub fn observed(&mut self, current: i32, metrics: Option<Vec<MetricStatus>>) {
         self.status.current_replicas = Some(current);
         self.status.current_metrics = metrics;
     }
 
-    /// So many are wanted.
+    /// Sets `desiredReplicas`, and `lastScaleTime` if the target was rescaled.
     pub fn desired(&mut self, replicas: i32, rescaled: bool) {
         self.status.desired_replicas = replicas;
         if rescaled {
@@ -302,58 +322,59 @@ impl Draft {
     }
 }
 
-/// What all metrics together come to.
+/// The combined result of all metrics.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Verdict {
-    /// So many replicas, with the reason if that is a change; and what could not be measured nevertheless.
+pub enum Recommendation {
+    /// The desired count, the reason if it is a change, and an error if some metrics failed.
     Replicas(i32, String, Option<String>),
-    /// It cannot be told.
+    /// No count could be computed, for this reason.
     Unknown(String),
 }
 
-/// Weighs what the metrics ask for: the most counts, and what cannot be measured only stands in the way of fewer.
-pub fn weigh(
-    draft: &mut Draft,
+/// Combines the proposals. The highest wins, and a failed metric blocks scaling down but not scaling up.
+pub fn combine(
+    draft: &mut StatusBuilder,
     hpa: &HorizontalPodAutoscaler,
-    asked: Vec<Result<Asked, Failure>>,
-    range: Range,
+    proposals: Vec<Result<MetricProposal, MetricError>>,
+    range: ReplicaRange,
     history: &mut History,
-) -> Verdict {
-    let statuses =
-        asked.iter().map(|asked| asked.as_ref().map_or_else(|_| MetricStatus::default(), |asked| asked.status.clone()));
+) -> Recommendation {
+    let statuses = proposals
+        .iter()
+        .map(|result| result.as_ref().map_or_else(|_| MetricStatus::default(), |proposal| proposal.status.clone()));
     draft.observed(range.current, Some(statuses.collect()));
-    let failed = asked.iter().filter(|asked| asked.is_err()).count();
-    let first = asked.iter().find_map(|asked| asked.as_ref().err());
+    let failed = proposals.iter().filter(|result| result.is_err()).count();
+    let first = proposals.iter().find_map(|result| result.as_ref().err());
     let error = first.map(|first| {
-        format!("invalid metrics ({failed} invalid out of {}), first error is: {}", asked.len(), first.error)
+        format!("invalid metrics ({failed} invalid out of {}), first error is: {}", proposals.len(), first.error)
     });
-    let mut most: Option<&Asked> = None;
-    for one in asked.iter().flatten() {
-        if most.is_none_or(|most| most.replicas == 0 || one.replicas > most.replicas) {
-            most = Some(one);
+    let mut highest: Option<&MetricProposal> = None;
+    for proposal in proposals.iter().flatten() {
+        if highest.is_none_or(|highest| highest.replicas == 0 || proposal.replicas > highest.replicas) {
+            highest = Some(proposal);
         }
     }
-    let most = match (most, first, &error) {
-        (most, Some(first), Some(error)) if most.is_none_or(|most| most.replicas < range.current) => {
-            let message = format!("the HPA was unable to compute the replica count: {}", first.told);
+    let highest = match (highest, first, &error) {
+        (highest, Some(first), Some(error)) if highest.is_none_or(|highest| highest.replicas < range.current) => {
+            let message = format!("the HPA was unable to compute the replica count: {}", first.message);
             draft.condition("ScalingActive", false, first.reason, message);
-            return Verdict::Unknown(error.clone());
+            return Recommendation::Unknown(error.clone());
         }
-        (Some(most), ..) => most,
-        (None, ..) => return Verdict::Unknown("no metric is asked for".to_owned()),
+        (Some(highest), ..) => highest,
+        (None, ..) => return Recommendation::Unknown("no metrics are specified".to_owned()),
     };
-    let message = format!("the HPA was able to successfully calculate a replica count from {}", most.name);
+    let message = format!("the HPA was able to successfully calculate a replica count from {}", highest.name);
     draft.condition("ScalingActive", true, "ValidMetricFound", message);
-    let reason = match most.replicas {
-        more if more > range.current => format!("{} above target", most.name),
+    let reason = match highest.replicas {
+        more if more > range.current => format!("{} above target", highest.name),
         fewer if fewer < range.current => "All metrics below target".to_owned(),
         _ => String::new(),
     };
     let behavior = hpa.spec.behavior.as_ref();
-    let normalized = history.normalize(behavior, range, most.replicas, draft.now);
+    let normalized = history.normalize(behavior, range, highest.replicas, draft.now);
     draft.condition("AbleToScale", true, normalized.stabilized.reason, normalized.stabilized.message);
     draft.condition("ScalingLimited", normalized.limited, normalized.limit.reason, normalized.limit.message);
-    Verdict::Replicas(normalized.replicas, reason, error)
+    Recommendation::Replicas(normalized.replicas, reason, error)
 }
 
 #[cfg(test)]

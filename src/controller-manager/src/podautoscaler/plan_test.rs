@@ -45,26 +45,26 @@ fn pods() -> Vec<Arc<Pod>> {
     vec![pod("a"), pod("b")]
 }
 
-fn measured(millis: i64) -> Result<Measured, String> {
+fn measured(millis: i64) -> Result<Measurement, String> {
     let sample = Sample { value: millis, at: now(), window: SignedDuration::from_secs(30) };
-    Ok(Measured::Pods(Samples::from([("a".to_owned(), sample), ("b".to_owned(), sample)])))
+    Ok(Measurement::Pods(Samples::from([("a".to_owned(), sample), ("b".to_owned(), sample)])))
 }
 
-fn asked(spec: &MetricSpec, measured: Result<Measured, String>) -> Result<Asked, Failure> {
+fn evaluate(spec: &MetricSpec, measured: Result<Measurement, String>) -> Result<MetricProposal, MetricError> {
     let tolerance = Tolerance { down: 0.1, up: 0.1 };
-    ask(spec, measured, Observed { wanted: 2, present: 2, pods: &pods(), tolerance, now: now() })
+    propose(spec, measured, Observed { spec_replicas: 2, status_replicas: 2, pods: &pods(), tolerance, now: now() })
 }
 
-fn range() -> Range {
-    Range { current: 2, min: 1, max: 10 }
+fn range() -> ReplicaRange {
+    ReplicaRange { current: 2, min: 1, max: 10 }
 }
 
-fn weighed(draft: &mut Draft, asked: Vec<Result<Asked, Failure>>) -> Verdict {
-    weigh(draft, &hpa(|_| ()), asked, range(), &mut History::default())
+fn combined(draft: &mut StatusBuilder, proposals: Vec<Result<MetricProposal, MetricError>>) -> Recommendation {
+    combine(draft, &hpa(|_| ()), proposals, range(), &mut History::default())
 }
 
-/// The conditions as `Type=Status Reason`.
-fn said(draft: &Draft) -> Vec<String> {
+/// Formats the conditions as `Type=Status Reason`.
+fn conditions_of(draft: &StatusBuilder) -> Vec<String> {
     let conditions = draft.status.conditions.iter().flatten();
     let text = |condition: &HorizontalPodAutoscalerCondition| {
         format!("{}={} {}", condition.type_, condition.status, condition.reason.as_deref().unwrap_or_default())
@@ -73,19 +73,19 @@ fn said(draft: &Draft) -> Vec<String> {
 }
 
 #[test]
-fn what_is_out_of_bounds_is_not_measured() {
-    assert_eq!(aim(0, 1, 3), Aim::Disabled);
-    assert_eq!(aim(0, 0, 3), Aim::Measure, "who allows zero wants to come back from it");
-    assert_eq!(aim(1, 2, 3), Aim::Bound(2, "Current number of replicas below Spec.MinReplicas"));
-    assert_eq!(aim(4, 2, 3), Aim::Bound(3, "Current number of replicas above Spec.MaxReplicas"));
-    assert_eq!(aim(3, 2, 3), Aim::Measure);
+fn out_of_bounds_count_is_clamped_without_metrics() {
+    assert_eq!(check_bounds(0, 1, 3), BoundsCheck::Disabled);
+    assert_eq!(check_bounds(0, 0, 3), BoundsCheck::InBounds, "minReplicas 0 allows scaling up from zero");
+    assert_eq!(check_bounds(1, 2, 3), BoundsCheck::Clamp(2, "Current number of replicas below Spec.MinReplicas"));
+    assert_eq!(check_bounds(4, 2, 3), BoundsCheck::Clamp(3, "Current number of replicas above Spec.MaxReplicas"));
+    assert_eq!(check_bounds(3, 2, 3), BoundsCheck::InBounds);
 }
 
 #[test]
-fn each_sort_of_metric_says_what_it_found() {
+fn each_metric_type_reports_proposal_and_status() {
     let identified = json!({"name": "m", "selector": {"matchLabels": {"a": "b"}}});
     let object = json!({"kind": "Service", "name": "s"});
-    let value = |value| Ok(Measured::Value(value));
+    let value = |value| Ok(Measurement::Value(value));
     let cases = [
         (
             cpu(),
@@ -141,53 +141,58 @@ fn each_sort_of_metric_says_what_it_found() {
         ),
     ];
     for (spec, measured, replicas, name, status) in cases {
-        let got = asked(&spec, measured).expect(name);
-        assert_eq!((got.replicas, got.name.as_str(), json!(got.status)), (replicas, name, status));
+        let actual = evaluate(&spec, measured).expect(name);
+        assert_eq!((actual.replicas, actual.name.as_str(), json!(actual.status)), (replicas, name, status));
     }
 }
 
 #[test]
-fn an_api_that_is_not_there_is_told_as_kube_controller_manager_does() {
-    let mut draft = Draft::of(&hpa(|_| ()), now());
-    let failure = asked(&cpu(), Err(ABSENT.to_owned())).expect_err("nothing was measured");
-    assert_eq!(failure.told, format!("failed to get cpu utilization: {ABSENT}"));
+fn missing_metrics_api_error_matches_kube_controller_manager() {
+    let mut draft = StatusBuilder::of(&hpa(|_| ()), now());
+    let failure = evaluate(&cpu(), Err(ABSENT.to_owned())).expect_err("nothing was measured");
+    assert_eq!(failure.message, format!("failed to get cpu utilization: {ABSENT}"));
     let error = format!(
         "invalid metrics (1 invalid out of 1), first error is: failed to get cpu resource metric value: failed to get cpu utilization: {ABSENT}"
     );
-    assert_eq!(weighed(&mut draft, vec![Err(failure)]), Verdict::Unknown(error));
-    let told = json!([{"type": "ScalingActive", "status": "False", "reason": "FailedGetResourceMetric",
+    assert_eq!(combined(&mut draft, vec![Err(failure)]), Recommendation::Unknown(error));
+    let expected = json!([{"type": "ScalingActive", "status": "False", "reason": "FailedGetResourceMetric",
         "message": format!("the HPA was unable to compute the replica count: failed to get cpu utilization: {ABSENT}"),
         "lastTransitionTime": now().to_string()}]);
-    assert_eq!(json!(draft.status.conditions), told);
+    assert_eq!(json!(draft.status.conditions), expected);
     assert_eq!(json!(draft.status.current_metrics), json!([{"type": ""}]));
 }
 
 #[test]
-fn the_most_counts_and_what_is_unknown_stands_in_the_way_of_fewer_only() {
-    let ask = |millis| asked(&cpu(), measured(millis));
-    let unknown = || asked(&cpu(), Err(ABSENT.to_owned()));
+fn highest_proposal_wins_and_failed_metric_blocks_only_scale_down() {
+    let cpu_at = |millis| evaluate(&cpu(), measured(millis));
+    let unknown = || evaluate(&cpu(), Err(ABSENT.to_owned()));
     let active = "ScalingActive=True ValidMetricFound";
     let above = "cpu resource utilization (percentage of request) above target";
-    let mut draft = Draft::of(&hpa(|_| ()), now());
-    let verdict = weighed(&mut draft, vec![ask(600), ask(900), ask(100)]);
-    assert_eq!(verdict, Verdict::Replicas(4, above.to_owned(), None));
-    assert_eq!(said(&draft), [active, "AbleToScale=True ReadyForNewScale", "ScalingLimited=False DesiredWithinRange"]);
-    let verdict = weighed(&mut draft, vec![ask(900), unknown()]);
-    assert!(matches!(verdict, Verdict::Replicas(4, _, Some(_))), "{verdict:?}");
-    assert!(matches!(weighed(&mut draft, vec![ask(100), unknown()]), Verdict::Unknown(_)));
-    assert_eq!(said(&draft)[0], "ScalingActive=False FailedGetResourceMetric");
-    let verdict = weighed(&mut draft, vec![ask(100)]);
-    assert_eq!(verdict, Verdict::Replicas(1, "All metrics below target".to_owned(), None));
-    assert!(matches!(weighed(&mut draft, vec![ask(510)]), Verdict::Replicas(2, reason, None) if reason.is_empty()));
-    let verdict = weighed(&mut draft, vec![ask(9000)]);
-    assert!(matches!(verdict, Verdict::Replicas(4, ..)), "{verdict:?}");
-    assert_eq!(said(&draft)[2], "ScalingLimited=True ScaleUpLimit");
+    let mut draft = StatusBuilder::of(&hpa(|_| ()), now());
+    let recommendation = combined(&mut draft, vec![cpu_at(600), cpu_at(900), cpu_at(100)]);
+    assert_eq!(recommendation, Recommendation::Replicas(4, above.to_owned(), None));
+    assert_eq!(
+        conditions_of(&draft),
+        [active, "AbleToScale=True ReadyForNewScale", "ScalingLimited=False DesiredWithinRange"]
+    );
+    let recommendation = combined(&mut draft, vec![cpu_at(900), unknown()]);
+    assert!(matches!(recommendation, Recommendation::Replicas(4, _, Some(_))), "{recommendation:?}");
+    assert!(matches!(combined(&mut draft, vec![cpu_at(100), unknown()]), Recommendation::Unknown(_)));
+    assert_eq!(conditions_of(&draft)[0], "ScalingActive=False FailedGetResourceMetric");
+    let recommendation = combined(&mut draft, vec![cpu_at(100)]);
+    assert_eq!(recommendation, Recommendation::Replicas(1, "All metrics below target".to_owned(), None));
+    assert!(
+        matches!(combined(&mut draft, vec![cpu_at(510)]), Recommendation::Replicas(2, reason, None) if reason.is_empty())
+    );
+    let recommendation = combined(&mut draft, vec![cpu_at(9000)]);
+    assert!(matches!(recommendation, Recommendation::Replicas(4, ..)), "{recommendation:?}");
+    assert_eq!(conditions_of(&draft)[2], "ScalingLimited=True ScaleUpLimit");
 }
 
 #[test]
-fn a_condition_began_when_its_status_changed() {
+fn transition_time_changes_only_with_status() {
     let earlier = "2020-01-01T00:00:00Z";
-    let mut draft = Draft::of(
+    let mut draft = StatusBuilder::of(
         &hpa(|hpa| {
             let condition =
                 json!({"type": "AbleToScale", "status": "True", "reason": "r", "lastTransitionTime": earlier});
@@ -195,7 +200,7 @@ fn a_condition_began_when_its_status_changed() {
         }),
         now(),
     );
-    let since = |draft: &Draft| json!(draft.status.conditions)[0]["lastTransitionTime"].clone();
+    let since = |draft: &StatusBuilder| json!(draft.status.conditions)[0]["lastTransitionTime"].clone();
     draft.condition("AbleToScale", true, "SucceededRescale", "m");
     assert_eq!(since(&draft), earlier);
     draft.condition("AbleToScale", false, "FailedGetScale", "m");
@@ -207,7 +212,7 @@ fn a_condition_began_when_its_status_changed() {
 }
 
 #[test]
-fn an_autoscaler_may_say_its_own_tolerance() {
-    let own = hpa(|hpa| hpa["spec"]["behavior"] = json!({"scaleUp": {"tolerance": "50m"}, "scaleDown": {}}));
-    assert_eq!(tolerance(&own), Tolerance { down: 0.1, up: 0.05 });
+fn behavior_overrides_default_tolerance() {
+    let custom = hpa(|hpa| hpa["spec"]["behavior"] = json!({"scaleUp": {"tolerance": "50m"}, "scaleDown": {}}));
+    assert_eq!(tolerance(&custom), Tolerance { down: 0.1, up: 0.05 });
 }

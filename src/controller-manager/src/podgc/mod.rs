@@ -1,4 +1,4 @@
-//! The pod garbage collector: removes pods that have no kubelet to do it, and those that ended when they become too many.
+//! The Pod garbage collector. Deletes Pods that no kubelet will clean up, and terminated Pods beyond a threshold.
 
 pub mod plan;
 
@@ -13,12 +13,12 @@ use kube::{
 };
 use serde_json::{Value, json};
 
-use self::plan::{Place, Step};
+use self::plan::{Placement, Step};
 use crate::{
     framework::{
-        Change, Context, Informer, Key, Objects, Outcome, Queue, SyncError, is_conflict, is_gone, spawn_workers,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, SyncError, is_conflict, is_not_found, spawn_workers,
     },
-    missing::{Missing, Verdict},
+    missing_nodes::{MissingNodes, NodeState},
     nodelifecycle::{BY_NODE, index_by_node},
     pods,
     tainteviction::mark_disrupted,
@@ -29,47 +29,47 @@ const NAME: &str = "pod-garbage-collector";
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 enum Work {
     Pod(Key),
-    Ended,
+    Terminated,
 }
 
 struct Collector {
     client: Client,
     nodes: Informer<Node>,
-    pods: Objects<Pod>,
+    pods: CachedApi<Pod>,
     clock: SharedClock,
-    missing: Missing,
+    missing: MissingNodes,
 }
 
-/// Starts it.
+/// Starts the Pod garbage collector.
 pub fn start(context: &Context) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     index_by_node(&pods);
     let queue = Queue::new(context.clock.clone());
-    let (of_node, bound) = (queue.clone(), pods.clone());
+    let (node_queue, pod_index) = (queue.clone(), pods.clone());
     nodes.on_change(move |change| {
-        for pod in bound.by_index(BY_NODE, &change.object().name_any()) {
+        for pod in pod_index.by_index(BY_NODE, &change.object().name_any()) {
             if change.new.is_none() || pods::is_deleting(&pod) {
-                of_node.add(Work::Pod(Key::of(&*pod)));
+                node_queue.add(Work::Pod(Key::of(&*pod)));
             }
         }
     });
-    let (of_pod, all) = (queue.clone(), pods.clone());
+    let (pod_queue, pod_cache) = (queue.clone(), pods.clone());
     pods.on_change(move |Change { old, new }| {
         let Some(pod) = new else { return };
-        let stands = |pod: &Pod| (pods::is_deleting(pod), pods::node_name(pod).to_owned());
-        if old.as_ref().is_none_or(|old| stands(old) != stands(pod)) {
-            of_pod.add(Work::Pod(Key::of(&**pod)));
+        let relevant_state = |pod: &Pod| (pods::is_deleting(pod), pods::node_name(pod).to_owned());
+        if old.as_ref().is_none_or(|old| relevant_state(old) != relevant_state(pod)) {
+            pod_queue.add(Work::Pod(Key::of(&**pod)));
         }
-        if pods::is_finished(pod) && all.len() > plan::TERMINATED_MAX {
-            of_pod.add(Work::Ended);
+        if pods::is_finished(pod) && pod_cache.len() > plan::TERMINATED_POD_THRESHOLD {
+            pod_queue.add(Work::Terminated);
         }
     });
     let collector = Arc::new(Collector {
         client: client.clone(),
-        missing: Missing::new(client.clone(), context.clock.clone()),
+        missing: MissingNodes::new(client.clone(), context.clock.clone()),
         nodes,
-        pods: Objects::new(client, pods, context.clock.clone()),
+        pods: CachedApi::new(client, pods, context.clock.clone()),
         clock: context.clock.clone(),
     });
     spawn_workers(context, NAME, 1, &queue, move |work| {
@@ -77,7 +77,7 @@ pub fn start(context: &Context) {
         async move {
             match work {
                 Work::Pod(key) => collector.sync(&key).await,
-                Work::Ended => collector.sweep().await,
+                Work::Terminated => collector.delete_excess_terminated().await,
             }
         }
     });
@@ -88,55 +88,56 @@ impl Collector {
         let Some(pod) = self.pods.cache().get(key) else { return Ok(Outcome::Done) };
         let name = pods::node_name(&pod);
         let node = self.nodes.get(&Key::new("", name));
-        let place = match &node {
-            _ if name.is_empty() => Place::Unscheduled,
-            None => Place::Missing,
-            Some(node) => Place::Node(node),
+        let placement = match &node {
+            _ if name.is_empty() => Placement::Unscheduled,
+            None => Placement::Missing,
+            Some(node) => Placement::Node(node),
         };
-        match plan::plan(&pod, place) {
-            Step::Stay => self.missing.seen(name),
-            Step::Remove(why) => self.remove(&pod, why).await?,
-            Step::Quarantine => match self.missing.judge(name).await? {
-                Verdict::After(time) => return Ok(Outcome::After(time)),
-                Verdict::Back => {}
-                Verdict::Gone => self.remove(&pod, Some(plan::NODE_GONE)).await?,
+        match plan::plan(&pod, placement) {
+            Step::Keep => self.missing.forget(name),
+            Step::Remove(disruption) => self.remove(&pod, disruption).await?,
+            Step::Quarantine => match self.missing.check(name).await? {
+                NodeState::Quarantined(time) => return Ok(Outcome::RequeueAfter(time)),
+                NodeState::Exists => {}
+                NodeState::Deleted => self.remove(&pod, Some(plan::NODE_DELETED)).await?,
             },
         }
         Ok(Outcome::Done)
     }
 
-    async fn sweep(&self) -> Result<Outcome, SyncError> {
-        for pod in plan::too_many(self.pods.cache().list(), plan::TERMINATED_MAX) {
+    async fn delete_excess_terminated(&self) -> Result<Outcome, SyncError> {
+        for pod in plan::excess_terminated(self.pods.cache().list(), plan::TERMINATED_POD_THRESHOLD) {
             self.remove(&pod, None).await?;
         }
         Ok(Outcome::Done)
     }
 
-    /// Marks a pod as failed unless it has ended, and deletes it without grace.
-    async fn remove(&self, pod: &Pod, why: Option<(&str, &str)>) -> Result<(), SyncError> {
+    /// Marks an unfinished Pod as failed and force-deletes it.
+    async fn remove(&self, pod: &Pod, disruption: Option<(&str, &str)>) -> Result<(), SyncError> {
         let key = Key::of(pod);
         let failed = (!pods::is_finished(pod)).then_some("Failed");
-        let there = match (why, failed) {
+        let exists = match (disruption, failed) {
             (Some((reason, message)), _) => {
                 mark_disrupted(&self.pods, pod, reason, message, failed, self.clock.now()).await?
             }
             (None, Some(phase)) => {
                 let patch = json!({"metadata": {"uid": pod.metadata.uid}, "status": {"phase": phase}});
                 match self.pods.patch_status(&key, &patch).await {
-                    Err(error) if is_gone(&error) => false,
-                    answer => answer.map(|_| true)?,
+                    Err(error) if is_not_found(&error) => false,
+                    response => response.map(|_| true)?,
                 }
             }
             (None, None) => true,
         };
-        if !there {
+        if !exists {
             return Ok(());
         }
-        let only = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
-        let params = DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() }.preconditions(only);
+        let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
+        let params =
+            DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() }.preconditions(preconditions);
         let request = Request::new(Pod::url_path(&(), Some(&key.namespace))).delete(&key.name, &params);
         match self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await {
-            Err(error) if !is_gone(&error) && !is_conflict(&error) => Err(error.into()),
+            Err(error) if !is_not_found(&error) && !is_conflict(&error) => Err(error.into()),
             _ => Ok(()),
         }
     }

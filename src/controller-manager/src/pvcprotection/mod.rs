@@ -1,4 +1,4 @@
-//! The PVC protection controller: a claim does not go while a pod on a node uses it.
+//! The PVC protection controller. Blocks the deletion of a PVC while a scheduled Pod uses it.
 
 pub mod plan;
 
@@ -6,16 +6,16 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod};
 use kube::ResourceExt;
 
 use crate::{
-    framework::{Change, Context, Informer, Key, Objects, Outcome, Queue, is_gone, spawn_workers},
+    framework::{CachedApi, Change, Context, Informer, Key, Outcome, Queue, is_not_found, spawn_workers},
     pvprotection,
 };
 
 const NAME: &str = "pvc-protection-controller";
 const FINALIZER: &str = "kubernetes.io/pvc-protection";
-/// The index of pods by the claims they name.
+/// Index of Pods by the `namespace/name` of their PVCs.
 pub(crate) const BY_CLAIM: &str = "claim";
 
-/// Lets pods be found by their claims.
+/// Adds the [`BY_CLAIM`] index.
 pub(crate) fn index_by_claim(pods: &Informer<Pod>) {
     pods.add_index(BY_CLAIM, |pod| {
         let namespace = pod.namespace().unwrap_or_default();
@@ -23,24 +23,24 @@ pub(crate) fn index_by_claim(pods: &Informer<Pod>) {
     });
 }
 
-/// Starts it.
+/// Starts the PVC protection controller.
 pub fn start(context: &Context) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let (claims, pods) = (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<Pod>());
     index_by_claim(&pods);
     let queue = Queue::new(context.clock.clone());
-    let changed = queue.clone();
-    claims.on_change(move |change| changed.add(Key::of(&**change.object())));
-    let of_pod = queue.clone();
+    let claim_queue = queue.clone();
+    claims.on_change(move |change| claim_queue.add(Key::of(&**change.object())));
+    let pod_queue = queue.clone();
     pods.on_change(move |Change { old, new }| {
         if let Some(old) = old
             && new.as_deref().is_none_or(plan::is_shut_down)
         {
             let namespace = old.namespace().unwrap_or_default();
-            plan::claim_names(old).for_each(|claim| of_pod.add(Key::new(namespace.as_str(), claim)));
+            plan::claim_names(old).for_each(|claim| pod_queue.add(Key::new(namespace.as_str(), claim)));
         }
     });
-    let claims = Objects::new(client, claims, context.clock.clone());
+    let claims = CachedApi::new(client, claims, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (claims, pods) = (claims.clone(), pods.clone());
         async move {
@@ -50,10 +50,10 @@ pub fn start(context: &Context) {
             let Some(finalizers) = pvprotection::plan::plan(FINALIZER, claim.finalizers(), deleting, in_use) else {
                 return Ok(Outcome::Done);
             };
-            let mut changed = PersistentVolumeClaim::clone(&claim);
-            changed.metadata.finalizers = Some(finalizers);
-            match claims.replace(&changed).await {
-                Err(error) if !is_gone(&error) => Err(error.into()),
+            let mut updated = PersistentVolumeClaim::clone(&claim);
+            updated.metadata.finalizers = Some(finalizers);
+            match claims.replace(&updated).await {
+                Err(error) if !is_not_found(&error) => Err(error.into()),
                 _ => Ok(Outcome::Done),
             }
         }

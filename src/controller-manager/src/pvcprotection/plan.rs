@@ -1,10 +1,10 @@
-//! Which pods use a claim.
+//! Determines which Pods use a PVC.
 
 use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Pod, Volume};
 
 use crate::{framework::controller_of, pods};
 
-/// The name of the claim that a pod's volume is, or makes.
+/// Returns the name of the PVC behind a `persistentVolumeClaim` or generic ephemeral volume.
 pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     if let Some(claim) = &volume.persistent_volume_claim {
         return Some(claim.claim_name.clone());
@@ -12,28 +12,30 @@ pub fn claim_name(pod: &Pod, volume: &Volume) -> Option<String> {
     volume.ephemeral.as_ref().map(|_| format!("{}-{}", pod.metadata.name.as_deref().unwrap_or_default(), volume.name))
 }
 
-/// The names of all claims that a pod names.
+/// Returns the names of all PVCs that a Pod refers to.
 pub fn claim_names(pod: &Pod) -> impl Iterator<Item = String> {
     let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
     volumes.filter_map(|volume| claim_name(pod, volume))
 }
 
-/// Whether nothing of a pod runs any more, and only finalizers keep it.
+/// Returns whether the Pod's containers have stopped and only finalizers keep the object.
 pub fn is_shut_down(pod: &Pod) -> bool {
     pods::is_deleting(pod) && pod.metadata.deletion_grace_period_seconds == Some(0)
 }
 
-/// Whether `pod`, which names the claim, holds it: it has a node, and a claim that it makes is really its own. That one it lets go
-/// when it is shut down, since a pod that is deleted in the foreground waits for it.
+/// Returns whether a scheduled Pod uses the PVC.
+///
+/// An ephemeral volume counts only if the Pod owns the PVC and has not shut down. Otherwise foreground deletion of the
+/// Pod, which waits for the PVC, would deadlock.
 pub fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
-    let mine = controller_of(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
+    let owned = controller_of(claim).is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref());
     let name = claim.metadata.name.as_deref().unwrap_or_default();
     let mut volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    let named = volumes.any(|volume| {
-        claim_name(pod, volume).is_some_and(|one| one == name)
-            && (volume.ephemeral.is_none() || mine && !is_shut_down(pod))
+    let referenced = volumes.any(|volume| {
+        claim_name(pod, volume).is_some_and(|candidate| candidate == name)
+            && (volume.ephemeral.is_none() || owned && !is_shut_down(pod))
     });
-    named && !pods::node_name(pod).is_empty()
+    referenced && !pods::node_name(pod).is_empty()
 }
 
 #[cfg(test)]
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_pods_on_nodes_hold_claims() {
+    fn only_scheduled_pods_use_claims() {
         let pod = |node: &str| -> Pod {
             serde_json::from_value(json!({"metadata": {"name": "p", "uid": "1"}, "spec": {"nodeName": node, "containers": [], "volumes": [
                 {"name": "a", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "e", "ephemeral": {}}, {"name": "x", "emptyDir": {}}]}}))

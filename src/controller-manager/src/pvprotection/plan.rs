@@ -1,12 +1,12 @@
-//! A finalizer that holds what is in use.
+//! The finalizer logic shared by the protection controllers.
 
-/// The finalizers as they should be: with `finalizer` while the object stays, without it when it goes and is not used; `None` when
-/// they are.
+/// Returns the updated finalizers, or `None` if they are unchanged. `finalizer` is added to a live object and removed
+/// from a terminating one that is not in use.
 pub fn plan(finalizer: &str, finalizers: &[String], deleting: bool, in_use: bool) -> Option<Vec<String>> {
-    let there = finalizers.iter().any(|one| one == finalizer);
-    match (deleting, there) {
+    let present = finalizers.iter().any(|name| name == finalizer);
+    match (deleting, present) {
         (false, false) => Some(finalizers.iter().cloned().chain([finalizer.to_owned()]).collect()),
-        (true, true) if !in_use => Some(finalizers.iter().filter(|one| *one != finalizer).cloned().collect()),
+        (true, true) if !in_use => Some(finalizers.iter().filter(|name| *name != finalizer).cloned().collect()),
         _ => None,
     }
 }
@@ -16,12 +16,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_in_use_is_held() {
-        let held = ["other".to_owned(), "f".to_owned()];
+    fn finalizer_is_kept_while_in_use() {
+        let finalizers = ["other".to_owned(), "f".to_owned()];
         assert_eq!(plan("f", &[], false, false), Some(vec!["f".to_owned()]));
-        assert_eq!(plan("f", &held, false, true), None);
-        assert_eq!(plan("f", &held, true, true), None);
-        assert_eq!(plan("f", &held, true, false), Some(vec!["other".to_owned()]));
-        assert_eq!(plan("f", &held[..1], true, false), None);
+        assert_eq!(plan("f", &finalizers, false, true), None);
+        assert_eq!(plan("f", &finalizers, true, true), None);
+        assert_eq!(plan("f", &finalizers, true, false), Some(vec!["other".to_owned()]));
+        assert_eq!(plan("f", &finalizers[..1], true, false), None);
     }
 }

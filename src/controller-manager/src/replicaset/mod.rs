@@ -1,4 +1,4 @@
-//! ReplicaSets and ReplicationControllers: as many pods of one template as are wanted.
+//! The ReplicaSet and ReplicationController controllers. Keep the desired number of Pods running.
 
 mod owner;
 mod plan;
@@ -13,64 +13,64 @@ use k8s_openapi::api::{
 
 use self::{
     owner::ReplicaOwner,
-    plan::{Counted, Scale},
+    plan::{Scale, ScaleResult},
 };
 use crate::{
     framework::{
-        Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
-        is_terminating_namespace, message_of, now, slow_start, spawn_workers, wake_owner_or_claimants,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
+        enqueue_controller_or_adopters, error_message, is_terminating_namespace, now, slow_start, spawn_workers,
     },
     pods,
 };
 
-/// So many are worked on at a time.
+/// Number of objects of each kind reconciled concurrently.
 const WORKERS: usize = 5;
-/// So many pods are created or deleted before the next look.
-const BURST: usize = 500;
+/// Maximum number of Pods created or deleted in one reconcile.
+const BURST_REPLICAS: usize = 500;
 
-/// Starts both controllers.
+/// Starts the ReplicaSet and ReplicationController controllers.
 pub fn start(context: &Context) {
     Controller::<ReplicaSet>::start(context);
     Controller::<ReplicationController>::start(context);
 }
 
-/// From so many replicas on, what changes of one pod is not looked at by itself: a thousand pods that become ready would be a
-/// thousand statuses of their set, and as many of its Deployment.
-const CROWD: i32 = 16;
-/// So long others are then waited for.
-const PAUSE: Duration = Duration::from_millis(25);
+/// Above this many replicas, Pod updates are batched. Otherwise a thousand Pods becoming ready would cause a thousand
+/// status writes on the ReplicaSet and as many on its Deployment.
+const BATCH_THRESHOLD: i32 = 16;
+/// How long to wait for further Pod updates in a batch.
+const BATCH_DELAY: Duration = Duration::from_millis(25);
 
 struct Controller<O> {
-    owners: Objects<O>,
-    pods: Objects<Pod>,
+    owners: CachedApi<O>,
+    pods: CachedApi<Pod>,
     recorder: Recorder,
     clock: SharedClock,
 }
 
-/// The owner of a changed pod that is one of many.
-fn one_of_a_crowd<O: ReplicaOwner>(owners: &Informer<O>, change: &Change<Pod>) -> Option<Key> {
+/// Returns the owner's key if this Pod update should be batched.
+fn batched_owner<O: ReplicaOwner>(owners: &Informer<O>, change: &Change<Pod>) -> Option<Key> {
     let (old, new) = (change.old.as_ref()?, change.new.as_ref()?);
     let owner = controller_of(&**new).filter(|owner| owner.kind == O::kind(&()))?;
     controller_of(&**old).filter(|before| before.uid == owner.uid)?;
     let key = Key::new(new.metadata.namespace.as_deref().unwrap_or_default(), owner.name.as_str());
-    (owners.get(&key)?.replicas() > CROWD).then_some(key)
+    (owners.get(&key)?.replicas() > BATCH_THRESHOLD).then_some(key)
 }
 
 impl<O: ReplicaOwner> Controller<O> {
     fn start(context: &Context) {
-        let (client, recorder) = context.identity(O::CONTROLLER);
+        let (client, recorder) = context.client_and_recorder(O::CONTROLLER);
         let (owners, pods) = (context.informers.of::<O>(), context.informers.of::<Pod>());
         let queue = Queue::new(context.clock.clone());
-        let own = queue.clone();
-        owners.on_change(move |change| own.add(Key::of(&**change.object())));
-        let (claimed, of) = (queue.clone(), owners.clone());
-        pods.on_change(move |change| match one_of_a_crowd(&of, change) {
-            Some(key) => claimed.add_after(key, PAUSE),
-            None => wake_owner_or_claimants(&claimed, &of, change, O::selector),
+        let owner_queue = queue.clone();
+        owners.on_change(move |change| owner_queue.add(Key::owner_cache(&**change.object())));
+        let (pod_queue, owner_cache) = (queue.clone(), owners.clone());
+        pods.on_change(move |change| match batched_owner(&owner_cache, change) {
+            Some(key) => pod_queue.add_after(key, BATCH_DELAY),
+            None => enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector),
         });
         let controller = Arc::new(Self {
-            owners: Objects::new(client.clone(), owners, context.clock.clone()),
-            pods: Objects::new(client, pods, context.clock.clone()),
+            owners: CachedApi::new(client.clone(), owners, context.clock.clone()),
+            pods: CachedApi::new(client, pods, context.clock.clone()),
             recorder,
             clock: context.clock.clone(),
         });
@@ -86,21 +86,21 @@ impl<O: ReplicaOwner> Controller<O> {
         let uid = owner.meta().uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
         let (active, others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|pod| pods::is_active(pod));
-        let own = |pod: &Pod| controller_of(pod).is_some_and(|owner| owner.uid == uid);
-        let terminating = others.iter().filter(|pod| own(pod) && pods::is_terminating(pod)).count();
+        let is_owned = |pod: &Pod| controller_of(pod).is_some_and(|owner| owner.uid == uid);
+        let terminating = others.iter().filter(|pod| is_owned(pod) && pods::is_terminating(pod)).count();
         let active = self.pods.claim(&self.owners, &*owner, &selector, active).await?;
         let scale = match owner.meta().deletion_timestamp {
-            None => plan::scale(owner.replicas(), &active, || self.related(&owner, &active), self.clock.now()),
+            None => plan::scale(owner.replicas(), &active, || self.related_pods(&owner, &active), self.clock.now()),
             Some(_) => Scale::Nothing,
         };
-        let (active, terminating, failure) = self.carry_out(&owner, scale, active, terminating).await;
-        let counted = Counted {
+        let (active, terminating, failure) = self.apply_plan(&owner, scale, active, terminating).await;
+        let result = ScaleResult {
             active: &active,
             terminating,
-            failure: failure.as_ref().map(|(reason, error)| (*reason, message_of(error))),
+            failure: failure.as_ref().map(|(reason, error)| (*reason, error_message(error))),
         };
         let now = now(&self.clock);
-        let status = plan::status(&*owner, &counted, &now);
+        let status = plan::status(&*owner, &result, &now);
         if status != owner.status() {
             self.owners.replace_status(&owner.with_status(status)).await?;
         }
@@ -110,8 +110,8 @@ impl<O: ReplicaOwner> Controller<O> {
         }
     }
 
-    /// Does it; what there then is comes back.
-    async fn carry_out(
+    /// Creates or deletes Pods. Returns the active Pods, the number of terminating Pods and the first failure.
+    async fn apply_plan(
         &self,
         owner: &O,
         scale: Scale,
@@ -121,18 +121,19 @@ impl<O: ReplicaOwner> Controller<O> {
         match scale {
             Scale::Nothing => (active, terminating, None),
             Scale::Create(count) => {
-                let (created, failure) = self.create(owner, count.min(BURST)).await;
+                let (created, failure) = self.create(owner, count.min(BURST_REPLICAS)).await;
                 active.extend(created);
                 (active, terminating, failure.map(|error| ("FailedCreate", error)))
             }
             Scale::Delete(mut victims) => {
-                victims.truncate(BURST);
+                victims.truncate(BURST_REPLICAS);
                 let (deleted, failure) = self.delete(owner, &victims).await;
-                let gone = |pod: &Arc<Pod>| deleted.iter().any(|victim| Arc::ptr_eq(victim, pod));
-                active.retain(|pod| !gone(pod));
-                // Those that were never placed are gone at once.
-                let still = deleted.iter().filter(|pod| self.pods.cache().get(&Key::of(&***pod)).is_some()).count();
-                (active, terminating + still, failure.map(|error| ("FailedDelete", error)))
+                let was_deleted = |pod: &Arc<Pod>| deleted.iter().any(|victim| Arc::ptr_eq(victim, pod));
+                active.retain(|pod| !was_deleted(pod));
+                // Unscheduled Pods are deleted immediately and never count as terminating.
+                let still_terminating =
+                    deleted.iter().filter(|pod| self.pods.cache().get(&Key::of(&***pod)).is_some()).count();
+                (active, terminating + still_terminating, failure.map(|error| ("FailedDelete", error)))
             }
         }
     }
@@ -151,7 +152,11 @@ impl<O: ReplicaOwner> Controller<O> {
                 }
                 Err(error) => {
                     if !is_terminating_namespace(&error) {
-                        self.recorder.warning(owner, "FailedCreate", format!("Error creating: {}", message_of(&error)));
+                        self.recorder.warning(
+                            owner,
+                            "FailedCreate",
+                            format!("Error creating: {}", error_message(&error)),
+                        );
                     }
                     Err(error)
                 }
@@ -161,16 +166,16 @@ impl<O: ReplicaOwner> Controller<O> {
     }
 
     async fn delete(&self, owner: &O, victims: &[Arc<Pod>]) -> (Vec<Arc<Pod>>, Option<kube::Error>) {
-        slow_start(victims.len(), |at| async move {
-            let (pod, name) = (&victims[at], victims[at].metadata.name.as_deref().unwrap_or_default());
+        slow_start(victims.len(), |index| async move {
+            let (pod, name) = (&victims[index], victims[index].metadata.name.as_deref().unwrap_or_default());
             match self.pods.delete(&**pod).await {
                 Ok(()) => {
                     self.recorder.normal(owner, "SuccessfulDelete", format!("Deleted pod: {name}"));
                     Ok(pod.clone())
                 }
                 Err(error) => {
-                    let text = format!("Error deleting: {}", message_of(&error));
-                    self.recorder.warning(owner, "FailedDelete", text);
+                    let message = format!("Error deleting: {}", error_message(&error));
+                    self.recorder.warning(owner, "FailedDelete", message);
                     Err(error)
                 }
             }
@@ -178,13 +183,13 @@ impl<O: ReplicaOwner> Controller<O> {
         .await
     }
 
-    /// The active pods of all that `owner`'s own owner controls (the other ReplicaSets of its Deployment), its own among them.
-    fn related(&self, owner: &O, active: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+    /// Returns the active Pods of `owner` and its siblings, such as all ReplicaSets of one Deployment.
+    fn related_pods(&self, owner: &O, active: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
         let Some(controller) = controller_of(owner) else { return active.to_vec() };
         let siblings = self.owners.cache().controlled_by(&controller.uid);
         let uids = siblings.iter().filter_map(|sibling| sibling.meta().uid.as_deref());
-        let related = uids.flat_map(|uid| self.pods.cache().controlled_by(uid));
-        related.filter(|pod| pods::is_active(pod)).collect()
+        let related_pods = uids.flat_map(|uid| self.pods.cache().controlled_by(uid));
+        related_pods.filter(|pod| pods::is_active(pod)).collect()
     }
 }
 
@@ -195,12 +200,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_change_of_one_among_many_may_wait() {
+    fn only_pod_updates_of_large_replica_sets_are_batched() {
         let owners = Informer::<ReplicaSet>::new();
         for (name, replicas) in [("few", 3), ("many", 300)] {
             let set = json!({"metadata": {"name": name, "namespace": "default", "uid": name, "resourceVersion": "1"},
                 "spec": {"replicas": replicas, "selector": {}}});
-            owners.written(from_value(set).expect("a ReplicaSet"));
+            owners.observe_write(from_value(set).expect("a ReplicaSet"));
         }
         let pod = |owner: Option<&str>| {
             let reference = |name: &str| json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": name, "controller": true});
@@ -208,11 +213,14 @@ mod tests {
             let pod = json!({"metadata": {"name": "p", "namespace": "default", "ownerReferences": owners}});
             Some(Arc::new(from_value(pod).expect("a Pod")))
         };
-        let waits = |old, new| one_of_a_crowd(&owners, &Change { old, new }).is_some();
-        assert!(waits(pod(Some("many")), pod(Some("many"))));
-        assert!(!waits(pod(Some("few")), pod(Some("few"))), "nobody waits for three");
-        assert!(!waits(None, pod(Some("many"))), "a new one was made by its owner");
-        assert!(!waits(pod(Some("many")), None), "one that is gone is missing");
-        assert!(!waits(pod(Some("many")), pod(None)) && !waits(pod(None), pod(Some("many"))), "owners change");
+        let is_batched = |old, new| batched_owner(&owners, &Change { old, new }).is_some();
+        assert!(is_batched(pod(Some("many")), pod(Some("many"))));
+        assert!(!is_batched(pod(Some("few")), pod(Some("few"))), "small ReplicaSets are not batched");
+        assert!(!is_batched(None, pod(Some("many"))), "creations are not batched");
+        assert!(!is_batched(pod(Some("many")), None), "deletions are not batched");
+        assert!(
+            !is_batched(pod(Some("many")), pod(None)) && !is_batched(pod(None), pod(Some("many"))),
+            "owner changes are not batched"
+        );
     }
 }

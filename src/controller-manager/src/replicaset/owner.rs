@@ -1,4 +1,4 @@
-//! What ReplicaSets and ReplicationControllers have in common.
+//! The interface shared by ReplicaSets and ReplicationControllers.
 
 use std::fmt::Debug;
 
@@ -12,26 +12,26 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::framework::{SyncError, parse_selector};
 
-/// A kind that wants a number of pods.
+/// A kind that maintains a number of identical Pods.
 pub trait ReplicaOwner:
     Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static
 {
-    /// Under which name its controller speaks.
+    /// The controller's ServiceAccount name and event source.
     const CONTROLLER: &'static str;
-    /// Whether its status says how many pods are going.
+    /// Whether the status has a `terminatingReplicas` field.
     const COUNTS_TERMINATING: bool;
 
-    /// How many pods are wanted.
+    /// Returns `spec.replicas`, which defaults to 1.
     fn replicas(&self) -> i32;
-    /// For how long one has to be ready before it is available.
+    /// Returns `spec.minReadySeconds`, which defaults to 0.
     fn min_ready_seconds(&self) -> i32;
-    /// Which pods are its own.
+    /// Parses the Pod selector.
     fn selector(&self) -> Result<LabelSelector, SyncError>;
-    /// What they look like.
+    /// Returns the Pod template.
     fn template(&self) -> Option<&PodTemplateSpec>;
-    /// Its status, as a ReplicaSet has it.
+    /// Returns the status, converted to a `ReplicaSetStatus`.
     fn status(&self) -> ReplicaSetStatus;
-    /// Itself with that status.
+    /// Returns a copy with the given status.
     fn with_status(&self, status: ReplicaSetStatus) -> Self;
 }
 
@@ -101,7 +101,7 @@ impl ReplicaOwner for ReplicationController {
             observed_generation: status.observed_generation,
             ready_replicas: status.ready_replicas,
             replicas: status.replicas,
-            // It has no such field; what is compared must not differ by it.
+            // A ReplicationController lacks this field, so it must not affect status comparisons.
             terminating_replicas: None,
         }
     }

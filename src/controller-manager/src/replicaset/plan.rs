@@ -1,4 +1,4 @@
-//! How many pods to make, which to delete, and what to say about them. Pure.
+//! Decides how many Pods a ReplicaSet creates and which it deletes, and computes its status.
 
 use std::{cmp::Ordering, collections::HashMap, sync::Arc};
 
@@ -14,71 +14,72 @@ use k8s_openapi::{
 use super::owner::ReplicaOwner;
 use crate::{framework::labels_of, pods};
 
-/// The annotation that says how dear a pod is, when some have to go.
+/// The annotation that ranks Pods for scale-down. Lower costs are deleted first.
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// What is to be done about the number of pods.
+/// The action that brings the Pod count to the desired number.
 #[derive(Debug)]
 pub enum Scale {
-    /// It is as wanted.
+    /// The count is already correct.
     Nothing,
-    /// So many are missing.
+    /// Create this many Pods.
     Create(usize),
-    /// These are too many.
+    /// Delete these Pods.
     Delete(Vec<Arc<Pod>>),
 }
 
-/// Compares the pods that count with the number that is wanted. `related` gives the pods beside which one is less needed: those of
-/// the same Deployment.
+/// Compares the active Pods with `replicas`. `related` returns the Pods of the same Deployment, so that a scale-down
+/// prefers nodes that run many of them.
 pub fn scale(replicas: i32, active: &[Arc<Pod>], related: impl FnOnce() -> Vec<Arc<Pod>>, now: Timestamp) -> Scale {
-    let wanted = usize::try_from(replicas).unwrap_or_default();
-    match active.len().cmp(&wanted) {
+    let desired = usize::try_from(replicas).unwrap_or_default();
+    match active.len().cmp(&desired) {
         Ordering::Equal => Scale::Nothing,
-        Ordering::Less => Scale::Create(wanted - active.len()),
-        Ordering::Greater if wanted == 0 => Scale::Delete(active.to_vec()),
-        Ordering::Greater => Scale::Delete(least_needed(active, &related(), active.len() - wanted, now)),
+        Ordering::Less => Scale::Create(desired - active.len()),
+        Ordering::Greater if desired == 0 => Scale::Delete(active.to_vec()),
+        Ordering::Greater => Scale::Delete(pods_to_delete(active, &related(), active.len() - desired, now)),
     }
 }
 
-/// The `count` pods that are least needed, the very least first.
-fn least_needed(active: &[Arc<Pod>], related: &[Arc<Pod>], count: usize, now: Timestamp) -> Vec<Arc<Pod>> {
-    let mut crowd: HashMap<&str, usize> = HashMap::new();
+/// Returns the first `count` Pods in deletion order.
+fn pods_to_delete(active: &[Arc<Pod>], related: &[Arc<Pod>], count: usize, now: Timestamp) -> Vec<Arc<Pod>> {
+    let mut pods_on_node: HashMap<&str, usize> = HashMap::new();
     for pod in related {
-        *crowd.entry(pods::node_name(pod)).or_default() += 1;
+        *pods_on_node.entry(pods::node_name(pod)).or_default() += 1;
     }
-    let rank = |pod: &Pod| crowd.get(pods::node_name(pod)).copied().unwrap_or_default();
+    let rank = |pod: &Pod| pods_on_node.get(pods::node_name(pod)).copied().unwrap_or_default();
     let mut ranked = active.to_vec();
-    ranked.sort_by(|one, other| need(one, rank(one), now).cmp(&need(other, rank(other), now)));
+    ranked.sort_by(|a, b| deletion_rank(a, rank(a), now).cmp(&deletion_rank(b, rank(b), now)));
     ranked.truncate(count);
     ranked
 }
 
-/// How much a pod is needed; fields in the order in which they decide, the least need first. Ages count by magnitude only, so that
-/// among pods of like age chance (their uid) decides and not one rollout's last second.
+/// A Pod's sort key for scale-down. Fields are in order of precedence and the lowest key is deleted first.
+///
+/// Ages are compared on a logarithmic scale, so that the UID breaks ties between Pods of similar age at random.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Need<'a> {
-    placed: bool,
+struct DeletionRank<'a> {
+    scheduled: bool,
     phase: u8,
     ready: bool,
     deletion_cost: i32,
-    alone_on_node: std::cmp::Reverse<usize>,
+    related_on_node: std::cmp::Reverse<usize>,
     ready_age: Option<Age>,
     restarts: std::cmp::Reverse<i32>,
     age: Option<Age>,
     uid: &'a str,
 }
 
-/// A magnitude of seconds.
+/// An age in seconds on a base-2 logarithmic scale.
 type Age = u32;
 
-fn need(pod: &Pod, crowd: usize, now: Timestamp) -> Need<'_> {
+fn deletion_rank(pod: &Pod, pods_on_node: usize, now: Timestamp) -> DeletionRank<'_> {
     let age = |since: Timestamp| {
         let seconds = now.duration_since(since).as_secs().max(0).unsigned_abs();
         seconds.checked_ilog2().map_or(0, |magnitude| magnitude + 1)
     };
     let ready = pods::is_ready(pod);
-    Need {
-        placed: !pods::node_name(pod).is_empty(),
+    DeletionRank {
+        scheduled: !pods::node_name(pod).is_empty(),
         phase: match pods::phase(pod) {
             "Running" => 2,
             "Unknown" => 1,
@@ -86,7 +87,7 @@ fn need(pod: &Pod, crowd: usize, now: Timestamp) -> Need<'_> {
         },
         ready,
         deletion_cost: deletion_cost(pod),
-        alone_on_node: std::cmp::Reverse(crowd),
+        related_on_node: std::cmp::Reverse(pods_on_node),
         ready_age: pods::ready_since(pod).filter(|_| ready).map(age),
         restarts: std::cmp::Reverse(pods::restarts(pod)),
         age: pod.metadata.creation_timestamp.as_ref().map(|time| age(time.0)),
@@ -99,36 +100,36 @@ fn deletion_cost(pod: &Pod) -> i32 {
     annotation.and_then(|cost| cost.parse().ok()).unwrap_or_default()
 }
 
-/// What was found and done.
+/// The state of the Pods after scaling.
 #[derive(Debug)]
-pub struct Counted<'a> {
-    /// The pods that count.
+pub struct ScaleResult<'a> {
+    /// Pods that are neither finished nor being deleted.
     pub active: &'a [Arc<Pod>],
-    /// How many are going.
+    /// Number of terminating Pods.
     pub terminating: usize,
-    /// Why not all could be made or deleted: a reason and the API server's words.
+    /// The reason and API error message of a failed create or delete.
     pub failure: Option<(&'static str, String)>,
 }
 
-/// What there is to say.
-pub fn status<O: ReplicaOwner>(owner: &O, counted: &Counted<'_>, now: &Time) -> ReplicaSetStatus {
+/// Computes the owner's status.
+pub fn status<O: ReplicaOwner>(owner: &O, result: &ScaleResult<'_>, now: &Time) -> ReplicaSetStatus {
     let before = owner.status();
-    let count = |counts: &dyn Fn(&Pod) -> bool| {
-        let count = counted.active.iter().filter(|pod| counts(pod)).count();
-        Some(number(count)).filter(|count| *count != 0)
+    let count = |predicate: &dyn Fn(&Pod) -> bool| {
+        let count = result.active.iter().filter(|pod| predicate(pod)).count();
+        Some(to_i32(count)).filter(|count| *count != 0)
     };
     let template = owner.template().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let fully_labeled = |pod: &Pod| {
         template.is_none_or(|labels| labels.iter().all(|(key, value)| labels_of(pod).get(key) == Some(value)))
     };
     ReplicaSetStatus {
-        replicas: number(counted.active.len()),
+        replicas: to_i32(result.active.len()),
         fully_labeled_replicas: count(&fully_labeled),
         ready_replicas: count(&pods::is_ready),
         available_replicas: count(&|pod| pods::is_available(pod, owner.min_ready_seconds(), now.0)),
-        terminating_replicas: O::COUNTS_TERMINATING.then(|| number(counted.terminating)),
+        terminating_replicas: O::COUNTS_TERMINATING.then(|| to_i32(result.terminating)),
         observed_generation: owner.meta().generation,
-        conditions: conditions(before.conditions, counted.failure.as_ref(), now),
+        conditions: conditions(before.conditions, result.failure.as_ref(), now),
     }
 }
 
@@ -147,15 +148,15 @@ fn conditions(
             message: Some(message.clone()),
             last_transition_time: Some(now.clone()),
         }),
-        (Some(at), None) => {
-            conditions.remove(at);
+        (Some(index), None) => {
+            conditions.remove(index);
         }
         _ => {}
     }
     Some(conditions).filter(|conditions| !conditions.is_empty())
 }
 
-fn number(count: usize) -> i32 {
+fn to_i32(count: usize) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
 }
 

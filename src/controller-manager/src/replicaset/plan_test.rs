@@ -22,16 +22,19 @@ fn pod(name: &str, overrides: Value) -> Arc<Pod> {
 }
 
 fn names(scale: &Scale) -> Vec<&str> {
-    let Scale::Delete(pods) = scale else { panic!("not to delete: {scale:?}") };
+    let Scale::Delete(pods) = scale else { panic!("expected a deletion: {scale:?}") };
     pods.iter().filter_map(|pod| pod.metadata.name.as_deref()).collect()
 }
 
 #[test]
-fn the_least_needed_go_first() {
+fn scale_down_deletes_pods_in_rank_order() {
     let not_ready = json!([{"type": "Ready", "status": "False"}]);
     let since = |time: &str| json!([{"type": "Ready", "status": "True", "lastTransitionTime": time}]);
     let in_order = [
-        pod("unplaced", json!({"spec": {"nodeName": null}, "status": {"phase": "Pending", "conditions": not_ready}})),
+        pod(
+            "unscheduled",
+            json!({"spec": {"nodeName": null}, "status": {"phase": "Pending", "conditions": not_ready}}),
+        ),
         pod("pending", json!({"status": {"phase": "Pending", "conditions": not_ready}})),
         pod("unready", json!({"status": {"conditions": not_ready}})),
         pod("cheap", json!({"metadata": {"annotations": {DELETION_COST: "-5"}}})),
@@ -44,30 +47,31 @@ fn the_least_needed_go_first() {
         ),
         pod("young", json!({"metadata": {"creationTimestamp": "2024-01-01T11:00:00Z"}})),
         pod("old", json!({})),
-        pod("dear", json!({"metadata": {"annotations": {DELETION_COST: "7"}}})),
+        pod("expensive", json!({"metadata": {"annotations": {DELETION_COST: "7"}}})),
     ];
-    let beside = pod("beside", json!({"spec": {"nodeName": "busy"}}));
+    let neighbour = pod("beside", json!({"spec": {"nodeName": "busy"}}));
     let mut active = in_order.to_vec();
     active.reverse();
-    let related = || active.iter().cloned().chain([beside.clone()]).collect();
+    let related = || active.iter().cloned().chain([neighbour.clone()]).collect();
     let planned = scale(1, &active, related, now().0);
     let expected: Vec<_> = in_order[..9].iter().filter_map(|pod| pod.metadata.name.as_deref()).collect();
     assert_eq!(names(&planned), expected);
 }
 
 #[test]
-fn status_says_what_counts_and_keeps_the_first_failure() {
+fn status_counts_pods_and_keeps_first_failure() {
     let set: ReplicaSet = from_value(json!({
         "metadata": {"name": "web", "generation": 3},
         "spec": {"replicas": 3, "minReadySeconds": 60, "selector": {"matchLabels": {"app": "w"}},
                  "template": {"metadata": {"labels": {"app": "w", "more": "yes"}}}},
     }))
     .expect("a ReplicaSet");
-    let just = json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": NOW}]}});
-    let active = [pod("a", json!({"metadata": {"labels": {"more": "yes"}}})), pod("b", just)];
+    let just_ready =
+        json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": NOW}]}});
+    let active = [pod("a", json!({"metadata": {"labels": {"more": "yes"}}})), pod("b", just_ready)];
     let failure = |text: &str| Some(("FailedCreate", text.to_owned()));
-    let counted = Counted { active: &active, terminating: 1, failure: failure("quota") };
-    let first = status(&set, &counted, &now());
+    let result = ScaleResult { active: &active, terminating: 1, failure: failure("quota") };
+    let first = status(&set, &result, &now());
     let expected = json!({
         "replicas": 2, "fullyLabeledReplicas": 1, "readyReplicas": 2, "availableReplicas": 1, "terminatingReplicas": 1,
         "observedGeneration": 3,
@@ -76,25 +80,25 @@ fn status_says_what_counts_and_keeps_the_first_failure() {
     });
     assert_eq!(serde_json::to_value(&first).expect("encodes"), expected);
     let set = set.with_status(first.clone());
-    let again = status(&set, &Counted { failure: failure("another name"), ..counted }, &now());
-    assert_eq!(again, first, "every attempt has another pod name, and none of them is news");
-    let none = Counted { active: &[], terminating: 0, failure: None };
-    let healed = serde_json::to_value(status(&set, &none, &now())).expect("encodes");
-    assert_eq!(healed, json!({"replicas": 0, "terminatingReplicas": 0, "observedGeneration": 3}));
+    let again = status(&set, &ScaleResult { failure: failure("another name"), ..result }, &now());
+    assert_eq!(again, first, "a new failure message does not update the condition");
+    let none = ScaleResult { active: &[], terminating: 0, failure: None };
+    let recovered = serde_json::to_value(status(&set, &none, &now())).expect("encodes");
+    assert_eq!(recovered, json!({"replicas": 0, "terminatingReplicas": 0, "observedGeneration": 3}));
 }
 
 proptest! {
     #[test]
-    fn what_is_done_gives_the_wanted_number(wanted in 0_i32..20, there in 0_usize..20) {
-        let active: Vec<_> = (0..there).map(|n| pod(&n.to_string(), json!({}))).collect();
-        let after = match scale(wanted, &active, || active.clone(), now().0) {
-            Scale::Nothing => there,
-            Scale::Create(count) => there + count,
+    fn scaling_reaches_desired_count(desired in 0_i32..20, current in 0_usize..20) {
+        let active: Vec<_> = (0..current).map(|n| pod(&n.to_string(), json!({}))).collect();
+        let after = match scale(desired, &active, || active.clone(), now().0) {
+            Scale::Nothing => current,
+            Scale::Create(count) => current + count,
             Scale::Delete(victims) => {
                 let distinct: std::collections::HashSet<_> = victims.iter().map(|pod| pod.metadata.uid.clone()).collect();
-                there - distinct.len()
+                current - distinct.len()
             }
         };
-        prop_assert_eq!(i32::try_from(after).expect("small"), wanted);
+        prop_assert_eq!(i32::try_from(after).expect("small"), desired);
     }
 }

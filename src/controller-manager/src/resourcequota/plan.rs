@@ -1,4 +1,4 @@
-//! How much of what a namespace uses, as its quotas count it. Objects are plain JSON: they are of any kind.
+//! Calculates quota usage. Objects are untyped JSON, because a quota can count any kind.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use apimachinery::{
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
-/// The resource, as `group` and `plural`, that a limit of this name is about; `None` for a name nobody counts.
+/// Returns the group and plural of the resource that a quota limit applies to, or `None` if this controller does not
+/// track it.
 pub fn resource_of(limit: &str) -> Option<(&str, &str)> {
     if let Some(counted) = limit.strip_prefix("count/") {
         let (plural, group) = counted.split_once('.').unwrap_or((counted, ""));
@@ -28,7 +29,8 @@ pub fn resource_of(limit: &str) -> Option<(&str, &str)> {
     })
 }
 
-/// The quota's status as it should be, given what there is of each resource that its limits are about; `None` when it is.
+/// Returns the quota's new status, or `None` if it is up to date. `objects` holds the namespace's objects by group and
+/// plural.
 pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now: Timestamp) -> Option<Value> {
     let empty = Map::new();
     let hard = quota.pointer("/spec/hard").and_then(Value::as_object).unwrap_or(&empty);
@@ -37,10 +39,10 @@ pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now
         let Some((group, plural)) = resource_of(limit) else { continue };
         let mut sum = Quantity::from_i64(0, Format::DecimalSi);
         for object in objects.get(&(group.to_owned(), plural.to_owned())).into_iter().flatten() {
-            if counts(group, plural, object, quota, now)
-                && let Some(amount) = usage(group, plural, object).get(limit)
+            if is_charged(group, plural, object, quota, now)
+                && let Some(quantity) = usage(group, plural, object).get(limit)
             {
-                sum.add(amount);
+                sum.add(quantity);
             }
         }
         used.insert(limit.clone(), sum.canonical().into());
@@ -48,10 +50,10 @@ pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now
     let status = json!({"hard": hard, "used": used});
     let same = |field: &str| {
         let current = quota.pointer(&format!("/status/{field}")).and_then(Value::as_object).unwrap_or(&empty);
-        let wanted = status[field].as_object().unwrap_or(&empty);
+        let desired = status[field].as_object().unwrap_or(&empty);
         let read = |value: &Value| Quantity::from_json(value).ok();
-        current.len() == wanted.len()
-            && wanted.iter().all(|(name, value)| current.get(name).and_then(read) == read(value))
+        current.len() == desired.len()
+            && desired.iter().all(|(name, value)| current.get(name).and_then(read) == read(value))
     };
     (!same("hard") || !same("used")).then_some(status)
 }
@@ -60,14 +62,14 @@ fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
     object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// Whether a pod that is being deleted should be gone by now.
+/// Returns whether a terminating Pod's grace period has expired.
 fn is_overdue(pod: &Value, now: Timestamp) -> bool {
     let at = text(pod, "/metadata/deletionTimestamp").parse::<Timestamp>();
     at.is_ok_and(|at| now > at)
 }
 
-/// Whether an object is among those that the quota is about.
-fn counts(group: &str, plural: &str, object: &Value, quota: &Value, now: Timestamp) -> bool {
+/// Returns whether an object counts toward the quota.
+fn is_charged(group: &str, plural: &str, object: &Value, quota: &Value, now: Timestamp) -> bool {
     let overdue = (group, plural) == ("", "pods") && is_overdue(object, now);
     !overdue && in_scope(group, plural, object, quota)
 }
@@ -78,11 +80,11 @@ mod tests {
 
     fn used(spec: Value, plural: &str, objects: Vec<Value>) -> Value {
         let objects = BTreeMap::from([((String::new(), plural.to_owned()), objects)]);
-        let now = "2026-01-01T00:00:00Z".parse().expect("a moment");
+        let now = "2026-01-01T00:00:00Z".parse().expect("a timestamp");
         let quota = json!({"spec": spec});
-        let status = plan(&quota, &objects, now).expect("it is new");
+        let status = plan(&quota, &objects, now).expect("the status needs an update");
         let again = json!({"spec": quota["spec"], "status": status});
-        assert_eq!(plan(&again, &objects, now), None, "it has come to rest");
+        assert_eq!(plan(&again, &objects, now), None, "an up-to-date status needs no write");
         status["used"].clone()
     }
 
@@ -92,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn pods_use_what_they_ask_for_until_they_end() {
+    fn pods_are_charged_until_they_finish() {
         let hard = json!({"hard": {"pods": "9", "count/pods": "9", "requests.cpu": "9", "limits.memory": "9Gi", "requests.example.com/x": "1"}});
         let pods = vec![pod("500m", "Running"), pod("100m", "Pending"), pod("1", "Failed")];
         let expected = json!({"pods": "2", "count/pods": "3", "requests.cpu": "820m", "limits.memory": "2Gi", "requests.example.com/x": "0"});
@@ -100,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn scopes_choose_the_pods_that_count() {
+    fn scopes_select_the_counted_pods() {
         let short = json!({"spec": {"containers": [], "activeDeadlineSeconds": 5}});
         let pods = vec![short, pod("1", "Running")];
         for (scope, count) in [
@@ -119,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn services_and_claims_count_what_they_take() {
+    fn service_and_pvc_usage_is_counted() {
         let ports = json!([{"port": 1}, {"port": 2, "nodePort": 30000}]);
         let services = vec![
             json!({"spec": {"type": "NodePort", "ports": ports}}),

@@ -1,4 +1,4 @@
-//! What every namespace's copy of the cluster's authority looks like.
+//! Builds the ConfigMap that holds the cluster's CA certificate.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use k8s_openapi::{
 
 use crate::serviceaccount::plan::is_active;
 
-/// The ConfigMap that pods find the authority in.
+/// The ConfigMap from which Pods read the CA certificate.
 pub const NAME: &str = "kube-root-ca.crt";
 const KEY: &str = "ca.crt";
 const DESCRIPTION: (&str, &str) = (
@@ -18,23 +18,23 @@ const DESCRIPTION: (&str, &str) = (
      IP or kubernetes.default.svc. No other usage is guaranteed across distributions of Kubernetes clusters.",
 );
 
-/// The ConfigMap as it should be, if it is not.
-pub fn plan(namespace: &Namespace, there: Option<&ConfigMap>, root_ca: &str) -> Option<ConfigMap> {
+/// Returns the ConfigMap to write, or `None` if it is up to date or the namespace is terminating.
+pub fn plan(namespace: &Namespace, existing: Option<&ConfigMap>, root_ca: &str) -> Option<ConfigMap> {
     if !is_active(namespace) {
         return None;
     }
     let data = BTreeMap::from([(KEY.to_owned(), root_ca.to_owned())]);
-    let described = |map: &ConfigMap| {
+    let has_description = |map: &ConfigMap| {
         map.metadata
             .annotations
             .as_ref()
             .and_then(|all| all.get(DESCRIPTION.0))
             .is_some_and(|text| text == DESCRIPTION.1)
     };
-    if there.is_some_and(|there| there.data.as_ref() == Some(&data) && described(there)) {
+    if existing.is_some_and(|existing| existing.data.as_ref() == Some(&data) && has_description(existing)) {
         return None;
     }
-    let mut map = there.cloned().unwrap_or_else(|| ConfigMap {
+    let mut map = existing.cloned().unwrap_or_else(|| ConfigMap {
         metadata: ObjectMeta {
             name: Some(NAME.to_owned()),
             namespace: namespace.metadata.name.clone(),
@@ -54,14 +54,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_somebody_changed_is_put_right() {
+    fn modified_ca_certificate_is_restored() {
         let namespace: Namespace = serde_json::from_value(json!({"metadata": {"name": "n"}})).expect("a namespace");
-        let made = plan(&namespace, None, "PEM").expect("one");
-        assert_eq!(plan(&namespace, Some(&made), "PEM"), None);
-        let mut changed = made.clone();
+        let created = plan(&namespace, None, "PEM").expect("a create");
+        assert_eq!(plan(&namespace, Some(&created), "PEM"), None);
+        let mut changed = created.clone();
         changed.data.as_mut().expect("data").insert("ca.crt".to_owned(), "other".to_owned());
         changed.metadata.labels = Some(BTreeMap::from([("kept".to_owned(), "1".to_owned())]));
-        let right = plan(&namespace, Some(&changed), "PEM").expect("put right");
-        assert_eq!((right.data, right.metadata.labels), (made.data, changed.metadata.labels));
+        let restored = plan(&namespace, Some(&changed), "PEM").expect("an update");
+        assert_eq!((restored.data, restored.metadata.labels), (created.data, changed.metadata.labels));
     }
 }

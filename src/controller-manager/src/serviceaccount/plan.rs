@@ -1,16 +1,16 @@
-//! Which accounts a namespace must have.
+//! Builds a namespace's default ServiceAccount.
 
 use k8s_openapi::{
     api::core::v1::{Namespace, ServiceAccount},
     apimachinery::pkg::apis::meta::v1::ObjectMeta,
 };
 
-/// Every namespace has an account of this name.
+/// The ServiceAccount of Pods that do not name one.
 pub const DEFAULT: &str = "default";
 
-/// The account to make, unless it is `there` or the namespace is going.
-pub fn plan(namespace: &Namespace, there: bool) -> Option<ServiceAccount> {
-    (!there && is_active(namespace)).then(|| ServiceAccount {
+/// Returns the ServiceAccount to create, or `None` if it exists or the namespace is terminating.
+pub fn plan(namespace: &Namespace, exists: bool) -> Option<ServiceAccount> {
+    (!exists && is_active(namespace)).then(|| ServiceAccount {
         metadata: ObjectMeta {
             name: Some(DEFAULT.to_owned()),
             namespace: namespace.metadata.name.clone(),
@@ -20,7 +20,7 @@ pub fn plan(namespace: &Namespace, there: bool) -> Option<ServiceAccount> {
     })
 }
 
-/// Whether the namespace takes new objects.
+/// Returns whether the namespace accepts new objects.
 pub fn is_active(namespace: &Namespace) -> bool {
     let phase = namespace.status.as_ref().and_then(|status| status.phase.as_deref());
     namespace.metadata.deletion_timestamp.is_none() && phase != Some("Terminating")
@@ -33,12 +33,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_is_made_where_there_is_none_and_the_namespace_stays() {
+    fn default_account_is_created_only_in_active_namespace_without_one() {
         let namespace = |phase: &str| -> Namespace {
             serde_json::from_value(json!({"metadata": {"name": "n"}, "status": {"phase": phase}})).expect("a namespace")
         };
-        let made = plan(&namespace("Active"), false).expect("one");
-        assert_eq!(json!(made)["metadata"], json!({"name": "default", "namespace": "n"}));
+        let created = plan(&namespace("Active"), false).expect("a create");
+        assert_eq!(json!(created)["metadata"], json!({"name": "default", "namespace": "n"}));
         assert_eq!(plan(&namespace("Active"), true), None);
         assert_eq!(plan(&namespace("Terminating"), false), None);
     }

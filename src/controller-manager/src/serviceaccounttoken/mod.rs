@@ -1,6 +1,7 @@
-//! The tokens controller: fills Secrets of type `kubernetes.io/service-account-token`, and removes those whose account is gone.
+//! The tokens controller. Populates Secrets of type `kubernetes.io/service-account-token` and deletes those whose
+//! ServiceAccount no longer exists.
 //!
-//! The API server signs: each token is asked for as a client would, bound to its Secret, for as long as can be asked.
+//! Tokens come from the TokenRequest API. Each is bound to its Secret and has the maximum lifetime.
 
 pub mod plan;
 
@@ -23,13 +24,13 @@ use parking_lot::Mutex;
 
 use self::plan::Step;
 use crate::{
-    framework::{Context, Informer, Key, Outcome, Queue, SyncError, is_gone, spawn_workers},
-    preconditions::only,
+    framework::{Context, Informer, Key, Outcome, Queue, SyncError, is_not_found, spawn_workers},
+    preconditions::same_uid,
 };
 
 const NAME: &str = "tokens-controller";
-/// The longest time that can be asked for.
-const SECONDS: i64 = 1 << 32;
+/// The maximum `expirationSeconds` of a TokenRequest.
+const MAX_EXPIRATION_SECONDS: i64 = 1 << 32;
 
 struct Controller {
     client: Client,
@@ -37,39 +38,43 @@ struct Controller {
     root_ca: String,
 }
 
-/// Starts it.
+/// Starts the tokens controller.
 pub fn start(context: &Context) {
     let client = context.clients.manager();
     let accounts = context.informers.of::<ServiceAccount>();
     let queue: Queue<Key> = Queue::new(context.clock.clone());
-    // Which Secrets are for an account: their names alone, since all Secrets of the cluster are too much to keep.
-    let known: Arc<Mutex<std::collections::HashMap<Key, Key>>> = Arc::default();
-    let (of_account, names) = (queue.clone(), known.clone());
+    // Maps each token Secret to its ServiceAccount. Only keys are stored, because caching all Secrets would use too
+    // much memory.
+    let secret_accounts: Arc<Mutex<std::collections::HashMap<Key, Key>>> = Arc::default();
+    let (account_queue, names) = (queue.clone(), secret_accounts.clone());
     accounts.on_change(move |change| {
         if change.old.is_none() || change.new.is_none() {
             let account = Key::of(&**change.object());
             let names = names.lock();
-            names.iter().filter(|(_, of)| **of == account).for_each(|(secret, _)| of_account.add(secret.clone()));
+            names
+                .iter()
+                .filter(|(_, owner)| **owner == account)
+                .for_each(|(secret, _)| account_queue.add(secret.clone()));
         }
     });
     let secrets = Api::<Secret>::all(client.clone());
-    let (told, typed) = (queue.clone(), watcher::Config::default().fields(&format!("type={}", plan::TYPE)));
+    let (watch_queue, config) = (queue.clone(), watcher::Config::default().fields(&format!("type={}", plan::TYPE)));
     context.tasks.spawn(NAME, async move {
-        let mut events = std::pin::pin!(api_client::watcher(secrets, typed).default_backoff());
+        let mut events = std::pin::pin!(api_client::watcher(secrets, config).default_backoff());
         while let Some(event) = events.next().await {
             match event {
                 Ok(Event::Apply(secret) | Event::InitApply(secret)) => {
                     let key = Key::of(&secret);
                     if let Some(account) = plan::account_of(&secret) {
-                        known.lock().insert(key.clone(), Key::new(key.namespace.clone(), account));
-                        told.add(key);
+                        secret_accounts.lock().insert(key.clone(), Key::new(key.namespace.clone(), account));
+                        watch_queue.add(key);
                     }
                 }
                 Ok(Event::Delete(secret)) => {
-                    known.lock().remove(&Key::of(&secret));
+                    secret_accounts.lock().remove(&Key::of(&secret));
                 }
                 Ok(Event::Init | Event::InitDone) => {}
-                Err(error) => tracing::warn!(%error, "watch of token secrets failed; it is resumed"),
+                Err(error) => tracing::warn!(%error, "failed to watch token Secrets; retrying"),
             }
         }
     });
@@ -89,17 +94,17 @@ impl Controller {
         let cached = self.accounts.get(&Key::new(key.namespace.clone(), name.as_str()));
         let account = match cached {
             Some(account) => Some(ServiceAccount::clone(&account)),
-            // The cache may not know it yet.
+            // The cache may be stale, so check with the API server.
             None => accounts.get_opt(&name).await?,
         };
         match plan::plan(&secret, account.as_ref(), &self.root_ca) {
-            Step::Stay => {}
-            Step::Delete => match secrets.delete(&key.name, &only(&secret)).await {
-                Err(error) if !is_gone(&error) => return Err(error.into()),
+            Step::Keep => {}
+            Step::Delete => match secrets.delete(&key.name, &same_uid(&secret)).await {
+                Err(error) if !is_not_found(&error) => return Err(error.into()),
                 _ => {}
             },
-            Step::Fill(filled, false) => self.replace(&secrets, &filled).await?,
-            Step::Fill(filled, true) => {
+            Step::Populate(populated, false) => self.replace(&secrets, &populated).await?,
+            Step::Populate(populated, true) => {
                 let request = TokenRequest {
                     spec: Some(TokenRequestSpec {
                         audiences: None,
@@ -109,15 +114,18 @@ impl Controller {
                             name: secret.metadata.name.clone(),
                             uid: secret.uid(),
                         }),
-                        expiration_seconds: Some(SECONDS),
+                        expiration_seconds: Some(MAX_EXPIRATION_SECONDS),
                     }),
                     ..TokenRequest::default()
                 };
-                let answer = accounts.create_token_request(&name, &PostParams::default(), &request).await?;
-                let token = answer.status.and_then(|status| status.token).filter(|token| !token.is_empty());
-                let token =
-                    token.ok_or_else(|| SyncError::Other(format!("the API server gave no token for {name}")))?;
-                self.replace(&secrets, &plan::with_token(*filled, token)).await?;
+                let response = accounts.create_token_request(&name, &PostParams::default(), &request).await?;
+                let token = response.status.and_then(|status| status.token).filter(|token| !token.is_empty());
+                let token = token.ok_or_else(|| {
+                    SyncError::Other(format!(
+                        "failed to request a token for ServiceAccount {name}: the response has no token"
+                    ))
+                })?;
+                self.replace(&secrets, &plan::with_token(*populated, token)).await?;
             }
         }
         Ok(Outcome::Done)
@@ -125,7 +133,7 @@ impl Controller {
 
     async fn replace(&self, secrets: &Api<Secret>, secret: &Secret) -> Result<(), SyncError> {
         match secrets.replace(&secret.name_any(), &PostParams::default(), secret).await {
-            Err(error) if !is_gone(&error) => Err(error.into()),
+            Err(error) if !is_not_found(&error) => Err(error.into()),
             _ => Ok(()),
         }
     }

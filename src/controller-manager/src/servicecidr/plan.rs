@@ -1,4 +1,4 @@
-//! Whether a range of Service addresses is still needed. Pure.
+//! Decides whether a ServiceCIDR is still needed.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -9,48 +9,48 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{Condition, Time},
 };
 
-/// Why a range cannot go.
+/// The condition message while a ServiceCIDR's deletion is blocked.
 pub const STILL_USED: &str =
     "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
 
-/// What is to be done with a range.
+/// The action to take on a ServiceCIDR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Step {
-    /// It is in force.
+    /// It is not being deleted.
     Keep,
-    /// It is to go, and an address needs it.
+    /// It is terminating, but an IPAddress still depends on it.
     Wait,
-    /// It is to go, and nothing needs it.
+    /// It is terminating and unused, so its finalizer can be removed.
     Release,
 }
 
-/// Decides. `used` are all addresses that are given out.
-pub fn plan<'a>(range: &ServiceCIDR, all: &[Arc<ServiceCIDR>], used: impl Iterator<Item = &'a str>) -> Step {
-    if range.metadata.deletion_timestamp.is_none() {
+/// Returns the action for a ServiceCIDR. `used` holds all allocated Service IPs.
+pub fn plan<'a>(service_cidr: &ServiceCIDR, all: &[Arc<ServiceCIDR>], used: impl Iterator<Item = &'a str>) -> Step {
+    if service_cidr.metadata.deletion_timestamp.is_none() {
         return Step::Keep;
     }
-    let own = blocks(range);
-    let others = all
-        .iter()
-        .filter(|other| other.metadata.deletion_timestamp.is_none() && other.metadata.name != range.metadata.name);
+    let own = blocks(service_cidr);
+    let others = all.iter().filter(|other| {
+        other.metadata.deletion_timestamp.is_none() && other.metadata.name != service_cidr.metadata.name
+    });
     let others: Vec<Block> = others.flat_map(|other| blocks(other)).collect();
-    // What another range holds too does not need this one.
+    // An IP that another ServiceCIDR also covers does not depend on this one.
     let needs = |address: IpAddr| {
         own.iter().any(|block| block.contains(address)) && !others.iter().any(|block| block.contains(address))
     };
     if used.filter_map(|name| name.parse().ok()).any(needs) { Step::Wait } else { Step::Release }
 }
 
-/// The conditions with `Ready` as it should be; `None` when it is.
+/// Returns the conditions with `Ready` updated, or `None` if it is unchanged.
 pub fn conditions(
-    range: &ServiceCIDR,
+    service_cidr: &ServiceCIDR,
     status: &str,
     reason: &str,
     message: &str,
     now: Timestamp,
 ) -> Option<Vec<Condition>> {
-    let present = range.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
-    let mut conditions = present.clone();
+    let current = service_cidr.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+    let mut conditions = current.clone();
     let found = conditions.iter_mut().find(|condition| condition.type_ == "Ready");
     let since = found.as_ref().filter(|found| found.status == status).map(|found| found.last_transition_time.clone());
     let ready = Condition {
@@ -65,11 +65,11 @@ pub fn conditions(
         Some(found) => *found = ready,
         None => conditions.push(ready),
     }
-    (conditions != present).then_some(conditions)
+    (conditions != current).then_some(conditions)
 }
 
-fn blocks(range: &ServiceCIDR) -> Vec<Block> {
-    let texts = range.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
+fn blocks(service_cidr: &ServiceCIDR) -> Vec<Block> {
+    let texts = service_cidr.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
     texts.filter_map(|text| Block::parse(text)).collect()
 }
 
@@ -79,43 +79,47 @@ mod tests {
 
     use super::*;
 
-    fn range(name: &str, cidrs: &[&str], going: bool) -> Arc<ServiceCIDR> {
-        let mut range = json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}});
-        if going {
-            range["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
+    fn service_cidr(name: &str, cidrs: &[&str], terminating: bool) -> Arc<ServiceCIDR> {
+        let mut service_cidr = json!({"metadata": {"name": name}, "spec": {"cidrs": cidrs}});
+        if terminating {
+            service_cidr["metadata"]["deletionTimestamp"] = json!("2026-01-01T00:00:00Z");
         }
-        Arc::new(from_value(range).expect("a range"))
+        Arc::new(from_value(service_cidr).expect("a range"))
     }
 
     #[test]
-    fn a_range_stays_while_an_address_needs_it_that_no_other_holds() {
-        let going = range("a", &["10.0.0.0/24", "fd00::/112"], true);
+    fn deletion_waits_for_ips_not_covered_by_another_cidr() {
+        let terminating = service_cidr("a", &["10.0.0.0/24", "fd00::/112"], true);
         let step = |others: &[Arc<ServiceCIDR>], used: &[&str]| {
-            let all: Vec<_> = others.iter().cloned().chain([going.clone()]).collect();
-            plan(&going, &all, used.iter().copied())
+            let all: Vec<_> = others.iter().cloned().chain([terminating.clone()]).collect();
+            plan(&terminating, &all, used.iter().copied())
         };
-        assert_eq!(plan(&range("a", &["10.0.0.0/24"], false), &[], ["10.0.0.1"].into_iter()), Step::Keep);
+        assert_eq!(plan(&service_cidr("a", &["10.0.0.0/24"], false), &[], ["10.0.0.1"].into_iter()), Step::Keep);
         assert_eq!(step(&[], &[]), Step::Release);
         assert_eq!(step(&[], &["10.0.1.1", "fd01::1", "nonsense"]), Step::Release);
         assert_eq!(step(&[], &["10.0.0.7"]), Step::Wait);
         assert_eq!(step(&[], &["fd00::7"]), Step::Wait);
-        assert_eq!(step(&[range("b", &["10.0.0.0/16"], false)], &["10.0.0.7"]), Step::Release);
-        assert_eq!(step(&[range("b", &["10.0.0.0/16"], true)], &["10.0.0.7"]), Step::Wait, "that goes too");
-        assert_eq!(step(&[range("b", &["10.0.0.0/29"], false)], &["10.0.0.7"]), Step::Release);
-        assert_eq!(step(&[range("b", &["10.0.0.0/29"], false)], &["10.0.0.9"]), Step::Wait);
-        assert_eq!(step(&[range("b", &["0.0.0.0/0"], false)], &["10.0.0.9"]), Step::Release);
+        assert_eq!(step(&[service_cidr("b", &["10.0.0.0/16"], false)], &["10.0.0.7"]), Step::Release);
+        assert_eq!(
+            step(&[service_cidr("b", &["10.0.0.0/16"], true)], &["10.0.0.7"]),
+            Step::Wait,
+            "the other CIDR is terminating too"
+        );
+        assert_eq!(step(&[service_cidr("b", &["10.0.0.0/29"], false)], &["10.0.0.7"]), Step::Release);
+        assert_eq!(step(&[service_cidr("b", &["10.0.0.0/29"], false)], &["10.0.0.9"]), Step::Wait);
+        assert_eq!(step(&[service_cidr("b", &["0.0.0.0/0"], false)], &["10.0.0.9"]), Step::Release);
     }
 
     #[test]
-    fn readiness_is_written_once_and_since_when_it_is_so() {
+    fn ready_condition_is_written_once_and_keeps_transition_time() {
         let now = |second: i64| Timestamp::from_second(second).expect("a small number");
-        let mut range = ServiceCIDR::clone(&range("a", &["10.0.0.0/24"], false));
-        let first = conditions(&range, "True", "", "m", now(1)).expect("it is new");
-        range.status.get_or_insert_default().conditions = Some(first);
-        assert_eq!(conditions(&range, "True", "", "m", now(2)), None);
-        let other = conditions(&range, "True", "", "n", now(2)).expect("it says something else");
+        let mut service_cidr = ServiceCIDR::clone(&service_cidr("a", &["10.0.0.0/24"], false));
+        let first = conditions(&service_cidr, "True", "", "m", now(1)).expect("a new condition");
+        service_cidr.status.get_or_insert_default().conditions = Some(first);
+        assert_eq!(conditions(&service_cidr, "True", "", "m", now(2)), None);
+        let other = conditions(&service_cidr, "True", "", "n", now(2)).expect("a changed message");
         assert_eq!(other[0].last_transition_time, Time(now(1)));
-        let turned = conditions(&range, "False", "Terminating", "n", now(2)).expect("it turned");
-        assert_eq!((turned.len(), &turned[0].last_transition_time), (1, &Time(now(2))));
+        let flipped = conditions(&service_cidr, "False", "Terminating", "n", now(2)).expect("a changed status");
+        assert_eq!((flipped.len(), &flipped[0].last_transition_time), (1, &Time(now(2))));
     }
 }

@@ -1,12 +1,12 @@
-//! The load balancer controller (`service-lb`): has nodes answer for Services of type LoadBalancer.
+//! The `service-lb` controller. Implements Services of type LoadBalancer on the cluster's own nodes.
 //!
-//! A cloud's controller makes a balancer for each. Here a Service is given the addresses of nodes, whose service proxies listen at its
-//! ports as soon as its status says so. Only nodes that offer it ([`apimachinery::load_balancer`]) are chosen: where there is none,
-//! Services are let be, for another controller or for nobody.
+//! Instead of creating a cloud load balancer, it writes node IPs to the Service's status, and the service proxies on
+//! those nodes then listen on the Service's ports. Only nodes that advertise support ([`apimachinery::load_balancer`])
+//! are used. If there are none, Services are left for another controller.
 //!
-//! Services compete for the ports of the nodes, so all are planned together, whatever has changed. None has a finalizer
-//! (`service.kubernetes.io/load-balancer-cleanup`): nothing outlives a Service that would have to be removed, so that none has
-//! to wait for this controller before it can go.
+//! Services compete for node ports, so any change reconciles all of them together. No
+//! `service.kubernetes.io/load-balancer-cleanup` finalizer is added: there are no external resources to clean up, so
+//! deleting a Service never waits for this controller.
 
 pub mod plan;
 
@@ -17,37 +17,39 @@ use k8s_openapi::api::{
     discovery::v1::EndpointSlice,
 };
 
-use self::plan::Host;
+use self::plan::CandidateNode;
 use crate::{
     endpointslice::{BY_SERVICE, index_by_service, service_of},
-    framework::{Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, is_gone, spawn_workers},
+    framework::{
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_not_found, spawn_workers,
+    },
 };
 
 const NAME: &str = "service-controller";
-/// The index of Services that are balanced, or were.
-const BALANCED: &str = "balanced";
-/// The index of Services by their node ports.
+/// Index of the Services that this controller handles or has handled.
+const RELEVANT: &str = "balanced";
+/// Index of Services by node port.
 const BY_NODE_PORT: &str = "node-port";
 
 struct Controller {
-    services: Objects<Service>,
+    services: CachedApi<Service>,
     nodes: Informer<Node>,
     slices: Informer<EndpointSlice>,
     recorder: Recorder,
     context: Context,
 }
 
-/// Starts it.
+/// Starts the load balancer controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity(NAME);
+    let (client, recorder) = context.client_and_recorder(NAME);
     let (services, nodes) = (context.informers.of::<Service>(), context.informers.of::<Node>());
     let slices = context.informers.of::<EndpointSlice>();
-    services.add_index(BALANCED, |service| plan::concerns(service).then(String::new).into_iter().collect());
+    services.add_index(RELEVANT, |service| plan::is_relevant(service).then(String::new).into_iter().collect());
     services.add_index(BY_NODE_PORT, plan::node_ports);
     index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
-    wake(&services, &nodes, &slices, &queue);
-    let services = Objects::new(client, services, context.clock.clone());
+    register_handlers(&services, &nodes, &slices, &queue);
+    let services = CachedApi::new(client, services, context.clock.clone());
     let controller = Arc::new(Controller { services, nodes, slices, recorder, context: context.clone() });
     spawn_workers(context, NAME, 1, &queue, move |()| {
         let controller = controller.clone();
@@ -55,59 +57,65 @@ pub fn start(context: &Context) {
     });
 }
 
-/// What changes who answers is a reason to look at all.
-fn wake(services: &Informer<Service>, nodes: &Informer<Node>, slices: &Informer<EndpointSlice>, queue: &Queue<()>) {
-    let changed = queue.clone();
+/// Triggers a reconcile on every change that can affect which nodes serve a Service.
+fn register_handlers(
+    services: &Informer<Service>,
+    nodes: &Informer<Node>,
+    slices: &Informer<EndpointSlice>,
+    queue: &Queue<()>,
+) {
+    let handler_queue = queue.clone();
     services.on_change(move |Change { old, new }| {
-        if old.iter().chain(new).any(|service| plan::concerns(service) || !plan::node_ports(service).is_empty()) {
-            changed.add(());
+        if old.iter().chain(new).any(|service| plan::is_relevant(service) || !plan::node_ports(service).is_empty()) {
+            handler_queue.add(());
         }
     });
-    let changed = queue.clone();
+    let handler_queue = queue.clone();
     nodes.on_change(move |Change { old, new }| {
-        if old.as_deref().and_then(Host::of) != new.as_deref().and_then(Host::of) {
-            changed.add(());
+        if old.as_deref().and_then(CandidateNode::of) != new.as_deref().and_then(CandidateNode::of) {
+            handler_queue.add(());
         }
     });
-    let (changed, services) = (queue.clone(), services.clone());
+    let (handler_queue, services) = (queue.clone(), services.clone());
     slices.on_change(move |change| {
         let service = service_of(change.object()).and_then(|key| services.get(&key));
         if service.is_some_and(|service| plan::is_local(&service)) {
-            changed.add(());
+            handler_queue.add(());
         }
     });
 }
 
 impl Controller {
     async fn sync(&self) -> Result<Outcome, SyncError> {
-        let hosts: Vec<Host> = self.nodes.list().iter().filter_map(|node| Host::of(node)).collect();
+        let hosts: Vec<CandidateNode> = self.nodes.list().iter().filter_map(|node| CandidateNode::of(node)).collect();
         let services = self.services.cache();
         let has_node_port =
             |port: &str| services.by_index(BY_NODE_PORT, port).first().map(|service| Key::of(&**service));
-        let planned = plan::plan(services.by_index(BALANCED, ""), &hosts, has_node_port, |key| self.near(key));
+        let planned =
+            plan::plan(services.by_index(RELEVANT, ""), &hosts, has_node_port, |key| self.nodes_with_endpoints(key));
         let mut failure = None;
-        for (service, balance) in planned {
-            let Some(patch) = plan::patch(&service, balance.as_ref(), self.context.now()) else { continue };
+        for (service, assignment) in planned {
+            let Some(patch) = plan::patch(&service, assignment.as_ref(), self.context.now()) else { continue };
             match self.services.patch_status(&Key::of(&*service), &patch).await {
                 Ok(_) => {
-                    for (severity, reason, message) in plan::events(&service, balance.as_ref()) {
+                    for (severity, reason, message) in plan::events(&service, assignment.as_ref()) {
                         self.recorder.event(&*service, severity, reason, message);
                     }
                 }
-                Err(error) if is_gone(&error) => {}
-                // The others do not wait for this one.
+                Err(error) if is_not_found(&error) => {}
+                // Continue with the remaining Services and retry afterwards.
                 Err(error) => failure = Some(error),
             }
         }
         failure.map_or(Ok(Outcome::Done), |error| Err(error.into()))
     }
 
-    /// The nodes on which a Service has a ready endpoint.
-    fn near(&self, service: &Key) -> BTreeSet<String> {
+    /// Returns the nodes on which a Service has a ready endpoint.
+    fn nodes_with_endpoints(&self, service: &Key) -> BTreeSet<String> {
         let slices = self.slices.by_index(BY_SERVICE, &service.to_string());
         let endpoints = slices.iter().flat_map(|slice| slice.endpoints.iter().flatten());
         let is_ready = |conditions: &k8s_openapi::api::discovery::v1::EndpointConditions| conditions.ready;
-        let ready = endpoints.filter(|one| one.conditions.as_ref().and_then(is_ready).unwrap_or(true));
+        let ready = endpoints.filter(|endpoint| endpoint.conditions.as_ref().and_then(is_ready).unwrap_or(true));
         ready.filter_map(|endpoint| endpoint.node_name.clone()).collect()
     }
 }

@@ -1,4 +1,4 @@
-//! Which nodes answer for which Service, and why no more do. Pure.
+//! Assigns nodes to LoadBalancer Services and explains why other nodes cannot serve them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,23 +20,24 @@ use crate::{
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";
 const NO_NODES: &str = "There are no available nodes for LoadBalancer";
-/// What is said of a port that a Service waits for.
-const TAKEN: &str = "of the nodes belongs to the Service";
-/// So many nodes that refuse are named.
-const NAMED_MAX: usize = 3;
+/// Part of the condition message for a port conflict. [`plan`] matches on it in stored conditions, so it must not
+/// change.
+const PORT_CONFLICT: &str = "of the nodes belongs to the Service";
+/// Maximum number of rejecting nodes named in a message.
+const MAX_NAMED_NODES: usize = 3;
 
-/// A node that offers to answer for Services.
+/// A node that advertises load balancer support.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Host {
+pub struct CandidateNode {
     name: String,
     address: String,
-    /// Whether it is well, and may be used.
+    /// Whether the node is ready, not excluded and not being deleted.
     is_usable: bool,
     offer: Offer,
 }
 
-impl Host {
-    /// What a node says; `None` when it does not offer it.
+impl CandidateNode {
+    /// Returns `None` if the node does not advertise support or has no internal IP.
     pub fn of(node: &Node) -> Option<Self> {
         let offer = Offer::parse(node.annotations().get(OFFER)?)?;
         let status = node.status.as_ref()?;
@@ -48,21 +49,21 @@ impl Host {
     }
 }
 
-/// How a Service is answered for.
+/// The nodes assigned to a Service.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Balance {
-    /// The addresses of the nodes that do.
+pub struct Assignment {
+    /// The IPs of the nodes that serve it.
     pub addresses: Vec<String>,
-    /// Why there is none, or who else could be and is not; nothing when all is well.
-    pub trouble: String,
+    /// Why some or all nodes cannot serve it. Empty if there is no problem.
+    pub problem: String,
 }
 
-/// Whether a Service is one for this controller, or was.
-pub fn concerns(service: &Service) -> bool {
-    is_wanted(service) || condition(service).is_some()
+/// Returns whether this controller handles the Service or has handled it before.
+pub fn is_relevant(service: &Service) -> bool {
+    is_handled(service) || condition(service).is_some()
 }
 
-fn is_wanted(service: &Service) -> bool {
+fn is_handled(service: &Service) -> bool {
     let Some(spec) = service.spec.as_ref().filter(|_| service.metadata.deletion_timestamp.is_none()) else {
         return false;
     };
@@ -70,13 +71,13 @@ fn is_wanted(service: &Service) -> bool {
         && spec.load_balancer_class.as_deref().is_none_or(|class| class == CLASS)
 }
 
-/// Whether only nodes with an endpoint are to answer.
+/// Returns whether this is a handled Service with `externalTrafficPolicy: Local`.
 pub fn is_local(service: &Service) -> bool {
     let policy = service.spec.as_ref().and_then(|spec| spec.external_traffic_policy.as_deref());
-    is_wanted(service) && policy == Some("Local")
+    is_handled(service) && policy == Some("Local")
 }
 
-/// The ports that a Service has of every node (`30080/TCP`).
+/// Returns a Service's node ports, in the form `30080/TCP`.
 pub fn node_ports(service: &Service) -> Vec<String> {
     ports(service).filter_map(|port| Some(name(port, port.node_port?))).collect()
 }
@@ -102,152 +103,157 @@ fn ingress(service: &Service) -> &[LoadBalancerIngress] {
     balancer.and_then(|balancer| balancer.ingress.as_deref()).unwrap_or_default()
 }
 
-/// The addresses that this controller gave a Service.
+/// Returns the ingress IPs that this controller assigned to a Service.
 fn addresses(service: &Service) -> Vec<&str> {
-    let given = ingress(service).iter().filter(|_| condition(service).is_some());
-    given.filter_map(|one| one.ip.as_deref()).collect()
+    let assigned = ingress(service).iter().filter(|_| condition(service).is_some());
+    assigned.filter_map(|entry| entry.ip.as_deref()).collect()
 }
 
-/// How the status names a port that was given.
-fn given(port: &ServicePort) -> PortStatus {
+/// Returns the status entry for an assigned port.
+fn port_status(port: &ServicePort) -> PortStatus {
     PortStatus { port: port.port, protocol: transport(port).to_owned(), error: None }
 }
 
-/// The ports at which a Service is answered for, and still wants to be.
-fn held(service: &Service) -> impl Iterator<Item = String> {
-    let own = ingress(service).first().filter(|_| is_wanted(service) && condition(service).is_some());
+/// Returns the ports that are assigned to a Service and still in its spec.
+fn held_ports(service: &Service) -> impl Iterator<Item = String> {
+    let own = ingress(service).first().filter(|_| is_handled(service) && condition(service).is_some());
     let all = own.and_then(|own| own.ports.as_deref()).unwrap_or_default();
-    ports(service).filter(move |port| all.contains(&given(port))).map(|port| name(port, port.port))
+    ports(service).filter(move |port| all.contains(&port_status(port))).map(|port| name(port, port.port))
 }
 
-/// Decides for each of `services`; `None` for one that nobody here answers for, whatever it says now.
+/// Returns the assignment of each Service, or `None` for a Service that this controller does not serve.
 ///
-/// A port of the nodes belongs to one Service. Who has it keeps it, also while no node can answer, so that nobody is cut off when an
-/// older Service turns into a load balancer or changes its ports; of those who wait the oldest gets it. `has_node_port` tells whose
-/// node port it is, and `near` on which nodes a Service has ready endpoints.
+/// Each port belongs to one Service. The holder keeps it even while no node is available, so that traffic is not
+/// interrupted when an older Service becomes a LoadBalancer or changes its ports. A free port goes to the oldest
+/// waiting Service.
+///
+/// `has_node_port` returns the Service that uses a port as a node port, and `nodes_with_endpoints` the nodes on which a Service has
+/// ready endpoints.
 pub fn plan(
     mut services: Vec<Arc<Service>>,
-    hosts: &[Host],
+    hosts: &[CandidateNode],
     has_node_port: impl Fn(&str) -> Option<Key>,
-    near: impl Fn(&Key) -> BTreeSet<String>,
-) -> Vec<(Arc<Service>, Option<Balance>)> {
+    nodes_with_endpoints: impl Fn(&Key) -> BTreeSet<String>,
+) -> Vec<(Arc<Service>, Option<Assignment>)> {
     services.sort_by_cached_key(|service| {
         let since = service.metadata.creation_timestamp.as_ref().map(|time| time.0);
-        let waits = condition(service).is_none_or(|condition| condition.message.contains(TAKEN));
-        (waits, since, Key::of(&**service))
+        let is_waiting = condition(service).is_none_or(|condition| condition.message.contains(PORT_CONFLICT));
+        (is_waiting, since, Key::of(&**service))
     });
     let mut taken: BTreeMap<String, Key> = BTreeMap::new();
     for service in &services {
-        for port in held(service) {
+        for port in held_ports(service) {
             taken.entry(port).or_insert_with(|| Key::of(&**service));
         }
     }
     let mut decide = |service: &Service| {
-        if hosts.is_empty() || !is_wanted(service) {
+        if hosts.is_empty() || !is_handled(service) {
             return None;
         }
         let key = Key::of(service);
-        let wanted: Vec<String> = ports(service).map(|port| name(port, port.port)).collect();
+        let requested: Vec<String> = ports(service).map(|port| name(port, port.port)).collect();
         let other = |port: &String| {
             let owner = taken.get(port).cloned().into_iter().chain(has_node_port(port)).find(|owner| *owner != key)?;
-            Some(format!("port {port} {TAKEN} {owner}"))
+            Some(format!("port {port} {PORT_CONFLICT} {owner}"))
         };
-        if let Some(trouble) = wanted.iter().find_map(other) {
-            return Some(Balance { addresses: Vec::new(), trouble });
+        if let Some(problem) = requested.iter().find_map(other) {
+            return Some(Assignment { addresses: Vec::new(), problem });
         }
-        taken.extend(wanted.into_iter().map(|port| (port, key.clone())));
-        Some(choose(service, hosts, || near(&key)))
+        taken.extend(requested.into_iter().map(|port| (port, key.clone())));
+        Some(choose(service, hosts, || nodes_with_endpoints(&key)))
     };
     services
         .into_iter()
         .map(|service| {
-            let balance = decide(&service);
-            (service, balance)
+            let assignment = decide(&service);
+            (service, assignment)
         })
         .collect()
 }
 
-/// The nodes that answer for a Service whose ports are its own.
-fn choose(service: &Service, hosts: &[Host], near: impl Fn() -> BTreeSet<String>) -> Balance {
-    let none = |trouble: String| Balance { addresses: Vec::new(), trouble };
-    let mut hosts: Vec<&Host> = hosts.iter().filter(|host| host.is_usable).collect();
+/// Selects the nodes for a Service that has no port conflict.
+fn choose(
+    service: &Service,
+    hosts: &[CandidateNode],
+    nodes_with_endpoints: impl Fn() -> BTreeSet<String>,
+) -> Assignment {
+    let none = |problem: String| Assignment { addresses: Vec::new(), problem };
+    let mut hosts: Vec<&CandidateNode> = hosts.iter().filter(|host| host.is_usable).collect();
     if hosts.is_empty() {
         return none(NO_NODES.to_owned());
     }
-    let asked = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()).unwrap_or_default();
-    hosts.retain(|host| asked.is_empty() || host.address == asked);
+    let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()).unwrap_or_default();
+    hosts.retain(|host| requested_ip.is_empty() || host.address == requested_ip);
     if hosts.is_empty() {
-        return none(format!("no node that could answer has the address {asked} (spec.loadBalancerIP)"));
+        return none(format!("no eligible node has the address {requested_ip} (spec.loadBalancerIP)"));
     }
     if is_local(service) {
-        let near = near();
-        hosts.retain(|host| near.contains(&host.name));
+        let nodes_with_endpoints = nodes_with_endpoints();
+        hosts.retain(|host| nodes_with_endpoints.contains(&host.name));
         if hosts.is_empty() {
-            return none(
-                "no node that could answer has a ready endpoint (spec.externalTrafficPolicy: Local)".to_owned(),
-            );
+            return none("no eligible node has a ready endpoint (spec.externalTrafficPolicy: Local)".to_owned());
         }
     }
-    let (mut addresses, mut refusals) = (BTreeSet::new(), BTreeSet::new());
+    let (mut addresses, mut rejections) = (BTreeSet::new(), BTreeSet::new());
     for host in hosts {
         let refusal = ports(service).find_map(|port| {
-            let why = host.offer.refusal(transport(port), u16::try_from(port.port).unwrap_or_default())?;
-            Some(format!("node {} cannot answer at {}: {why}", host.name, name(port, port.port)))
+            let cause = host.offer.refusal(transport(port), u16::try_from(port.port).unwrap_or_default())?;
+            Some(format!("node {} cannot listen on {}: {cause}", host.name, name(port, port.port)))
         });
         match refusal {
             None => drop(addresses.insert(host.address.clone())),
-            Some(refusal) => drop(refusals.insert(refusal)),
+            Some(refusal) => drop(rejections.insert(refusal)),
         }
     }
-    let unnamed = refusals.len().saturating_sub(NAMED_MAX);
-    let mut trouble = refusals.into_iter().take(NAMED_MAX).collect::<Vec<_>>().join("; ");
+    let unnamed = rejections.len().saturating_sub(MAX_NAMED_NODES);
+    let mut problem = rejections.into_iter().take(MAX_NAMED_NODES).collect::<Vec<_>>().join("; ");
     if unnamed > 0 {
-        trouble += &format!("; and {unnamed} more");
+        problem += &format!("; and {unnamed} more");
     }
-    Balance { addresses: addresses.into_iter().collect(), trouble }
+    Assignment { addresses: addresses.into_iter().collect(), problem }
 }
 
-/// The patch that has a Service's status say so; `None` when it does.
-pub fn patch(service: &Service, balance: Option<&Balance>, now: Time) -> Option<Value> {
-    let present = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
+/// Returns the status patch for an assignment, or `None` if the status is up to date.
+pub fn patch(service: &Service, assignment: Option<&Assignment>, now: Time) -> Option<Value> {
+    let current = service.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     let before = condition(service);
-    let mut conditions: Vec<Condition> = present.iter().filter(|one| one.type_ != CONDITION).cloned().collect();
-    let wanted = match balance {
-        // What another has written since then stays.
+    let mut conditions: Vec<Condition> = current.iter().filter(|entry| entry.type_ != CONDITION).cloned().collect();
+    let desired = match assignment {
+        // Keep ingress entries that another controller has written.
         None if before.is_some() => {
-            ingress(service).iter().filter(|one| one.ip_mode.as_deref() != Some("Proxy")).cloned().collect()
+            ingress(service).iter().filter(|entry| entry.ip_mode.as_deref() != Some("Proxy")).cloned().collect()
         }
         None => return None,
-        Some(balance) => {
+        Some(assignment) => {
             let (status, reason) =
-                if balance.addresses.is_empty() { ("False", "Pending") } else { ("True", "Ensured") };
+                if assignment.addresses.is_empty() { ("False", "Pending") } else { ("True", "Ensured") };
             let since =
                 before.filter(|before| before.status == status).map(|before| before.last_transition_time.clone());
             conditions.push(Condition {
                 type_: CONDITION.to_owned(),
                 status: status.to_owned(),
                 reason: reason.to_owned(),
-                message: balance.trouble.clone(),
+                message: assignment.problem.clone(),
                 last_transition_time: since.unwrap_or(now),
                 observed_generation: None,
             });
-            // Not `VIP`: it is the node's own address, which no other node may take for one that it has itself.
-            let one = |address: &String| LoadBalancerIngress {
+            // Not `VIP`: this is a node's own IP, so other nodes must not intercept traffic to it.
+            let entry = |address: &String| LoadBalancerIngress {
                 ip: Some(address.clone()),
                 ip_mode: Some("Proxy".to_owned()),
-                ports: Some(ports(service).map(given).collect()),
+                ports: Some(ports(service).map(port_status).collect()),
                 ..Default::default()
             };
-            balance.addresses.iter().map(one).collect::<Vec<_>>()
+            assignment.addresses.iter().map(entry).collect::<Vec<_>>()
         }
     };
-    if wanted == ingress(service) && condition_of(&conditions) == before {
+    if desired == ingress(service) && condition_of(&conditions) == before {
         return None;
     }
     Some(json!({
         "metadata": {"resourceVersion": service.metadata.resource_version},
         "status": {
-            "loadBalancer": {"ingress": Some(wanted).filter(|wanted| !wanted.is_empty())},
+            "loadBalancer": {"ingress": Some(desired).filter(|desired| !desired.is_empty())},
             "conditions": Some(conditions).filter(|conditions| !conditions.is_empty()),
         },
     }))
@@ -257,30 +263,31 @@ fn condition_of(conditions: &[Condition]) -> Option<&Condition> {
     conditions.iter().find(|condition| condition.type_ == CONDITION)
 }
 
-/// What is told of the change from what `service` says to `balance`, in the words of Kubernetes' own controller.
-pub fn events(service: &Service, balance: Option<&Balance>) -> Vec<(Severity, &'static str, String)> {
-    let (before, had) = (condition(service), addresses(service));
+/// Returns the events for moving a Service from its current status to `assignment`. Reasons and messages match upstream's
+/// service controller.
+pub fn events(service: &Service, assignment: Option<&Assignment>) -> Vec<(Severity, &'static str, String)> {
+    let (before, previous_ips) = (condition(service), addresses(service));
     let mut events = Vec::new();
-    let mut tell = |severity, reason, message: &str| events.push((severity, reason, message.to_owned()));
-    let Some(Balance { addresses, trouble }) = balance else {
-        tell(Severity::Normal, "DeletedLoadBalancer", "Deleted load balancer");
+    let mut push = |severity, reason, message: &str| events.push((severity, reason, message.to_owned()));
+    let Some(Assignment { addresses, problem }) = assignment else {
+        push(Severity::Normal, "DeletedLoadBalancer", "Deleted load balancer");
         return events;
     };
     if before.is_none() {
-        tell(Severity::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
+        push(Severity::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
     }
-    match (had.is_empty(), addresses.is_empty()) {
-        (true, false) => tell(Severity::Normal, "EnsuredLoadBalancer", "Ensured load balancer"),
-        (false, false) if had != *addresses => {
-            tell(Severity::Normal, "UpdatedLoadBalancer", "Updated load balancer with new hosts");
+    match (previous_ips.is_empty(), addresses.is_empty()) {
+        (true, false) => push(Severity::Normal, "EnsuredLoadBalancer", "Ensured load balancer"),
+        (false, false) if previous_ips != *addresses => {
+            push(Severity::Normal, "UpdatedLoadBalancer", "Updated load balancer with new hosts");
         }
         _ => {}
     }
-    if !trouble.is_empty() && before.is_none_or(|before| before.message != *trouble) {
-        match trouble.as_str() {
-            NO_NODES => tell(Severity::Warning, "UnAvailableLoadBalancer", NO_NODES),
-            trouble => {
-                tell(Severity::Warning, "SyncLoadBalancerFailed", &format!("Error syncing load balancer: {trouble}"));
+    if !problem.is_empty() && before.is_none_or(|before| before.message != *problem) {
+        match problem.as_str() {
+            NO_NODES => push(Severity::Warning, "UnAvailableLoadBalancer", NO_NODES),
+            problem => {
+                push(Severity::Warning, "SyncLoadBalancerFailed", &format!("Error syncing load balancer: {problem}"));
             }
         }
     }
@@ -304,76 +311,76 @@ mod tests {
         .expect("a Node")
     }
 
-    fn hosts(nodes: &[Node]) -> Vec<Host> {
-        nodes.iter().filter_map(Host::of).collect()
+    fn hosts(nodes: &[Node]) -> Vec<CandidateNode> {
+        nodes.iter().filter_map(CandidateNode::of).collect()
     }
 
-    fn two() -> Vec<Host> {
+    fn two_usable_hosts() -> Vec<CandidateNode> {
         let refused = r#"{"firstPort":1,"refused":{"81/TCP":"address in use"}}"#;
         hosts(&[
             node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "True"),
             node("b", "10.0.0.2", Some(refused), "True"),
             node("foreign", "10.0.0.3", None, "True"),
-            node("ill", "10.0.0.4", Some(r#"{"firstPort":1}"#), "Unknown"),
+            node("not-ready", "10.0.0.4", Some(r#"{"firstPort":1}"#), "Unknown"),
         ])
     }
 
-    fn service(name: &str, second: i64, port: u16, more: Value) -> Arc<Service> {
+    fn service(name: &str, second: i64, port: u16, overrides: Value) -> Arc<Service> {
         let mut spec = json!({"type": "LoadBalancer", "ports": [{"port": port, "protocol": "TCP"}]});
-        spec.as_object_mut().expect("an object").extend(more.as_object().expect("an object").clone());
+        spec.as_object_mut().expect("an object").extend(overrides.as_object().expect("an object").clone());
         let since = Timestamp::from_second(second).expect("a small number").to_string();
         let metadata = json!({"namespace": "n", "name": name, "creationTimestamp": since, "resourceVersion": "7"});
         Arc::new(from_value(json!({"metadata": metadata, "spec": spec})).expect("a Service"))
     }
 
-    fn planned(services: &[Arc<Service>], hosts: &[Host]) -> BTreeMap<String, Option<Balance>> {
+    fn planned(services: &[Arc<Service>], hosts: &[CandidateNode]) -> BTreeMap<String, Option<Assignment>> {
         let node_port = |port: &str| (port == "30080/TCP").then(|| Key::new("n", "exposed"));
-        let near = |key: &Key| (&*key.name == "near").then(|| "b".to_owned()).into_iter().collect();
-        let all = plan(services.to_vec(), hosts, node_port, near);
-        all.into_iter().map(|(service, balance)| (service.name_any(), balance)).collect()
+        let nodes_with_endpoints = |key: &Key| (&*key.name == "near").then(|| "b".to_owned()).into_iter().collect();
+        let all = plan(services.to_vec(), hosts, node_port, nodes_with_endpoints);
+        all.into_iter().map(|(service, assignment)| (service.name_any(), assignment)).collect()
     }
 
-    fn one(service: Arc<Service>, hosts: &[Host]) -> Balance {
-        planned(&[service], hosts).into_values().next().flatten().expect("it is balanced")
+    fn assign(service: Arc<Service>, hosts: &[CandidateNode]) -> Assignment {
+        planned(&[service], hosts).into_values().next().flatten().expect("the Service has an assignment")
     }
 
     /// The Service as the API server has it after the patch.
-    fn patched(service: &Service, balance: Option<&Balance>, second: i64) -> Arc<Service> {
+    fn patched(service: &Service, assignment: Option<&Assignment>, second: i64) -> Arc<Service> {
         let now = Time(Timestamp::from_second(second).expect("a small number"));
         let mut object = serde_json::to_value(service).expect("JSON");
-        json_patch::merge(&mut object, &patch(service, balance, now).expect("there is something to write"));
+        json_patch::merge(&mut object, &patch(service, assignment, now).expect("the status needs an update"));
         Arc::new(from_value(object).expect("a Service"))
     }
 
     #[test]
-    fn nodes_that_offer_it_and_are_well_answer() {
-        let all = one(service("web", 1, 80, json!({})), &two());
-        assert_eq!(all, Balance { addresses: vec!["10.0.0.1".into(), "10.0.0.2".into()], trouble: String::new() });
-        let some = one(service("web", 1, 81, json!({})), &two());
+    fn ready_nodes_that_advertise_support_are_assigned() {
+        let all = assign(service("web", 1, 80, json!({})), &two_usable_hosts());
+        assert_eq!(all, Assignment { addresses: vec!["10.0.0.1".into(), "10.0.0.2".into()], problem: String::new() });
+        let some = assign(service("web", 1, 81, json!({})), &two_usable_hosts());
         assert_eq!(some.addresses, ["10.0.0.1"]);
-        assert_eq!(some.trouble, "node b cannot answer at 81/TCP: address in use");
-        let ill = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
-        assert_eq!(one(service("web", 1, 80, json!({})), &ill).trouble, NO_NODES);
+        assert_eq!(some.problem, "node b cannot listen on 81/TCP: address in use");
+        let not_ready = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
+        assert_eq!(assign(service("web", 1, 80, json!({})), &not_ready).problem, NO_NODES);
         let mut excluded = node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "True");
         excluded.labels_mut().insert(EXCLUDED.to_owned(), String::new());
-        assert_eq!(one(service("web", 1, 80, json!({})), &hosts(&[excluded])).trouble, NO_NODES);
+        assert_eq!(assign(service("web", 1, 80, json!({})), &hosts(&[excluded])).problem, NO_NODES);
     }
 
     #[test]
-    fn a_service_says_which_nodes_it_wants() {
-        let choose = |name: &str, more: Value| one(service(name, 1, 80, more), &two());
+    fn service_spec_restricts_eligible_nodes() {
+        let choose = |name: &str, overrides: Value| assign(service(name, 1, 80, overrides), &two_usable_hosts());
         assert_eq!(choose("web", json!({"loadBalancerIP": "10.0.0.2"})).addresses, ["10.0.0.2"]);
-        assert!(choose("web", json!({"loadBalancerIP": "10.0.0.4"})).trouble.contains("10.0.0.4"));
+        assert!(choose("web", json!({"loadBalancerIP": "10.0.0.4"})).problem.contains("10.0.0.4"));
         assert_eq!(choose("near", json!({"externalTrafficPolicy": "Local"})).addresses, ["10.0.0.2"]);
-        assert!(choose("web", json!({"externalTrafficPolicy": "Local"})).trouble.contains("ready endpoint"));
+        assert!(choose("web", json!({"externalTrafficPolicy": "Local"})).problem.contains("ready endpoint"));
         assert_eq!(choose("web", json!({"loadBalancerClass": CLASS})).addresses.len(), 2);
     }
 
     #[test]
-    fn services_of_others_are_let_be_and_all_where_no_node_offers_it() {
+    fn service_is_ignored_with_foreign_class_or_no_supporting_node() {
         let foreign = service("web", 1, 80, json!({"loadBalancerClass": "example.com/other"}));
-        assert!(!concerns(&foreign));
-        assert_eq!(planned(&[foreign], &two())["web"], None);
+        assert!(!is_relevant(&foreign));
+        assert_eq!(planned(&[foreign], &two_usable_hosts())["web"], None);
         let pending = service("web", 1, 80, json!({}));
         let none = hosts(&[node("foreign", "10.0.0.3", None, "True")]);
         assert_eq!(planned(std::slice::from_ref(&pending), &none)["web"], None);
@@ -381,52 +388,54 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_the_older_services_until_that_goes_and_nobody_loses_it_to_one_that_comes() {
+    fn free_port_goes_to_oldest_service_and_holder_keeps_it() {
         let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
-        let first = planned(&[younger.clone(), older.clone()], &two());
-        assert_eq!(first["older"].as_ref().map(|balance| balance.addresses.len()), Some(2));
-        let waits = first["younger"].as_ref().expect("it is ours");
-        assert_eq!(waits.trouble, "port 80/TCP of the nodes belongs to the Service n/older");
-        assert!(waits.addresses.is_empty());
-        let alone = planned(std::slice::from_ref(&younger), &two());
-        let has = patched(&younger, alone["younger"].as_ref(), 3);
-        let then = planned(&[has, older], &two());
-        assert!(then["older"].as_ref().is_some_and(|balance| balance.trouble.ends_with("n/younger")));
-        assert!(one(service("web", 1, 30_080, json!({})), &two()).trouble.ends_with("n/exposed"));
+        let first = planned(&[younger.clone(), older.clone()], &two_usable_hosts());
+        assert_eq!(first["older"].as_ref().map(|assignment| assignment.addresses.len()), Some(2));
+        let pending_assignment = first["younger"].as_ref().expect("the Service has an assignment");
+        assert_eq!(pending_assignment.problem, "port 80/TCP of the nodes belongs to the Service n/older");
+        assert!(pending_assignment.addresses.is_empty());
+        let alone = planned(std::slice::from_ref(&younger), &two_usable_hosts());
+        let holder = patched(&younger, alone["younger"].as_ref(), 3);
+        let then = planned(&[holder, older], &two_usable_hosts());
+        assert!(then["older"].as_ref().is_some_and(|assignment| assignment.problem.ends_with("n/younger")));
+        assert!(assign(service("web", 1, 30_080, json!({})), &two_usable_hosts()).problem.ends_with("n/exposed"));
     }
 
     #[test]
-    fn a_port_is_lost_neither_to_an_older_service_that_changes_its_own_nor_while_no_node_answers() {
-        let settled = |service: Arc<Service>, hosts: &[Host]| patched(&service, Some(&one(service.clone(), hosts)), 3);
+    fn holder_keeps_port_across_port_changes_and_node_outages() {
+        let settled = |service: Arc<Service>, hosts: &[CandidateNode]| {
+            patched(&service, Some(&assign(service.clone(), hosts)), 3)
+        };
         let keeps = |younger: Arc<Service>, older: Arc<Service>| {
-            planned(&[younger, older], &two())["older"]
+            planned(&[younger, older], &two_usable_hosts())["older"]
                 .as_ref()
-                .is_some_and(|older| older.trouble.ends_with("n/younger"))
+                .is_some_and(|older| older.problem.ends_with("n/younger"))
         };
         let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
-        let status = settled(service("older", 1, 8080, json!({})), &two()).status.clone();
-        assert!(keeps(settled(younger.clone(), &two()), Arc::new(Service { status, ..(*older).clone() })));
-        let ill = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
-        assert!(keeps(settled(younger, &ill), older));
+        let status = settled(service("older", 1, 8080, json!({})), &two_usable_hosts()).status.clone();
+        assert!(keeps(settled(younger.clone(), &two_usable_hosts()), Arc::new(Service { status, ..(*older).clone() })));
+        let not_ready = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
+        assert!(keeps(settled(younger, &not_ready), older));
     }
 
     #[test]
-    fn the_status_says_who_answers_and_is_written_once() {
-        let reasons = |service: &Service, balance: Option<&Balance>| -> Vec<&str> {
-            events(service, balance).into_iter().map(|(_, reason, _)| reason).collect()
+    fn status_lists_assigned_nodes_and_is_written_once() {
+        let reasons = |service: &Service, assignment: Option<&Assignment>| -> Vec<&str> {
+            events(service, assignment).into_iter().map(|(_, reason, _)| reason).collect()
         };
         let new = service("web", 1, 80, json!({}));
-        let waits = Balance { addresses: Vec::new(), trouble: "why".to_owned() };
-        let works = Balance { addresses: vec!["10.0.0.1".to_owned()], trouble: String::new() };
-        let moved = Balance { addresses: vec!["10.0.0.2".to_owned()], trouble: String::new() };
+        let pending_assignment = Assignment { addresses: Vec::new(), problem: "why".to_owned() };
+        let active_assignment = Assignment { addresses: vec!["10.0.0.1".to_owned()], problem: String::new() };
+        let moved = Assignment { addresses: vec!["10.0.0.2".to_owned()], problem: String::new() };
 
-        assert_eq!(reasons(&new, Some(&waits)), ["EnsuringLoadBalancer", "SyncLoadBalancerFailed"]);
-        let waiting = patched(&new, Some(&waits), 1);
-        assert_eq!(patch(&waiting, Some(&waits), Time(Timestamp::MAX)), None);
+        assert_eq!(reasons(&new, Some(&pending_assignment)), ["EnsuringLoadBalancer", "SyncLoadBalancerFailed"]);
+        let waiting = patched(&new, Some(&pending_assignment), 1);
+        assert_eq!(patch(&waiting, Some(&pending_assignment), Time(Timestamp::MAX)), None);
         assert!(ingress(&waiting).is_empty());
 
-        assert_eq!(reasons(&waiting, Some(&works)), ["EnsuredLoadBalancer"]);
-        let working = patched(&waiting, Some(&works), 2);
+        assert_eq!(reasons(&waiting, Some(&active_assignment)), ["EnsuredLoadBalancer"]);
+        let working = patched(&waiting, Some(&active_assignment), 2);
         assert_eq!(addresses(&working), ["10.0.0.1"]);
         assert_eq!(ingress(&working)[0].ip_mode.as_deref(), Some("Proxy"));
 
@@ -435,7 +444,7 @@ mod tests {
         assert_eq!(since(&patched(&working, Some(&moved), 3)), since(&working));
 
         assert_eq!(reasons(&working, None), ["DeletedLoadBalancer"]);
-        let over = patched(&working, None, 4);
-        assert!(ingress(&over).is_empty() && condition(&over).is_none());
+        let released = patched(&working, None, 4);
+        assert!(ingress(&released).is_empty() && condition(&released).is_none());
     }
 }

@@ -1,4 +1,4 @@
-//! What a StatefulSet's pod is by its number: name, labels, claims. Pure.
+//! The stable identity that a StatefulSet's Pod derives from its ordinal: name, labels and PVCs.
 
 use std::collections::BTreeMap;
 
@@ -13,57 +13,57 @@ use kube::Resource;
 
 use crate::{framework::controller_ref, pods};
 
-/// The label that has the pod's name.
+/// The label that holds the Pod's name.
 pub const POD_NAME: &str = "statefulset.kubernetes.io/pod-name";
-/// The label that has its number.
+/// The label that holds the Pod's ordinal.
 pub const POD_INDEX: &str = "apps.kubernetes.io/pod-index";
-/// The label that has the name of its revision.
+/// The label that holds the name of the Pod's ControllerRevision.
 pub const REVISION: &str = "controller-revision-hash";
 
-/// The set's name.
+/// Returns the StatefulSet's name, or an empty string.
 pub fn name(set: &StatefulSet) -> &str {
     set.metadata.name.as_deref().unwrap_or_default()
 }
 
-/// How many replicas are wanted.
+/// Returns `spec.replicas`, which defaults to 1.
 pub fn replicas(set: &StatefulSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.replicas).unwrap_or(1)
 }
 
-/// The numbers of its replicas.
+/// Returns the ordinals of the desired replicas.
 pub fn ordinals(set: &StatefulSet) -> std::ops::Range<i32> {
     let start = set.spec.as_ref().and_then(|spec| spec.ordinals.as_ref()?.start).unwrap_or_default();
     start..start.saturating_add(replicas(set))
 }
 
-/// The number in a pod's name, if the name is one of the set's.
+/// Returns a Pod's ordinal if its name is `<set name>-<ordinal>`.
 pub fn ordinal(set: &StatefulSet, pod: &Pod) -> Option<i32> {
     let (parent, number) = pod.metadata.name.as_deref()?.rsplit_once('-')?;
     (parent == name(set)).then(|| number.parse().ok().filter(|number| *number >= 0))?
 }
 
-/// The revision that a pod was made from.
+/// Returns the name of the revision that a Pod was created from.
 pub fn revision(pod: &Pod) -> &str {
     pod.metadata.labels.as_ref().and_then(|labels| labels.get(REVISION)).map_or("", String::as_str)
 }
 
-/// The name of the pod with a number.
+/// Returns the name of the Pod with this ordinal.
 pub fn pod_name(set: &StatefulSet, ordinal: i32) -> String {
     format!("{}-{ordinal}", name(set))
 }
 
-/// The labels that say who a pod is.
+/// Returns the identity labels of the Pod with this ordinal.
 pub fn labels(set: &StatefulSet, ordinal: i32) -> BTreeMap<String, String> {
     BTreeMap::from([(POD_NAME.to_owned(), pod_name(set, ordinal)), (POD_INDEX.to_owned(), ordinal.to_string())])
 }
 
-/// Whether a pod's labels say who it is.
+/// Returns whether a Pod has the identity labels for `ordinal`.
 pub fn is_labelled(set: &StatefulSet, pod: &Pod, ordinal: i32) -> bool {
-    let there = pod.metadata.labels.as_ref();
-    labels(set, ordinal).iter().all(|(key, value)| there.and_then(|there| there.get(key)) == Some(value))
+    let current = pod.metadata.labels.as_ref();
+    labels(set, ordinal).iter().all(|(key, value)| current.and_then(|current| current.get(key)) == Some(value))
 }
 
-/// The pod with a number, from `template`.
+/// Builds the Pod with this ordinal from `template`.
 pub fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordinal: i32) -> Pod {
     let mut pod = pods::from_template(template, name(set), controller_ref(set));
     pod.metadata.name = Some(pod_name(set, ordinal));
@@ -92,7 +92,7 @@ pub fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordina
     pod
 }
 
-/// The claims of the pod with a number, by the names of their volumes.
+/// Builds the PVCs of an ordinal, each paired with its volume name.
 pub fn claims(set: &StatefulSet, ordinal: i32) -> Vec<(String, PersistentVolumeClaim)> {
     let Some(spec) = &set.spec else { return Vec::new() };
     let claim = |template: &PersistentVolumeClaim| {
@@ -108,16 +108,16 @@ pub fn claims(set: &StatefulSet, ordinal: i32) -> Vec<(String, PersistentVolumeC
     spec.volume_claim_templates.iter().flatten().map(claim).collect()
 }
 
-/// Whom the retention policy lets own a pod's claims: the set, the pod, or nobody.
+/// The owners that the retention policy gives a Pod's PVCs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClaimOwners {
-    /// The set: they go with it.
+    /// The PVCs are deleted with the StatefulSet.
     pub set: bool,
-    /// The pod: they go with it, since it is scaled away.
+    /// The PVCs are deleted with the Pod, which is being scaled down.
     pub pod: bool,
 }
 
-/// What the set's policy says of the claims of the pod with a number.
+/// Applies `persistentVolumeClaimRetentionPolicy` to an ordinal.
 pub fn claim_owners(set: &StatefulSet, ordinal: i32) -> ClaimOwners {
     let policy = set.spec.as_ref().and_then(|spec| spec.persistent_volume_claim_retention_policy.as_ref());
     let deletes = |when: Option<&String>| when.is_some_and(|when| when == "Delete");
@@ -127,32 +127,36 @@ pub fn claim_owners(set: &StatefulSet, ordinal: i32) -> ClaimOwners {
     ClaimOwners { set: when_deleted && !condemned, pod: condemned }
 }
 
-/// The owners that a claim is to have, if they are not those it has.
-pub fn wanted_owners(
+/// Returns a PVC's desired owner references, or `None` if they need no change.
+pub fn desired_owners(
     claim: &PersistentVolumeClaim,
     set: &StatefulSet,
     pod: &Pod,
-    wanted: ClaimOwners,
+    policy: ClaimOwners,
 ) -> Option<Vec<OwnerReference>> {
-    let there = claim.metadata.owner_references.clone().unwrap_or_default();
+    let current = claim.metadata.owner_references.clone().unwrap_or_default();
     let (set_uid, pod_uid) = (set.meta().uid.as_deref(), pod.meta().uid.as_deref());
-    let is = |owner: &OwnerReference, uid: Option<&str>| Some(owner.uid.as_str()) == uid;
-    // What another controls is left alone.
-    if there.iter().any(|owner| owner.controller == Some(true) && !is(owner, set_uid) && !is(owner, pod_uid)) {
+    let has_uid = |owner: &OwnerReference, uid: Option<&str>| Some(owner.uid.as_str()) == uid;
+    // Leave a PVC alone if it has another controller.
+    if current
+        .iter()
+        .any(|owner| owner.controller == Some(true) && !has_uid(owner, set_uid) && !has_uid(owner, pod_uid))
+    {
         return None;
     }
-    let mut owners: Vec<_> = there.iter().filter(|owner| !is(owner, set_uid) && !is(owner, pod_uid)).cloned().collect();
-    let reference = |uid, new: OwnerReference| there.iter().find(|owner| is(owner, uid)).cloned().unwrap_or(new);
-    if wanted.set {
+    let mut owners: Vec<_> =
+        current.iter().filter(|owner| !has_uid(owner, set_uid) && !has_uid(owner, pod_uid)).cloned().collect();
+    let reference = |uid, new: OwnerReference| current.iter().find(|owner| has_uid(owner, uid)).cloned().unwrap_or(new);
+    if policy.set {
         owners.push(reference(set_uid, controller_ref(set)));
     }
-    if wanted.pod {
+    if policy.pod {
         owners.push(reference(pod_uid, controller_ref(pod)));
     }
-    (owners != there).then_some(owners)
+    (owners != current).then_some(owners)
 }
 
-/// Whether a claim is still owned by an earlier pod of the same name, and so is about to go.
+/// Returns whether a PVC is still owned by an earlier Pod of the same name and so is about to be deleted.
 pub fn is_stale(claim: &PersistentVolumeClaim, pod_name: &str, pod_uid: Option<&str>) -> bool {
     let owners = claim.metadata.owner_references.iter().flatten();
     let mut owners = owners.filter(|owner| owner.kind == "Pod" && owner.name == pod_name);

@@ -1,4 +1,4 @@
-//! StatefulSets: pods with numbers, names and claims of their own, made and replaced in order.
+//! The StatefulSet controller. Creates, updates and deletes Pods with stable ordinals, names and PVCs, in order.
 
 mod claims;
 mod identity;
@@ -20,55 +20,55 @@ use serde_json::json;
 
 use self::{
     claims::Claims,
-    plan::{Observed, Revision, Step, Update},
+    plan::{Observed, Revision, Step, UpdateRevision},
 };
 use crate::{
     framework::{
-        Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
-        is_terminating_namespace, message_of, now, parse_selector, spawn_workers, wake_controller,
-        wake_owner_or_claimants,
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, controller_of, controller_ref,
+        enqueue_controller, enqueue_controller_or_adopters, error_message, is_terminating_namespace, now,
+        parse_selector, spawn_workers,
     },
     history, pods, revisions,
 };
 
-/// Under which name it speaks.
+/// The controller's ServiceAccount name and event source.
 const CONTROLLER: &str = "statefulset-controller";
-/// So many are worked on at a time.
+/// Number of StatefulSets reconciled concurrently.
 const WORKERS: usize = 5;
-/// The label of a revision that has its hash.
+/// The ControllerRevision label that holds its hash.
 const HASH: &str = "controller.kubernetes.io/hash";
 
 struct Controller {
-    sets: Objects<StatefulSet>,
-    pods: Objects<Pod>,
-    revisions: Objects<ControllerRevision>,
+    sets: CachedApi<StatefulSet>,
+    pods: CachedApi<Pod>,
+    revisions: CachedApi<ControllerRevision>,
     claims: Claims,
     recorder: Recorder,
     clock: SharedClock,
 }
 
-/// Starts the controller.
+/// Starts the StatefulSet controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity(CONTROLLER);
+    let (client, recorder) = context.client_and_recorder(CONTROLLER);
     let sets = context.informers.of::<StatefulSet>();
     let pods = context.informers.of::<Pod>();
     let revisions = context.informers.of::<ControllerRevision>();
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let queue = Queue::new(context.clock.clone());
-    let own = queue.clone();
-    sets.on_change(move |change| own.add(Key::of(&**change.object())));
-    let (claimed, of) = (queue.clone(), sets.clone());
-    pods.on_change(move |change| wake_owner_or_claimants(&claimed, &of, change, selector));
-    let rolled = queue.clone();
-    revisions.on_change(move |change| wake_controller::<StatefulSet, _>(&rolled, change));
-    let (freed, of) = (queue.clone(), sets.clone());
-    claims.on_change(move |change| wake_waiting(&freed, &of, change));
+    let set_queue = queue.clone();
+    sets.on_change(move |change| set_queue.add(Key::owners(&**change.object())));
+    let (pod_queue, owners) = (queue.clone(), sets.clone());
+    pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
+    let revision_queue = queue.clone();
+    revisions.on_change(move |change| enqueue_controller::<StatefulSet, _>(&revision_queue, change));
+    let (claim_queue, owners) = (queue.clone(), sets.clone());
+    claims.on_change(move |change| enqueue_on_claim_deletion(&claim_queue, &owners, change));
     let clock = &context.clock;
-    let claims = Objects::new(client.clone(), claims, clock.clone());
+    let claims = CachedApi::new(client.clone(), claims, clock.clone());
     let controller = Arc::new(Controller {
-        sets: Objects::new(client.clone(), sets, clock.clone()),
-        pods: Objects::new(client.clone(), pods, clock.clone()),
-        revisions: Objects::new(client, revisions, clock.clone()),
+        sets: CachedApi::new(client.clone(), sets, clock.clone()),
+        pods: CachedApi::new(client.clone(), pods, clock.clone()),
+        revisions: CachedApi::new(client, revisions, clock.clone()),
         claims: Claims { claims, recorder: recorder.clone() },
         recorder,
         clock: clock.clone(),
@@ -83,8 +83,8 @@ fn selector(set: &StatefulSet) -> Result<LabelSelector, SyncError> {
     parse_selector(set.spec.as_ref().map(|spec| &spec.selector))
 }
 
-/// A claim that is gone may be one that a set waits for, to make it anew.
-fn wake_waiting(queue: &Queue<Key>, sets: &Informer<StatefulSet>, change: &Change<PersistentVolumeClaim>) {
+/// Enqueues the StatefulSets that may be waiting to re-create a deleted PVC.
+fn enqueue_on_claim_deletion(queue: &Queue<Key>, sets: &Informer<StatefulSet>, change: &Change<PersistentVolumeClaim>) {
     if change.new.is_some() {
         return;
     }
@@ -105,29 +105,30 @@ impl Controller {
     async fn sync(&self, key: Key) -> Result<Outcome, SyncError> {
         let Some(set) = self.sets.cache().get(&key) else { return Ok(Outcome::Done) };
         let selector = selector(&set)?;
-        let mut own = revisions::of(&self.revisions, &self.sets, &*set, &selector).await?;
+        let mut owned_revisions = revisions::claim_all(&self.revisions, &self.sets, &*set, &selector).await?;
         let pods = self.pods(&key, &set, &selector).await?;
         let mut collisions = set.status.as_ref().and_then(|status| status.collision_count).unwrap_or_default();
-        let update = self.update(&set, &own, &mut collisions).await?;
+        let update = self.update_revision(&set, &owned_revisions, &mut collisions).await?;
         let current = set.status.as_ref().and_then(|status| status.current_revision.as_deref());
-        let current = own.iter().find(|revision| Some(history::name(revision)) == current).unwrap_or(&update).clone();
-        let (current, update) = (readable(&current)?, readable(&update)?);
+        let current =
+            owned_revisions.iter().find(|revision| Some(history::name(revision)) == current).unwrap_or(&update).clone();
+        let (current, update) = (decode_revision(&current)?, decode_revision(&update)?);
         let observed = |pods| Observed { set: &set, pods, current: &current, update: &update, now: self.clock.now() };
-        let done = self.carry_out(&set, plan::steps(&observed(&pods))).await;
-        // What was done is in the cache already.
+        let result = self.apply_plan(&set, plan::steps(&observed(&pods))).await;
+        // Re-read the Pods: the cache already includes the writes above.
         let pods = self.controlled(&set);
         let status = plan::status(&observed(&pods), collisions);
         if set.status.as_ref() != Some(&status) {
-            let told = StatefulSet { status: Some(status), ..StatefulSet::clone(&set) };
-            self.sets.replace_status(&told).await?;
+            let updated = StatefulSet { status: Some(status), ..StatefulSet::clone(&set) };
+            self.sets.replace_status(&updated).await?;
         }
-        done?;
-        own = revisions::of(&self.revisions, &self.sets, &*set, &selector).await?;
-        self.forget(&set, &own, &pods, [&current.name, &update.name]).await?;
-        Ok(pods::next_availability(&pods, plan::min_ready(&set), now(&self.clock).0).into())
+        result?;
+        owned_revisions = revisions::claim_all(&self.revisions, &self.sets, &*set, &selector).await?;
+        self.prune_history(&set, &owned_revisions, &pods, [&current.name, &update.name]).await?;
+        Ok(pods::next_availability(&pods, plan::min_ready_seconds(&set), now(&self.clock).0).into())
     }
 
-    /// The set's pods, with those taken in that nobody controls and that bear its name.
+    /// Returns the StatefulSet's Pods, adopting orphans whose name and labels match.
     async fn pods(&self, key: &Key, set: &StatefulSet, selector: &LabelSelector) -> Result<Vec<Arc<Pod>>, SyncError> {
         let uid = set.metadata.uid.as_deref().unwrap_or_default();
         let mut candidates = self.pods.cache().claimable(&key.namespace, uid);
@@ -141,20 +142,20 @@ impl Controller {
         pods
     }
 
-    /// The revision of the present template.
-    async fn update(
+    /// Returns the ControllerRevision of the current template, renumbering or creating it if necessary.
+    async fn update_revision(
         &self,
         set: &StatefulSet,
         sorted: &[Arc<ControllerRevision>],
         collisions: &mut i32,
     ) -> Result<Arc<ControllerRevision>, SyncError> {
-        let Some(spec) = &set.spec else { return Err(SyncError::Other("a StatefulSet without a spec".to_owned())) };
-        match plan::update(&spec.template, sorted) {
-            Update::Is(revision) => Ok(revision),
-            Update::Again(revision, number) => {
+        let Some(spec) = &set.spec else { return Err(SyncError::Other("StatefulSet has no spec".to_owned())) };
+        match plan::find_update_revision(&spec.template, sorted) {
+            UpdateRevision::Latest(revision) => Ok(revision),
+            UpdateRevision::Renumber(revision, number) => {
                 Ok(Arc::new(revisions::renumber(&self.revisions, &revision, number).await?))
             }
-            Update::New(number) => loop {
+            UpdateRevision::New(number) => loop {
                 let data = history::data_of(&spec.template);
                 let hash = history::hash_of(&data, *collisions);
                 let mut labels =
@@ -180,8 +181,8 @@ impl Controller {
         }
     }
 
-    /// Does it, in order; all at once when the set's pods are managed in parallel.
-    async fn carry_out(&self, set: &StatefulSet, steps: Vec<Step>) -> Result<(), SyncError> {
+    /// Applies the steps in order, or concurrently if `podManagementPolicy` is `Parallel`.
+    async fn apply_plan(&self, set: &StatefulSet, steps: Vec<Step>) -> Result<(), SyncError> {
         let parallel = set.spec.as_ref().and_then(|spec| spec.pod_management_policy.as_deref()) == Some("Parallel");
         if parallel {
             try_join_all(steps.into_iter().map(|step| self.step(set, step))).await?;
@@ -199,20 +200,20 @@ impl Controller {
             Step::Delete(pod) => {
                 let name = pod.metadata.name.as_deref().unwrap_or_default();
                 let deleted = self.pods.delete(&*pod).await;
-                self.tell(set, "Delete", name, deleted.as_ref().err().map(message_of));
+                self.record_pod_event(set, "Delete", name, deleted.as_ref().err().map(error_message));
                 Ok(deleted?)
             }
-            Step::Keep(ordinal, pod) => {
+            Step::Sync(ordinal, pod) => {
                 if pods::phase(&pod) == "Pending" {
-                    self.claims.make(set, ordinal).await?;
+                    self.claims.create_missing(set, ordinal).await?;
                 }
-                self.claims.own(set, ordinal, &pod).await?;
+                self.claims.update_owners(set, ordinal, &pod).await?;
                 if !identity::is_labelled(set, &pod, ordinal) {
                     let labels =
                         json!({"metadata": {"uid": pod.metadata.uid, "labels": identity::labels(set, ordinal)}});
                     let patched = self.pods.patch(&Key::of(&*pod), &labels).await;
                     let name = pod.metadata.name.as_deref().unwrap_or_default();
-                    self.tell(set, "Update", name, patched.as_ref().err().map(message_of));
+                    self.record_pod_event(set, "Update", name, patched.as_ref().err().map(error_message));
                     patched?;
                 }
                 Ok(())
@@ -222,36 +223,36 @@ impl Controller {
 
     async fn create(&self, set: &StatefulSet, ordinal: i32, pod: &Pod) -> Result<(), SyncError> {
         if self.claims.are_stale(set, ordinal, None) {
-            // They go with the pod that had them; when they are gone the set is woken.
+            // The garbage collector deletes the stale PVCs, which requeues the StatefulSet.
             return Ok(());
         }
         let name = pod.metadata.name.as_deref().unwrap_or_default();
-        if let Err(error) = self.claims.make(set, ordinal).await {
-            let text = match &error {
-                SyncError::Api(error) => message_of(error),
-                SyncError::Other(text) => text.clone(),
+        if let Err(error) = self.claims.create_missing(set, ordinal).await {
+            let message = match &error {
+                SyncError::Api(error) => error_message(error),
+                SyncError::Other(message) => message.clone(),
             };
-            self.tell(set, "Create", name, Some(text));
+            self.record_pod_event(set, "Create", name, Some(message));
             return Err(error);
         }
         match self.pods.create(set.metadata.namespace.as_deref().unwrap_or_default(), pod).await {
             Ok(created) => {
-                self.claims.own(set, ordinal, &created).await?;
-                self.tell(set, "Create", name, None);
+                self.claims.update_owners(set, ordinal, &created).await?;
+                self.record_pod_event(set, "Create", name, None);
                 Ok(())
             }
             Err(error) => {
-                let known = matches!(&error, kube::Error::Api(status) if status.reason == "AlreadyExists");
-                if !known && !is_terminating_namespace(&error) {
-                    self.tell(set, "Create", name, Some(message_of(&error)));
+                let already_exists = matches!(&error, kube::Error::Api(status) if status.reason == "AlreadyExists");
+                if !already_exists && !is_terminating_namespace(&error) {
+                    self.record_pod_event(set, "Create", name, Some(error_message(&error)));
                 }
                 Err(error.into())
             }
         }
     }
 
-    /// Tells what became of a pod.
-    fn tell(&self, set: &StatefulSet, verb: &str, pod: &str, failure: Option<String>) {
+    /// Records the event for a create, update or delete of a Pod.
+    fn record_pod_event(&self, set: &StatefulSet, verb: &str, pod: &str, failure: Option<String>) {
         let set_name = identity::name(set);
         match failure {
             None => {
@@ -268,23 +269,23 @@ impl Controller {
                     "Delete" => "FailedDelete",
                     _ => "FailedUpdate",
                 };
-                let text = format!("{verb} Pod {pod} in StatefulSet {set_name} failed error: {error}");
-                self.recorder.warning(set, reason, text);
+                let message = format!("{verb} Pod {pod} in StatefulSet {set_name} failed error: {error}");
+                self.recorder.warning(set, reason, message);
             }
         }
     }
 
-    /// Forgets the oldest revisions beyond those that are remembered.
-    async fn forget(
+    /// Deletes the oldest unused revisions beyond `revisionHistoryLimit`.
+    async fn prune_history(
         &self,
         set: &StatefulSet,
         sorted: &[Arc<ControllerRevision>],
         pods: &[Arc<Pod>],
-        named: [&String; 2],
+        in_status: [&String; 2],
     ) -> Result<(), SyncError> {
         let limit = set.spec.as_ref().and_then(|spec| spec.revision_history_limit).unwrap_or(10);
         let mut live: Vec<&str> = pods.iter().map(|pod| identity::revision(pod)).collect();
-        live.extend(named.map(String::as_str));
+        live.extend(in_status.map(String::as_str));
         for revision in history::surplus(sorted, &live, limit) {
             self.revisions.delete(&*revision).await?;
         }
@@ -292,10 +293,10 @@ impl Controller {
     }
 }
 
-fn readable(revision: &ControllerRevision) -> Result<Revision, SyncError> {
+fn decode_revision(revision: &ControllerRevision) -> Result<Revision, SyncError> {
     let name = history::name(revision).to_owned();
     match history::template_of(revision) {
         Some(template) => Ok(Revision { name, template }),
-        None => Err(SyncError::Other(format!("controller revision {name} keeps no template that can be read"))),
+        None => Err(SyncError::Other(format!("failed to decode the Pod template of ControllerRevision {name}"))),
     }
 }

@@ -1,4 +1,4 @@
-//! What is to be done about a StatefulSet's pods, in which order, and what there is to say of them. Pure.
+//! Decides which of a StatefulSet's Pods to create, update and delete, in which order, and computes its status.
 
 use std::sync::Arc;
 
@@ -15,94 +15,95 @@ use k8s_openapi::{
 use super::identity;
 use crate::{history, pods};
 
-/// Which revision is the one to come.
+/// How to obtain the ControllerRevision of the current template.
 #[derive(Debug)]
-pub enum Update {
-    /// One that is there and is the last.
-    Is(Arc<ControllerRevision>),
-    /// One that is there and becomes the last again, with this number.
-    Again(Arc<ControllerRevision>, i64),
-    /// None is: it has to be made, with this number.
+pub enum UpdateRevision {
+    /// It exists and has the highest revision number.
+    Latest(Arc<ControllerRevision>),
+    /// It exists from an earlier rollout and must get this new number.
+    Renumber(Arc<ControllerRevision>, i64),
+    /// It must be created with this number.
     New(i64),
 }
 
-/// Finds the revision of the present template among `sorted`.
-pub fn update(template: &PodTemplateSpec, sorted: &[Arc<ControllerRevision>]) -> Update {
-    let equal = sorted.iter().rposition(|revision| history::keeps(revision, template));
+/// Looks up the revision of `template` in a history sorted oldest first.
+pub fn find_update_revision(template: &PodTemplateSpec, sorted: &[Arc<ControllerRevision>]) -> UpdateRevision {
+    let equal = sorted.iter().rposition(|revision| history::has_template(revision, template));
     match equal {
-        Some(at) if at + 1 == sorted.len() => Update::Is(sorted[at].clone()),
-        Some(at) => Update::Again(sorted[at].clone(), history::next(sorted)),
-        None => Update::New(history::next(sorted)),
+        Some(index) if index + 1 == sorted.len() => UpdateRevision::Latest(sorted[index].clone()),
+        Some(index) => UpdateRevision::Renumber(sorted[index].clone(), history::next(sorted)),
+        None => UpdateRevision::New(history::next(sorted)),
     }
 }
 
-/// A revision by name, and its template.
+/// A decoded ControllerRevision.
 #[derive(Debug, Clone)]
 pub struct Revision {
-    /// The name.
+    /// The revision's name, as used in the Pods' revision label.
     pub name: String,
-    /// The template.
+    /// The Pod template stored in the revision.
     pub template: PodTemplateSpec,
 }
 
-/// What the controller sees.
+/// The cluster state that a reconcile is based on.
 #[derive(Debug)]
 pub struct Observed<'a> {
-    /// The set.
+    /// The StatefulSet being reconciled.
     pub set: &'a StatefulSet,
-    /// Its pods.
+    /// The Pods that it controls.
     pub pods: &'a [Arc<Pod>],
-    /// What it comes from.
+    /// The revision that the rollout started from.
     pub current: &'a Revision,
-    /// What it goes to.
+    /// The revision being rolled out.
     pub update: &'a Revision,
-    /// The present moment.
+    /// The current time.
     pub now: Timestamp,
 }
 
-/// One thing to do.
+/// An action on one Pod.
 #[derive(Debug)]
 pub enum Step {
-    /// Make the pod with this number, and its claims before it.
+    /// Create the PVCs and then the Pod with this ordinal.
     Create(i32, Box<Pod>),
     /// Delete a pod.
     Delete(Arc<Pod>),
-    /// See to a pod's labels and claims.
-    Keep(i32, Arc<Pod>),
+    /// Sync a Pod's identity labels and PVCs.
+    Sync(i32, Arc<Pod>),
 }
 
-/// What is to be done, in this order; one at a time unless the set's pods are managed in parallel.
+/// Returns the steps of one reconcile, in order. Unless `podManagementPolicy` is `Parallel`, at most one Pod is created
+/// or scaled down at a time.
 pub fn steps(observed: &Observed<'_>) -> Vec<Step> {
-    let mut plan = Steps { observed, steps: Vec::new() };
-    plan.all();
+    let mut plan = Planner { observed, steps: Vec::new() };
+    plan.plan_all();
     plan.steps
 }
 
-struct Steps<'a> {
+struct Planner<'a> {
     observed: &'a Observed<'a>,
     steps: Vec<Step>,
 }
 
-impl Steps<'_> {
-    fn all(&mut self) {
+impl Planner<'_> {
+    fn plan_all(&mut self) {
         let set = self.observed.set;
         if set.metadata.deletion_timestamp.is_some() {
             return;
         }
         let ordinals = identity::ordinals(set);
         let numbered = self.observed.pods.iter().filter_map(|pod| Some((identity::ordinal(set, pod)?, pod.clone())));
-        let (there, mut condemned): (Vec<_>, Vec<_>) = numbered.partition(|(ordinal, _)| ordinals.contains(ordinal));
+        let (replicas, mut condemned): (Vec<_>, Vec<_>) = numbered.partition(|(ordinal, _)| ordinals.contains(ordinal));
         let slots: Vec<(i32, Option<Arc<Pod>>)> = ordinals
-            .map(|ordinal| (ordinal, there.iter().find(|(other, _)| *other == ordinal).map(|(_, pod)| pod.clone())))
+            .map(|ordinal| (ordinal, replicas.iter().find(|(other, _)| *other == ordinal).map(|(_, pod)| pod.clone())))
             .collect();
         condemned.sort_by_key(|(ordinal, _)| std::cmp::Reverse(*ordinal));
         let first_unhealthy = self.first_unhealthy(&slots, &condemned);
-        let waits = slots.iter().any(|(ordinal, pod)| self.replica(*ordinal, pod.as_ref()) == Then::Wait)
+        let must_wait = slots.iter().any(|(ordinal, pod)| self.plan_replica(*ordinal, pod.as_ref()) == Flow::Wait)
             || condemned
                 .iter()
-                .any(|(ordinal, pod)| self.condemned(*ordinal, pod, first_unhealthy.as_ref()) == Then::Wait);
-        if !waits && !self.is_on_delete() {
-            self.roll(&slots);
+                .any(|(ordinal, pod)| self.plan_condemned(*ordinal, pod, first_unhealthy.as_ref()) == Flow::Wait);
+        if !must_wait && !self.is_on_delete() {
+            self.plan_rolling_update(&slots);
         }
     }
 
@@ -121,10 +122,11 @@ impl Steps<'_> {
     }
 
     fn is_available(&self, pod: &Pod) -> bool {
-        is_running_and_ready(pod) && pods::is_available(pod, min_ready(self.observed.set), self.observed.now)
+        is_running_and_ready(pod) && pods::is_available(pod, min_ready_seconds(self.observed.set), self.observed.now)
     }
 
-    /// The pod that alone may be waited for while others are scaled away: the first that is missing or not well.
+    /// Returns the first unhealthy Pod, or `None` if a missing replica comes before it. It is the only unavailable Pod
+    /// that an ordered scale-down may delete.
     fn first_unhealthy(&self, slots: &[(i32, Option<Arc<Pod>>)], condemned: &[(i32, Arc<Pod>)]) -> Option<Arc<Pod>> {
         let healthy = |pod: &Pod| is_running_and_ready(pod) && !pods::is_deleting(pod);
         match slots.iter().find(|(_, pod)| pod.as_ref().is_none_or(|pod| !healthy(pod))) {
@@ -133,9 +135,9 @@ impl Steps<'_> {
         }
     }
 
-    fn replica(&mut self, ordinal: i32, pod: Option<&Arc<Pod>>) -> Then {
+    fn plan_replica(&mut self, ordinal: i32, pod: Option<&Arc<Pod>>) -> Flow {
         let monotonic = self.is_monotonic();
-        let wait_if = |wait: bool| if wait { Then::Wait } else { Then::GoOn };
+        let wait_if = |wait: bool| if wait { Flow::Wait } else { Flow::Continue };
         let Some(pod) = pod else {
             self.create(ordinal);
             return wait_if(monotonic);
@@ -144,33 +146,33 @@ impl Steps<'_> {
             if !pods::is_deleting(pod) {
                 self.steps.push(Step::Delete(pod.clone()));
             }
-            // Its successor can be made when it is gone.
+            // The replacement can be created once this Pod no longer exists.
             return wait_if(monotonic);
         }
         if pods::phase(pod) == "Pending" || !monotonic || self.is_available(pod) {
-            self.keep(ordinal, pod);
+            self.sync_pod(ordinal, pod);
         }
         wait_if(monotonic && (pods::is_deleting(pod) || !self.is_available(pod)))
     }
 
-    fn keep(&mut self, ordinal: i32, pod: &Arc<Pod>) {
+    fn sync_pod(&mut self, ordinal: i32, pod: &Arc<Pod>) {
         let set = self.observed.set;
         let has_claims = set.spec.as_ref().is_some_and(|spec| spec.volume_claim_templates.iter().flatten().count() > 0);
         if !pods::is_deleting(pod) && (has_claims || !identity::is_labelled(set, pod, ordinal)) {
-            self.steps.push(Step::Keep(ordinal, pod.clone()));
+            self.steps.push(Step::Sync(ordinal, pod.clone()));
         }
     }
 
     fn create(&mut self, ordinal: i32) {
         let Observed { set, current, update, .. } = self.observed;
-        let revision = if self.stays_current(ordinal) { current } else { update };
+        let revision = if self.uses_current_revision(ordinal) { current } else { update };
         let pod = identity::pod(set, &revision.template, &revision.name, ordinal);
         self.steps.push(Step::Create(ordinal, Box::new(pod)));
     }
 
-    /// Whether a new pod with this number is made from what the set comes from, since the rollout has not come to it or
-    /// its partition keeps it.
-    fn stays_current(&self, ordinal: i32) -> bool {
+    /// Returns whether a new Pod with this ordinal uses the current revision, because it is below the partition or the
+    /// rollout has not reached it.
+    fn uses_current_revision(&self, ordinal: i32) -> bool {
         if self.is_on_delete() {
             return false;
         }
@@ -183,98 +185,102 @@ impl Steps<'_> {
         ordinal < start.saturating_add(bound)
     }
 
-    fn condemned(&mut self, ordinal: i32, pod: &Arc<Pod>, first_unhealthy: Option<&Arc<Pod>>) -> Then {
+    fn plan_condemned(&mut self, ordinal: i32, pod: &Arc<Pod>, first_unhealthy: Option<&Arc<Pod>>) -> Flow {
         let monotonic = self.is_monotonic();
         if pods::is_deleting(pod) {
-            return if monotonic { Then::Wait } else { Then::GoOn };
+            return if monotonic { Flow::Wait } else { Flow::Continue };
         }
-        let spared = first_unhealthy.is_none_or(|first| !Arc::ptr_eq(first, pod));
-        if monotonic && !self.is_available(pod) && spared {
-            return Then::Wait;
+        let is_not_first_unhealthy = first_unhealthy.is_none_or(|first| !Arc::ptr_eq(first, pod));
+        if monotonic && !self.is_available(pod) && is_not_first_unhealthy {
+            return Flow::Wait;
         }
-        self.keep(ordinal, pod);
+        self.sync_pod(ordinal, pod);
         self.steps.push(Step::Delete(pod.clone()));
-        if monotonic { Then::Wait } else { Then::GoOn }
+        if monotonic { Flow::Wait } else { Flow::Continue }
     }
 
-    /// Deletes pods of other revisions from the highest number down, so many that no more than may be are unavailable.
-    fn roll(&mut self, slots: &[(i32, Option<Arc<Pod>>)]) {
-        let wanted = identity::replicas(self.observed.set);
+    /// Deletes outdated Pods from the highest ordinal down, within the `maxUnavailable` budget.
+    fn plan_rolling_update(&mut self, slots: &[(i32, Option<Arc<Pod>>)]) {
+        let desired = identity::replicas(self.observed.set);
         let partition = self.rolling().and_then(|rolling| rolling.partition).unwrap_or_default();
-        let most = most_unavailable(self.rolling(), wanted);
+        let budget = max_unavailable(self.rolling(), desired);
         let available =
             |pod: &Option<Arc<Pod>>| pod.as_ref().is_some_and(|pod| self.is_available(pod) && !pods::is_deleting(pod));
         let mut unavailable = slots.iter().filter(|(_, pod)| !available(pod)).count();
         let mut victims = Vec::new();
-        for (at, (_, pod)) in slots.iter().enumerate().rev() {
-            let Some(there) = pod else { continue };
-            let stays = i32::try_from(at).is_ok_and(|at| at < partition);
-            if stays || pods::is_deleting(there) || identity::revision(there) == self.observed.update.name {
+        for (index, (_, pod)) in slots.iter().enumerate().rev() {
+            let Some(existing) = pod else { continue };
+            let below_partition = i32::try_from(index).is_ok_and(|index| index < partition);
+            if below_partition
+                || pods::is_deleting(existing)
+                || identity::revision(existing) == self.observed.update.name
+            {
                 continue;
             }
-            // One that is not available anyway costs nothing.
-            let costs = usize::from(available(pod));
-            if unavailable + costs > most {
+            // Deleting a Pod that is already unavailable uses no budget.
+            let cost = usize::from(available(pod));
+            if unavailable + cost > budget {
                 continue;
             }
-            unavailable += costs;
-            victims.push(Step::Delete(there.clone()));
+            unavailable += cost;
+            victims.push(Step::Delete(existing.clone()));
         }
         self.steps.extend(victims);
     }
 }
 
-/// How the walk over the pods goes on.
+/// Whether planning proceeds to the next Pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Then {
-    GoOn,
+enum Flow {
+    Continue,
     Wait,
 }
 
-fn most_unavailable(rolling: Option<&RollingUpdateStatefulSetStrategy>, wanted: i32) -> usize {
+fn max_unavailable(rolling: Option<&RollingUpdateStatefulSetStrategy>, desired: i32) -> usize {
     let value = match rolling.and_then(|rolling| rolling.max_unavailable.as_ref()) {
         Some(intstr::IntOrString::Int(number)) => IntOrString::Int(*number),
         Some(intstr::IntOrString::String(text)) => IntOrString::String(text.clone()),
         None => IntOrString::Int(1),
     };
-    usize::try_from(value.scaled(wanted.into(), false).unwrap_or(1).max(1)).unwrap_or(1)
+    usize::try_from(value.scaled(desired.into(), false).unwrap_or(1).max(1)).unwrap_or(1)
 }
 
 fn is_running_and_ready(pod: &Pod) -> bool {
     pods::phase(pod) == "Running" && pods::is_ready(pod)
 }
 
-/// For how long a pod has to be ready before it is available.
-pub fn min_ready(set: &StatefulSet) -> i32 {
+/// Returns `spec.minReadySeconds`.
+pub fn min_ready_seconds(set: &StatefulSet) -> i32 {
     set.spec.as_ref().and_then(|spec| spec.min_ready_seconds).unwrap_or_default()
 }
 
-/// What there is to say.
+/// Computes the StatefulSet's status.
 pub fn status(observed: &Observed<'_>, collision_count: i32) -> StatefulSetStatus {
     let Observed { set, pods: all, current, update, now } = observed;
     let count =
         |counts: &dyn Fn(&Pod) -> bool| i32::try_from(all.iter().filter(|pod| counts(pod)).count()).unwrap_or(i32::MAX);
-    let some = |count: i32| Some(count).filter(|count| *count != 0);
-    let of = |revision: &Revision| count(&|pod| !pods::is_deleting(pod) && identity::revision(pod) == revision.name);
-    let (replicas, ready, updated) = (count(&|_| true), count(&is_running_and_ready), of(update));
-    let available = count(&|pod| is_running_and_ready(pod) && pods::is_available(pod, min_ready(set), *now));
+    let non_zero = |count: i32| Some(count).filter(|count| *count != 0);
+    let count_at =
+        |revision: &Revision| count(&|pod| !pods::is_deleting(pod) && identity::revision(pod) == revision.name);
+    let (replicas, ready, updated) = (count(&|_| true), count(&is_running_and_ready), count_at(update));
+    let available = count(&|pod| is_running_and_ready(pod) && pods::is_available(pod, min_ready_seconds(set), *now));
     let mut status = StatefulSetStatus {
         observed_generation: set.metadata.generation,
         replicas,
-        ready_replicas: some(ready),
+        ready_replicas: non_zero(ready),
         available_replicas: Some(available),
-        current_replicas: some(of(current)),
-        updated_replicas: some(updated),
+        current_replicas: non_zero(count_at(current)),
+        updated_replicas: non_zero(updated),
         current_revision: Some(current.name.clone()),
         update_revision: Some(update.name.clone()),
         collision_count: Some(collision_count),
         conditions: set.status.as_ref().and_then(|status| status.conditions.clone()),
     };
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
-    let rolls = strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete");
-    let wanted = identity::replicas(set);
-    if rolls && updated == wanted && replicas == wanted && ready == wanted {
-        status.current_replicas = some(updated);
+    let is_rolling_update = strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete");
+    let desired = identity::replicas(set);
+    if is_rolling_update && updated == desired && replicas == desired && ready == desired {
+        status.current_replicas = non_zero(updated);
         status.current_revision.clone_from(&status.update_revision);
     }
     status

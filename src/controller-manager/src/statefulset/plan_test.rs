@@ -22,18 +22,18 @@ fn revision(name: &str) -> Revision {
     Revision { name: name.to_owned(), template: from_value(template).expect("a template") }
 }
 
-/// A pod by its number, revision and state: `ready`, `unready`, `pending`, `failed` or `going`.
+/// Builds a Pod from its ordinal, revision and state: `ready`, `unready`, `pending`, `failed` or `terminating`.
 fn pod(ordinal: i32, revision_name: &str, state: &str) -> Arc<Pod> {
     let mut pod = identity::pod(&set(json!({})), &revision(revision_name).template, revision_name, ordinal);
     let (phase, ready) = match state {
-        "ready" | "going" => ("Running", "True"),
+        "ready" | "terminating" => ("Running", "True"),
         "pending" => ("Pending", "False"),
         "failed" => ("Failed", "False"),
         _ => ("Running", "False"),
     };
     pod.status =
         from_value(json!({"phase": phase, "conditions": [{"type": "Ready", "status": ready}]})).expect("a status");
-    if state == "going" {
+    if state == "terminating" {
         pod.metadata.deletion_timestamp = from_value(json!("2024-01-01T00:00:00Z")).expect("a time");
     }
     Arc::new(pod)
@@ -46,67 +46,77 @@ fn planned(set: &StatefulSet, pods: &[Arc<Pod>]) -> Vec<String> {
     let text = |step: &Step| match step {
         Step::Create(ordinal, pod) => format!("create {ordinal} {}", identity::revision(pod)),
         Step::Delete(pod) => format!("delete {}", identity::ordinal(set, pod).expect("numbered")),
-        Step::Keep(ordinal, _) => format!("keep {ordinal}"),
+        Step::Sync(ordinal, _) => format!("keep {ordinal}"),
     };
     steps(&observed).iter().map(text).collect()
 }
 
-/// What it shows, what the set says beside its defaults, its pods, and what is to be done.
+/// Description, StatefulSet overrides, its Pods and the expected steps.
 type Case<'a> = (&'a str, Value, &'a [(i32, &'a str, &'a str)], &'a [&'a str]);
 
 #[test]
-fn pods_are_made_kept_scaled_and_rolled_in_order() {
+fn pods_are_created_scaled_and_updated_in_order() {
     let parallel = json!({"spec": {"podManagementPolicy": "Parallel"}});
     let partition = |partition: i32| json!({"spec": {"updateStrategy": {"rollingUpdate": {"partition": partition}}}});
     let on_delete = json!({"spec": {"updateStrategy": {"type": "OnDelete", "rollingUpdate": null}}});
     let two_at_a_time = json!({"spec": {"podManagementPolicy": "Parallel",
         "updateStrategy": {"rollingUpdate": {"maxUnavailable": 2}}}});
     let cases: &[Case<'_>] = &[
-        ("the first first", json!({}), &[], &["create 0 new"]),
-        ("the next when that is ready", json!({}), &[(0, "new", "ready")], &["create 1 new"]),
-        ("not while it is not", json!({}), &[(0, "new", "unready")], &[]),
-        ("nor while it goes", json!({}), &[(0, "new", "going")], &[]),
-        ("all at once in parallel", parallel.clone(), &[(1, "new", "unready")], &["create 0 new", "create 2 new"]),
-        ("what has ended is replaced", json!({}), &[(0, "new", "failed")], &["delete 0"]),
-        ("below the partition as it was", partition(2), &[(0, "old", "ready")], &["create 1 old"]),
+        ("creates lowest ordinal first", json!({}), &[], &["create 0 new"]),
+        ("creates next pod once previous is ready", json!({}), &[(0, "new", "ready")], &["create 1 new"]),
+        ("waits for unready pod", json!({}), &[(0, "new", "unready")], &[]),
+        ("waits for terminating pod", json!({}), &[(0, "new", "terminating")], &[]),
         (
-            "the highest goes first",
+            "parallel policy creates all pods",
+            parallel.clone(),
+            &[(1, "new", "unready")],
+            &["create 0 new", "create 2 new"],
+        ),
+        ("failed pod is replaced", json!({}), &[(0, "new", "failed")], &["delete 0"]),
+        ("pod below partition uses old revision", partition(2), &[(0, "old", "ready")], &["create 1 old"]),
+        (
+            "scale-down deletes highest ordinal first",
             json!({"spec": {"replicas": 1}}),
             &[(0, "new", "ready"), (1, "new", "ready"), (2, "new", "ready")],
             &["delete 2"],
         ),
         (
-            "one after the other",
+            "scale-down waits for terminating pod",
             json!({"spec": {"replicas": 1}}),
-            &[(0, "new", "ready"), (1, "new", "ready"), (2, "new", "going")],
+            &[(0, "new", "ready"), (1, "new", "ready"), (2, "new", "terminating")],
             &[],
         ),
         (
-            "what is not well may go",
+            "scale-down deletes first unhealthy pod",
             json!({"spec": {"replicas": 1}}),
             &[(0, "new", "ready"), (1, "new", "unready")],
             &["delete 1"],
         ),
         (
-            "not before the first is well",
+            "scale-down waits for unready replica",
             json!({"spec": {"replicas": 1}}),
             &[(0, "new", "unready"), (1, "new", "ready")],
             &[],
         ),
         (
-            "together in parallel",
+            "parallel policy deletes all excess pods",
             json!({"spec": {"replicas": 1, "podManagementPolicy": "Parallel"}}),
             &[(0, "new", "ready"), (1, "new", "ready"), (2, "new", "unready")],
             &["delete 2", "delete 1"],
         ),
         (
-            "from the highest down",
+            "rollout starts at highest ordinal",
             json!({}),
             &[(0, "old", "ready"), (1, "old", "ready"), (2, "old", "ready")],
             &["delete 2"],
         ),
-        ("down to the partition", partition(2), &[(0, "old", "ready"), (1, "old", "ready"), (2, "new", "ready")], &[]),
-        ("by hand", on_delete, &[(0, "old", "ready"), (1, "old", "ready"), (2, "old", "ready")], &[]),
+        (
+            "rollout stops at partition",
+            partition(2),
+            &[(0, "old", "ready"), (1, "old", "ready"), (2, "new", "ready")],
+            &[],
+        ),
+        ("OnDelete strategy", on_delete, &[(0, "old", "ready"), (1, "old", "ready"), (2, "old", "ready")], &[]),
         (
             "two at a time",
             two_at_a_time.clone(),
@@ -114,21 +124,26 @@ fn pods_are_made_kept_scaled_and_rolled_in_order() {
             &["delete 2", "delete 1"],
         ),
         (
-            "what does not run anyway is one of them",
+            "unavailable pod uses up the budget",
             two_at_a_time,
             &[(0, "old", "unready"), (1, "old", "ready"), (2, "old", "ready")],
             &["delete 2", "delete 0"],
         ),
-        ("nothing of what goes itself", json!({"metadata": {"deletionTimestamp": "2024-01-01T00:00:00Z"}}), &[], &[]),
+        (
+            "terminating StatefulSet does nothing",
+            json!({"metadata": {"deletionTimestamp": "2024-01-01T00:00:00Z"}}),
+            &[],
+            &[],
+        ),
     ];
-    for (what, overrides, pods, expected) in cases {
+    for (description, overrides, pods, expected) in cases {
         let pods: Vec<_> = pods.iter().map(|(ordinal, revision, state)| pod(*ordinal, revision, state)).collect();
-        assert_eq!(planned(&set(overrides.clone()), &pods), *expected, "{what}");
+        assert_eq!(planned(&set(overrides.clone()), &pods), *expected, "{description}");
     }
 }
 
 #[test]
-fn a_pod_has_its_name_its_labels_and_its_claims_before_other_volumes() {
+fn pod_has_stable_name_labels_and_claim_volumes_first() {
     let set = set(json!({"spec": {"ordinals": {"start": 5}, "volumeClaimTemplates": [
         {"metadata": {"name": "data", "labels": {"a": "b"}}, "spec": {"storageClassName": "fast"}}]}}));
     let mut template = revision("new").template;
@@ -152,7 +167,7 @@ fn a_pod_has_its_name_its_labels_and_its_claims_before_other_volumes() {
 }
 
 #[test]
-fn claims_belong_to_whom_the_policy_says() {
+fn claim_owners_follow_retention_policy() {
     let owners = |deleted: &str, scaled: &str, ordinal: i32| {
         let policy = json!({"whenDeleted": deleted, "whenScaled": scaled});
         let owners =
@@ -166,55 +181,59 @@ fn claims_belong_to_whom_the_policy_says() {
 }
 
 #[test]
-fn a_rollout_is_over_when_all_that_is_wanted_is_new_and_ready() {
-    let told = |pods: &[Arc<Pod>]| {
+fn rollout_completes_when_all_replicas_are_updated_and_ready() {
+    let status_of = |pods: &[Arc<Pod>]| {
         let (current, update) = (revision("old"), revision("new"));
         let now = "2024-01-01T00:00:00Z".parse().expect("a time");
         let status = status(&Observed { set: &set(json!({})), pods, current: &current, update: &update, now }, 0);
         serde_json::to_value(status).expect("encodes")
     };
-    let half = told(&[pod(0, "old", "ready"), pod(1, "new", "ready"), pod(2, "new", "pending")]);
+    let half = status_of(&[pod(0, "old", "ready"), pod(1, "new", "ready"), pod(2, "new", "pending")]);
     assert_eq!(
         half,
         json!({"observedGeneration": 1, "replicas": 3, "readyReplicas": 2, "availableReplicas": 2,
         "currentReplicas": 1, "updatedReplicas": 2, "currentRevision": "old", "updateRevision": "new", "collisionCount": 0})
     );
-    let all = told(&[0, 1, 2].map(|ordinal| pod(ordinal, "new", "ready")));
+    let all = status_of(&[0, 1, 2].map(|ordinal| pod(ordinal, "new", "ready")));
     assert_eq!((&all["currentRevision"], &all["currentReplicas"]), (&json!("new"), &json!(3)));
 }
 
 #[test]
-fn the_revision_of_a_template_is_found_renumbered_or_made() {
-    let kept = |name: &str, number: i64| -> Arc<ControllerRevision> {
+fn update_revision_is_found_renumbered_or_created() {
+    let stored = |name: &str, number: i64| -> Arc<ControllerRevision> {
         let data = history::data_of(&revision(name).template);
-        let kept = json!({"metadata": {"name": name}, "revision": number, "data": data});
-        Arc::new(from_value(kept).expect("a ControllerRevision"))
+        let stored = json!({"metadata": {"name": name}, "revision": number, "data": data});
+        Arc::new(from_value(stored).expect("a ControllerRevision"))
     };
-    let sorted = [kept("a", 1), kept("b", 2)];
-    assert!(matches!(update(&revision("b").template, &sorted), Update::Is(is) if history::name(&is) == "b"));
-    assert!(matches!(update(&revision("a").template, &sorted), Update::Again(is, 3) if history::name(&is) == "a"));
-    assert!(matches!(update(&revision("c").template, &sorted), Update::New(3)));
+    let sorted = [stored("a", 1), stored("b", 2)];
+    assert!(
+        matches!(find_update_revision(&revision("b").template, &sorted), UpdateRevision::Latest(found) if history::name(&found) == "b")
+    );
+    assert!(
+        matches!(find_update_revision(&revision("a").template, &sorted), UpdateRevision::Renumber(found, 3) if history::name(&found) == "a")
+    );
+    assert!(matches!(find_update_revision(&revision("c").template, &sorted), UpdateRevision::New(3)));
 }
 
 proptest! {
     #[test]
-    fn in_order_at_most_one_is_touched_and_never_past_one_that_is_not_well(
-        wanted in 0_i32..5,
-        states in prop::collection::vec(prop::sample::select(vec!["none", "ready", "unready", "pending", "going"]), 6),
+    fn ordered_policy_changes_at_most_one_pod_and_never_skips_unready_one(
+        desired in 0_i32..5,
+        states in prop::collection::vec(prop::sample::select(vec!["none", "ready", "unready", "pending", "terminating"]), 6),
         old in prop::collection::vec(any::<bool>(), 6),
     ) {
-        let set = set(json!({"spec": {"replicas": wanted}}));
+        let set = set(json!({"spec": {"replicas": desired}}));
         let pods: Vec<_> = (0..6).zip(states.iter().zip(&old)).filter(|(_, (state, _))| **state != "none")
             .map(|(ordinal, (state, old))| pod(ordinal, if *old { "old" } else { "new" }, state)).collect();
         let steps = planned(&set, &pods);
         prop_assert!(steps.len() <= 1, "{steps:?}");
-        let well = |ordinal: i32| usize::try_from(ordinal).is_ok_and(|at| states[at] == "ready");
+        let is_ready = |ordinal: i32| usize::try_from(ordinal).is_ok_and(|index| states[index] == "ready");
         if let Some(created) = steps.first().and_then(|step| step.strip_prefix("create ")) {
             let ordinal: i32 = created.split(' ').next().and_then(|text| text.parse().ok()).expect("a number");
-            prop_assert!((0..ordinal).all(well), "{steps:?}");
+            prop_assert!((0..ordinal).all(is_ready), "{steps:?}");
         }
         if steps.iter().any(|step| step.starts_with("delete")) {
-            prop_assert!((0..wanted).all(well), "{steps:?}");
+            prop_assert!((0..desired).all(is_ready), "{steps:?}");
         }
     }
 }

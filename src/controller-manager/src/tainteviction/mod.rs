@@ -1,4 +1,5 @@
-//! The taint eviction controller: deletes pods that do not bear a `NoExecute` taint of their node, or not any longer.
+//! The taint eviction controller. Deletes Pods that do not tolerate a `NoExecute` taint on their node, or whose
+//! toleration has expired.
 
 pub mod plan;
 
@@ -14,48 +15,50 @@ use kube::ResourceExt;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use self::plan::Stay;
+use self::plan::TolerationTime;
 use crate::{
-    framework::{Change, Context, Informer, Key, Objects, Outcome, Queue, Recorder, SyncError, is_gone, spawn_workers},
+    framework::{
+        CachedApi, Change, Context, Informer, Key, Outcome, Queue, Recorder, SyncError, is_not_found, spawn_workers,
+    },
     nodelifecycle::{BY_NODE, index_by_node},
 };
 
 const NAME: &str = "taint-eviction-controller";
-/// The account that it works as is the node controller's.
-const IDENTITY: &str = "node-controller";
+/// This controller runs under the node controller's ServiceAccount.
+const SERVICE_ACCOUNT: &str = "node-controller";
 
 struct Controller {
     nodes: Informer<Node>,
-    pods: Objects<Pod>,
+    pods: CachedApi<Pod>,
     recorder: Recorder,
     clock: SharedClock,
-    /// Since when a pod, by uid, has been seen to bear its node's taints.
+    /// When each Pod's eviction timer started, by UID.
     since: Mutex<HashMap<String, Timestamp>>,
 }
 
-/// Starts it.
+/// Starts the taint eviction controller.
 pub fn start(context: &Context) {
-    let (client, recorder) = context.identity_as(IDENTITY, "taint-eviction-controller");
+    let (client, recorder) = context.client_and_recorder_as(SERVICE_ACCOUNT, "taint-eviction-controller");
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     index_by_node(&pods);
     let queue = Queue::new(context.clock.clone());
-    let (of_node, bound) = (queue.clone(), pods.clone());
+    let (node_queue, pod_cache) = (queue.clone(), pods.clone());
     nodes.on_change(move |Change { old, new }| {
         let Some(node) = new else { return };
-        if old.as_ref().is_none_or(|old| no_execute(old) != no_execute(node)) {
-            bound.by_index(BY_NODE, &node.name_any()).iter().for_each(|pod| of_node.add(Key::of(&**pod)));
+        if old.as_ref().is_none_or(|old| no_execute_taints(old) != no_execute_taints(node)) {
+            pod_cache.by_index(BY_NODE, &node.name_any()).iter().for_each(|pod| node_queue.add(Key::of(&**pod)));
         }
     });
-    let of_pod = queue.clone();
-    let bearing = |pod: &Pod| pod.spec.as_ref().map(|spec| (spec.node_name.clone(), spec.tolerations.clone()));
+    let pod_queue = queue.clone();
+    let relevant_fields = |pod: &Pod| pod.spec.as_ref().map(|spec| (spec.node_name.clone(), spec.tolerations.clone()));
     pods.on_change(move |Change { old, new }| {
-        if old.as_deref().map(bearing) != new.as_deref().map(bearing) {
-            of_pod.add(Key::of(&**old.as_ref().or(new.as_ref()).expect("a change has a before or an after")));
+        if old.as_deref().map(relevant_fields) != new.as_deref().map(relevant_fields) {
+            pod_queue.add(Key::of(&**old.as_ref().or(new.as_ref()).expect("a change has an old or a new object")));
         }
     });
     let controller = Arc::new(Controller {
         nodes,
-        pods: Objects::new(client, pods, context.clock.clone()),
+        pods: CachedApi::new(client, pods, context.clock.clone()),
         recorder,
         clock: context.clock.clone(),
         since: Mutex::default(),
@@ -66,7 +69,7 @@ pub fn start(context: &Context) {
     });
 }
 
-fn no_execute(node: &Node) -> Vec<k8s_openapi::api::core::v1::Taint> {
+fn no_execute_taints(node: &Node) -> Vec<k8s_openapi::api::core::v1::Taint> {
     let taints = node.spec.iter().flat_map(|spec| spec.taints.iter().flatten());
     taints.filter(|taint| taint.effect == "NoExecute").cloned().collect()
 }
@@ -80,21 +83,22 @@ impl Controller {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
         let Some(node) = self.nodes.get(&Key::new("", node)) else { return Ok(Outcome::Done) };
         let now = self.clock.now();
-        let Stay::For(stay) = plan::plan(&pod, &no_execute(&node)) else {
+        let TolerationTime::For(toleration_time) = plan::plan(&pod, &no_execute_taints(&node)) else {
             if self.since.lock().remove(&uid).is_some() {
                 self.recorder.normal(&*pod, "TaintManagerEviction", format!("Cancelling deletion of Pod {key}"));
             }
             return Ok(Outcome::Done);
         };
         let since = *self.since.lock().entry(uid.clone()).or_insert(now);
-        let until =
-            since.checked_add(SignedDuration::try_from(stay).unwrap_or(SignedDuration::MAX)).unwrap_or(Timestamp::MAX);
+        let until = since
+            .checked_add(SignedDuration::try_from(toleration_time).unwrap_or(SignedDuration::MAX))
+            .unwrap_or(Timestamp::MAX);
         if until > now {
-            return Ok(Outcome::After(Duration::try_from(until.duration_since(now)).unwrap_or_default()));
+            return Ok(Outcome::RequeueAfter(Duration::try_from(until.duration_since(now)).unwrap_or_default()));
         }
         self.recorder.normal(&*pod, "TaintManagerEviction", format!("Marking for deletion Pod {key}"));
-        let words = "Taint manager: deleting due to NoExecute taint";
-        if !mark_disrupted(&self.pods, &pod, "DeletionByTaintManager", words, None, now).await? {
+        let message = "Taint manager: deleting due to NoExecute taint";
+        if !mark_disrupted(&self.pods, &pod, "DeletionByTaintManager", message, None, now).await? {
             self.since.lock().remove(&uid);
             return Ok(Outcome::Done);
         }
@@ -104,9 +108,9 @@ impl Controller {
     }
 }
 
-/// Says in a pod's status why it is about to go, and in which phase it ends; whether the pod is still there.
+/// Sets a Pod's `DisruptionTarget` condition, and its phase if given. Returns whether the Pod still exists.
 pub(crate) async fn mark_disrupted(
-    pods: &Objects<Pod>,
+    pods: &CachedApi<Pod>,
     pod: &Pod,
     reason: &str,
     message: &str,
@@ -123,12 +127,12 @@ pub(crate) async fn mark_disrupted(
         observed_generation: pod.metadata.generation,
         ..PodCondition::default()
     };
-    match conditions.iter_mut().find(|one| one.type_ == condition.type_) {
-        Some(there) => {
-            if there.status == condition.status {
-                condition.last_transition_time.clone_from(&there.last_transition_time);
+    match conditions.iter_mut().find(|other| other.type_ == condition.type_) {
+        Some(existing) => {
+            if existing.status == condition.status {
+                condition.last_transition_time.clone_from(&existing.last_transition_time);
             }
-            *there = condition;
+            *existing = condition;
         }
         None => conditions.push(condition),
     }
@@ -140,7 +144,7 @@ pub(crate) async fn mark_disrupted(
         patch["status"]["phase"] = phase.into();
     }
     match pods.patch_status(&Key::of(pod), &patch).await {
-        Err(error) if is_gone(&error) => Ok(false),
-        answer => Ok(answer.map(|_| true)?),
+        Err(error) if is_not_found(&error) => Ok(false),
+        response => Ok(response.map(|_| true)?),
     }
 }

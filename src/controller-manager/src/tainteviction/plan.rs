@@ -1,38 +1,38 @@
-//! How long a pod bears the taints of its node.
+//! Computes how long a Pod tolerates its node's `NoExecute` taints.
 
 use std::time::Duration;
 
 use component_helpers::taints::tolerates;
 use k8s_openapi::api::core::v1::{Pod, Taint};
 
-/// How long.
+/// How long a Pod may remain on a tainted node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stay {
-    /// For ever.
+pub enum TolerationTime {
+    /// All taints are tolerated without a time limit.
     Forever,
-    /// Not at all, or for so long.
+    /// Evict after this time, which is zero if a taint is not tolerated.
     For(Duration),
 }
 
-/// Decides for `pod` on a node with `taints`.
-pub fn plan(pod: &Pod, taints: &[Taint]) -> Stay {
+/// Returns the shortest `tolerationSeconds` that applies to `taints`.
+pub fn plan(pod: &Pod, taints: &[Taint]) -> TolerationTime {
     let tolerations = pod.spec.as_ref().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
-    let mut stay = Stay::Forever;
+    let mut toleration_time = TolerationTime::Forever;
     for taint in taints.iter().filter(|taint| taint.effect == "NoExecute") {
-        let bearing = tolerations.iter().filter(|toleration| tolerates(toleration, taint));
-        let mut bearing = bearing.map(|toleration| toleration.toleration_seconds).peekable();
-        if bearing.peek().is_none() {
-            return Stay::For(Duration::ZERO);
+        let matching = tolerations.iter().filter(|toleration| tolerates(toleration, taint));
+        let mut matching = matching.map(|toleration| toleration.toleration_seconds).peekable();
+        if matching.peek().is_none() {
+            return TolerationTime::For(Duration::ZERO);
         }
-        for seconds in bearing.flatten() {
+        for seconds in matching.flatten() {
             let limit = Duration::from_secs(u64::try_from(seconds).unwrap_or_default());
-            stay = match stay {
-                Stay::For(other) => Stay::For(other.min(limit)),
-                Stay::Forever => Stay::For(limit),
+            toleration_time = match toleration_time {
+                TolerationTime::For(other) => TolerationTime::For(other.min(limit)),
+                TolerationTime::Forever => TolerationTime::For(limit),
             };
         }
     }
-    stay
+    toleration_time
 }
 
 #[cfg(test)]
@@ -42,16 +42,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_patient_toleration_counts_and_none_means_now() {
+    fn shortest_toleration_wins_and_untolerated_taint_evicts_immediately() {
         let taints: Vec<Taint> = serde_json::from_value(json!([
             {"key": "a", "effect": "NoExecute"}, {"key": "b", "value": "1", "effect": "NoExecute"}, {"key": "c", "effect": "NoSchedule"},
         ]))
         .expect("taints");
-        let seconds = |seconds| Stay::For(Duration::from_secs(seconds));
-        let cases: [(Value, Stay); 5] = [
+        let seconds = |seconds| TolerationTime::For(Duration::from_secs(seconds));
+        let cases: [(Value, TolerationTime); 5] = [
             (json!([]), seconds(0)),
             (json!([{"key": "a", "operator": "Exists"}]), seconds(0)),
-            (json!([{"operator": "Exists"}]), Stay::Forever),
+            (json!([{"operator": "Exists"}]), TolerationTime::Forever),
             (
                 json!([{"operator": "Exists"}, {"key": "a", "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": 300}]),
                 seconds(300),
@@ -61,9 +61,9 @@ mod tests {
                 seconds(0),
             ),
         ];
-        for (tolerations, stay) in cases {
+        for (tolerations, toleration_time) in cases {
             let pod = json!({"spec": {"containers": [], "tolerations": tolerations}});
-            assert_eq!(plan(&serde_json::from_value(pod).expect("a pod"), &taints), stay, "{tolerations}");
+            assert_eq!(plan(&serde_json::from_value(pod).expect("a pod"), &taints), toleration_time, "{tolerations}");
         }
     }
 }

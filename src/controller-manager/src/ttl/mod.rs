@@ -1,4 +1,4 @@
-//! The TTL controller: tells kubelets by an annotation for how long they may keep what pods read.
+//! The TTL controller. Annotates nodes with how long kubelets may cache Secrets and ConfigMaps.
 
 pub mod plan;
 
@@ -9,28 +9,28 @@ use kube::ResourceExt;
 use parking_lot::Mutex;
 use serde_json::json;
 
-use crate::framework::{Context, Key, Objects, Outcome, Queue, is_gone, spawn_workers};
+use crate::framework::{CachedApi, Context, Key, Outcome, Queue, is_not_found, spawn_workers};
 
 const NAME: &str = "ttl-controller";
 const ANNOTATION: &str = "node.alpha.kubernetes.io/ttl";
 
-/// Starts it.
+/// Starts the TTL controller.
 pub fn start(context: &Context) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let nodes = context.informers.of::<Node>();
     let queue = Queue::new(context.clock.clone());
-    let (changed, all) = (queue.clone(), nodes.clone());
+    let (node_queue, node_cache) = (queue.clone(), nodes.clone());
     let last: Arc<Mutex<Option<u32>>> = Arc::default();
     let current = last.clone();
     nodes.on_change(move |change| {
-        let step = plan::seconds(all.len(), *current.lock());
-        // All are told when the cluster has grown or shrunk into another step.
-        if current.lock().replace(step) != Some(step) {
-            all.list().iter().for_each(|node| changed.add(Key::of(&**node)));
+        let ttl = plan::seconds(node_cache.len(), *current.lock());
+        // Update all nodes when the cluster size crosses a boundary.
+        if current.lock().replace(ttl) != Some(ttl) {
+            node_cache.list().iter().for_each(|node| node_queue.add(Key::of(&**node)));
         }
-        changed.add(Key::of(&**change.object()));
+        node_queue.add(Key::of(&**change.object()));
     });
-    let nodes = Objects::new(client, nodes, context.clock.clone());
+    let nodes = CachedApi::new(client, nodes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (nodes, last) = (nodes.clone(), last.clone());
         async move {
@@ -40,7 +40,7 @@ pub fn start(context: &Context) {
                 return Ok(Outcome::Done);
             }
             match nodes.patch(&key, &json!({"metadata": {"annotations": {ANNOTATION: seconds}}})).await {
-                Err(error) if !is_gone(&error) => Err(error.into()),
+                Err(error) if !is_not_found(&error) => Err(error.into()),
                 _ => Ok(Outcome::Done),
             }
         }

@@ -1,4 +1,4 @@
-//! The VolumeAttributesClass protection controller: a class does not go while a volume or a claim names it.
+//! The VolumeAttributesClass protection controller. Blocks the deletion of a class while a PV or PVC refers to it.
 
 pub mod plan;
 
@@ -9,36 +9,38 @@ use k8s_openapi::api::{
 use kube::ResourceExt;
 
 use crate::{
-    framework::{Change, Context, Key, Objects, Outcome, Queue, is_gone, spawn_workers},
+    framework::{CachedApi, Change, Context, Key, Outcome, Queue, is_not_found, spawn_workers},
     pvprotection,
 };
 
 const NAME: &str = "volumeattributesclass-protection-controller";
 const FINALIZER: &str = "kubernetes.io/vac-protection";
-/// The index of claims and volumes by the classes that they name.
+/// Index of PVCs and PVs by the classes that they refer to.
 const BY_CLASS: &str = "volume-attributes-class";
 
-/// Starts it.
+/// Starts the VolumeAttributesClass protection controller.
 pub fn start(context: &Context) {
-    let (client, _) = context.identity(NAME);
+    let (client, _) = context.client_and_recorder(NAME);
     let classes = context.informers.of::<VolumeAttributesClass>();
     let (claims, volumes) =
         (context.informers.of::<PersistentVolumeClaim>(), context.informers.of::<PersistentVolume>());
-    claims.add_index(BY_CLASS, |claim| plan::of_claim(claim).map(str::to_owned).collect());
-    volumes.add_index(BY_CLASS, |volume| plan::of_volume(volume).map(str::to_owned).collect());
+    claims.add_index(BY_CLASS, |claim| plan::classes_of_claim(claim).map(str::to_owned).collect());
+    volumes.add_index(BY_CLASS, |volume| plan::classes_of_volume(volume).map(str::to_owned).collect());
     let queue = Queue::new(context.clock.clone());
-    let changed = queue.clone();
-    classes.on_change(move |change| changed.add(Key::of(&**change.object())));
-    // Only who lets a class go can be what its end waits for.
-    let let_go = queue.clone();
+    let class_queue = queue.clone();
+    classes.on_change(move |change| class_queue.add(Key::of(&**change.object())));
+    // A deletion can only be unblocked by dropping a reference, so enqueue the classes of the old object.
+    let release_queue = queue.clone();
     claims.on_change(move |Change { old, .. }| {
-        old.iter().flat_map(|old| plan::of_claim(old)).for_each(|class| let_go.add(Key::new("", class)));
+        old.iter().flat_map(|old| plan::classes_of_claim(old)).for_each(|class| release_queue.add(Key::new("", class)));
     });
-    let let_go = queue.clone();
+    let release_queue = queue.clone();
     volumes.on_change(move |Change { old, .. }| {
-        old.iter().flat_map(|old| plan::of_volume(old)).for_each(|class| let_go.add(Key::new("", class)));
+        old.iter()
+            .flat_map(|old| plan::classes_of_volume(old))
+            .for_each(|class| release_queue.add(Key::new("", class)));
     });
-    let classes = Objects::new(client, classes, context.clock.clone());
+    let classes = CachedApi::new(client, classes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (classes, claims, volumes) = (classes.clone(), claims.clone(), volumes.clone());
         async move {
@@ -49,10 +51,10 @@ pub fn start(context: &Context) {
             let Some(finalizers) = pvprotection::plan::plan(FINALIZER, class.finalizers(), deleting, in_use) else {
                 return Ok(Outcome::Done);
             };
-            let mut changed = VolumeAttributesClass::clone(&class);
-            changed.metadata.finalizers = Some(finalizers);
-            match classes.replace(&changed).await {
-                Err(error) if !is_gone(&error) => Err(error.into()),
+            let mut updated = VolumeAttributesClass::clone(&class);
+            updated.metadata.finalizers = Some(finalizers);
+            match classes.replace(&updated).await {
+                Err(error) if !is_not_found(&error) => Err(error.into()),
                 _ => Ok(Outcome::Done),
             }
         }

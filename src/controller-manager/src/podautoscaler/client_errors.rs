@@ -1,20 +1,20 @@
-//! What client-go says of an answer that is no `Status`, which conditions and events repeat. Pure.
+//! Formats API errors like client-go, because HPA conditions and events quote them.
 
-/// The reason that a client gives to an answer whose body it could not read.
-const UNREADABLE: &str = "Failed to parse error data";
-/// What is said of a path that is not served, also in a readable answer.
-const NOWHERE: &str = "the server could not find the requested resource";
+/// The reason that kube sets when an error response is not a `Status`.
+const UNPARSABLE_REASON: &str = "Failed to parse error data";
+/// The message for a path that is not served, which may also arrive in a `Status`.
+const NOT_FOUND_MESSAGE: &str = "the server could not find the requested resource";
 
-/// The error of a request with `verb` (in lower case) for `resource`, as `pods.metrics.k8s.io`.
-pub fn of(error: &kube::Error, verb: &str, resource: &str, name: Option<&str>) -> String {
+/// Formats the error of a request with the lower-case `verb` for a `resource` such as `pods.metrics.k8s.io`.
+pub fn format_error(error: &kube::Error, verb: &str, resource: &str, name: Option<&str>) -> String {
     let kube::Error::Api(status) = error else { return error.to_string() };
-    if status.reason != UNREADABLE && status.message != NOWHERE {
+    if status.reason != UNPARSABLE_REASON && status.message != NOT_FOUND_MESSAGE {
         return status.message.clone();
     }
     let generic = match status.code {
         400 => "the server rejected our request for an unknown reason".to_owned(),
         401 => "the server has asked for the client to provide credentials".to_owned(),
-        404 => NOWHERE.to_owned(),
+        404 => NOT_FOUND_MESSAGE.to_owned(),
         405 => "the server does not allow this method on the requested resource".to_owned(),
         409 => "the server reported a conflict".to_owned(),
         422 => "the server rejected our request due to an error in our request".to_owned(),
@@ -40,18 +40,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_api_that_is_not_there_is_told_in_client_go_s_words() {
+    fn missing_api_error_matches_client_go() {
         let failed =
             |text: &str, reason: &str, code| kube::Error::Api(Status::failure(text, reason).with_code(code).boxed());
-        let plain = failed("404 page not found", UNREADABLE, 404);
+        let plain = failed("404 page not found", UNPARSABLE_REASON, 404);
         assert_eq!(
-            of(&plain, "get", "pods.metrics.k8s.io", None),
+            format_error(&plain, "get", "pods.metrics.k8s.io", None),
             "the server could not find the requested resource (get pods.metrics.k8s.io)"
         );
-        let readable = failed(NOWHERE, "NotFound", 404);
-        let told = "the server could not find the requested resource (get daemonsets x)";
-        assert_eq!(of(&readable, "get", "daemonsets", Some("x")), told);
+        let readable = failed(NOT_FOUND_MESSAGE, "NotFound", 404);
+        let expected = "the server could not find the requested resource (get daemonsets x)";
+        assert_eq!(format_error(&readable, "get", "daemonsets", Some("x")), expected);
         let known = failed("deployments.apps \"x\" not found", "NotFound", 404);
-        assert_eq!(of(&known, "get", "deployments.apps", Some("x")), "deployments.apps \"x\" not found");
+        assert_eq!(format_error(&known, "get", "deployments.apps", Some("x")), "deployments.apps \"x\" not found");
     }
 }

@@ -1,4 +1,4 @@
-//! Writes of one kind. Answers enter the shared cache, so that the next look sees them.
+//! A typed API client that writes responses through to the informer cache.
 
 use std::{fmt::Debug, sync::Arc};
 
@@ -14,134 +14,136 @@ use kube::{
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use super::{Informer, Key, SyncError, claim, controller_ref, refs};
+use super::{Informer, Key, SyncError, adopt_patch, claim, controller_ref, release_patch};
 
-/// The objects of a kind, as one identity may write them.
-pub struct Objects<K> {
+/// API access to one kind under one identity. The next reconcile sees each write without waiting for the watch.
+pub struct CachedApi<K> {
     client: Client,
     informer: Informer<K>,
     clock: SharedClock,
 }
 
-impl<K> Clone for Objects<K> {
+impl<K> Clone for CachedApi<K> {
     fn clone(&self) -> Self {
         Self { client: self.client.clone(), informer: self.informer.clone(), clock: self.clock.clone() }
     }
 }
 
-impl<K> Objects<K>
+impl<K> CachedApi<K>
 where
     K: Resource<DynamicType = ()> + Clone + Debug + Serialize + DeserializeOwned + Send + Sync + 'static,
 {
-    /// Writes as `client`, told to `informer`.
+    /// Creates an API that sends requests with `client` and caches write responses in `informer`.
     pub fn new(client: Client, informer: Informer<K>, clock: SharedClock) -> Self {
         Self { client, informer, clock }
     }
 
-    /// The cache that it tells.
+    /// Returns the informer that receives the writes.
     pub fn cache(&self) -> &Informer<K> {
         &self.informer
     }
 
-    /// Reads one past the cache.
+    /// Reads an object from the API server, bypassing the cache.
     ///
     /// # Errors
-    /// What the API server says.
+    /// Fails if the request fails.
     pub async fn get(&self, key: &Key) -> kube::Result<K> {
-        request_object(&self.client, build(self.at(&key.namespace).get(&key.name, &Default::default()))?).await
+        request_object(&self.client, build(self.request_for(&key.namespace).get(&key.name, &Default::default()))?).await
     }
 
     /// Creates `object` in `namespace` (empty for a cluster-scoped kind).
     ///
     /// # Errors
-    /// What the API server says.
+    /// Fails if the request fails.
     pub async fn create(&self, namespace: &str, object: &K) -> kube::Result<K> {
         let body = serde_json::to_vec(object).map_err(kube::Error::SerdeError)?;
-        self.written(build(self.at(namespace).create(&PostParams::default(), body))?).await
+        self.write_through(build(self.request_for(namespace).create(&PostParams::default(), body))?).await
     }
 
-    /// Replaces `object` whole, which must not come from the cache.
+    /// Replaces the whole object. `object` must not come from the cache, whose objects are trimmed.
     ///
     /// # Errors
-    /// What the API server says; a conflict when it has changed since it was read.
+    /// Fails if the request fails, with a conflict if the object has changed since it was read.
     pub async fn replace(&self, object: &K) -> kube::Result<K> {
         let (key, body) = (Key::of(object), serde_json::to_vec(object).map_err(kube::Error::SerdeError)?);
-        self.written(build(self.at(&key.namespace).replace(&key.name, &PostParams::default(), body))?).await
+        self.write_through(build(self.request_for(&key.namespace).replace(&key.name, &PostParams::default(), body))?)
+            .await
     }
 
-    /// Merges `patch` into the object; with `metadata.resourceVersion` in it, only if it is at that version, with `metadata.uid`
-    /// only if it is that object.
+    /// Applies a JSON merge patch. `metadata.resourceVersion` and `metadata.uid` in the patch act as preconditions.
     ///
     /// # Errors
-    /// What the API server says.
+    /// Fails if the request fails.
     pub async fn patch(&self, key: &Key, patch: &Value) -> kube::Result<K> {
-        let request = self.at(&key.namespace).patch(&key.name, &PatchParams::default(), &Patch::Merge(patch));
-        self.written(build(request)?).await
+        let request = self.request_for(&key.namespace).patch(&key.name, &PatchParams::default(), &Patch::Merge(patch));
+        self.write_through(build(request)?).await
     }
 
-    /// Like [`Objects::patch`], as a strategic merge patch: lists are merged by their keys.
+    /// Like [`CachedApi::patch`], but applies a strategic merge patch, which merges lists by key.
     ///
     /// # Errors
-    /// What the API server says.
+    /// Fails if the request fails.
     pub async fn patch_strategic(&self, key: &Key, patch: &Value) -> kube::Result<K> {
-        let request = self.at(&key.namespace).patch(&key.name, &PatchParams::default(), &Patch::Strategic(patch));
-        self.written(build(request)?).await
+        let request =
+            self.request_for(&key.namespace).patch(&key.name, &PatchParams::default(), &Patch::Strategic(patch));
+        self.write_through(build(request)?).await
     }
 
-    /// Merges `patch` into the object's `status` subresource; `patch` is of the whole object, so it begins with `status`.
+    /// Applies a JSON merge patch to the `status` subresource. The patch is rooted at the object: `{"status": ...}`.
     ///
     /// # Errors
-    /// What the API server says.
+    /// Fails if the request fails.
     pub async fn patch_status(&self, key: &Key, patch: &Value) -> kube::Result<K> {
         let (params, patch) = (PatchParams::default(), Patch::Merge(patch));
-        let request = self.at(&key.namespace).patch_subresource("status", &key.name, &params, &patch);
-        self.written(build(request)?).await
+        let request = self.request_for(&key.namespace).patch_subresource("status", &key.name, &params, &patch);
+        self.write_through(build(request)?).await
     }
 
-    /// Replaces the object's status by that of `object`.
+    /// Replaces the `status` subresource with the status of `object`.
     ///
     /// # Errors
-    /// What the API server says; a conflict when it has changed since `object` was read.
+    /// Fails if the request fails, with a conflict if the object has changed since it was read.
     pub async fn replace_status(&self, object: &K) -> kube::Result<K> {
         let (key, body) = (Key::of(object), serde_json::to_vec(object).map_err(kube::Error::SerdeError)?);
-        let request = self.at(&key.namespace).replace_subresource("status", &key.name, &PostParams::default(), body);
-        self.written(build(request)?).await
+        let request =
+            self.request_for(&key.namespace).replace_subresource("status", &key.name, &PostParams::default(), body);
+        self.write_through(build(request)?).await
     }
 
-    /// Deletes `object`, that one and none that took its name since, in the background.
+    /// Deletes `object` with background propagation and a UID precondition.
     ///
     /// # Errors
-    /// What the API server says; that it is gone already is none.
+    /// Fails if the request fails. An object that was already deleted or replaced counts as success.
     pub async fn delete(&self, object: &K) -> kube::Result<()> {
-        self.delete_as(object, PropagationPolicy::Background).await
+        self.delete_with_policy(object, PropagationPolicy::Background).await
     }
 
-    /// Like [`Objects::delete`], with a policy for what it owns.
+    /// Like [`CachedApi::delete`], with the given propagation policy.
     ///
     /// # Errors
-    /// What the API server says; that it is gone already is none.
-    pub async fn delete_as(&self, object: &K, policy: PropagationPolicy) -> kube::Result<()> {
+    /// Fails if the request fails. An object that was already deleted or replaced counts as success.
+    pub async fn delete_with_policy(&self, object: &K, policy: PropagationPolicy) -> kube::Result<()> {
         let (key, uid) = (Key::of(object), object.meta().uid.clone());
         let preconditions = Preconditions { uid: uid.clone(), resource_version: None };
         let params =
             DeleteParams { propagation_policy: Some(policy), ..DeleteParams::default() }.preconditions(preconditions);
-        let request = build(self.at(&key.namespace).delete(&key.name, &params))?;
+        let request = build(self.request_for(&key.namespace).delete(&key.name, &params))?;
         match self.client.request_text(request).await {
-            Err(error) if is_gone(&error) || is_conflict(&error) => {}
+            Err(error) if is_not_found(&error) || is_conflict(&error) => {}
             Err(error) => return Err(error),
             Ok(_) => {}
         }
-        self.informer.deleting(&key, uid.as_deref().unwrap_or_default(), Time(self.clock.now()));
+        self.informer.observe_delete(&key, uid.as_deref().unwrap_or_default(), Time(self.clock.now()));
         Ok(())
     }
 
-    /// Takes in and lets go of `candidates` for `owner`, as its selector says; what it then has comes back.
+    /// Adopts and releases `candidates` according to the owner's selector, and returns the objects it then controls.
     ///
     /// # Errors
-    /// When one cannot be taken in or let go, or when the owner is gone meanwhile.
+    /// Fails if a patch fails, or if the owner has been deleted and would adopt an object.
     pub async fn claim<O>(
         &self,
-        owners: &Objects<O>,
+        owners: &CachedApi<O>,
         owner: &O,
         selector: &LabelSelector,
         candidates: Vec<Arc<K>>,
@@ -152,13 +154,13 @@ where
         self.claim_with(owners, owner, selector, candidates, None).await
     }
 
-    /// Like [`Objects::claim`]; what is taken in gets `finalizer`.
+    /// Like [`CachedApi::claim`], and also adds `finalizer` to adopted objects.
     ///
     /// # Errors
-    /// As there.
+    /// See [`CachedApi::claim`].
     pub async fn claim_with<O>(
         &self,
-        owners: &Objects<O>,
+        owners: &CachedApi<O>,
         owner: &O,
         selector: &LabelSelector,
         candidates: Vec<Arc<K>>,
@@ -170,38 +172,41 @@ where
         let mut claimed = claim(owner, selector, candidates);
         let uid = owner.meta().uid.clone().unwrap_or_default();
         for object in &claimed.release {
-            match self.patch(&Key::of(&**object), &refs::release_patch(&**object, &uid)).await {
-                // Gone, or another one by now: nothing to let go.
-                Err(error) if !is_gone(&error) && !is_invalid(&error) => return Err(error.into()),
+            match self.patch(&Key::of(&**object), &release_patch(&**object, &uid)).await {
+                // NotFound or Invalid (UID mismatch) means the object no longer exists, so there is nothing to release.
+                Err(error) if !is_not_found(&error) && !is_invalid(&error) => return Err(error.into()),
                 _ => {}
             }
         }
         if !claimed.adopt.is_empty() {
-            // Nothing is adopted on the word of a cache: the owner may just have been deleted.
+            // Re-read the owner before adopting, because the cache may not show its deletion yet.
             let key = Key::of(owner);
             let fresh = owners.get(&key).await?;
             if fresh.meta().uid != owner.meta().uid || fresh.meta().deletion_timestamp.is_some() {
-                return Err(SyncError::Other(format!("{} {key} is gone and can adopt nothing", O::kind(&()))));
+                return Err(SyncError::Other(format!(
+                    "failed to adopt objects: {} {key} has been deleted",
+                    O::kind(&())
+                )));
             }
         }
         let controller = controller_ref(owner);
         for object in &claimed.adopt {
-            match self.patch(&Key::of(&**object), &refs::adopt_patch(&**object, &controller, finalizer)).await {
+            match self.patch(&Key::of(&**object), &adopt_patch(&**object, &controller, finalizer)).await {
                 Ok(object) => claimed.owned.push(Arc::new(object)),
-                Err(error) if is_gone(&error) => {}
+                Err(error) if is_not_found(&error) => {}
                 Err(error) => return Err(error.into()),
             }
         }
         Ok(claimed.owned)
     }
 
-    fn at(&self, namespace: &str) -> Request {
+    fn request_for(&self, namespace: &str) -> Request {
         Request::new(K::url_path(&(), (!namespace.is_empty()).then_some(namespace)))
     }
 
-    async fn written(&self, request: http::Request<Vec<u8>>) -> kube::Result<K> {
+    async fn write_through(&self, request: http::Request<Vec<u8>>) -> kube::Result<K> {
         let object: K = request_object(&self.client, request).await?;
-        self.informer.written(object.clone());
+        self.informer.observe_write(object.clone());
         Ok(object)
     }
 }
@@ -210,12 +215,12 @@ fn build(request: Result<http::Request<Vec<u8>>, kube::core::request::Error>) ->
     request.map_err(kube::Error::BuildRequest)
 }
 
-/// Whether the object was not there.
-pub fn is_gone(error: &kube::Error) -> bool {
+/// Returns whether the error is 404 Not Found.
+pub fn is_not_found(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 404)
 }
 
-/// Whether the object had changed (or, on create, was there).
+/// Returns whether the error is 409: a Conflict, or AlreadyExists on create.
 pub fn is_conflict(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 409)
 }
@@ -224,15 +229,15 @@ fn is_invalid(error: &kube::Error) -> bool {
     matches!(error, kube::Error::Api(status) if status.code == 422)
 }
 
-/// Whether nothing can be created because the namespace is going.
+/// Returns whether a create was rejected because the namespace is terminating.
 pub fn is_terminating_namespace(error: &kube::Error) -> bool {
     let kube::Error::Api(status) = error else { return false };
     let causes = status.details.iter().flat_map(|details| &details.causes);
     causes.into_iter().any(|cause| cause.reason == "NamespaceTerminating")
 }
 
-/// What the API server said, in its own words.
-pub fn message_of(error: &kube::Error) -> String {
+/// Returns the Status message of an API error, or the `Display` form of any other error.
+pub fn error_message(error: &kube::Error) -> String {
     match error {
         kube::Error::Api(status) => status.message.clone(),
         other => other.to_string(),

@@ -1,12 +1,12 @@
-//! Whom a change of an object concerns.
+//! Event handlers that map a changed object to the owners that need reconciling.
 
 use apimachinery::selectors::LabelSelector;
 use kube::Resource;
 
 use super::{Change, Informer, Key, Queue, SyncError, controller_of, labels_of};
 
-/// Puts the `O` that controls a changed object in line.
-pub fn wake_controller<O, K>(queue: &Queue<Key>, change: &Change<K>)
+/// Enqueues the old and new controller of a changed object, if it is of kind `O`.
+pub fn enqueue_controller<O, K>(queue: &Queue<Key>, change: &Change<K>)
 where
     O: Resource<DynamicType = ()>,
     K: Resource,
@@ -20,8 +20,8 @@ where
     }
 }
 
-/// Like [`wake_controller`]; of an object that nobody controls, it wakes those whose selector would claim it.
-pub fn wake_owner_or_claimants<O, K>(
+/// Like [`enqueue_controller`]. For a new or relabelled orphan, also enqueues the owners whose selector matches it.
+pub fn enqueue_controller_or_adopters<O, K>(
     queue: &Queue<Key>,
     owners: &Informer<O>,
     change: &Change<K>,
@@ -30,13 +30,13 @@ pub fn wake_owner_or_claimants<O, K>(
     O: Resource<DynamicType = ()> + Clone + Send + Sync + 'static,
     K: Resource,
 {
-    wake_controller::<O, K>(queue, change);
+    enqueue_controller::<O, K>(queue, change);
     let Some(new) = change.new.as_ref().filter(|new| controller_of(&***new).is_none()) else { return };
-    let as_before = change
+    let unchanged = change
         .old
         .as_ref()
         .is_some_and(|old| controller_of(&**old).is_none() && labels_of(&**old) == labels_of(&**new));
-    if as_before {
+    if unchanged {
         return;
     }
     for owner in owners.in_namespace(new.meta().namespace.as_deref().unwrap_or_default()) {

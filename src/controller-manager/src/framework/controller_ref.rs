@@ -1,4 +1,4 @@
-//! Owner references: who controls what, and what a controller takes in or lets go by its selector.
+//! Owner references, and the adoption and release of objects by label selector.
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 
 use super::labels_of;
 
-/// The reference to the owner that controls an object.
+/// Returns the owner reference that has `controller: true`.
 pub fn controller_of<K: Resource>(object: &K) -> Option<&OwnerReference> {
     object.meta().owner_references.iter().flatten().find(|owner| owner.controller == Some(true))
 }
 
-/// The reference by which `owner` controls what it makes.
+/// Builds a controller reference to `owner`, with `blockOwnerDeletion` set.
 pub fn controller_ref<O: Resource<DynamicType = ()>>(owner: &O) -> OwnerReference {
     OwnerReference { controller: Some(true), block_owner_deletion: Some(true), ..owner_ref(owner) }
 }
 
-/// The reference to an owner that does not control.
+/// Builds a non-controller owner reference to `owner`.
 pub fn owner_ref<O: Resource<DynamicType = ()>>(owner: &O) -> OwnerReference {
     OwnerReference {
         api_version: O::api_version(&()).into_owned(),
@@ -31,25 +31,27 @@ pub fn owner_ref<O: Resource<DynamicType = ()>>(owner: &O) -> OwnerReference {
     }
 }
 
-/// What a controller makes of the objects of its namespace.
+/// Candidate objects, grouped by the action that an owner takes on them.
 #[derive(Debug)]
 pub struct Claim<K> {
-    /// They are its own and stay so.
+    /// Controlled by the owner and still matching its selector.
     pub owned: Vec<Arc<K>>,
-    /// Nobody's, and its selector selects them.
+    /// Orphans that match the selector.
     pub adopt: Vec<Arc<K>>,
-    /// Its own, but its selector does not select them any more.
+    /// Controlled by the owner but no longer matching its selector.
     pub release: Vec<Arc<K>>,
 }
 
-/// Sorts `objects` for `owner`, as Kubernetes' controller-ref managers do: what another controls is left alone; nothing is adopted
-/// by who is going, nor while it goes itself.
+/// Classifies `objects` for `owner`, like upstream's `ControllerRefManager`.
+///
+/// Objects with another controller are ignored. A terminating owner neither adopts nor releases, and a terminating
+/// object is never adopted.
 pub fn claim<O: Resource, K: Resource>(
     owner: &O,
     selector: &LabelSelector,
     objects: impl IntoIterator<Item = Arc<K>>,
 ) -> Claim<K> {
-    let going = owner.meta().deletion_timestamp.is_some();
+    let owner_terminating = owner.meta().deletion_timestamp.is_some();
     let uid = owner.meta().uid.as_deref();
     let mut claim = Claim { owned: Vec::new(), adopt: Vec::new(), release: Vec::new() };
     for object in objects {
@@ -57,16 +59,16 @@ pub fn claim<O: Resource, K: Resource>(
         match controller_of(&*object) {
             Some(controller) if Some(controller.uid.as_str()) != uid => {}
             Some(_) if selected => claim.owned.push(object),
-            Some(_) if going => {}
+            Some(_) if owner_terminating => {}
             Some(_) => claim.release.push(object),
-            None if going || !selected || object.meta().deletion_timestamp.is_some() => {}
+            None if owner_terminating || !selected || object.meta().deletion_timestamp.is_some() => {}
             None => claim.adopt.push(object),
         }
     }
     claim
 }
 
-/// The patch by which `controller` takes in an object, and puts `finalizer` on it if one is given.
+/// Builds the merge patch that adds `controller` to an object's owners, and `finalizer` if given.
 pub fn adopt_patch<K: Resource>(object: &K, controller: &OwnerReference, finalizer: Option<&str>) -> Value {
     let meta = object.meta();
     let mut owners = meta.owner_references.clone().unwrap_or_default();
@@ -75,7 +77,7 @@ pub fn adopt_patch<K: Resource>(object: &K, controller: &OwnerReference, finaliz
         json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version, "ownerReferences": owners}});
     if let Some(finalizer) = finalizer {
         let mut finalizers = meta.finalizers.clone().unwrap_or_default();
-        if !finalizers.iter().any(|there| there == finalizer) {
+        if !finalizers.iter().any(|existing| existing == finalizer) {
             finalizers.push(finalizer.to_owned());
         }
         patch["metadata"]["finalizers"] = json!(finalizers);
@@ -83,7 +85,7 @@ pub fn adopt_patch<K: Resource>(object: &K, controller: &OwnerReference, finaliz
     patch
 }
 
-/// The patch by which the owner with `uid` lets an object go.
+/// Builds the merge patch that removes the owner `uid` from an object.
 pub fn release_patch<K: Resource>(object: &K, uid: &str) -> Value {
     let owners: Vec<_> = object.meta().owner_references.iter().flatten().filter(|owner| owner.uid != uid).collect();
     json!({"metadata": {"uid": object.meta().uid, "resourceVersion": object.meta().resource_version, "ownerReferences": owners}})
