@@ -89,7 +89,7 @@ fn a_port_that_another_has_is_waited_for() {
     let other = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
     let at = other.local_addr().expect("bound");
     expose(&cluster, "third", at.port());
-    let why = format!("node node cannot answer at {}/TCP: address in use", at.port());
+    let why = format!("node node cannot listen on {}/TCP: address in use", at.port());
     until_told(&cluster, &[&format!("third SyncLoadBalancerFailed: Error syncing load balancer: {why}")]);
     assert_eq!(cluster.field("service/third", ".status.loadBalancer"), "{}");
     drop(other);

@@ -14,7 +14,7 @@ pub fn of<T: Serialize>(value: &T, collision_count: Option<i32>) -> String {
 }
 
 /// Returns the 32-bit FNV-1 hash of a string, encoded like `rand.SafeEncodeString`.
-pub fn of_text(text: &str) -> String {
+pub fn of_str(text: &str) -> String {
     let hash = text.bytes().fold(0x811c_9dc5_u32, |hash, byte| hash.wrapping_mul(0x0100_0193) ^ u32::from(byte));
     safe_letters(hash.to_string().as_bytes())
 }

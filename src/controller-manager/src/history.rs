@@ -41,7 +41,7 @@ pub fn has_template(revision: &ControllerRevision, template: &PodTemplateSpec) -
 
 /// Returns the hash suffix of a revision's name.
 pub fn hash_of(data: &Value, collision_count: i32) -> String {
-    hash::of_text(&format!("{}{collision_count}", gotext::json(data)))
+    hash::of_str(&format!("{}{collision_count}", gotext::json(data)))
 }
 
 /// Sorts by revision number, then creation time, then name.

@@ -59,7 +59,10 @@ use std::sync::Arc;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 
 use crate::framework::{Clients, Context};
-pub use crate::{certificates::CertificateSigner, nodeipam::PodRange};
+pub use crate::{
+    certificates::{CertificateSigner, SignError},
+    nodeipam::PodRange,
+};
 
 /// Configuration of the controller manager.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use apiserver::ApiServer;
 use auth::{ClusterCa, UserInfo};
 use component_base::{SharedClock, Tasks};
-use controller_manager::{CertificateSigner, PodRange, framework::Clients};
+use controller_manager::{CertificateSigner, PodRange, SignError, framework::Clients};
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::{
     Api,
@@ -157,7 +157,7 @@ struct Signer {
 }
 
 impl CertificateSigner for Signer {
-    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, String> {
-        self.ca.sign_request(request, usages, seconds, self.clock.now()).map_err(|error| error.to_string())
+    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, SignError> {
+        self.ca.sign_request(request, usages, seconds, self.clock.now()).map_err(SignError::new)
     }
 }

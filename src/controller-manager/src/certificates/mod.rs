@@ -4,7 +4,7 @@
 pub mod plan;
 mod serving;
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{error::Error, net::IpAddr, sync::Arc, time::Duration};
 
 use component_base::SharedClock;
 use k8s_openapi::{
@@ -28,8 +28,20 @@ pub trait CertificateSigner: Send + Sync + 'static {
     /// requested lifetime, or `None` for the signer's default.
     ///
     /// # Errors
-    /// Fails if the CSR is invalid or cannot be signed. The message is reported in the CSR's `Failed` condition.
-    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, String>;
+    /// Fails if the CSR is invalid or cannot be signed.
+    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, SignError>;
+}
+
+/// The error of a [`CertificateSigner`]. Displays as its cause, which becomes the message of the `Failed` condition.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
+pub struct SignError(Box<dyn Error + Send + Sync>);
+
+impl SignError {
+    /// Wraps the signer's own error.
+    pub fn new(cause: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
+        Self(cause.into())
+    }
 }
 
 struct Controller {
@@ -155,7 +167,7 @@ impl Controller {
         let usages = csr.spec.usages.clone().unwrap_or_default();
         let checked = plan::subject(request.as_bytes()).and_then(|subject| plan::validate(csr, &subject));
         let seconds = csr.spec.expiration_seconds.map(i64::from);
-        match checked.and_then(|()| self.signer.sign(&request, &usages, seconds)) {
+        match checked.and_then(|()| self.signer.sign(&request, &usages, seconds).map_err(|error| error.to_string())) {
             Ok(certificate) => self.write(csr, "status", None, Some(certificate)).await,
             Err(message) => {
                 let failed = condition("Failed", "SignerValidationFailure", &message, &self.clock);

@@ -82,7 +82,7 @@ pub fn subject(request: &[u8]) -> Result<Subject, String> {
 
 /// Returns whether the condition of type `kind` is true.
 pub fn has_condition(csr: &CertificateSigningRequest, kind: &str) -> bool {
-    conditions(csr).iter().any_node(|condition| condition.type_ == kind && condition.status == "True")
+    conditions(csr).iter().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
 fn conditions(csr: &CertificateSigningRequest) -> &[CertificateSigningRequestCondition] {

@@ -59,7 +59,7 @@ pub fn start(context: &Context) {
     let nodes = context.informers.of::<Node>();
     let queue = Queue::new(context.clock.clone());
     let set_queue = queue.clone();
-    sets.on_change(move |change| set_queue.add(Key::owners(&**change.object())));
+    sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
     let (pod_queue, owners) = (queue.clone(), sets.clone());
     pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
     let revision_queue = queue.clone();
@@ -67,7 +67,7 @@ pub fn start(context: &Context) {
     let (node_queue, owners) = (queue.clone(), sets.clone());
     nodes.on_change(move |change| {
         if affects_placement(change) {
-            owners.list().iter().for_each(|set| node_queue.add(Key::owners(&**set)));
+            owners.list().iter().for_each(|set| node_queue.add(Key::of(&**set)));
         }
     });
     let clock = &context.clock;

@@ -48,7 +48,7 @@ pub fn start(context: &Context) {
     let pods = context.informers.of::<Pod>();
     let queue = Queue::new(context.clock.clone());
     let deployment_queue = queue.clone();
-    deployments.on_change(move |change| deployment_queue.add(Key::owners(&**change.object())));
+    deployments.on_change(move |change| deployment_queue.add(Key::of(&**change.object())));
     let (set_queue, owners) = (queue.clone(), deployments.clone());
     sets.on_change(move |change| enqueue_controller_or_adopters(&set_queue, &owners, change, selector));
     let (pod_queue, owners, set_cache) = (queue.clone(), deployments.clone(), sets.clone());

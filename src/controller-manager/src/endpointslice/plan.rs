@@ -64,8 +64,9 @@ pub fn plan(
     let slices: Vec<_> = slices.iter().filter(|slice| slice.metadata.deletion_timestamp.is_none()).cloned().collect();
     plan.delete.extend(slices.iter().filter(|slice| !types.contains(slice.address_type.as_str())).cloned());
     for address_type in types {
-        let of_type: Vec<_> = slices.iter().filter(|slice| slice.address_type == address_type).cloned().collect();
-        plan_address_type(&mut plan, service, pods, &of_type, address_type, &zone);
+        let slices_of_type: Vec<_> =
+            slices.iter().filter(|slice| slice.address_type == address_type).cloned().collect();
+        plan_address_type(&mut plan, service, pods, &slices_of_type, address_type, &zone);
     }
     let selected: Vec<&Pod> = pods.iter().map(|pod| &**pod).collect();
     if let Some(time) = endpoints::trigger_time(service, &selected) {

@@ -276,7 +276,7 @@ mod tests {
         });
         queue.add_after("late", Duration::from_millis(20));
         queue.add("early");
-        let got = tokio::time::timeout(SECOND * 10, worker).await.expect("worker timed out").expect("worker panicked");
-        assert_eq!(got, ["early", "late"]);
+        let keys = tokio::time::timeout(SECOND * 10, worker).await.expect("worker timed out").expect("worker panicked");
+        assert_eq!(keys, ["early", "late"]);
     }
 }

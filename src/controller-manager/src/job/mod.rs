@@ -60,14 +60,14 @@ pub fn start(context: &Context) {
     let (queue, orphans) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
     let (job_queue, orphan_queue, pod_cache) = (queue.clone(), orphans.clone(), pods.clone());
     jobs.on_change(move |change| {
-        job_queue.add(Key::pod_cache(&**change.object()));
+        job_queue.add(Key::of(&**change.object()));
         if change.new.is_none() {
             let uid = change.object().metadata.uid.as_deref().unwrap_or_default();
             pod_cache
                 .controlled_by(uid)
                 .iter()
                 .filter(|pod| pod::is_tracked(pod))
-                .for_each(|pod| orphan_queue.add(Key::pod_cache(&**pod)));
+                .for_each(|pod| orphan_queue.add(Key::of(&**pod)));
         }
     });
     let (job_queue, orphan_queue, job_cache) = (queue.clone(), orphans.clone(), jobs.clone());

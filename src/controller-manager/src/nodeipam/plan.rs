@@ -19,7 +19,6 @@ pub fn choose(cluster: &str, node_bits: u8, taken: &[String], own: &[Ipv4Addr], 
 }
 
 /// Returns the first CIDR of length `node_bits` in `cluster` that does not overlap `taken`, or `None` if there is none.
-/// `cluster` is no range.
 fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let (first, bits) = parse(cluster)?;
     if node_bits < bits || node_bits > 32 {

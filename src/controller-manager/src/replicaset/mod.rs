@@ -62,7 +62,7 @@ impl<O: ReplicaOwner> Controller<O> {
         let (owners, pods) = (context.informers.of::<O>(), context.informers.of::<Pod>());
         let queue = Queue::new(context.clock.clone());
         let owner_queue = queue.clone();
-        owners.on_change(move |change| owner_queue.add(Key::owner_cache(&**change.object())));
+        owners.on_change(move |change| owner_queue.add(Key::of(&**change.object())));
         let (pod_queue, owner_cache) = (queue.clone(), owners.clone());
         pods.on_change(move |change| match batched_owner(&owner_cache, change) {
             Some(key) => pod_queue.add_after(key, BATCH_DELAY),

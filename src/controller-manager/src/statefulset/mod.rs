@@ -56,7 +56,7 @@ pub fn start(context: &Context) {
     let claims = context.informers.of::<PersistentVolumeClaim>();
     let queue = Queue::new(context.clock.clone());
     let set_queue = queue.clone();
-    sets.on_change(move |change| set_queue.add(Key::owners(&**change.object())));
+    sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
     let (pod_queue, owners) = (queue.clone(), sets.clone());
     pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
     let revision_queue = queue.clone();

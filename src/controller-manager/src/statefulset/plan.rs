@@ -65,7 +65,7 @@ pub struct Observed<'a> {
 pub enum Step {
     /// Create the PVCs and then the Pod with this ordinal.
     Create(i32, Box<Pod>),
-    /// Delete a pod.
+    /// Delete this Pod.
     Delete(Arc<Pod>),
     /// Sync a Pod's identity labels and PVCs.
     Sync(i32, Arc<Pod>),
