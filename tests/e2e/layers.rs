@@ -33,7 +33,10 @@ const EDGES: &[(&str, &[&str])] = &[
     ("component-helpers", &["apimachinery"]),
     ("controller-manager", &["api-client", "component-helpers", "event-recorder", "apimachinery", "component-base"]),
     ("scheduler", &["api-client", "component-helpers", "event-recorder", "cel", "apimachinery", "component-base"]),
-    ("kubelet", &["api-client", "cri", "component-helpers", "event-recorder", "apis", "apimachinery", "component-base"]),
+    (
+        "kubelet",
+        &["api-client", "cri", "component-helpers", "event-recorder", "apis", "apimachinery", "component-base"],
+    ),
     ("kube-proxy", &["api-client", "cri", "cni", "apimachinery", "component-base"]),
     ("dns", &["api-client", "apimachinery", "component-base"]),
     (

@@ -1,4 +1,4 @@
-//! Checks whether a Pod fits a node, using the scheduler's node affinity and taint predicates.
+//! Checks whether a Pod fits a node, using the shared node affinity and taint predicates.
 
 use std::collections::BTreeMap;
 
