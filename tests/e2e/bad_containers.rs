@@ -113,9 +113,7 @@ fn image(registry: &Registry, name: &str) -> String {
 
 #[test]
 fn images_that_cannot_be_had_are_said_so_and_leave_nothing() {
-    if !linux::possible() {
-        return;
-    }
+    test_support::require_root!();
     let registry = Registry::start();
     let cluster = Cluster::up_with(&["--insecure-registry", registry.host()]);
     let good = || Image::of(entries(&[(EntryType::Regular, "file", "")]));
@@ -129,11 +127,11 @@ fn images_that_cannot_be_had_are_said_so_and_leave_nothing() {
     let cases = [
         ("corrupt", with(good(), |image| image.sent[1535] ^= 1), "expected sha256:"),
         ("truncated", with(good(), |image| image.sent.truncate(700)), "Invalid digest"),
-        ("enormous", Image::of(bomb()), "as only a bomb does"),
-        ("escaping", Image::of(escaping), "leads out"),
+        ("enormous", Image::of(bomb()), "suspected decompression bomb"),
+        ("escaping", Image::of(escaping), "escapes the layer root"),
         ("circular", Image::of(entries(&circular)), "symbolic links"),
         ("unknown", with(good(), |image| image.layer["mediaType"] = json!("text/x-poem")), "type \"text/x-poem\""),
-        ("elsewhere", with(good(), |image| image.config["architecture"] = json!("vax")), "it is for linux/vax"),
+        ("elsewhere", with(good(), |image| image.config["architecture"] = json!("vax")), "built for linux/vax"),
         ("lying", with(good(), |image| image.config["rootfs"]["diff_ids"] = json!([digest(b"other")])), other.as_str()),
     ];
     let expected = cases.iter().map(|(name, _, text)| (*name, *text)).chain([("absent", "not found")]);
@@ -159,9 +157,7 @@ fn images_that_cannot_be_had_are_said_so_and_leave_nothing() {
 
 #[test]
 fn containers_that_cannot_run_say_why() {
-    if !linux::possible() {
-        return;
-    }
+    test_support::require_root!();
     let registry = Registry::start();
     let cluster = Cluster::up_with(&["--insecure-registry", registry.host()]);
     let path = |kind: &str, digest: &Value| format!("/v2/busybox/{kind}/{}", digest.as_str().expect("text"));
@@ -208,9 +204,7 @@ fn containers_that_cannot_run_say_why() {
 
 #[test]
 fn an_image_for_which_there_is_no_space_is_pulled_once_there_is() {
-    if !linux::possible() {
-        return;
-    }
+    test_support::require_root!();
     let registry = Registry::start();
     let cluster = Cluster::up_with(&["--insecure-registry", registry.host()]);
     let folder = cluster.data().join("agent/runtime/images");

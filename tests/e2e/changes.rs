@@ -22,7 +22,8 @@ fn memory_limit(cluster: &Cluster) -> String {
 
 #[test]
 fn a_running_pod_is_looked_into_resized_and_given_another_image() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let limits = "    resources: {requests: {cpu: 50m, memory: 32Mi}, limits: {cpu: 100m, memory: 64Mi}}\n";
     cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", limits));
     cluster.wait_for("condition=Ready", "pod/p");
@@ -64,7 +65,8 @@ fn a_running_pod_is_looked_into_resized_and_given_another_image() {
 
 #[test]
 fn a_pod_is_limited_and_resized_as_a_whole() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let whole = "  resources: {requests: {cpu: 50m}, limits: {cpu: 100m, memory: 64Mi}}\n";
     cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", whole));
     cluster.wait_for("condition=Ready", "pod/p");
@@ -80,7 +82,8 @@ fn a_pod_is_limited_and_resized_as_a_whole() {
 
 #[test]
 fn a_wasm_pod_is_looked_into_by_its_like_and_resized() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.apply(
@@ -101,7 +104,7 @@ fn a_wasm_pod_is_looked_into_by_its_like_and_resized() {
     until_told(
         &cluster,
         &[
-            "Failed: Error: a Linux image cannot join the pod any more",
+            "Failed: Error: cannot add a Linux container to the Pod",
             "Unhealthy: Readiness probe failed: timeout: failed to connect service",
         ],
     );
@@ -109,7 +112,8 @@ fn a_wasm_pod_is_looked_into_by_its_like_and_resized() {
 
 #[test]
 fn how_a_start_went_is_told_however_soon_it_is_over() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let absent = pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]");
     cluster.apply(&[pod("quick", &image, "Never", "true", ""), absent].join("---\n"));
     let of = |pod: &str, event: &str| format!("{pod} {event}");

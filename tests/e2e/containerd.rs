@@ -156,9 +156,7 @@ impl Drop for Containerd {
 
 #[test]
 fn what_linux_containers_do_on_our_runtime_they_do_on_containerd() {
-    if !linux::possible() {
-        return;
-    }
+    test_support::require_root!();
     let containerd = Containerd::start();
     // What our own runtime is held against is right.
     cri_client::live(&containerd.socket(), "linux", &containerd.registry.image(), &[]);
@@ -195,7 +193,7 @@ fn wasm_image(registry: &Registry) -> String {
 
 /// Volumes, probes, names and ports, what a restart of the agent leaves alone, and what cannot be run.
 fn pods_live_as_anywhere(wasm: &str) {
-    let (mut cluster, image) = linux::cluster().expect("it is possible");
+    let (mut cluster, image) = linux::cluster();
     cluster.apply(&format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: words}}\ndata: {{index.html: hello}}\n\
          ---\napiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec:\n  selector: {{app: web}}\n  \

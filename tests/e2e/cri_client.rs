@@ -67,7 +67,7 @@ fn published() -> PathBuf {
 
 #[test]
 fn pods_of_both_kinds_live_by_the_calls_of_a_foreign_client() {
-    let both = linux::cluster();
+    let both = test_support::check_root().then(linux::cluster);
     let (cluster, image) = match both {
         Some((cluster, image)) => (cluster, Some(image)),
         None => (Cluster::up(), None),

@@ -40,9 +40,7 @@ fn many() {
 /// Round n of a seed is the first one of seed + n.
 #[expect(clippy::print_stdout, reason = "what repeats a failure")]
 fn rounds(seed: u64, count: u64) {
-    if !linux::possible() {
-        return;
-    }
+    test_support::require_root!();
     let registry = Registry::start();
     let mut cluster = Cluster::split_with(&["--insecure-registry", registry.host()]);
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");

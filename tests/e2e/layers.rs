@@ -61,6 +61,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("bench", &["etcd", "raft", "cri", "component-base"]),
     ("power-cuts", &["raft", "storage"]),
     ("nemesis", &["etcd"]),
+    ("test-support", &[]),
     ("base2histogram", &[]),
     ("workspace-hack", &[]),
 ];

@@ -1,6 +1,6 @@
-//! Linux containers, by themselves and beside WebAssembly. They need root, and show nothing without it.
+//! Linux containers, by themselves and beside WebAssembly. They need root.
 
-use std::{collections::BTreeSet, io::Write, net::SocketAddr, process::Command, time::Instant};
+use std::{collections::BTreeSet, net::SocketAddr, process::Command, time::Instant};
 
 use crate::{
     cluster::{Cluster, DEADLINE},
@@ -10,33 +10,18 @@ use crate::{
     traces::Traces,
 };
 
-/// Whether there can be Linux containers. Where not, the test shows nothing, and says so.
-pub fn possible() -> bool {
-    // The folder of a process is its user's.
-    let is_root = std::fs::metadata("/proc/self").is_ok_and(|data| std::os::unix::fs::MetadataExt::uid(&data) == 0);
-    if !is_root {
-        // Past whoever collects what tests say.
-        let test = std::thread::current().name().unwrap_or_default().to_owned();
-        let _ = writeln!(std::io::stderr(), "SKIPPED, since it needs root: {test}");
-    }
-    is_root
-}
-
-/// A cluster that may pull from a registry, whose image is called as is returned; `None` without root.
-pub fn cluster() -> Option<(Cluster, String)> {
+/// A cluster that may pull from a registry, whose image is called as is returned. Requires root.
+pub fn cluster() -> (Cluster, String) {
     cluster_by(Cluster::up_with)
 }
 
 /// The same, started by `up` with the arguments that it needs for that.
-pub fn cluster_by(up: impl Fn(&[&str]) -> Cluster) -> Option<(Cluster, String)> {
-    if !possible() {
-        return None;
-    }
+pub fn cluster_by(up: impl Fn(&[&str]) -> Cluster) -> (Cluster, String) {
     let registry = Registry::start();
     let elsewhere = containerd::arguments();
     let arguments = ["--insecure-registry", registry.host()].into_iter().chain(elsewhere.iter().map(String::as_str));
     let cluster = up(&arguments.collect::<Vec<_>>());
-    Some((cluster, registry.image()))
+    (cluster, registry.image())
 }
 
 /// A Pod of one container that runs a shell's script.
@@ -80,7 +65,8 @@ pub fn nothing_is_left(cluster: &Cluster) {
 
 #[test]
 pub fn a_deployment_and_a_job_of_a_linux_image_run_as_any_other_and_leave_nothing() {
-    let Some((cluster, image)) = cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = cluster();
     let port = free_port();
     cluster.apply(&format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: web}}\nspec:\n  selector: {{matchLabels: {{app: web}}}}\n  \
@@ -111,7 +97,8 @@ pub fn a_deployment_and_a_job_of_a_linux_image_run_as_any_other_and_leave_nothin
 
 #[test]
 pub fn how_a_container_ended_is_told() {
-    let Some((cluster, image)) = cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = cluster();
     cluster.apply(&pod(
         "exits",
         &image,
@@ -144,7 +131,8 @@ pub fn how_a_container_ended_is_told() {
 
 #[test]
 fn a_wasm_container_and_a_linux_one_share_a_pod_and_its_volume() {
-    let Some((cluster, image)) = cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     let wait = "until [ -e /data/word ]; do sleep 0.05; done; cat /data/word; echo; echo answer > /data/answer";
     let more = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
@@ -159,7 +147,8 @@ fn a_wasm_container_and_a_linux_one_share_a_pod_and_its_volume() {
 
 #[test]
 fn a_container_outlives_the_runtime_and_is_started_anew_without_its_helper() {
-    let Some((cluster, image)) = cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = cluster();
     cluster.apply(&pod("daemon", &image, "Always", "echo up; exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/daemon");
     let kill = |pid: u32| {

@@ -98,7 +98,8 @@ fn a_node_that_is_told_so_makes_no_volumes() {
 
 #[test]
 fn a_volume_is_for_its_containers_whoever_they_are() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     claim_some(&cluster);
     let users = "  securityContext: {runAsUser: 1234, runAsGroup: 1234, fsGroup: 4321}\n";
     let script = "echo kept >/data/x && stat -c '%u %g' /data/x";

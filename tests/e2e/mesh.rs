@@ -156,10 +156,9 @@ fn pods_of_two_machines_reach_one_another_and_notice_when_one_is_gone() {
     if !namespaces::inside() {
         let test = "mesh::pods_of_two_machines_reach_one_another_and_notice_when_one_is_gone";
         let arguments = ["--exact", test, "--nocapture"];
-        let status = if namespaces::is_root() {
+        let status = if test_support::check_precondition(namespaces::is_root(), "its Linux containers require root") {
             namespaces::run_inside_as_root(arguments)
         } else {
-            let _ = writeln!(std::io::stderr(), "SKIPPED in part, since Linux containers need root: {test}");
             namespaces::run_inside(arguments)
         };
         let status = status.expect("unshare runs");

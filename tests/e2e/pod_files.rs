@@ -11,7 +11,8 @@ const WAITING: &str = "jsonpath={.status.containerStatuses[0].state.waiting";
 
 #[test]
 fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
-    let Some((cluster, image)) = cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.kubectl(&["create", "configmap", "words", "--from-literal=word=hello"]);
     let script = "stat -c '%n %a %g' /data /cache; stat -L -c '%n %a %g' /config/word; \
@@ -75,7 +76,8 @@ fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
 
 #[test]
 fn a_pod_that_outgrows_its_limits_of_the_disk_is_evicted() {
-    let Some((cluster, image)) = cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = cluster();
     let more = "    volumeMounts: [{name: data, mountPath: /data}]\n  \
                 volumes: [{name: data, emptyDir: {sizeLimit: 1Mi}}]\n";
     cluster.apply(&pod("p", &image, "Always", "head -c 3000000 /dev/zero > /data/file; exec sleep 100000", more));
@@ -116,14 +118,15 @@ fn a_webassembly_pod_knows_its_aliases_and_one_with_unsafe_sysctls_is_not_taken(
 
 #[test]
 fn without_control_groups_only_linux_containers_are_missing() {
+    test_support::require_root!();
     for (script, why) in [
-        ("umount -l /sys/fs/cgroup/* /sys/fs/cgroup 2>/dev/null", "no control groups are mounted"),
+        ("umount -l /sys/fs/cgroup/* /sys/fs/cgroup 2>/dev/null", "no cgroups are mounted"),
         (
             "for place in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,ro $place 2>/dev/null; done",
             "Read-only",
         ),
     ] {
-        let Some((cluster, image)) = cluster_by(|arguments| Cluster::up_after(script, arguments)) else { return };
+        let (cluster, image) = cluster_by(|arguments| Cluster::up_after(script, arguments));
         cluster.import("probe.wasm", "coracle.local/probe:v1");
         cluster.apply(&pod("linux", &image, "Never", "true", ""));
         cluster.apply(

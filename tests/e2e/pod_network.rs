@@ -6,7 +6,8 @@ use crate::{http, linux, sharing::free_port};
 
 #[test]
 fn pods_of_both_kinds_are_behind_one_service_and_find_it_by_name() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     let port = free_port();
     cluster.apply(&format!(
@@ -52,7 +53,8 @@ fn pods_of_both_kinds_are_behind_one_service_and_find_it_by_name() {
 
 #[test]
 fn a_guest_and_its_sidecar_speak_over_localhost() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     // It is ready when it has reached the guest.
     let more = "    readinessProbe: {exec: {command: [wget, -q, -O, '-', 'http://localhost:8080/']}, \

@@ -1,10 +1,7 @@
 //! The power of a server's disk goes, also while it starts for the first time: it starts again by itself, as who it was, with
 //! all that it acknowledged. `tests/power-cuts` does the same to the store alone, and more of both.
 
-use std::{
-    env,
-    io::{self, Write},
-};
+use std::env;
 
 use power_cuts::{process, server};
 
@@ -15,9 +12,7 @@ const INSIDE: &str = "power_cuts::some_cuts";
 #[test]
 fn a_server_starts_again_by_itself_after_every_power_cut() {
     if let Some(obstacle) = process::obstacle() {
-        // Not by `eprintln`, which is heard only of tests that fail: one that does not run must not look like one that passes.
-        let _ = writeln!(io::stderr(), "\nSKIPPED: power cuts below a server are not tested here: {obstacle}\n");
-        return;
+        test_support::skip!("{obstacle}");
     }
     // Where file systems can be mounted, in this test binary once more.
     let arguments = ["--exact", INSIDE, "--ignored", "--nocapture", "--test-threads=1"];

@@ -13,13 +13,13 @@ use crate::{
     sharing::free_port,
 };
 
-/// A Pod `p` with a shell that waits, in a cluster of its own; `None` where there can be no Linux containers.
-fn shell() -> Option<Cluster> {
-    let (cluster, image) = linux::cluster()?;
+/// A Pod `p` with a shell that waits, in a cluster of its own. Requires root.
+fn shell() -> Cluster {
+    let (cluster, image) = linux::cluster();
     let other = format!("  - {{name: other, image: '{image}', command: [sleep, '100000']}}\n");
     cluster.apply(&pod("p", &image, "Never", "echo awake; exec sleep 100000", &other));
     cluster.wait_for("condition=Ready", "pod/p");
-    Some(cluster)
+    cluster
 }
 
 fn texts(output: &Output) -> (String, String) {
@@ -29,7 +29,8 @@ fn texts(output: &Output) -> (String, String) {
 
 #[test]
 pub fn a_command_in_a_container_has_its_own_streams_and_exit_code() {
-    let Some(cluster) = shell() else { return };
+    test_support::require_root!();
+    let cluster = shell();
     let output = cluster.try_kubectl(&["exec", "p", "-c", "c", "--", "sh", "-c", "echo out; echo err >&2; exit 3"]);
     let (out, err) = texts(&output);
     assert_eq!((output.status.code(), out.as_str()), (Some(3), "out\n"));
@@ -47,7 +48,8 @@ pub fn a_command_in_a_container_has_its_own_streams_and_exit_code() {
 
 #[test]
 fn what_cannot_be_connected_is_said_in_kubernetes_words() {
-    let Some(cluster) = shell() else { return };
+    test_support::require_root!();
+    let cluster = shell();
     let refused = |arguments: &[&str]| {
         let output = cluster.try_kubectl(arguments);
         assert!(!output.status.success(), "{arguments:?}");
@@ -72,7 +74,8 @@ fn what_cannot_be_connected_is_said_in_kubernetes_words() {
 
 #[test]
 pub fn a_terminal_has_the_clients_size() {
-    let Some(cluster) = shell() else { return };
+    test_support::require_root!();
+    let cluster = shell();
     let command = cluster.kubectl_command(&[
         "exec",
         "-it",
@@ -103,7 +106,8 @@ pub fn a_terminal_has_the_clients_size() {
 
 #[test]
 pub fn files_are_copied_both_ways() {
-    let Some(cluster) = shell() else { return };
+    test_support::require_root!();
+    let cluster = shell();
     let folder = tempfile::tempdir().expect("a folder");
     let (there, back) = (folder.path().join("there"), folder.path().join("back"));
     std::fs::create_dir_all(there.join("deep")).expect("a folder");
@@ -156,7 +160,8 @@ fn hostile_archive(outside: &std::path::Path) -> String {
 
 #[test]
 pub fn a_containers_own_program_is_spoken_to() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let script = "echo ready; while read word; do echo heard $word; echo aside >&2; done; echo over";
     let input = "    stdin: true\n    stdinOnce: true\n";
     cluster.apply(&pod("p", &image, "Never", script, input));
@@ -235,7 +240,7 @@ impl Drop for Forward {
 
 #[test]
 fn ports_of_pods_of_both_kinds_are_forwarded() {
-    let both = linux::cluster();
+    let both = test_support::check_root().then(linux::cluster);
     let (cluster, image) = match both {
         Some((cluster, image)) => (cluster, Some(image)),
         None => (Cluster::up(), None),
@@ -312,7 +317,8 @@ print(event["type"], event["object"]["metadata"]["name"])
 pub fn pythons_client_runs_commands() {
     let packages = root().join(".tools/python");
     assert!(packages.join("kubernetes").exists(), "`scripts/setup.sh test` fetches Python's client");
-    let Some(cluster) = shell() else { return };
+    test_support::require_root!();
+    let cluster = shell();
     let output = std::process::Command::new("python3")
         .args(["-c", PYTHON])
         .arg(cluster.data().join("admin.kubeconfig"))

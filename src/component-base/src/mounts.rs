@@ -108,9 +108,7 @@ mod tests {
 
     #[test]
     fn what_is_mounted_below_goes_in_one_go() {
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        test_support::require_root!();
         let folder = tempfile::tempdir().expect("a temporary folder");
         let [outer, inner] = ["a b", "a b/c"].map(|name| folder.path().join(name));
         for place in [&outer, &inner] {

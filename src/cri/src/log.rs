@@ -244,9 +244,7 @@ mod tests {
 
     #[test]
     fn a_full_disk_loses_lines_and_not_the_container() {
-        if !Path::new("/dev/full").exists() {
-            return;
-        }
+        test_support::skip_unless!(Path::new("/dev/full").exists(), "requires /dev/full");
         let clock = ManualClock::new(STAMP.parse().expect("a timestamp"));
         let log = CriLog::open(Some(Path::new("/dev/full")), Arc::new(clock)).expect("a log");
         log.write(Stream::Stdout, b"lost\n");

@@ -58,7 +58,8 @@ fn mounted(volumes: &[(String, String)]) -> (String, String) {
 
 #[test]
 fn files_have_their_content_their_place_and_their_mode() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("config_volumes::files_have_their_content_their_place_and_their_mode");
     cluster.apply(OBJECTS);
     let (mut volumes, mut asked, mut asked_others) = (Vec::new(), Vec::new(), Vec::new());
@@ -164,7 +165,8 @@ fn what_can_be_changed(cluster: &Cluster, kind: &str) -> String {
 
 #[test]
 fn changes_arrive_in_a_pod_that_runs() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("config_volumes::changes_arrive_in_a_pod_that_runs");
     let objects = |value: &str, names: &[&str]| {
         let object = |(kind, name): (&str, &&str)| {

@@ -19,7 +19,8 @@ const ITEMS: &str = "items: [\
 
 #[test]
 fn a_pods_own_fields_are_files_that_follow_them() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("downward_volumes::a_pods_own_fields_are_files_that_follow_them");
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {word: from-map}}");
     cluster.kubectl(&["create", "secret", "generic", "keys", "--from-literal=key=from-secret"]);

@@ -8,7 +8,8 @@ use crate::linux;
 
 #[test]
 fn anybody_may_write_into_an_empty_volume_and_files_keep_their_modes() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("empty_dirs::anybody_may_write_into_an_empty_volume_and_files_keep_their_modes");
     let mut pod =
         Asked::new("empty", "volumes: [{name: default, emptyDir: {}}, {name: tmpfs, emptyDir: {medium: Memory}}]");

@@ -5,7 +5,8 @@ use crate::linux::{self, pod};
 
 #[test]
 fn a_container_leaves_a_message_a_reason_and_its_output() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("endings::a_container_leaves_a_message_a_reason_and_its_output");
     let message = "Container Runtime blackbox test on terminated container should report termination message";
     let to_logs = "terminationMessagePolicy: FallbackToLogsOnError";
@@ -65,7 +66,8 @@ fn a_container_leaves_a_message_a_reason_and_its_output() {
 
 #[test]
 fn a_restart_policy_decides_who_is_started_again() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("endings::a_restart_policy_decides_who_is_started_again");
     // It fails, then succeeds, then stays.
     let script =

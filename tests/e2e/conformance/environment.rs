@@ -41,7 +41,8 @@ env: [{name: CPU_LIMIT, valueFrom: {resourceFieldRef: {resource: limits.cpu}}}, 
 
 #[test]
 fn variables_come_from_wherever_they_are_said_to() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("environment::variables_come_from_wherever_they_are_said_to");
     cluster.apply(OBJECTS);
     let allocatable = cluster.field("node/node", ".status.allocatable.cpu")
@@ -131,7 +132,8 @@ fn variables_come_from_wherever_they_are_said_to() {
 
 #[test]
 fn an_images_own_command_and_arguments_are_overridden_one_by_one() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("environment::an_images_own_command_and_arguments_are_overridden_one_by_one");
     // Its entry point is `echo entrypoint`, its command `default arguments`.
     let image = image.replace(":v1", ":echo");

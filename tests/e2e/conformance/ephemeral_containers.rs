@@ -8,7 +8,8 @@ use crate::{
 
 #[test]
 fn containers_join_a_pod_that_runs() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("ephemeral_containers::containers_join_a_pod_that_runs");
     cluster.apply(&pod("p", &image, "Always", "exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/p");

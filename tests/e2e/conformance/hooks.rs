@@ -13,7 +13,8 @@ const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 
 #[test]
 fn hooks_run_after_the_start_and_before_the_end() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("hooks::hooks_run_after_the_start_and_before_the_end");
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     let ready = "    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}\n";

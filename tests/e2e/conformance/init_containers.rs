@@ -25,7 +25,8 @@ fn apply(cluster: &Cluster, image: &str, policy: &str, first: &str, last: &str) 
 
 #[test]
 fn all_begins_after_the_init_containers_have_succeeded() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("init_containers::all_begins_after_the_init_containers_have_succeeded");
     let stays = apply(&cluster, &image, "Always", "true", "sleep 100000");
     let ends = apply(&cluster, &image, "Never", "true", "cat /order/all");

@@ -15,7 +15,8 @@ fn row(what: &str) -> String {
 
 #[test]
 fn a_pod_is_watched_from_its_beginning_to_its_end() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("pods::a_pod_is_watched_from_its_beginning_to_its_end");
     let labelled = |label: &str| cluster.kubectl(&["get", "pods", "-o", "name", "-l", label]);
     let template = "jsonpath={.type} {.object.status.phase} {.object.metadata.deletionTimestamp}{\"\\n\"}";
@@ -56,7 +57,8 @@ fn a_pod_is_watched_from_its_beginning_to_its_end() {
 
 #[test]
 fn pods_that_run_are_changed_and_deleted_together() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("pods::pods_that_run_are_changed_and_deleted_together");
     let names = ["one", "two", "three"];
     for name in names {

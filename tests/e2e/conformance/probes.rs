@@ -25,7 +25,8 @@ fn restarts(cluster: &Cluster, pod: &str, container: &str) -> String {
 
 #[test]
 fn who_answers_goes_on_and_who_does_not_is_started_again() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("probes::who_answers_goes_on_and_who_does_not_is_started_again");
     // Each writes down that it was probed, and is ready after three times.
     let http = r"mkdir /tmp/cgi-bin
@@ -75,7 +76,8 @@ exec httpd -f -p 8080 -h /tmp";
 
 #[test]
 fn a_readiness_probe_decides_who_is_ready_and_restarts_nobody() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("probes::a_readiness_probe_decides_who_is_ready_and_restarts_nobody");
     let delayed = "    readinessProbe: {exec: {command: [\"true\"]}, initialDelaySeconds: 3, periodSeconds: 1}\n";
     cluster.apply(&pod("delayed", &image, "Always", "exec sleep 100000", delayed));
@@ -105,7 +107,8 @@ fn a_readiness_probe_decides_who_is_ready_and_restarts_nobody() {
 
 #[test]
 fn a_grpc_server_is_asked_for_its_health() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("probes::a_grpc_server_is_asked_for_its_health");
     // etcd says how it is.
     let etcd = root().join(".tools/bin/etcd");

@@ -105,7 +105,8 @@ fn wait(cluster: &Cluster, pod: &str, expected: &str) -> String {
 
 #[test]
 fn a_pod_is_given_more_and_less_while_it_runs() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("resize::a_pod_is_given_more_and_less_while_it_runs");
     for (name, _, resizes) in RESIZES {
         let mut containers = containers(resizes, |resize| resize.0);

@@ -8,7 +8,8 @@ use crate::linux;
 
 #[test]
 fn a_container_has_the_rights_that_it_was_given() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("security::a_container_has_the_rights_that_it_was_given");
     let pod = Asked::new("rights", "securityContext: {sysctls: [{name: kernel.shm_rmid_forced, value: '1'}]}")
         .container(
@@ -75,7 +76,8 @@ fn a_container_has_the_rights_that_it_was_given() {
 
 #[test]
 fn a_runtime_class_says_what_a_pod_costs_besides_its_containers() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("security::a_runtime_class_says_what_a_pod_costs_besides_its_containers");
     for (name, overhead, row, expected) in [
         (

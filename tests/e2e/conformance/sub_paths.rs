@@ -8,7 +8,8 @@ use crate::linux::{self, pod};
 
 #[test]
 fn a_part_of_a_volume_is_named_by_variables() {
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("sub_paths::a_part_of_a_volume_is_named_by_variables");
     let row = |what: &str| format!("Variable Expansion should {what}");
     let mounts = |expression: &str| {

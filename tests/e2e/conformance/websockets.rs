@@ -26,7 +26,8 @@ while connection.connected:
 fn kubernetes_first_protocols_are_spoken() {
     let packages = root().join(".tools/python");
     assert!(packages.join("kubernetes").exists(), "`scripts/setup.sh test` fetches Python's client");
-    let Some((cluster, image)) = linux::cluster() else { return };
+    test_support::require_root!();
+    let (cluster, image) = linux::cluster();
     let mut rows = Rows::of("websockets::kubernetes_first_protocols_are_spoken");
     cluster.apply(&pod("p", &image, "Always", "echo container is alive; exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/p");

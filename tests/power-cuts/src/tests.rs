@@ -1,8 +1,7 @@
 //! A few cuts with every run of the tests, and the proof that lost writes would be found.
 
 use std::{
-    env, fs,
-    io::{self, Write},
+    env, fs, io,
     process::{Command, Output},
 };
 
@@ -26,16 +25,11 @@ fn writes() {
     write(&serde_json::from_str(&orders).expect("orders")).expect("the store goes on until it is told to end");
 }
 
-/// Lives where file systems can be mounted, in this test binary once more; nothing where they cannot.
-fn inside(test: &str) -> Option<Output> {
-    if let Some(obstacle) = process::obstacle() {
-        // Not by `eprintln`, which is heard only of tests that fail: one that does not run must not look like one that passes.
-        let _ = writeln!(io::stderr(), "\nSKIPPED: the tests of power cuts do not run here: {obstacle}\n");
-        return None;
-    }
+/// Lives where file systems can be mounted, in this test binary once more.
+fn inside(test: &str) -> Output {
     let arguments = ["--exact", test, "--ignored", "--nocapture", "--test-threads=1"];
     let mut command = process::command(arguments.map(Into::into)).expect("this test binary is found");
-    Some(command.output().expect("unshare runs"))
+    command.output().expect("unshare runs")
 }
 
 fn text(output: &Output) -> String {
@@ -44,9 +38,11 @@ fn text(output: &Output) -> String {
 
 #[test]
 fn nothing_acknowledged_is_lost_by_power_cuts() {
-    if let Some(output) = inside("tests::some_lives") {
-        assert!(output.status.success(), "{}", text(&output));
+    if let Some(obstacle) = process::obstacle() {
+        test_support::skip!("{obstacle}");
     }
+    let output = inside("tests::some_lives");
+    assert!(output.status.success(), "{}", text(&output));
 }
 
 #[test]
@@ -62,9 +58,11 @@ fn some_lives() {
 
 #[test]
 fn writes_that_a_disk_forgot_are_found() {
-    if let Some(output) = inside("tests::some_forgetful_lives") {
-        assert!(output.status.success(), "{}", text(&output));
+    if let Some(obstacle) = process::obstacle() {
+        test_support::skip!("{obstacle}");
     }
+    let output = inside("tests::some_forgetful_lives");
+    assert!(output.status.success(), "{}", text(&output));
 }
 
 #[test]

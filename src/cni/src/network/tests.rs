@@ -1,7 +1,6 @@
-//! Whole machines, each a namespace, with pods in further ones. They need root, and do nothing without it.
+//! Whole machines, each a namespace, with pods in further ones. They need root.
 
 use std::{
-    io::Write,
     net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     time::{Duration, Instant},
 };
@@ -21,16 +20,9 @@ struct Node {
 }
 
 impl Node {
-    /// `None` where there can be no namespaces.
-    fn new() -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            // Past whoever collects what tests say.
-            let test = std::thread::current().name().unwrap_or_default().to_owned();
-            let _ = writeln!(io::stderr(), "SKIPPED, since it needs root: {test}");
-            return None;
-        }
+    fn new() -> Self {
         let network = Namespace::new().expect("a namespace");
-        Some(Self { network, range: Range::parse("127.64.0.0/18").expect("a range") })
+        Self { network, range: Range::parse("127.64.0.0/18").expect("a range") }
     }
 
     fn pod(&self, address: &str) -> Namespace {
@@ -68,7 +60,8 @@ fn seen(listener: &TcpListener, from: &Namespace, to: &str) -> Option<IpAddr> {
 
 #[test]
 fn pods_with_and_without_a_network_of_their_own_reach_each_other_and_see_who_speaks() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let (one, two) = (node.pod("127.64.0.5"), node.pod("127.64.0.6"));
     let guest = listen(&node.network, "127.64.0.9:80");
     let service = listen(&node.network, "127.96.0.10:53");
@@ -96,7 +89,8 @@ fn pods_with_and_without_a_network_of_their_own_reach_each_other_and_see_who_spe
 
 #[test]
 fn addresses_may_be_of_any_range() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let range = |text| Range::parse(text).expect("a range");
     let node = Node { range: range("10.244.0.0/24"), ..node };
     let taken = || own(node.range).and_then(|()| own(range("10.96.0.10/32")));
@@ -114,7 +108,8 @@ fn addresses_may_be_of_any_range() {
 
 #[test]
 fn what_the_node_has_for_itself_on_loopback_no_pod_reaches() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let pod = node.pod("127.64.0.5");
     let trusting = listen(&node.network, "127.0.0.1:99");
     // A container with the right to it can send whatever it likes.
@@ -131,7 +126,8 @@ fn what_the_node_has_for_itself_on_loopback_no_pod_reaches() {
 
 #[test]
 fn who_says_it_is_another_is_not_heard() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let (one, _two) = (node.pod("127.64.0.5"), node.pod("127.64.0.6"));
     let guest = node.network.enter(|| UdpSocket::bind("127.64.0.9:53")).expect("entered").expect("a socket");
     guest.set_read_timeout(Some(SILENCE)).expect("a time");
@@ -150,7 +146,8 @@ fn who_says_it_is_another_is_not_heard() {
 
 #[test]
 fn the_world_sees_the_node_and_answers() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let pod = node.pod("127.64.0.5");
     let world = Namespace::new().expect("a namespace");
     let own = |address| Range { first: ip(address), bits: 24 };
@@ -172,7 +169,8 @@ fn the_world_sees_the_node_and_answers() {
 
 #[test]
 fn nothing_is_left_of_a_network_that_nobody_uses() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let links = || node.read("/proc/thread-self/net/dev").matches(LINK_PREFIX).count();
     let pod = node.pod("127.64.0.5");
     let kept = node.pod("127.64.0.6");
@@ -200,7 +198,8 @@ fn nothing_is_left_of_a_network_that_nobody_uses() {
 
 #[test]
 fn connections_to_a_range_are_led_elsewhere_with_who_and_where_to() {
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let pod = node.pod("127.64.0.5");
     let door = listen(&node.network, "127.0.0.1:0");
     let port = door.local_addr().expect("bound").port();

@@ -153,10 +153,7 @@ mod tests {
 
     #[test]
     fn tmpfs_volume_has_size_limit_and_group_and_unmounts() {
-        // Only root mounts.
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        test_support::require_root!();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let volume = dir.path().join("cache");
         mount_memory(&volume, 1 << 20, Some(1234)).expect("mounted");

@@ -76,10 +76,7 @@ mod tests {
 
     #[test]
     fn subpath_mount_survives_symlink_swap_and_pod_removal() {
-        // Only root mounts.
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
+        test_support::require_root!();
         let dir = tempfile::tempdir().expect("a temporary directory");
         let [volume, pod] = ["volume", "pod"].map(|name| dir.path().join(name));
         fs::create_dir_all(volume.join("part")).expect("a directory");

@@ -1,0 +1,10 @@
+//! Utilities shared by the workspace's tests. Use this crate only as a dev-dependency.
+//!
+//! - [`require_root!`], [`skip_unless!`] and [`skip!`] skip a test visibly, and fail it when `CI=true`.
+//! - [`FakeRegistry`] is an in-memory OCI registry with fault injection.
+
+mod registry;
+mod skip;
+
+pub use registry::FakeRegistry;
+pub use skip::{check_precondition, check_root};
