@@ -1,5 +1,5 @@
-//! Lets libseccomp become a part of the program, which then runs where it is not installed: the linker is shown a folder
-//! with nothing but the archive before it looks into the system's own. Where there is no archive it takes the shared one.
+//! Links libseccomp statically, so that the binary runs on hosts without it. The linker searches a directory that holds
+//! only the static archive before the system directories. If there is no archive, the shared library is used.
 
 use std::{env, fs, os::unix::fs::symlink, path::PathBuf, process::Command};
 
@@ -7,17 +7,18 @@ const ARCHIVE: &str = "libseccomp.a";
 
 fn main() {
     println!("cargo::rerun-if-env-changed=CC");
-    // Cross-compilers know their own.
+    // A cross-compiler knows its own library paths.
     let compiler = env::var("CC").unwrap_or_else(|_| "cc".to_owned());
-    let said = Command::new(compiler).arg(format!("-print-file-name={ARCHIVE}")).output();
-    let path = said.ok().and_then(|said| String::from_utf8(said.stdout).ok()).map(|path| PathBuf::from(path.trim()));
-    // One that it does not know it repeats.
+    let output = Command::new(compiler).arg(format!("-print-file-name={ARCHIVE}")).output();
+    let path =
+        output.ok().and_then(|output| String::from_utf8(output.stdout).ok()).map(|path| PathBuf::from(path.trim()));
+    // The compiler echoes the bare name if it cannot find the file.
     let Some(archive) = path.filter(|path| path.is_absolute() && path.exists()) else { return };
-    let folder = PathBuf::from(env::var_os("OUT_DIR").expect("cargo says it"));
-    let link = folder.join(ARCHIVE);
-    // It may be there from another build.
+    let dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));
+    let link = dir.join(ARCHIVE);
+    // An earlier build may have left the link.
     let _ = fs::remove_file(&link);
     if symlink(archive, link).is_ok() {
-        println!("cargo::rustc-link-search=native={}", folder.display());
+        println!("cargo::rustc-link-search=native={}", dir.display());
     }
 }

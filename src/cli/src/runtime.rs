@@ -84,7 +84,7 @@ pub fn pod_helpers(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
     if !arguments.into_iter().skip(1).eq(POD_HELPERS) {
         return None;
     }
-    match ::runtime::run_pod_helpers(Arc::new(SystemClock)) {
+    match ::runtime::run_shim_zygote(Arc::new(SystemClock)) {
         Ok(()) => Some(ExitCode::SUCCESS),
         Err(error) => {
             context::complain(&error);
@@ -118,12 +118,12 @@ impl Serve {
             pod_cidr: self.pod_cidr,
             registries,
             compiler: Compiler::child(THIS_PROGRAM.into()),
-            pod_helpers: (THIS_PROGRAM.into(), POD_HELPERS.map(OsString::from).to_vec()),
+            shim_command: (THIS_PROGRAM.into(), POD_HELPERS.map(OsString::from).to_vec()),
             network_plugins: self
                 .network_plugin_dir
                 .map(|programs| ::runtime::Plugins::new(programs, self.network_plugin_conf_dir)),
             end_containers: self.end_containers,
-            registry_silence_max: None,
+            registry_idle_timeout: None,
             guests_max: self.max_guests,
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),

@@ -1,4 +1,4 @@
-//! From a file: a program by itself, or images as an OCI layout or as `docker save` writes them.
+//! Imports images from files: a bare Wasm binary, an OCI image layout, or a `docker save` archive.
 
 mod contents;
 
@@ -15,13 +15,13 @@ use self::contents::Contents;
 use crate::{
     ImageError, ImageRecord, Store,
     blobs::Digest,
-    layout::{self, Format, Planned, WASM_CONFIG, WASM_LAYER, format_of},
+    layout::{self, Format, ImagePlan, WASM_CONFIG, WASM_LAYER, detect_format},
     manifest::{DOCKER_CONFIG, Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_MANIFEST},
     reference,
-    store::{Hold, Incoming, Names, PROGRAM_BYTES_MAX, normalize},
+    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX, normalize},
 };
 
-/// A layer of a Docker archive, which compresses none.
+/// Media type of a layer in a Docker archive. These layers are never compressed.
 const DOCKER_LAYER: &str = "application/vnd.docker.image.rootfs.diff.tar";
 
 /// An image in a Docker archive's `manifest.json`.
@@ -36,13 +36,15 @@ struct DockerImage {
 }
 
 impl Store {
-    /// Imports `file`: a `.wasm` program, which is wrapped as the standard Wasm OCI artifact; or images, as an OCI
-    /// layout (a folder, or an archive of it, compressed or not) or as `docker save` writes them. What is imported gets
-    /// the name `name`, if there are several images the one of that name or for this node; without a name all get their
-    /// own.
+    /// Imports the images in `file`.
+    ///
+    /// `file` is a `.wasm` binary (wrapped as a standard Wasm OCI artifact), an OCI image layout (a directory or an
+    /// optionally compressed tar archive), or a `docker save` archive. With `name`, one image is imported under that
+    /// name: if the file holds several, the one with that name or else the one for this node's platform. Without
+    /// `name`, every image keeps the name it has in the archive.
     ///
     /// # Errors
-    /// When the file is none of these, a digest in it is wrong, or this node cannot run it.
+    /// Fails if the format is not recognized, a digest does not match, or this node cannot run the image.
     pub async fn import(&self, file: &Path, name: Option<&str>) -> Result<Vec<ImageRecord>, ImageError> {
         if file.is_dir() {
             return self.import_images(file, name).await;
@@ -50,11 +52,11 @@ impl Store {
         let mut header = [0; 8];
         let length =
             File::open(file).and_then(|mut file| file.read(&mut header)).map_err(ImageError::io("open", file))?;
-        match format_of(&header[..length]) {
+        match detect_format(&header[..length]) {
             Some(format) => Ok(vec![self.import_program(file, format, name).await?]),
-            None if header.starts_with(b"\0asm") => Err(ImageError::BrokenWasm {
+            None if header.starts_with(b"\0asm") => Err(ImageError::InvalidWasm {
                 image: name.unwrap_or(&file.display().to_string()).to_owned(),
-                problem: "it is neither a module nor a component of a known version".to_owned(),
+                problem: "not a module or component of a known version".to_owned(),
             }),
             None => self.import_images(file, name).await,
         }
@@ -63,20 +65,20 @@ impl Store {
     async fn import_program(&self, file: &Path, format: Format, name: Option<&str>) -> Result<ImageRecord, ImageError> {
         let name = name.ok_or_else(|| ImageError::Archive {
             file: file.to_owned(),
-            problem: "a program has no name of its own; say which with --name".to_owned(),
+            problem: "a Wasm binary has no image name; set one with --name".to_owned(),
         })?;
         let reference = reference::parse(name)?;
         let mut source = File::open(file).map_err(ImageError::io("open", file))?;
-        let mut hold = self.hold();
+        let mut lease = self.lease();
         let program = self.blobs.put_from(&mut source, None, PROGRAM_BYTES_MAX)?;
-        hold.keep(&program);
+        lease.add(&program);
         let config = serde_json::json!({
             "architecture": "wasm",
             "os": match format { Format::Module => "wasip1", Format::Component => "wasip2" },
             "layerDigests": [program],
         });
-        let config = serde_json::to_vec(&config).expect("plain data always encodes");
-        hold.keep(&Digest::of(&config));
+        let config = serde_json::to_vec(&config).expect("serialization is infallible");
+        lease.add(&Digest::of(&config));
         let manifest = Manifest {
             schema_version: 2,
             media_type: Some(OCI_MANIFEST.to_owned()),
@@ -84,10 +86,10 @@ impl Store {
             layers: vec![self.descriptor(WASM_LAYER, &program)?],
             ..Manifest::default()
         };
-        let bytes = serde_json::to_vec(&manifest).expect("plain data always encodes");
-        let names = Names { imported: true, ..Names::of(&reference, &Digest::of(&bytes)) };
-        let incoming = Incoming { image: name, manifest: &manifest, bytes: &bytes, names };
-        self.admit(incoming, &config, &mut hold).await
+        let bytes = serde_json::to_vec(&manifest).expect("serialization is infallible");
+        let names = Names { imported: true, ..Names::new(&reference, &Digest::of(&bytes)) };
+        let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
+        self.add_imported(new_image, &config, &mut lease).await
     }
 
     fn descriptor(&self, media_type: &str, digest: &Digest) -> Result<Descriptor, ImageError> {
@@ -97,65 +99,65 @@ impl Store {
     }
 
     async fn import_images(&self, file: &Path, name: Option<&str>) -> Result<Vec<ImageRecord>, ImageError> {
-        let mut hold = self.hold();
-        let contents = in_place(|| Contents::read(file, &self.blobs, &mut hold))?;
-        let broken = |problem: String| ImageError::Archive { file: file.to_owned(), problem };
+        let mut lease = self.lease();
+        let contents = run_blocking(|| Contents::read(file, &self.blobs, &mut lease))?;
+        let invalid = |problem: String| ImageError::Archive { file: file.to_owned(), problem };
         let mut records = Vec::new();
         if let Some(index) = &contents.index {
             let index: Manifest =
-                serde_json::from_slice(index).map_err(|error| broken(format!("index.json: {error}")))?;
-            for (name, entry) in named(&index, name).map_err(broken)? {
-                records.push(self.import_entry(&name, entry, &mut hold).await?);
+                serde_json::from_slice(index).map_err(|error| invalid(format!("index.json: {error}")))?;
+            for (name, entry) in select_oci_images(&index, name).map_err(invalid)? {
+                records.push(self.import_entry(&name, entry, &mut lease).await?);
             }
         } else if let Some(images) = &contents.docker {
             let images: Vec<DockerImage> =
-                serde_json::from_slice(images).map_err(|error| broken(format!("manifest.json: {error}")))?;
-            for (name, image) in named_by_docker(&images, name).map_err(broken)? {
-                records.push(self.import_docker(&name, image, &contents, &mut hold).await?);
+                serde_json::from_slice(images).map_err(|error| invalid(format!("manifest.json: {error}")))?;
+            for (name, image) in select_docker_images(&images, name).map_err(invalid)? {
+                records.push(self.import_docker(&name, image, &contents, &mut lease).await?);
             }
         } else {
-            return Err(broken("it has neither index.json nor manifest.json, so it holds no image".to_owned()));
+            return Err(invalid("no image found: neither index.json nor manifest.json exists".to_owned()));
         }
         Ok(records)
     }
 
-    /// An image of an OCI layout, through as many indexes as there are.
+    /// Imports one entry of an OCI layout's index, following nested indexes.
     async fn import_entry(
         &self,
         name: &str,
         entry: &Descriptor,
-        hold: &mut Hold<'_>,
+        lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let asked = Digest::parse(&entry.digest)?;
-        let names = Names { imported: true, ..Names::of(&reference::parse(name)?, &asked) };
-        let mut digest = asked;
+        let entry_digest = Digest::parse(&entry.digest)?;
+        let names = Names { imported: true, ..Names::new(&reference::parse(name)?, &entry_digest) };
+        let mut digest = entry_digest;
         for _ in 0..INDEX_DEPTH_MAX {
-            let bytes = self.archived(name, &digest)?;
+            let bytes = self.read_archived(name, &digest)?;
             let manifest: Manifest = serde_json::from_slice(&bytes).map_err(|error| ImageError::Layout {
                 image: name.to_owned(),
                 problem: format!("manifest {digest}: {error}"),
             })?;
             if manifest.is_index() {
-                digest = manifest.chosen(name)?;
+                digest = manifest.select_digest(name)?;
                 continue;
             }
             let config = match &manifest.config {
-                Some(config) => self.archived(name, &Digest::parse(&config.digest)?)?,
+                Some(config) => self.read_archived(name, &Digest::parse(&config.digest)?)?,
                 None => Vec::new(),
             };
-            let incoming = Incoming { image: name, manifest: &manifest, bytes: &bytes, names };
-            return self.admit(incoming, &config, hold).await;
+            let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
+            return self.add_imported(new_image, &config, lease).await;
         }
-        Err(ImageError::Layout { image: name.to_owned(), problem: "its indexes are nested too deeply".to_owned() })
+        Err(ImageError::Layout { image: name.to_owned(), problem: "image indexes are nested too deeply".to_owned() })
     }
 
-    /// An image of a Docker archive, which gets the manifest that it has not.
+    /// Imports one image of a Docker archive, synthesizing the OCI manifest that the archive lacks.
     async fn import_docker(
         &self,
         name: &str,
         image: &DockerImage,
         contents: &Contents,
-        hold: &mut Hold<'_>,
+        lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
         let find = |path: &str| {
             let problem = || format!("{path:?} is not in the archive");
@@ -170,34 +172,34 @@ impl Store {
             layers: layers.collect::<Result<_, _>>()?,
             ..Manifest::default()
         };
-        let bytes = serde_json::to_vec(&manifest).expect("plain data always encodes");
-        let names = Names { imported: true, ..Names::of(&reference::parse(name)?, &Digest::of(&bytes)) };
-        let incoming = Incoming { image: name, manifest: &manifest, bytes: &bytes, names };
-        self.admit(incoming, &self.blobs.read(config)?, hold).await
+        let bytes = serde_json::to_vec(&manifest).expect("serialization is infallible");
+        let names = Names { imported: true, ..Names::new(&reference::parse(name)?, &Digest::of(&bytes)) };
+        let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
+        self.add_imported(new_image, &self.blobs.read(config)?, lease).await
     }
 
-    /// Makes an image of content that is all here.
-    async fn admit(
+    /// Adds an image whose blobs are all in the store already.
+    async fn add_imported(
         &self,
-        incoming: Incoming<'_>,
+        new_image: NewImage<'_>,
         config: &[u8],
-        hold: &mut Hold<'_>,
+        lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let image = incoming.image;
+        let image = new_image.image;
         let missing = |layer: &str| ImageError::Layout {
             image: image.to_owned(),
-            problem: format!("its layer {layer} is not in the archive"),
+            problem: format!("layer {layer} is not in the archive"),
         };
-        match layout::plan(image, incoming.manifest, config)? {
-            Planned::Linux(plan) => {
+        match layout::plan(image, new_image.manifest, config)? {
+            ImagePlan::Linux(plan) => {
                 for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
                     if !self.blobs.has(&Digest::parse(&layer.packed.digest)?) {
                         return Err(missing(&layer.packed.digest));
                     }
                 }
-                self.admit_linux(incoming, plan, &self.blobs, hold).await
+                self.add_linux(new_image, plan, &self.blobs, lease).await
             }
-            Planned::Wasm(plan) => {
+            ImagePlan::Wasm(plan) => {
                 for layer in &plan.layers {
                     let length = fs::metadata(self.blobs.path(layer)).map_err(|_| missing(layer.as_str()))?.len();
                     if length > PROGRAM_BYTES_MAX {
@@ -205,13 +207,13 @@ impl Store {
                         return Err(ImageError::TooLarge { subject, limit: PROGRAM_BYTES_MAX });
                     }
                 }
-                self.admit_program(incoming, plan, hold).await
+                self.add_wasm(new_image, plan, lease).await
             }
         }
     }
 
-    /// A manifest or config that came with the archive.
-    fn archived(&self, image: &str, digest: &Digest) -> Result<Vec<u8>, ImageError> {
+    /// Reads a manifest or config blob that came with the archive.
+    fn read_archived(&self, image: &str, digest: &Digest) -> Result<Vec<u8>, ImageError> {
         if !self.blobs.has(digest) {
             let problem = format!("{digest} is not in the archive");
             return Err(ImageError::Layout { image: image.to_owned(), problem });
@@ -220,34 +222,37 @@ impl Store {
     }
 }
 
-/// The entries of an index to be imported, with their names.
-fn named<'a>(index: &'a Manifest, name: Option<&str>) -> Result<Vec<(String, &'a Descriptor)>, String> {
-    let own = |entry: &Descriptor| {
+/// Selects the index entries to import and pairs each with its image name.
+fn select_oci_images<'a>(index: &'a Manifest, name: Option<&str>) -> Result<Vec<(String, &'a Descriptor)>, String> {
+    let embedded_name = |entry: &Descriptor| {
         let names = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
         names.iter().find_map(|key| entry.annotations.get(*key).filter(|name| name.contains('/'))).cloned()
     };
     let Some(name) = name else {
-        let named = index.manifests.iter().map(|entry| {
-            let name = own(entry)
-                .ok_or_else(|| format!("image {} has no name in the archive; say one with --name", entry.digest));
+        let entries = index.manifests.iter().map(|entry| {
+            let name = embedded_name(entry)
+                .ok_or_else(|| format!("image {} has no name in the archive; set one with --name", entry.digest));
             Ok((name?, entry))
         });
-        return match named.collect::<Result<Vec<_>, String>>()? {
-            none if none.is_empty() => Err("index.json names no image".to_owned()),
+        return match entries.collect::<Result<Vec<_>, String>>()? {
+            none if none.is_empty() => Err("index.json lists no image".to_owned()),
             all => Ok(all),
         };
     };
     let wanted = normalize(name).ok();
-    let of_that_name = index.manifests.iter().find(|entry| own(entry).and_then(|own| normalize(&own).ok()) == wanted);
-    // One name is for one image: of a multi-platform index the one this node would run.
-    match of_that_name.or_else(|| index.choose()) {
+    let matching = index
+        .manifests
+        .iter()
+        .find(|entry| embedded_name(entry).and_then(|embedded_name| normalize(&embedded_name).ok()) == wanted);
+    // A name refers to a single image, so pick this node's platform from a multi-platform index.
+    match matching.or_else(|| index.select()) {
         Some(entry) => Ok(vec![(name.to_owned(), entry)]),
-        None => Err("index.json names no image for this node".to_owned()),
+        None => Err("index.json lists no image for this node".to_owned()),
     }
 }
 
-/// The same of a Docker archive.
-fn named_by_docker<'a>(
+/// Like [`select_oci_images`], for a Docker archive.
+fn select_docker_images<'a>(
     images: &'a [DockerImage],
     name: Option<&str>,
 ) -> Result<Vec<(String, &'a DockerImage)>, String> {
@@ -255,7 +260,7 @@ fn named_by_docker<'a>(
     let Some(name) = name else {
         let all: Vec<_> = images.iter().flat_map(|image| tags(image).map(move |tag| (tag.clone(), image))).collect();
         return if all.is_empty() {
-            Err("no image has a name in the archive; say one with --name".to_owned())
+            Err("no image has a name in the archive; set one with --name".to_owned())
         } else {
             Ok(all)
         };
@@ -266,14 +271,15 @@ fn named_by_docker<'a>(
     };
     match (images, images.iter().find(is_wanted)) {
         (_, Some(image)) | ([image], None) => Ok(vec![(name.to_owned(), image)]),
-        (_, None) => Err(format!("it holds {} images, and none is called {name}", images.len())),
+        (_, None) => Err(format!("the archive has {} images and none is named {name}", images.len())),
     }
 }
 
-/// Does what takes long and borrows, and lets other tasks go on elsewhere where there is an elsewhere.
-fn in_place<T>(work: impl FnOnce() -> T) -> T {
+/// Runs blocking work that borrows its input. On a multi-threaded runtime, other tasks move to another worker
+/// meanwhile.
+fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     match Handle::try_current().map(|handle| handle.runtime_flavor()) {
         Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _one_thread => work(),
+        _current_thread => work(),
     }
 }

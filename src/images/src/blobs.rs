@@ -1,7 +1,7 @@
-//! Content under its digest.
+//! Content-addressed blob storage.
 //!
-//! A blob is written to a temporary file, hashed on the way, flushed to the disk and only then renamed to its place:
-//! whatever stands under `sha256/` is whole and is what its name says, whenever the process or the machine died.
+//! A blob is hashed while it is written to a temporary file, then fsynced and renamed into place. Every file under
+//! `sha256/` is therefore complete and matches its name, even after a crash or power loss.
 
 use std::{
     fs::{self, File},
@@ -14,38 +14,38 @@ use sha2::{Digest as _, Sha256};
 
 use crate::ImageError;
 
-/// A checked `sha256:…` digest.
+/// A validated `sha256:…` digest.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Digest(String);
 
 impl Digest {
-    /// The digest of `content`.
+    /// Computes the SHA-256 digest of `content`.
     pub fn of(content: &[u8]) -> Self {
         Self(format!("sha256:{}", hex::encode(Sha256::digest(content))))
     }
 
-    /// The digest of what went through `hash`.
-    pub(crate) fn of_hash(hash: Sha256) -> Self {
+    /// Finalizes a running hash.
+    pub(crate) fn from_hasher(hash: Sha256) -> Self {
         Self(format!("sha256:{}", hex::encode(hash.finalize())))
     }
 
-    /// Checks a digest's form.
+    /// Parses a digest string.
     ///
     /// # Errors
-    /// When it is not 64 lowercase hexadecimal digits behind `sha256:`.
+    /// Fails unless `text` is `sha256:` followed by 64 lowercase hex digits.
     pub fn parse(text: &str) -> Result<Self, ImageError> {
         let hex = text.strip_prefix("sha256:").unwrap_or_default();
         let valid = hex.len() == 64 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
         if valid { Ok(Self(text.to_owned())) } else { Err(ImageError::UnsupportedDigest { digest: text.to_owned() }) }
     }
 
-    /// With its algorithm.
+    /// Returns the digest with its `sha256:` prefix.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The hexadecimal digits alone.
+    /// Returns the hex digits without the prefix.
     pub fn hex(&self) -> &str {
         &self.0["sha256:".len()..]
     }
@@ -71,44 +71,44 @@ impl std::fmt::Display for Digest {
     }
 }
 
-/// The folder of blobs.
+/// The blob directory of an image store.
 #[derive(Debug)]
 pub struct Blobs {
-    folder: PathBuf,
+    dir: PathBuf,
     temporary: PathBuf,
     next: AtomicU64,
 }
 
 impl Blobs {
-    /// Opens the blobs under `root`; what an earlier process left half-written is removed.
+    /// Opens the blob directory under `root` and removes temporary files left by a previous process.
     ///
     /// # Errors
-    /// When the folders cannot be made.
+    /// Fails if the directories cannot be created.
     pub fn open(root: &Path) -> Result<Self, ImageError> {
-        let (folder, temporary) = (root.join("blobs/sha256"), root.join("tmp"));
+        let (dir, temporary) = (root.join("blobs/sha256"), root.join("tmp"));
         if temporary.exists() {
             fs::remove_dir_all(&temporary).map_err(ImageError::io("clear", &temporary))?;
         }
-        for path in [&folder, &temporary] {
+        for path in [&dir, &temporary] {
             fs::create_dir_all(path).map_err(ImageError::io("create", path))?;
         }
-        Ok(Self { folder, temporary, next: AtomicU64::new(0) })
+        Ok(Self { dir, temporary, next: AtomicU64::new(0) })
     }
 
-    /// Where the blob is or would be.
+    /// Returns the path of a blob, whether or not it exists.
     pub fn path(&self, digest: &Digest) -> PathBuf {
-        self.folder.join(digest.hex())
+        self.dir.join(digest.hex())
     }
 
-    /// Whether the blob is here.
+    /// Returns whether the blob is stored.
     pub fn has(&self, digest: &Digest) -> bool {
         self.path(digest).is_file()
     }
 
-    /// The blob's content, checked against its digest once more.
+    /// Reads a blob and verifies it against its digest.
     ///
     /// # Errors
-    /// When it cannot be read, or the disk changed it.
+    /// Fails if the blob cannot be read or is corrupt.
     pub fn read(&self, digest: &Digest) -> Result<Vec<u8>, ImageError> {
         let path = self.path(digest);
         let content = fs::read(&path).map_err(ImageError::io("read", &path))?;
@@ -124,20 +124,20 @@ impl Blobs {
         }
     }
 
-    /// Stores `content`.
+    /// Stores `content` and returns its digest.
     ///
     /// # Errors
-    /// When it cannot be written.
+    /// Fails if the blob cannot be written.
     pub fn put(&self, content: &[u8]) -> Result<Digest, ImageError> {
         let mut writer = self.writer(u64::MAX)?;
         writer.write(content)?;
         writer.finish(None)
     }
 
-    /// Stores what `source` gives, at most `limit` bytes, and checks it if a digest is expected.
+    /// Stores at most `limit` bytes from `source`, verifying them against `expected` if given.
     ///
     /// # Errors
-    /// When it cannot be read or written, is too large or is something else.
+    /// Fails on an I/O error, if `source` exceeds `limit`, or if the digest does not match.
     pub fn put_from(&self, source: &mut dyn Read, expected: Option<&Digest>, limit: u64) -> Result<Digest, ImageError> {
         let mut writer = self.writer(limit)?;
         let mut buffer = vec![0; 128 * 1024];
@@ -146,60 +146,60 @@ impl Blobs {
                 Ok(0) => return writer.finish(expected),
                 Ok(count) => writer.write(&buffer[..count])?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Err(ImageError::io("read for", writer.path.clone())(error)),
+                Err(error) => return Err(ImageError::io("read input for", writer.path.clone())(error)),
             }
         }
     }
 
-    /// A blob to be written bit by bit.
+    /// Starts writing a blob of at most `limit` bytes incrementally.
     ///
     /// # Errors
-    /// When the temporary file cannot be made.
+    /// Fails if the temporary file cannot be created.
     pub fn writer(&self, limit: u64) -> Result<BlobWriter<'_>, ImageError> {
         let path = self.temporary_path();
         let file = File::create_new(&path).map_err(ImageError::io("create", &path))?;
         Ok(BlobWriter { blobs: self, file, path, hash: Sha256::new(), length: 0, limit })
     }
 
-    /// A path that nobody else uses, on the same file system as the blobs.
+    /// Returns a unique temporary path on the same file system as the blobs.
     pub fn temporary_path(&self) -> PathBuf {
         self.temporary.join(self.next.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
-    /// A place for something that is being made, or thrown away.
+    /// Reserves a temporary path that is removed on drop.
     pub(crate) fn scratch(&self) -> Scratch {
         Scratch(self.temporary_path())
     }
 
-    /// An empty folder for something that is being made.
+    /// Creates an empty temporary directory that is removed on drop.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub(crate) fn scratch_folder(&self) -> Result<Scratch, ImageError> {
+    /// Fails if the directory cannot be created.
+    pub(crate) fn scratch_dir(&self) -> Result<Scratch, ImageError> {
         let scratch = self.scratch();
         fs::create_dir(&scratch.0).map_err(ImageError::io("create", &scratch.0))?;
         Ok(scratch)
     }
 
-    /// Removes the blob; one that is not here is no error.
+    /// Removes a blob. A missing blob is not an error.
     ///
     /// # Errors
-    /// When it is here and cannot be removed.
+    /// Fails if the blob exists and cannot be removed.
     pub fn remove(&self, digest: &Digest) -> Result<(), ImageError> {
         let path = self.path(digest);
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(ImageError::io("remove", path)(error)),
-            _gone => Ok(()),
+            _removed => Ok(()),
         }
     }
 }
 
-/// A temporary file or folder. What still stands there when this is dropped is removed.
+/// A temporary file or directory, removed on drop unless it was renamed away.
 #[derive(Debug)]
 pub struct Scratch(PathBuf);
 
 impl Scratch {
-    /// Where it is.
+    /// Returns the temporary path.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -213,12 +213,12 @@ impl Drop for Scratch {
             Err(_) => return,
         };
         if let Err(error) = removed {
-            tracing::warn!(%error, path = %self.0.display(), "a temporary file is removed at the next start only");
+            tracing::warn!(%error, path = %self.0.display(), "failed to remove temporary file; retrying at next startup");
         }
     }
 }
 
-/// A blob on its way. Dropped before [`BlobWriter::finish`], it leaves nothing.
+/// An incomplete blob. Dropping it before [`BlobWriter::finish`] removes the temporary file.
 #[derive(Debug)]
 pub struct BlobWriter<'a> {
     blobs: &'a Blobs,
@@ -230,10 +230,10 @@ pub struct BlobWriter<'a> {
 }
 
 impl BlobWriter<'_> {
-    /// Adds `bytes`.
+    /// Appends `bytes` to the blob.
     ///
     /// # Errors
-    /// When they cannot be written or are too many.
+    /// Fails on an I/O error or if the size limit is exceeded.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), ImageError> {
         self.length += bytes.len() as u64;
         if self.length > self.limit {
@@ -243,12 +243,12 @@ impl BlobWriter<'_> {
         self.file.write_all(bytes).map_err(ImageError::io("write", &self.path))
     }
 
-    /// Puts the blob into its place.
+    /// Verifies the blob, fsyncs it and renames it into place.
     ///
     /// # Errors
-    /// When it is not what was `expected`, or cannot be made durable.
+    /// Fails if the digest differs from `expected`, or on an I/O error.
     pub fn finish(self, expected: Option<&Digest>) -> Result<Digest, ImageError> {
-        let digest = Digest::of_hash(self.hash.clone());
+        let digest = Digest::from_hasher(self.hash.clone());
         if let Some(expected) = expected
             && *expected != digest
         {
@@ -258,24 +258,24 @@ impl BlobWriter<'_> {
                 actual: digest.to_string(),
             });
         }
-        self.file.sync_all().map_err(ImageError::io("flush", &self.path))?;
-        let place = self.blobs.path(&digest);
-        fs::rename(&self.path, &place).map_err(ImageError::io("place", &place))?;
-        sync_folder(&self.blobs.folder)?;
+        self.file.sync_all().map_err(ImageError::io("sync", &self.path))?;
+        let destination = self.blobs.path(&digest);
+        fs::rename(&self.path, &destination).map_err(ImageError::io("rename to", &destination))?;
+        sync_dir(&self.blobs.dir)?;
         Ok(digest)
     }
 }
 
 impl Drop for BlobWriter<'_> {
     fn drop(&mut self) {
-        // After `finish` the file is under another name and this finds nothing.
+        // After `finish` the file has been renamed, so this is a no-op.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Makes a rename in `folder` durable.
-pub(crate) fn sync_folder(folder: &Path) -> Result<(), ImageError> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(ImageError::io("flush", folder))
+/// Fsyncs `dir` so that a rename in it is durable.
+pub(crate) fn sync_dir(dir: &Path) -> Result<(), ImageError> {
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(ImageError::io("sync", dir))
 }
 
 #[cfg(test)]
@@ -283,49 +283,49 @@ mod tests {
     use super::*;
 
     fn blobs() -> (tempfile::TempDir, Blobs) {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let blobs = Blobs::open(folder.path()).expect("blobs");
-        (folder, blobs)
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let blobs = Blobs::open(dir.path()).expect("blobs");
+        (dir, blobs)
     }
 
     #[test]
-    fn content_is_found_under_its_digest() {
-        let (_folder, blobs) = blobs();
+    fn blob_is_read_by_digest() {
+        let (_dir, blobs) = blobs();
         let digest = blobs.put(b"hello").expect("stored");
         assert_eq!(digest, Digest::of(b"hello"));
         assert_eq!(blobs.read(&digest).expect("content"), b"hello");
     }
 
     #[test]
-    fn content_that_is_not_what_was_asked_for_leaves_nothing() {
-        let (folder, blobs) = blobs();
-        let error = blobs.put_from(&mut &b"other"[..], Some(&Digest::of(b"hello")), 100).expect_err("refused");
+    fn rejected_blob_leaves_no_files() {
+        let (dir, blobs) = blobs();
+        let error = blobs.put_from(&mut &b"other"[..], Some(&Digest::of(b"hello")), 100).expect_err("must be rejected");
         assert!(matches!(error, ImageError::WrongDigest { .. }), "{error}");
-        let error = blobs.put_from(&mut &b"hello"[..], None, 4).expect_err("refused");
+        let error = blobs.put_from(&mut &b"hello"[..], None, 4).expect_err("must be rejected");
         assert!(matches!(error, ImageError::TooLarge { .. }), "{error}");
-        assert_eq!(fs::read_dir(folder.path().join("tmp")).expect("a folder").count(), 0);
+        assert_eq!(fs::read_dir(dir.path().join("tmp")).expect("a directory").count(), 0);
         assert!(!blobs.has(&Digest::of(b"hello")));
     }
 
     #[test]
-    fn a_blob_that_the_disk_changed_is_named() {
-        let (_folder, blobs) = blobs();
+    fn corrupt_blob_is_detected() {
+        let (_dir, blobs) = blobs();
         let digest = blobs.put(b"hello").expect("stored");
         fs::write(blobs.path(&digest), b"hellp").expect("damaged");
         assert!(matches!(blobs.read(&digest), Err(ImageError::WrongDigest { .. })));
     }
 
     #[test]
-    fn what_a_killed_process_left_half_written_is_removed() {
-        let (folder, blobs) = blobs();
+    fn open_removes_leftover_temporary_files() {
+        let (dir, blobs) = blobs();
         fs::write(blobs.temporary_path(), b"half").expect("written");
         drop(blobs);
-        Blobs::open(folder.path()).expect("blobs");
-        assert_eq!(fs::read_dir(folder.path().join("tmp")).expect("a folder").count(), 0);
+        Blobs::open(dir.path()).expect("blobs");
+        assert_eq!(fs::read_dir(dir.path().join("tmp")).expect("a directory").count(), 0);
     }
 
     #[test]
-    fn digests_of_another_form_are_refused() {
+    fn malformed_digests_are_rejected() {
         for digest in ["", "sha256:", "sha256:../../etc/passwd", "sha512:00", &format!("sha256:{}", "A".repeat(64))] {
             assert!(Digest::parse(digest).is_err(), "{digest}");
         }

@@ -1,10 +1,9 @@
-//! From a program to machine code.
+//! Ahead-of-time compilation of Wasm binaries to machine code.
 //!
-//! Compiling takes a tenth of a second to ten seconds of a core and much memory, and it feeds untrusted bytes to an
-//! optimising compiler. It is therefore done in a child process (this same binary, `coracle runtime compile INPUT
-//! OUTPUT`) that runs at the lowest priority and is the first to be killed when memory runs out. The child writes a
-//! file; the store takes it over. [`engine_config`] is the one description of the engine, for the child that compiles
-//! and for the runtime that loads.
+//! Compilation takes 0.1 to 10 s of CPU and a lot of memory, and it feeds untrusted input to an optimising compiler. It
+//! therefore runs in a child process (`coracle runtime compile INPUT OUTPUT`) with the lowest CPU priority and the
+//! highest OOM score. The child writes a file that the store then moves into place. The child and the runtime that
+//! loads the code share [`engine_config`].
 
 use std::{
     ffi::OsString,
@@ -19,41 +18,41 @@ use std::{
 use tokio::process::Command;
 use wasmtime::{Config, Engine};
 
-use crate::layout::{Format, format_of};
+use crate::layout::{Format, detect_format};
 
-/// The largest known guests (Python, 18 MB) take nine seconds on a quiet core; this one is for a busy machine.
-const COMPILE_TIME_MAX: Duration = Duration::from_secs(300);
+/// The largest known guest (Python, 18 MB) takes 9 s on an idle core. The margin is for busy nodes.
+const COMPILE_TIMEOUT: Duration = Duration::from_secs(300);
 const MESSAGE_BYTES_MAX: usize = 2000;
-/// The child's exit code for a program that is at fault itself.
-const EXIT_BROKEN: i32 = 65;
+/// The child's exit code when the input is not valid WebAssembly.
+const EXIT_INVALID: i32 = 65;
 
-/// How programs are compiled.
+/// Where compilation runs.
 #[derive(Debug, Clone)]
 pub enum Compiler {
-    /// In a child process: `program` with `arguments`, then input and output.
+    /// In a child process, run as `program arguments... INPUT OUTPUT`.
     Child {
         /// The executable, usually this process's own.
         program: PathBuf,
-        /// What comes before the two paths, for the `coracle` binary `runtime compile`.
+        /// Arguments before the two paths: `runtime compile` for the `coracle` binary.
         arguments: Vec<OsString>,
     },
-    /// In this process, on a blocking thread. For tests and tools that do not serve.
+    /// On a blocking thread of this process. For tests and one-shot tools.
     InProcess,
 }
 
-/// Why a program was not compiled.
+/// A compilation failure.
 #[derive(Debug, thiserror::Error)]
 pub enum CompileError {
-    /// The program is at fault.
+    /// The input is not valid WebAssembly.
     #[error("{0}")]
-    Broken(String),
-    /// The compiler is.
+    Invalid(String),
+    /// The compiler could not run or did not finish.
     #[error("{0}")]
     Failed(String),
 }
 
 impl Compiler {
-    /// The `coracle` binary at `program` as compiler.
+    /// Compiles by running the `coracle` binary at `program`.
     pub fn child(program: PathBuf) -> Self {
         Self::Child { program, arguments: vec!["runtime".into(), "compile".into()] }
     }
@@ -77,7 +76,7 @@ async fn compile_in_child(
     input: &Path,
     output: &Path,
 ) -> Result<(), CompileError> {
-    let failed = |what: String| CompileError::Failed(what);
+    let failed = |message: String| CompileError::Failed(message);
     let child = Command::new(program)
         .args(arguments)
         .args([input, output])
@@ -87,51 +86,52 @@ async fn compile_in_child(
         .stderr(Stdio::piped())
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| failed(format!("start {}: {error}", program.display())))?;
-    let ended = tokio::time::timeout(COMPILE_TIME_MAX, child.wait_with_output())
+        .map_err(|error| failed(format!("failed to start {}: {error}", program.display())))?;
+    let result = tokio::time::timeout(COMPILE_TIMEOUT, child.wait_with_output())
         .await
-        .map_err(|_| failed(format!("the compiler was not done after {} s", COMPILE_TIME_MAX.as_secs())))?
-        .map_err(|error| failed(format!("wait for the compiler: {error}")))?;
-    let said = String::from_utf8_lossy(&ended.stderr[..ended.stderr.len().min(MESSAGE_BYTES_MAX)]).trim().to_owned();
-    match ended.status.code() {
+        .map_err(|_| failed(format!("the compiler timed out after {} s", COMPILE_TIMEOUT.as_secs())))?
+        .map_err(|error| failed(format!("failed to wait for the compiler: {error}")))?;
+    let stderr =
+        String::from_utf8_lossy(&result.stderr[..result.stderr.len().min(MESSAGE_BYTES_MAX)]).trim().to_owned();
+    match result.status.code() {
         Some(0) => Ok(()),
-        Some(EXIT_BROKEN) => Err(CompileError::Broken(said)),
-        Some(code) => Err(failed(format!("the compiler ended with {code}: {said}"))),
-        // What kills a compiler (no memory, a crash of its own) is the program's doing as far as one can tell.
-        None => Err(failed(format!("the compiler was killed ({}): {said}", ended.status))),
+        Some(EXIT_INVALID) => Err(CompileError::Invalid(stderr)),
+        Some(code) => Err(failed(format!("the compiler exited with code {code}: {stderr}"))),
+        // Killed by a signal, for example by the OOM killer or after a crash.
+        None => Err(failed(format!("the compiler was killed ({}): {stderr}", result.status))),
     }
 }
 
-/// The child's main function: `arguments` are the two paths. Returns the exit code; what went wrong is on standard
-/// error.
+/// Entry point of the compiler child. `arguments` are the input and output paths. Prints errors to stderr and returns
+/// the exit code.
 pub fn compile_main(arguments: &[OsString]) -> i32 {
     let [input, output] = arguments else {
         let _ = writeln!(io::stderr(), "usage: coracle runtime compile INPUT OUTPUT");
         return 64;
     };
-    // Neither is worth failing for: the worst that comes of it is a slower neighbour.
+    // Best effort: if either fails, other workloads merely run slower.
     let _ = rustix::process::nice(19);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
     match compile_file(Path::new(input), Path::new(output)) {
         Ok(()) => 0,
         Err(error) => {
             let _ = writeln!(io::stderr(), "{error}");
-            if matches!(error, CompileError::Broken(_)) { EXIT_BROKEN } else { 1 }
+            if matches!(error, CompileError::Invalid(_)) { EXIT_INVALID } else { 1 }
         }
     }
 }
 
 fn compile_file(input: &Path, output: &Path) -> Result<(), CompileError> {
     let failed = |action: &str, path: &Path, error: io::Error| {
-        CompileError::Failed(format!("{action} {}: {error}", path.display()))
+        CompileError::Failed(format!("failed to {action} {}: {error}", path.display()))
     };
     let program = fs::read(input).map_err(|error| failed("read", input, error))?;
     let engine = Engine::new(&engine_config()).map_err(|error| CompileError::Failed(format!("engine: {error:#}")))?;
-    let broken = |error: wasmtime::Error| CompileError::Broken(format!("{error:#}"));
-    let code = match format_of(&program) {
-        Some(Format::Module) => engine.precompile_module(&program).map_err(broken)?,
-        Some(Format::Component) => engine.precompile_component(&program).map_err(broken)?,
-        None => return Err(CompileError::Broken("it does not start as WebAssembly does".to_owned())),
+    let invalid = |error: wasmtime::Error| CompileError::Invalid(format!("{error:#}"));
+    let code = match detect_format(&program) {
+        Some(Format::Module) => engine.precompile_module(&program).map_err(invalid)?,
+        Some(Format::Component) => engine.precompile_component(&program).map_err(invalid)?,
+        None => return Err(CompileError::Invalid("missing WebAssembly header".to_owned())),
     };
     File::create(output)
         .and_then(|mut file| {
@@ -141,16 +141,17 @@ fn compile_file(input: &Path, output: &Path) -> Result<(), CompileError> {
         .map_err(|error| failed("write", output, error))
 }
 
-/// The engine that guests are compiled for and run by. How instances are allocated is added by the runtime; whatever
-/// changes code is said here.
+/// Returns the wasmtime configuration shared by the compiler and the runtime.
+///
+/// Every setting that affects generated code belongs here. The runtime adds only the instance allocation strategy.
 pub fn engine_config() -> Config {
     let mut config = Config::new();
-    // By epochs a guest is interrupted and gives way; see `runtime-wasm`.
+    // `runtime-wasm` uses epochs to preempt and stop guests.
     config.epoch_interruption(true);
     config
 }
 
-/// Names code that was compiled by this engine, with these settings, for this processor.
+/// Returns the cache key for compiled code. It covers the wasmtime version, its settings and the CPU features.
 pub(crate) fn engine_key() -> Result<String, CompileError> {
     let engine = Engine::new(&engine_config()).map_err(|error| CompileError::Failed(format!("engine: {error:#}")))?;
     let mut hasher = DefaultHasher::new();
@@ -163,21 +164,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_module_compiles_and_a_broken_one_says_why() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (input, output) = (folder.path().join("in"), folder.path().join("out"));
+    fn valid_module_compiles_and_invalid_one_fails() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (input, output) = (dir.path().join("in"), dir.path().join("out"));
         fs::write(&input, b"\0asm\x01\0\0\0").expect("written");
         assert_eq!(compile_main(&[input.clone().into(), output.clone().into()]), 0);
         assert!(Engine::detect_precompiled_file(&output).expect("readable").is_some());
         fs::write(&input, b"\0asm\x01\0\0\0\xff\xff").expect("written");
-        assert_eq!(compile_main(&[input.clone().into(), output.clone().into()]), EXIT_BROKEN);
+        assert_eq!(compile_main(&[input.clone().into(), output.clone().into()]), EXIT_INVALID);
         let error = compile_file(&input, &output).expect_err("broken");
-        assert!(matches!(&error, CompileError::Broken(_)), "{error}");
+        assert!(matches!(&error, CompileError::Invalid(_)), "{error}");
         assert_eq!(compile_main(&[]), 64);
     }
 
     #[test]
-    fn the_key_is_the_same_in_every_process_of_this_build() {
+    fn engine_key_is_stable() {
         assert_eq!(engine_key().expect("a key"), engine_key().expect("a key"));
     }
 }

@@ -1,140 +1,140 @@
-//! What can go wrong with an image, as an operation and its subject.
+//! The error type of the image store.
 
 use std::{io, path::PathBuf, time::Duration};
 
-/// Why an image cannot be had, kept or run. The text is what a user reads in an event of the pod.
+/// A failure to pull, import, store or mount an image. Users see the message in Pod events.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageError {
-    /// The name does not parse.
+    /// The image reference does not parse.
     #[error("invalid reference format: {reference:?}")]
     InvalidReference {
-        /// The name as given.
+        /// The reference as given.
         reference: String,
     },
-    /// No image of that name is here.
+    /// The image is not in the local store.
     #[error("failed to resolve image {reference:?}: not found")]
     NotFound {
-        /// The name as given.
+        /// The reference as given.
         reference: String,
     },
-    /// The registry has no image of that name.
-    #[error("pull {image}: not found")]
+    /// The registry does not have the image.
+    #[error("failed to pull {image}: not found")]
     Absent {
-        /// The image.
+        /// The image reference.
         image: String,
     },
-    /// The registry said no, or something that is no registry's answer.
-    #[error("pull {image}: {message}")]
+    /// The registry rejected the request or sent an invalid response.
+    #[error("failed to pull {image}: {message}")]
     Registry {
-        /// The image.
+        /// The image reference.
         image: String,
-        /// What the registry said.
+        /// The registry's error message, or a description of the invalid response.
         message: String,
     },
-    /// The connection to the registry broke, or did not come about.
-    #[error("pull {image}: {message}")]
-    Broken {
-        /// The image.
+    /// The connection to the registry failed or was interrupted.
+    #[error("failed to pull {image}: {message}")]
+    Connection {
+        /// The image reference.
         image: String,
-        /// What happened to it.
+        /// The transport error with its causes.
         message: String,
     },
-    /// The registry stopped answering.
-    #[error("pull {image}: registry {registry} sent nothing for {} s", waited.as_secs())]
+    /// The registry sent no data within the idle timeout.
+    #[error("failed to pull {image}: registry {registry} sent nothing for {} s", waited.as_secs())]
     Stalled {
-        /// The image.
+        /// The image reference.
         image: String,
         /// The registry's host.
         registry: String,
-        /// How long it was waited for.
+        /// The idle timeout that expired.
         waited: Duration,
     },
-    /// Content is not what its digest says.
+    /// Content does not match its digest.
     #[error("{subject}: digest is {actual}, expected {expected}")]
     WrongDigest {
-        /// Whose content.
+        /// The manifest, layer or file that was verified.
         subject: String,
-        /// The digest asked for.
+        /// The expected digest.
         expected: String,
-        /// The content's digest.
+        /// The computed digest.
         actual: String,
     },
-    /// Content is larger than allowed.
+    /// Content exceeds a size limit.
     #[error("{subject} is larger than {limit} bytes")]
     TooLarge {
-        /// Whose content.
+        /// The manifest, layer or file that is too large.
         subject: String,
-        /// The limit.
+        /// The limit, in bytes.
         limit: u64,
     },
-    /// A digest of an unknown algorithm or form.
+    /// A digest is malformed or uses an algorithm other than SHA-256.
     #[error("{digest:?} is not a sha256 digest")]
     UnsupportedDigest {
         /// The digest as given.
         digest: String,
     },
-    /// The image cannot be used as it is: it is laid out in no known way, for another machine, or damaged.
+    /// The image has an unknown layout, is for another platform, or is corrupt.
     #[error("image {image}: {problem}")]
     Layout {
-        /// The image.
+        /// The image reference.
         image: String,
-        /// What is wrong with it.
+        /// Why the image is unusable.
         problem: String,
     },
-    /// The image holds a Linux program.
+    /// The image is a Linux image, and this node cannot run Linux containers.
     #[error("image {image} is for {platform}: it needs the Linux container runtime, which this node does not have")]
     NeedsLinux {
-        /// The image.
+        /// The image reference.
         image: String,
         /// The image's platform.
         platform: String,
     },
-    /// The image is to go while somebody needs it.
+    /// The image cannot be removed because a container uses it.
     #[error("image {image} is used by container {user}")]
     Used {
-        /// The image, as it was asked for.
+        /// The image reference as given.
         image: String,
-        /// The container.
+        /// The container that uses it.
         user: String,
     },
-    /// The program is not WebAssembly that this engine takes.
+    /// The engine rejected the image's Wasm binary.
     #[error("image {image} is not a valid WebAssembly program: {problem}")]
-    BrokenWasm {
-        /// The image.
+    InvalidWasm {
+        /// The image reference.
         image: String,
-        /// The compiler's words.
+        /// The compiler's error message.
         problem: String,
     },
-    /// The compiler itself could not run.
-    #[error("compile {image}: {problem}")]
+    /// The compiler could not run or did not finish.
+    #[error("failed to compile {image}: {problem}")]
     Compile {
-        /// The image.
+        /// The image reference.
         image: String,
-        /// What happened.
+        /// The compiler failure.
         problem: String,
     },
-    /// An archive that cannot be read.
-    #[error("import {file}: {problem}")]
+    /// An image archive is invalid.
+    #[error("failed to import {file}: {problem}")]
     Archive {
-        /// The archive.
+        /// The path of the archive.
         file: PathBuf,
-        /// What is wrong with it.
+        /// Why the archive is invalid.
         problem: String,
     },
-    /// The operating system refused.
-    #[error("{action} {path}: {source}")]
+    /// A file system operation failed.
+    #[error("failed to {action} {path}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation, as a verb.
         action: &'static str,
-        /// To which file.
+        /// The path that was operated on.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl ImageError {
-    /// A failed operation on `path`, to be used with `map_err`.
+    /// Returns a `map_err` closure that wraps an I/O error on `path`.
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> Self {
         let path = path.into();
         move |source| Self::Io { action, path, source }

@@ -1,5 +1,5 @@
-//! The files beside a program: from archives or single layers into one folder, which a container's root is copied
-//! from.
+//! Extracts the files of a Wasm image, from tar layers or one-file layers, into a directory. Each container's root is
+//! copied from that directory.
 
 use std::{
     ffi::OsStr,
@@ -18,39 +18,39 @@ use crate::{
     layers::{
         entries::{Entries, Entry, Kind},
         metadata::times,
-        tree::{Found, Tree, inside, look},
+        tree::{NodeType, Tree, node_type, sanitize_path},
     },
     layout::{FileContent, PlannedFile},
 };
 
-/// What all files of one image may take.
+/// Maximum uncompressed size of one layer.
 const FILES_BYTES_MAX: u64 = 2 << 30;
 const FILES_COUNT_MAX: usize = 200_000;
 
-/// Writes planned files below `folder`.
-pub fn write_planned(files: &[PlannedFile], blobs: &Blobs, folder: &Path) -> Result<(), ImageError> {
+/// Writes `files` below `dir`.
+pub fn write_planned(files: &[PlannedFile], blobs: &Blobs, dir: &Path) -> Result<(), ImageError> {
     for file in files {
-        let place = folder.join(below_root(Path::new(&file.path)).ok_or_else(|| outside(folder, &file.path))?);
+        let destination = dir.join(strip_root(Path::new(&file.path)).ok_or_else(|| escape_error(dir, &file.path))?);
         let content = match &file.content {
             FileContent::Inline(bytes) => bytes.clone(),
             FileContent::Layer(digest) => blobs.read(digest)?,
         };
-        if let Some(parent) = place.parent() {
+        if let Some(parent) = destination.parent() {
             fs::create_dir_all(parent).map_err(ImageError::io("create", parent))?;
         }
-        fs::write(&place, content).map_err(ImageError::io("write", &place))?;
+        fs::write(&destination, content).map_err(ImageError::io("write", &destination))?;
     }
     Ok(())
 }
 
-/// Unpacks one layer over what the layers before it left in `folder`: files, folders and links, as far as a guest sees
-/// them. Owners and devices mean nothing to it.
-pub fn unpack_layer(layer: &Path, folder: &Path) -> Result<(), ImageError> {
+/// Unpacks one layer on top of the earlier layers in `dir`. Only files, directories and links are extracted, because
+/// WASI has no owners or devices.
+pub fn unpack_layer(layer: &Path, dir: &Path) -> Result<(), ImageError> {
     let failed =
         |action: &'static str| move |source: io::Error| ImageError::Io { action, path: layer.to_owned(), source };
     let source = open_maybe_compressed(layer).map_err(failed("open layer"))?;
     let mut entries = Entries::new(BufReader::new(source.take(FILES_BYTES_MAX)));
-    let mut tree = Tree::open(folder).map_err(ImageError::io("open", folder))?;
+    let mut tree = Tree::open(dir).map_err(ImageError::io("open", dir))?;
     let mut count = 0;
     while let Some(entry) = entries.next_entry().map_err(failed("read layer"))? {
         count += 1;
@@ -63,44 +63,44 @@ pub fn unpack_layer(layer: &Path, folder: &Path) -> Result<(), ImageError> {
 }
 
 fn unpack_entry(entry: &Entry, content: &mut impl Read, tree: &mut Tree) -> io::Result<()> {
-    let path = inside(&entry.path)?;
+    let path = sanitize_path(&entry.path)?;
     let Some(name) = path.file_name() else { return Ok(()) };
-    let place = tree.make(path.parent().unwrap_or(Path::new("")))?;
+    let parent_dir = tree.create_dir_all(path.parent().unwrap_or(Path::new("")))?;
     if let Some(hidden) = name.as_bytes().strip_prefix(b".wh.") {
         return match hidden {
-            b".wh..opq" => tree.clear_all(&place),
+            b".wh..opq" => tree.clear_all(&parent_dir),
             b"" | b"." | b".." => Ok(()),
-            hidden => tree.clear(&place, OsStr::from_bytes(hidden)),
+            hidden => tree.clear(&parent_dir, OsStr::from_bytes(hidden)),
         };
     }
-    if entry.kind == Kind::Folder && look(&place.fd, name)? == Some(Found::Folder) {
+    if entry.kind == Kind::Directory && node_type(&parent_dir.fd, name)? == Some(NodeType::Directory) {
         return Ok(());
     }
     let mode = Mode::from_raw_mode(entry.mode & 0o777);
     match entry.kind {
         Kind::File => {
-            tree.clear(&place, name)?;
+            tree.clear(&parent_dir, name)?;
             let new = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            let mut file = File::from(rustix::fs::openat(&place.fd, name, new, mode)?);
+            let mut file = File::from(rustix::fs::openat(&parent_dir.fd, name, new, mode)?);
             io::copy(content, &mut file)?;
             rustix::fs::futimens(&file, &times(entry.modified))?;
         }
-        Kind::Folder => {
-            tree.clear(&place, name)?;
-            tree.make_folder(&place, name)?;
+        Kind::Directory => {
+            tree.clear(&parent_dir, name)?;
+            tree.create_dir(&parent_dir, name)?;
         }
         Kind::Symlink => {
-            tree.clear(&place, name)?;
-            rustix::fs::symlinkat(OsStr::from_bytes(&entry.link), &place.fd, name)?;
+            tree.clear(&parent_dir, name)?;
+            rustix::fs::symlinkat(OsStr::from_bytes(&entry.link), &parent_dir.fd, name)?;
         }
         Kind::HardLink => {
-            let target = inside(&entry.link)?;
+            let target = sanitize_path(&entry.link)?;
             let parent = tree.find(target.parent().unwrap_or(Path::new("")))?;
             if let Some((from, target)) = parent.zip(target.file_name())
-                && (&from.at, target) != (&place.at, name)
+                && (&from.at, target) != (&parent_dir.at, name)
             {
-                tree.clear(&place, name)?;
-                rustix::fs::linkat(&from.fd, target, &place.fd, name, AtFlags::empty())?;
+                tree.clear(&parent_dir, name)?;
+                rustix::fs::linkat(&from.fd, target, &parent_dir.fd, name, AtFlags::empty())?;
             }
         }
         Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {}
@@ -108,7 +108,7 @@ fn unpack_entry(entry: &Entry, content: &mut impl Read, tree: &mut Tree) -> io::
     Ok(())
 }
 
-/// Opens a file that may be compressed, by its first bytes.
+/// Opens a file and decompresses it if its magic number is that of gzip or zstd.
 pub fn open_maybe_compressed(path: &Path) -> io::Result<Box<dyn Read>> {
     let mut magic = [0; 4];
     let length = File::open(path)?.read(&mut magic)?;
@@ -120,32 +120,32 @@ pub fn open_maybe_compressed(path: &Path) -> io::Result<Box<dyn Read>> {
     })
 }
 
-/// The program among the files of `folder`: the one at `named`, or the only one there is.
-pub fn find_program(folder: &Path, named: Option<&str>) -> Option<PathBuf> {
-    if let Some(path) = named.and_then(|named| below_root(Path::new(named))) {
-        let path = folder.join(path);
+/// Finds the Wasm binary in `dir`: the file at `named` if it exists, otherwise the only `.wasm` file.
+pub fn find_program(dir: &Path, named: Option<&str>) -> Option<PathBuf> {
+    if let Some(path) = named.and_then(|named| strip_root(Path::new(named))) {
+        let path = dir.join(path);
         if fs::symlink_metadata(&path).is_ok_and(|data| data.is_file()) {
             return Some(path);
         }
     }
-    let mut found = Vec::new();
-    let mut folders = vec![folder.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).ok()?.flatten() {
+    let mut candidates = Vec::new();
+    let mut dirs = vec![dir.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).ok()?.flatten() {
             match entry.file_type() {
-                Ok(kind) if kind.is_dir() => folders.push(entry.path()),
+                Ok(kind) if kind.is_dir() => dirs.push(entry.path()),
                 Ok(kind) if kind.is_file() && entry.path().extension().is_some_and(|end| end == "wasm") => {
-                    found.push(entry.path());
+                    candidates.push(entry.path());
                 }
                 _other => {}
             }
         }
     }
-    if found.len() == 1 { found.pop() } else { None }
+    if candidates.len() == 1 { candidates.pop() } else { None }
 }
 
-/// `path` without its root; `None` when it climbs.
-fn below_root(path: &Path) -> Option<PathBuf> {
+/// Makes `path` relative to the root. Returns `None` if it contains `..`.
+fn strip_root(path: &Path) -> Option<PathBuf> {
     let mut below = PathBuf::new();
     for component in path.components() {
         match component {
@@ -157,16 +157,16 @@ fn below_root(path: &Path) -> Option<PathBuf> {
     Some(below)
 }
 
-fn outside(folder: &Path, path: &dyn std::fmt::Display) -> ImageError {
-    ImageError::Layout { image: folder.display().to_string(), problem: format!("path {path} leads out of the image") }
+fn escape_error(dir: &Path, path: &dyn std::fmt::Display) -> ImageError {
+    ImageError::Layout { image: dir.display().to_string(), problem: format!("path {path} escapes the image root") }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn layer(folder: &Path, name: &str, entries: &[(&str, &str)]) -> PathBuf {
-        let path = folder.join(name);
+    fn layer(dir: &Path, name: &str, entries: &[(&str, &str)]) -> PathBuf {
+        let path = dir.join(name);
         let mut builder = tar::Builder::new(File::create(&path).expect("a file"));
         for (path, content) in entries {
             let mut header = tar::Header::new_gnu();
@@ -180,12 +180,12 @@ mod tests {
     }
 
     #[test]
-    fn later_layers_replace_and_hide() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let root = folder.path().join("root");
-        fs::create_dir(&root).expect("a folder");
-        let first = layer(folder.path(), "1", &[("app.wasm", "old"), ("etc/a", "a"), ("etc/b", "b"), ("x/y", "y")]);
-        let second = layer(folder.path(), "2", &[("app.wasm", "new"), ("etc/.wh.a", ""), ("x/.wh..wh..opq", "")]);
+    fn upper_layers_replace_and_white_out_files() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let root = dir.path().join("root");
+        fs::create_dir(&root).expect("a directory");
+        let first = layer(dir.path(), "1", &[("app.wasm", "old"), ("etc/a", "a"), ("etc/b", "b"), ("x/y", "y")]);
+        let second = layer(dir.path(), "2", &[("app.wasm", "new"), ("etc/.wh.a", ""), ("x/.wh..wh..opq", "")]);
         unpack_layer(&first, &root).expect("unpacked");
         unpack_layer(&second, &root).expect("unpacked");
         assert_eq!(fs::read_to_string(root.join("app.wasm")).expect("a file"), "new");
@@ -195,18 +195,18 @@ mod tests {
     }
 
     #[test]
-    fn a_link_out_of_the_image_is_not_written_or_removed_through() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (root, outside) = (folder.path().join("root"), folder.path().join("outside"));
-        fs::create_dir(&root).expect("a folder");
-        fs::create_dir(&outside).expect("a folder");
+    fn symlink_out_of_image_is_not_followed() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
+        fs::create_dir(&root).expect("a directory");
+        fs::create_dir(&outside).expect("a directory");
         fs::write(outside.join("kept"), "kept").expect("written");
         std::os::unix::fs::symlink(&outside, root.join("link")).expect("a link");
-        let bad = layer(folder.path(), "bad", &[("link/new", "new")]);
+        let bad = layer(dir.path(), "bad", &[("link/new", "new")]);
         let _ = unpack_layer(&bad, &root);
-        let bad = layer(folder.path(), "worse", &[("link/.wh.kept", "")]);
+        let bad = layer(dir.path(), "worse", &[("link/.wh.kept", "")]);
         let _ = unpack_layer(&bad, &root);
         assert!(!outside.join("new").exists() && outside.join("kept").exists());
-        assert_eq!(below_root(Path::new("../x")), None);
+        assert_eq!(strip_root(Path::new("../x")), None);
     }
 }

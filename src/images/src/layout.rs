@@ -1,4 +1,5 @@
-//! From a manifest to a plan: where the program is, what lies beside it, how it is started.
+//! Detects an artifact's layout from its manifest and plans the import: where the Wasm binary is, which files come with
+//! it, and how it starts.
 //!
 //! | type | config | layers |
 //! |---|---|---|
@@ -9,9 +10,9 @@
 //! | 5 | `application/vnd.module.wasm.config.v1+json` | `application/vnd.module.wasm.content.layer.v1+wasm` |
 //! | 6 | an image config, marked as or pointing at WebAssembly | tar archives with a `.wasm` file in them |
 //!
-//! An ordinary image that is none of these is for Linux; [`crate::linux`] goes on with it.
+//! Any other container image is a Linux image and is handled by [`crate::linux`].
 //!
-//! Pure: nothing is fetched or written here.
+//! This module does no I/O.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::Deserialize;
@@ -20,12 +21,12 @@ use crate::{
     ImageError, Layout,
     blobs::Digest,
     linux::{self, LinuxPlan},
-    manifest::{DOCKER_CONFIG, Descriptor, ImageConfig, Manifest, OCI_CONFIG, Start},
+    manifest::{ContainerDefaults, DOCKER_CONFIG, Descriptor, ImageConfig, Manifest, OCI_CONFIG},
 };
 
-/// Config and layer type of a Wasm OCI artifact, the one kind that this store writes itself.
+/// Config media type of a CNCF Wasm OCI artifact, the only kind that the store creates itself.
 pub const WASM_CONFIG: &str = "application/vnd.wasm.config.v0+json";
-/// See [`WASM_CONFIG`].
+/// Layer media type of a CNCF Wasm OCI artifact.
 pub const WASM_LAYER: &str = "application/wasm";
 const SPIN_CONFIG: &str = "application/vnd.fermyon.spin.application.v1+config";
 const WASM_TO_OCI_CONFIG: &str = "application/vnd.wasm.config.v1+json";
@@ -36,29 +37,29 @@ const WASM_LAYERS: [&str; 4] = [
     "application/vnd.module.wasm.content.layer.v1+wasm",
     "application/vnd.bytecodealliance.wasm.component.layer.v0+wasm",
 ];
-/// By these annotations an ordinary image says that it is for a WebAssembly runtime.
-const COMPAT_MARKS: [(&str, [&str; 2]); 2] =
+/// Annotations or labels that mark a container image as intended for a Wasm runtime.
+const COMPAT_ANNOTATIONS: [(&str, [&str; 2]); 2] =
     [("module.wasm.image/variant", ["compat", "compat-smart"]), ("run.oci.handler", ["wasm", "wasm-smart"])];
 
-/// How an artifact becomes an image of this store, by who runs it.
+/// The import plan for an artifact, by runtime.
 #[derive(Debug, Clone)]
-pub enum Planned {
-    /// A WebAssembly program.
-    Wasm(Plan),
-    /// The files of a Linux container.
+pub enum ImagePlan {
+    /// A Wasm image.
+    Wasm(WasmPlan),
+    /// A Linux container image.
     Linux(LinuxPlan),
 }
 
-/// How a WebAssembly program becomes an image of this store.
+/// The import plan for a Wasm image.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Plan {
-    /// Which of the six it is.
+pub struct WasmPlan {
+    /// The detected layout.
     pub layout: Layout,
-    /// Where the program is.
+    /// The location of the Wasm binary.
     pub program: ProgramSource,
-    /// All layers that are needed, in the manifest's order.
+    /// The layers to fetch.
     pub layers: Vec<Digest>,
-    /// Files beside the program.
+    /// Additional files for the guest's root directory.
     pub files: Vec<PlannedFile>,
     /// See [`crate::ImageRecord`].
     pub entrypoint: Vec<String>,
@@ -72,55 +73,55 @@ pub struct Plan {
     pub user: String,
 }
 
-/// Where the program is.
+/// The location of the Wasm binary in an artifact.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProgramSource {
-    /// A layer is the program.
+    /// The layer is the binary.
     Layer(Digest),
-    /// The layers are archives of files, one of which is the program: this one if it is named.
+    /// The layers are tar archives, and one of their files is the binary.
     Archives {
-        /// The path by the image's entrypoint or command.
+        /// The binary's path, if the image's entrypoint or command names it.
         path: Option<String>,
     },
 }
 
-/// A file beside the program.
+/// A file to create in the guest's root directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PlannedFile {
     /// Its path below the guest's root.
     pub path: String,
-    /// Its content.
+    /// The source of its content.
     pub content: FileContent,
 }
 
-/// A planned file's content.
+/// The source of a planned file's content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FileContent {
-    /// A layer.
+    /// The layer with this digest.
     Layer(Digest),
-    /// In the config itself.
+    /// Bytes embedded in the config.
     Inline(Vec<u8>),
 }
 
-/// Reads `manifest` and its `config`.
+/// Plans the import of an image from its `manifest` and `config`.
 ///
 /// # Errors
-/// When it is laid out in no known way, or this node cannot run it.
-pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<Planned, ImageError> {
+/// Fails if the layout is unknown or this node cannot run the image.
+pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan, ImageError> {
     let kind = manifest.config.as_ref().map(|config| config.media_type.as_str()).unwrap_or_default();
     if matches!(kind, OCI_CONFIG | DOCKER_CONFIG) {
-        return ordinary(image, manifest, config);
+        return plan_container_image(image, manifest, config);
     }
     let plan = match kind {
-        WASM_CONFIG => single(image, manifest, Layout::WasmArtifact),
-        WASM_TO_OCI_CONFIG => single(image, manifest, Layout::WasmToOci),
-        MODULE_CONFIG => single(image, manifest, Layout::ModuleImage),
-        SPIN_CONFIG => spin(image, manifest, config),
-        // A config that says nothing about itself: the layers may.
-        _ if manifest.layers.iter().any(is_wasm) => single(image, manifest, Layout::WasmArtifact),
-        other => Err(problem(image, format!("artifact type {other:?} is not known"))),
+        WASM_CONFIG => plan_single_layer(image, manifest, Layout::WasmArtifact),
+        WASM_TO_OCI_CONFIG => plan_single_layer(image, manifest, Layout::WasmToOci),
+        MODULE_CONFIG => plan_single_layer(image, manifest, Layout::ModuleImage),
+        SPIN_CONFIG => plan_spin(image, manifest, config),
+        // The config type is unknown, so go by the layer media types.
+        _ if manifest.layers.iter().any(is_wasm) => plan_single_layer(image, manifest, Layout::WasmArtifact),
+        other => Err(problem(image, format!("unknown artifact type {other:?}"))),
     };
-    plan.map(Planned::Wasm)
+    plan.map(ImagePlan::Wasm)
 }
 
 fn problem(image: &str, problem: impl Into<String>) -> ImageError {
@@ -135,8 +136,8 @@ fn is_archive(layer: &Descriptor) -> bool {
     layer.media_type.contains(".tar") || layer.media_type.ends_with("+gzip") || layer.media_type.ends_with("tar")
 }
 
-fn simple(layout: Layout, program: Digest) -> Plan {
-    Plan {
+fn plan_for_layer(layout: Layout, program: Digest) -> WasmPlan {
+    WasmPlan {
         layout,
         layers: vec![program.clone()],
         program: ProgramSource::Layer(program),
@@ -149,12 +150,12 @@ fn simple(layout: Layout, program: Digest) -> Plan {
     }
 }
 
-/// Types 1, 4 and 5: the one layer is the program.
-fn single(image: &str, manifest: &Manifest, layout: Layout) -> Result<Plan, ImageError> {
+/// Types 1, 4 and 5: the only layer is the binary.
+fn plan_single_layer(image: &str, manifest: &Manifest, layout: Layout) -> Result<WasmPlan, ImageError> {
     match manifest.layers.as_slice() {
-        [layer] => Ok(simple(layout, Digest::parse(&layer.digest)?)),
+        [layer] => Ok(plan_for_layer(layout, Digest::parse(&layer.digest)?)),
         [] => Err(problem(image, "the artifact has no layer")),
-        layers => Err(problem(image, format!("the artifact has {} layers where its type allows one", layers.len()))),
+        layers => Err(problem(image, format!("the artifact has {} layers, expected one", layers.len()))),
     }
 }
 
@@ -190,8 +191,8 @@ struct LockedContent {
     inline: Option<String>,
 }
 
-/// Type 3: of a Spin application the one component that it has.
-fn spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<Plan, ImageError> {
+/// Type 3: a Spin application with exactly one component.
+fn plan_spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<WasmPlan, ImageError> {
     let application: LockedApplication =
         serde_json::from_slice(config).map_err(|error| problem(image, format!("Spin application: {error}")))?;
     let [component] = application.components.as_slice() else {
@@ -206,9 +207,9 @@ fn spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<Plan, ImageEr
         None => return Err(problem(image, "the Spin component's source has no digest")),
     };
     if !manifest.layers.iter().any(|layer| layer.digest == program.as_str()) {
-        return Err(problem(image, format!("the Spin component's source {program} is no layer of the artifact")));
+        return Err(problem(image, format!("the Spin component's source {program} is not a layer of the artifact")));
     }
-    let mut plan = simple(Layout::SpinApplication, program);
+    let mut plan = plan_for_layer(Layout::SpinApplication, program);
     for file in &component.files {
         let content = match (&file.content.digest, &file.content.inline) {
             (_, Some(inline)) => FileContent::Inline(
@@ -230,28 +231,31 @@ fn spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<Plan, ImageEr
 }
 
 /// Types 2 and 6, and Linux images.
-fn ordinary(image: &str, manifest: &Manifest, config: &[u8]) -> Result<Planned, ImageError> {
+fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan, ImageError> {
     let config: ImageConfig =
         serde_json::from_slice(config).map_err(|error| problem(image, format!("image config: {error}")))?;
     let start = config.config.clone().unwrap_or_default();
     let wasm: Vec<&Descriptor> = manifest.layers.iter().filter(|layer| is_wasm(layer)).collect();
     let mut plan = match wasm.as_slice() {
-        [program] => simple(Layout::WasiImage, Digest::parse(&program.digest)?),
+        [program] => plan_for_layer(Layout::WasiImage, Digest::parse(&program.digest)?),
         [] => {
-            let words = || [&start.entrypoint, &start.cmd].into_iter().flatten().flatten();
-            let is_program = |word: &&String| word.ends_with(".wasm");
+            let args = || [&start.entrypoint, &start.cmd].into_iter().flatten().flatten();
+            let is_program = |arg: &&String| arg.ends_with(".wasm");
             let platform_is_wasm = config.architecture == "wasm" || config.os.starts_with("wasi");
-            // Only the first word: further ones may be what a Linux program makes of WebAssembly.
-            if !(platform_is_wasm || words().next().as_ref().is_some_and(is_program) || is_marked(manifest, &start)) {
-                return linux::plan(image, manifest, config).map(Planned::Linux);
+            // Check only the first argument: a Linux binary may take a `.wasm` file as a later one.
+            if !(platform_is_wasm
+                || args().next().as_ref().is_some_and(is_program)
+                || has_compat_annotation(manifest, &start))
+            {
+                return linux::plan(image, manifest, config).map(ImagePlan::Linux);
             }
             let layers = manifest.layers.iter().filter(|layer| is_archive(layer));
             let layers = layers.map(|layer| Digest::parse(&layer.digest)).collect::<Result<_, _>>()?;
-            let path = words().find(is_program).cloned();
-            Plan { layout: Layout::Compat, program: ProgramSource::Archives { path }, layers, ..blank() }
+            let path = args().find(is_program).cloned();
+            WasmPlan { layout: Layout::Compat, program: ProgramSource::Archives { path }, layers, ..empty_plan() }
         }
         several => {
-            return Err(problem(image, format!("the image has {} WebAssembly layers; one is run", several.len())));
+            return Err(problem(image, format!("the image has {} WebAssembly layers, expected one", several.len())));
         }
     };
     plan.entrypoint = start.entrypoint.unwrap_or_default();
@@ -259,22 +263,22 @@ fn ordinary(image: &str, manifest: &Manifest, config: &[u8]) -> Result<Planned, 
     plan.env = start.env.unwrap_or_default();
     plan.working_dir = start.working_dir.unwrap_or_default();
     plan.user = start.user.unwrap_or_default();
-    Ok(Planned::Wasm(plan))
+    Ok(ImagePlan::Wasm(plan))
 }
 
-/// A plan with nothing in it, for the fields that do not differ.
-fn blank() -> Plan {
-    simple(Layout::Compat, Digest::of(b""))
+/// Returns a plan with default values, for struct update syntax.
+fn empty_plan() -> WasmPlan {
+    plan_for_layer(Layout::Compat, Digest::of(b""))
 }
 
-fn is_marked(manifest: &Manifest, start: &Start) -> bool {
-    COMPAT_MARKS.iter().any(|(key, values)| {
+fn has_compat_annotation(manifest: &Manifest, start: &ContainerDefaults) -> bool {
+    COMPAT_ANNOTATIONS.iter().any(|(key, values)| {
         let value = manifest.annotations.get(*key).or_else(|| start.labels.as_ref()?.get(*key));
         value.is_some_and(|value| values.contains(&value.as_str()))
     })
 }
 
-/// What a program file is, by its first eight bytes.
+/// The kind of a Wasm binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
     /// A core module.
@@ -283,8 +287,8 @@ pub enum Format {
     Component,
 }
 
-/// Looks at the header of a program.
-pub fn format_of(program: &[u8]) -> Option<Format> {
+/// Detects the kind of a Wasm binary from its 8-byte header.
+pub fn detect_format(program: &[u8]) -> Option<Format> {
     match program.first_chunk::<8>()? {
         [0, b'a', b's', b'm', 1, 0, 0, 0] => Some(Format::Module),
         [0, b'a', b's', b'm', _, 0, 1, 0] => Some(Format::Component),
@@ -310,14 +314,14 @@ mod tests {
         }
     }
 
-    fn plan(manifest: &Manifest, config: &[u8]) -> Result<Plan, ImageError> {
+    fn plan(manifest: &Manifest, config: &[u8]) -> Result<WasmPlan, ImageError> {
         match super::plan("i", manifest, config)? {
-            Planned::Wasm(plan) => Ok(plan),
-            Planned::Linux(plan) => panic!("a Linux image: {plan:?}"),
+            ImagePlan::Wasm(plan) => Ok(plan),
+            ImagePlan::Linux(plan) => panic!("a Linux image: {plan:?}"),
         }
     }
 
-    fn program(plan: &Plan) -> &str {
+    fn program(plan: &WasmPlan) -> &str {
         match &plan.program {
             ProgramSource::Layer(digest) => digest.as_str(),
             ProgramSource::Archives { .. } => "archives",
@@ -325,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn each_artifact_type_names_its_program() {
+    fn each_artifact_type_locates_its_binary() {
         let app = Digest::of(b"app");
         for (config, layer, layout) in [
             (WASM_CONFIG, WASM_LAYER, Layout::WasmArtifact),
@@ -339,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wasi_image_keeps_how_it_is_started() {
+    fn wasi_image_keeps_entrypoint_and_env() {
         let config = br#"{"os":"wasi","architecture":"wasm","config":{"Entrypoint":["/app.wasm"],"Cmd":["serve"],
             "Env":["A=b"],"WorkingDir":"/srv"}}"#;
         let layers = [("application/vnd.bytecodealliance.wasm.component.layer.v0+wasm", "app")];
@@ -350,7 +354,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spin_application_brings_its_files() {
+    fn spin_application_includes_its_files() {
         let app = Digest::of(b"app");
         let data = Digest::of(b"data");
         let config = format!(
@@ -369,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ordinary_image_is_wasm_when_it_says_so_and_linux_otherwise() {
+    fn container_image_is_linux_unless_marked_as_wasm() {
         let layers = [("application/vnd.oci.image.layer.v1.tar+gzip", "files")];
         let mut marked = manifest(OCI_CONFIG, &layers);
         marked.annotations.insert("module.wasm.image/variant".to_owned(), "compat-smart".to_owned());
@@ -377,28 +381,28 @@ mod tests {
         let linux = format!(r#"{{"os":"linux","config":{{"Cmd":["/bin/sh"]}},"rootfs":{{"diff_ids":["{diff}"]}}}}"#);
         let linux = linux.as_bytes();
         assert_eq!(plan(&marked, linux).expect("a plan").layout, Layout::Compat);
-        let points = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"]}}"#;
-        let planned = plan(&manifest(DOCKER_CONFIG, &layers), points).expect("a plan");
+        let wasm_entrypoint = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"]}}"#;
+        let planned = plan(&manifest(DOCKER_CONFIG, &layers), wasm_entrypoint).expect("a plan");
         assert_eq!(planned.program, ProgramSource::Archives { path: Some("/app.wasm".to_owned()) });
         let plain = super::plan("nginx", &manifest(OCI_CONFIG, &layers), linux).expect("a plan");
-        assert!(matches!(plain, Planned::Linux(plan) if plan.start.cmd == Some(vec!["/bin/sh".to_owned()])));
+        assert!(matches!(plain, ImagePlan::Linux(plan) if plan.start.cmd == Some(vec!["/bin/sh".to_owned()])));
         let runs_wasm = std::str::from_utf8(linux).expect("text").replace("/bin/sh\"", "wasmtime\",\"app.wasm\"");
         let runs_wasm = super::plan("i", &manifest(OCI_CONFIG, &layers), runs_wasm.as_bytes()).expect("a plan");
-        assert!(matches!(runs_wasm, Planned::Linux(_)));
+        assert!(matches!(runs_wasm, ImagePlan::Linux(_)));
     }
 
     #[test]
-    fn an_artifact_with_two_programs_is_refused() {
+    fn artifact_with_two_binaries_is_rejected() {
         let two = manifest(WASM_CONFIG, &[(WASM_LAYER, "a"), (WASM_LAYER, "b")]);
-        assert!(plan(&two, b"{}").expect_err("refused").to_string().contains("2 layers"));
+        assert!(plan(&two, b"{}").expect_err("must be rejected").to_string().contains("2 layers"));
         assert!(plan(&manifest("application/x", &[]), b"{}").is_err());
     }
 
     #[test]
-    fn the_header_tells_modules_from_components() {
-        assert_eq!(format_of(b"\0asm\x01\0\0\0rest"), Some(Format::Module));
-        assert_eq!(format_of(b"\0asm\x0d\0\x01\0rest"), Some(Format::Component));
-        assert_eq!(format_of(b"\x7fELF\x02\x01\x01\0"), None);
-        assert_eq!(format_of(b"\0asm"), None);
+    fn header_distinguishes_modules_from_components() {
+        assert_eq!(detect_format(b"\0asm\x01\0\0\0rest"), Some(Format::Module));
+        assert_eq!(detect_format(b"\0asm\x0d\0\x01\0rest"), Some(Format::Component));
+        assert_eq!(detect_format(b"\x7fELF\x02\x01\x01\0"), None);
+        assert_eq!(detect_format(b"\0asm"), None);
     }
 }

@@ -1,16 +1,17 @@
-//! Pull, verify, store and compile images.
+//! Pulls, verifies, stores and compiles images.
 //!
 //! ```text
-//!   registry ──► pull ──┐                   ┌─► a program ─► compile ─┐
+//!   registry ──► pull ──┐                   ┌─► Wasm ──► compile ─────┐
 //!                       ├─► layout ─► Store ┤                         ├─► Store::resolve ─► runtime
 //!   file, archive ──► import                └─► Linux ─► layers ──────┘
 //! ```
 //!
-//! [`layout`] knows every way in which WebAssembly is put into an OCI artifact (types 1 to 6) and turns each into the
-//! same thing: one program, the files beside it, and how it is started. What is none of these is a Linux image
-//! ([`linux`]): its layers are unpacked once each, and stacked as a container's root ([`Store::mount_root`]).
-//! [`blobs`] keeps content under its digest and never shows a file that is not whole. [`compile`] turns a program into
-//! machine code in a child process of low priority; only what that child wrote into this store is ever loaded as code.
+//! [`layout`] recognizes the six ways of packaging WebAssembly as an OCI artifact and reduces each to a binary, its
+//! files and its start-up configuration. Any other image is a Linux image ([`linux`]): each layer is unpacked once, and
+//! overlayfs stacks the layers into a container's root file system ([`Store::mount_root`]).
+//!
+//! [`blobs`] is the content-addressed store and never exposes a partial file. [`compile`] compiles Wasm binaries in a
+//! low-priority child process. Only that child's output is ever loaded as machine code.
 
 mod archive;
 pub mod blobs;
@@ -37,5 +38,5 @@ pub use error::ImageError;
 pub use linux::{LinuxConfig, LinuxImage, LinuxRecord};
 pub use record::{ImageRecord, Layout};
 pub use registries::{Credentials, Registries, Registry};
-pub use root::Owners;
+pub use root::IdMapping;
 pub use store::{Config, Program, ResolvedImage, Store};

@@ -1,7 +1,7 @@
-//! Linux images: from a manifest and its config to the layers that are wanted, and to what a container is told.
+//! Linux images: derives the layer list and the container configuration from a manifest and its config.
 //!
-//! A config is believed only as far as it can be checked: it has to be for this machine, and to name as many layers as
-//! the manifest; that each is what the config says is seen when it is unpacked. Pure.
+//! The config is untrusted. It must match this node's platform and list as many diff IDs as the manifest has layers.
+//! The diff IDs themselves are verified during unpacking. This module does no I/O.
 
 use std::path::PathBuf;
 
@@ -11,47 +11,46 @@ use serde::{Deserialize, Serialize};
 use crate::{
     ImageError, ImageRecord,
     blobs::Digest,
-    manifest::{Descriptor, ImageConfig, Manifest, Platform, Start},
+    manifest::{ContainerDefaults, Descriptor, ImageConfig, Manifest, Platform},
     platform,
 };
 
-/// As many as Docker takes; they all have to fit into one call that mounts them.
+/// Docker's limit. All layers must fit into the options of one mount syscall.
 pub const LAYERS_MAX: usize = 128;
 
-/// An image, ready to be a container's root.
+/// An unpacked Linux image, ready to be mounted as a container's root file system.
 #[derive(Debug, Clone)]
 pub struct LinuxImage {
-    /// What is known of it.
+    /// The image's entry in the store index.
     pub record: ImageRecord,
-    /// What the image says of the container that is made of it. Whatever it says is a wish of a stranger: users, paths
-    /// and signals are checked by whoever acts on them.
+    /// The image's container defaults. They are untrusted: callers must validate users, paths and signals.
     pub config: LinuxConfig,
-    /// Its unpacked layers, the lowest first; see [`crate::Store::mount_root`].
+    /// The unpacked layers, lowest first. See [`crate::Store::mount_root`].
     pub layers: Vec<PathBuf>,
 }
 
-/// What an image says of its containers.
+/// The container defaults from an image's config.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinuxConfig {
-    /// What is run.
+    /// The image's `ENTRYPOINT`.
     pub entrypoint: Vec<String>,
-    /// Its arguments, or what is run where there is no entrypoint.
+    /// The image's `CMD`: the entrypoint's arguments, or the command if there is no entrypoint.
     pub cmd: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Where it starts; empty for `/`.
+    /// The working directory. Empty means `/`.
     pub working_dir: String,
-    /// `USER[:GROUP]`, by name or number; empty for root.
+    /// `USER[:GROUP]`, by name or ID. Empty means root.
     pub user: String,
-    /// The signal that asks it to end; `SIGTERM` where there is none.
+    /// The signal that stops the container. Defaults to `SIGTERM`.
     pub stop_signal: Option<String>,
 }
 
-/// What the record of a Linux image has that those of other images have not.
+/// The Linux-specific part of an [`ImageRecord`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LinuxRecord {
-    /// Its layers, the lowest first.
+    /// The layers, lowest first.
     pub layers: Vec<LayerRecord>,
     /// See [`LinuxConfig`].
     pub stop_signal: Option<String>,
@@ -60,15 +59,15 @@ pub struct LinuxRecord {
 /// An unpacked layer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LayerRecord {
-    /// The digest of the layer and all below it, as the image specification makes it ("chain ID").
+    /// The OCI chain ID, which identifies the layer together with all layers below it.
     pub chain: Digest,
-    /// What it takes.
+    /// The layer's disk usage.
     pub usage: DiskUsage,
 }
 
 impl LinuxConfig {
-    /// From an image's record.
-    pub(crate) fn of(record: &ImageRecord, linux: &LinuxRecord) -> Self {
+    /// Extracts the container defaults from an image's record.
+    pub(crate) fn from_record(record: &ImageRecord, linux: &LinuxRecord) -> Self {
         Self {
             entrypoint: record.entrypoint.clone(),
             cmd: record.cmd.clone(),
@@ -80,45 +79,51 @@ impl LinuxConfig {
     }
 }
 
-/// How a Linux image comes into this store.
+/// The import plan for a Linux image.
 #[derive(Debug, Clone)]
 pub struct LinuxPlan {
-    /// Its layers, the lowest first.
+    /// The layers, lowest first.
     pub layers: Vec<PlannedLayer>,
-    /// How it is started.
-    pub start: Start,
+    /// The container defaults.
+    pub start: ContainerDefaults,
 }
 
 /// A layer to be unpacked.
 #[derive(Debug, Clone)]
 pub struct PlannedLayer {
-    /// The layer as it is transported.
+    /// The descriptor of the compressed blob.
     pub packed: Descriptor,
-    /// The digest of what it holds when nothing compresses it.
+    /// The diff ID: the digest of the uncompressed tar archive.
     pub diff: Digest,
-    /// That of this layer and all below it: only this says what its files are, since a folder that it does not describe
-    /// is as the layers below have it.
+    /// The chain ID. Unpacked layers are keyed by it instead of the diff ID, because implied directories inherit their
+    /// metadata from lower layers.
     pub chain: Digest,
 }
 
-/// Reads the manifest and the config of a Linux image.
+/// Plans the import of a Linux image from its manifest and config.
 ///
 /// # Errors
-/// When it is not for this machine, a layer is of an unknown kind, or the two do not belong together.
+/// Fails if the image is for another platform, a layer has an unknown media type, or the config and manifest disagree.
 pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<LinuxPlan, ImageError> {
     let problem = |problem: String| ImageError::Layout { image: image.to_owned(), problem };
-    let own = Platform { architecture: config.architecture, os: config.os, variant: config.variant };
-    // An old image may say nothing of its machine.
-    if !(own.architecture.is_empty() && matches!(own.os.as_str(), "" | "linux")) && platform::rank(&own).is_none() {
-        return Err(problem(format!("it is for {}, and this node is {}", platform::shown(&own), platform::here())));
+    let image_platform = Platform { architecture: config.architecture, os: config.os, variant: config.variant };
+    // Old images may omit the platform.
+    if !(image_platform.architecture.is_empty() && matches!(image_platform.os.as_str(), "" | "linux"))
+        && platform::rank(&image_platform).is_none()
+    {
+        return Err(problem(format!(
+            "built for {}, but this node is {}",
+            platform::display(&image_platform),
+            platform::host()
+        )));
     }
     if manifest.layers.len() > LAYERS_MAX {
-        return Err(problem(format!("it has {} layers; up to {LAYERS_MAX} can be mounted", manifest.layers.len())));
+        return Err(problem(format!("has {} layers, but at most {LAYERS_MAX} can be mounted", manifest.layers.len())));
     }
     let diffs = config.rootfs.and_then(|rootfs| rootfs.diff_ids).unwrap_or_default();
     if diffs.len() != manifest.layers.len() {
         return Err(problem(format!(
-            "its config describes {} layers, and its manifest has {}",
+            "the config describes {} layers, but the manifest has {}",
             diffs.len(),
             manifest.layers.len()
         )));
@@ -126,7 +131,7 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
     let mut layers: Vec<PlannedLayer> = Vec::with_capacity(diffs.len());
     for (packed, diff) in manifest.layers.iter().zip(diffs) {
         if !is_layer(&packed.media_type) {
-            return Err(problem(format!("layer {} is of the unknown type {:?}", packed.digest, packed.media_type)));
+            return Err(problem(format!("layer {} has unknown media type {:?}", packed.digest, packed.media_type)));
         }
         Digest::parse(&packed.digest)?;
         let diff = Digest::parse(&diff)?;
@@ -139,7 +144,8 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
     Ok(LinuxPlan { layers, start: config.config.unwrap_or_default() })
 }
 
-/// Whether a layer is an archive of files. How it is compressed its first bytes say better.
+/// Returns whether `media_type` is a tar layer. The compression is detected from the magic bytes, which is more
+/// reliable.
 fn is_layer(media_type: &str) -> bool {
     let kind = media_type.strip_suffix("+gzip").or_else(|| media_type.strip_suffix("+zstd")).unwrap_or(media_type);
     matches!(
@@ -175,12 +181,12 @@ mod tests {
         serde_json::from_value(config).expect("a config")
     }
 
-    fn refused(manifest: &Manifest, config: ImageConfig) -> String {
-        plan("shop", manifest, config).expect_err("refused").to_string()
+    fn plan_error(manifest: &Manifest, config: ImageConfig) -> String {
+        plan("shop", manifest, config).expect_err("must be rejected").to_string()
     }
 
     #[test]
-    fn layers_are_known_by_all_that_is_below_them() {
+    fn chain_id_depends_on_lower_layers() {
         let planned =
             plan("i", &manifest(&[LAYER, LAYER, LAYER]), config("", "linux", &["a", "b", "b"])).expect("a plan");
         let [first, second, third] = planned.layers.as_slice() else { panic!("{planned:?}") };
@@ -191,13 +197,13 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_fit_is_refused_by_its_name() {
-        let foreign = refused(&manifest(&[LAYER]), config("s390y", "linux", &["a"]));
-        assert!(foreign.contains("linux/s390y") && foreign.contains(&platform::here()), "{foreign}");
-        assert!(refused(&manifest(&[LAYER]), config("amd64", "windows", &["a"])).contains("windows/amd64"));
-        assert!(refused(&manifest(&[LAYER]), config("", "", &[])).contains("describes 0 layers"));
-        assert!(refused(&manifest(&["application/x"]), config("", "", &["a"])).contains("application/x"));
-        assert!(refused(&manifest(&[&format!("{LAYER}+encrypted")]), config("", "", &["a"])).contains("+encrypted"));
-        assert!(refused(&manifest(&[LAYER; LAYERS_MAX + 1]), config("", "", &[])).contains("129 layers"));
+    fn unsupported_images_are_rejected_with_reason() {
+        let foreign = plan_error(&manifest(&[LAYER]), config("s390y", "linux", &["a"]));
+        assert!(foreign.contains("linux/s390y") && foreign.contains(&platform::host()), "{foreign}");
+        assert!(plan_error(&manifest(&[LAYER]), config("amd64", "windows", &["a"])).contains("windows/amd64"));
+        assert!(plan_error(&manifest(&[LAYER]), config("", "", &[])).contains("describes 0 layers"));
+        assert!(plan_error(&manifest(&["application/x"]), config("", "", &["a"])).contains("application/x"));
+        assert!(plan_error(&manifest(&[&format!("{LAYER}+encrypted")]), config("", "", &["a"])).contains("+encrypted"));
+        assert!(plan_error(&manifest(&[LAYER; LAYERS_MAX + 1]), config("", "", &[])).contains("129 layers"));
     }
 }

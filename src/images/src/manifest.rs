@@ -1,4 +1,4 @@
-//! Manifests, indexes and configs, as far as they matter here. What is unknown in them is ignored.
+//! The subset of OCI manifests, indexes and configs that the store uses. Unknown fields are ignored.
 
 use std::collections::BTreeMap;
 
@@ -13,10 +13,10 @@ pub const DOCKER_INDEX: &str = "application/vnd.docker.distribution.manifest.lis
 pub const OCI_CONFIG: &str = "application/vnd.oci.image.config.v1+json";
 pub const DOCKER_CONFIG: &str = "application/vnd.docker.container.image.v1+json";
 
-/// How deep an index may name another.
+/// Maximum nesting depth of image indexes.
 pub const INDEX_DEPTH_MAX: usize = 4;
 
-/// A pointer to content.
+/// An OCI content descriptor.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
@@ -33,7 +33,7 @@ pub struct Descriptor {
     pub artifact_type: Option<String>,
 }
 
-/// What a manifest is for.
+/// The platform that a manifest targets.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Platform {
     #[serde(default)]
@@ -44,7 +44,7 @@ pub struct Platform {
     pub variant: String,
 }
 
-/// Either a manifest or an index of them: `manifests` tells.
+/// An image manifest or an image index. See [`Manifest::is_index`].
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
@@ -67,9 +67,9 @@ impl Manifest {
             || (self.config.is_none() && !self.manifests.is_empty())
     }
 
-    /// The manifest of an index that this node would rather run: WebAssembly first, then Linux for this machine, then
-    /// what does not say what it is for.
-    pub fn choose(&self) -> Option<&Descriptor> {
+    /// Selects the best manifest of an index for this node: Wasm first, then Linux for this architecture, then one
+    /// without a platform.
+    pub fn select(&self) -> Option<&Descriptor> {
         let wasm = |entry: &&Descriptor| {
             entry.platform.as_ref().is_some_and(platform::is_wasm)
                 || entry.artifact_type.as_deref().is_some_and(|kind| kind.contains("wasm"))
@@ -79,28 +79,27 @@ impl Manifest {
                 self.manifests.iter().filter_map(|entry| Some((platform::rank(entry.platform.as_ref()?)?, entry)));
             ranked.min_by_key(|(rank, _)| *rank).map(|(_, entry)| entry)
         };
-        let silent = || self.manifests.iter().find(|entry| entry.platform.is_none());
-        self.manifests.iter().find(wasm).or_else(linux).or_else(silent)
+        let unspecified = || self.manifests.iter().find(|entry| entry.platform.is_none());
+        self.manifests.iter().find(wasm).or_else(linux).or_else(unspecified)
     }
 
-    /// The digest of the manifest that this node would rather run; an error that says what there is where there is
-    /// none.
-    pub fn chosen(&self, image: &str) -> Result<Digest, ImageError> {
-        match self.choose() {
+    /// Returns the digest of the selected manifest, or an error that lists the available platforms.
+    pub fn select_digest(&self, image: &str) -> Result<Digest, ImageError> {
+        match self.select() {
             Some(entry) => Digest::parse(&entry.digest),
             None => Err(ImageError::Layout {
                 image: image.to_owned(),
                 problem: format!(
-                    "it is for {}, and this node is {}",
-                    platform::offered(&self.manifests),
-                    platform::here()
+                    "built for {}, but this node is {}",
+                    platform::available(&self.manifests),
+                    platform::host()
                 ),
             }),
         }
     }
 }
 
-/// An ordinary image's config; an artifact's config has few of these fields or none.
+/// An OCI image config. An artifact's config has few or none of these fields.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct ImageConfig {
     #[serde(default)]
@@ -110,22 +109,22 @@ pub struct ImageConfig {
     #[serde(default)]
     pub variant: String,
     #[serde(default)]
-    pub config: Option<Start>,
+    pub config: Option<ContainerDefaults>,
     #[serde(default)]
     pub rootfs: Option<RootFs>,
 }
 
-/// The layers of an ordinary image as they are when nothing compresses them.
+/// The diff IDs of an image's layers.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct RootFs {
     #[serde(default)]
     pub diff_ids: Option<Vec<String>>,
 }
 
-/// How an ordinary image is started.
+/// The `config` section of an OCI image config.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Start {
+pub struct ContainerDefaults {
     #[serde(default)]
     pub entrypoint: Option<Vec<String>>,
     #[serde(default)]
@@ -147,7 +146,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_an_index_the_wasm_manifest_is_taken() {
+    fn index_prefers_wasm_manifest() {
         let index: Manifest = serde_json::from_str(
             r#"{"schemaVersion":2,"manifests":[
                 {"digest":"a","platform":{"os":"linux","architecture":"amd64"}},
@@ -156,13 +155,13 @@ mod tests {
         )
         .expect("an index");
         assert!(index.is_index());
-        assert_eq!(index.choose().map(|entry| entry.digest.as_str()), Some("b"));
+        assert_eq!(index.select().map(|entry| entry.digest.as_str()), Some("b"));
     }
 
     #[test]
-    fn of_an_index_without_wasm_this_machines_image_is_taken_and_no_others() {
-        let here = platform::here();
-        let (os, rest) = here.split_once('/').expect("a system and a machine");
+    fn index_without_wasm_selects_host_platform_only() {
+        let here = platform::host();
+        let (os, rest) = here.split_once('/').expect("an OS and an architecture");
         let architecture = rest.split('/').next().unwrap_or_default();
         let index = |own: &str| -> Manifest {
             let entry = |digest: &str, os: &str, architecture: &str| {
@@ -172,8 +171,8 @@ mod tests {
             let entries = [entry("x", "unknown", "unknown"), entry("w", "windows", architecture), entry("a", os, own)];
             serde_json::from_value(serde_json::json!({"schemaVersion": 2, "manifests": entries})).expect("an index")
         };
-        assert_eq!(index(architecture).choose().map(|entry| entry.digest.as_str()), Some("a"));
-        assert!(index("vax").choose().is_none());
-        assert_eq!(platform::offered(&index("vax").manifests), format!("linux/vax, windows/{architecture}"));
+        assert_eq!(index(architecture).select().map(|entry| entry.digest.as_str()), Some("a"));
+        assert!(index("vax").select().is_none());
+        assert_eq!(platform::available(&index("vax").manifests), format!("linux/vax, windows/{architecture}"));
     }
 }

@@ -1,4 +1,4 @@
-//! Mounting overlayfs.
+//! Overlayfs mounts.
 
 use std::{
     io,
@@ -16,42 +16,41 @@ use nix::{
 };
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxAttributes, StatxFlags};
 
-/// Mounts `layers`, the lowest of which is the first, at `target`, with the folders `upper` for what is written there and
-/// `work` for overlayfs itself.
+/// Mounts an overlay of `layers` (lowest first) at `target`, with the given upper and work directories.
 ///
-/// The folders are handed over as descriptors: their number is not bounded by the length of their paths, and no path
-/// can be misread as two.
+/// Directories are passed as `/proc/self/fd` paths, so long paths do not limit the number of layers and separators in a
+/// path need no escaping.
 pub fn mount_overlay(layers: &[&Path], [upper, work]: [&Path; 2], target: &Path) -> io::Result<()> {
     let lower = open_all(layers)?;
     let (upper, work) = (open(upper)?, open(work)?);
-    // Without an index a folder may be mounted again while somebody still looks into the last mount.
-    let options = format!("{},index=off,upperdir={},workdir={}", lowerdir(&lower), name(&upper), name(&work));
-    // A container's own files need not outlive the machine, and flushing them would make everybody on the disk wait.
-    match call(target, MsFlags::empty(), &format!("{options},volatile")) {
-        // Before Linux 5.10.
-        Err(Errno::EINVAL) => call(target, MsFlags::empty(), &options).map_err(said),
-        mounted => mounted.map_err(said),
+    // `index=off` allows remounting the upper directory while a lazily unmounted overlay is still in use.
+    let options = format!("{},index=off,upperdir={},workdir={}", lowerdir(&lower), fd_path(&upper), fd_path(&work));
+    // `volatile`: a container's files need not survive a reboot, and syncing them would stall other users of the disk.
+    match mount_private(target, MsFlags::empty(), &format!("{options},volatile")) {
+        // `volatile` requires Linux 5.10.
+        Err(Errno::EINVAL) => mount_private(target, MsFlags::empty(), &options).map_err(explain_mount_error),
+        mounted => mounted.map_err(explain_mount_error),
     }
 }
 
-/// Mounts `layers`, two at least, so that nobody can write to them.
+/// Mounts a read-only overlay of `layers`. Overlayfs requires at least two.
 pub fn mount_read_only(layers: &[&Path], target: &Path) -> io::Result<()> {
     let lower = open_all(layers)?;
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
-    call(target, flags, &lowerdir(&lower)).map_err(said)
+    mount_private(target, flags, &lowerdir(&lower)).map_err(explain_mount_error)
 }
 
-/// Does `work`, which mounts `layers` at `target`, so that their files belong to `users`, a user namespace.
+/// Runs `work`, which mounts `layers` at `target`, with the layers ID-mapped into the user namespace `users`.
 ///
-/// Overlayfs shows files as its layers do, so it is given layers that are shown so. They are in a view of the node's mounts
-/// that one thread has and nobody else ever sees.
-pub fn mount_owned(
+/// Overlayfs takes file ownership from its layers, so the layers are replaced by ID-mapped mounts. Those exist only in
+/// the private mount namespace of a temporary thread.
+pub fn mount_idmapped(
     layers: &[&Path],
     users: BorrowedFd<'_>,
     target: &Path,
     work: impl FnOnce() -> io::Result<()> + Send,
 ) -> io::Result<()> {
-    let mount_apart = || {
+    let mount_in_new_namespace = || {
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
         for layer in layers {
@@ -63,16 +62,16 @@ pub fn mount_owned(
         Tree::at(target)
     };
     let tree = thread::scope(|scope| {
-        let worker = thread::Builder::new().name("layers".to_owned()).spawn_scoped(scope, mount_apart)?;
+        let worker = thread::Builder::new().name("layers".to_owned()).spawn_scoped(scope, mount_in_new_namespace)?;
         worker.join().unwrap_or_else(|panic| resume_unwind(panic))
     })?;
     tree.put(target)?;
     Ok(mount(None::<&str>, target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?)
 }
 
-fn call(target: &Path, flags: MsFlags, options: &str) -> nix::Result<()> {
+fn mount_private(target: &Path, flags: MsFlags, options: &str) -> nix::Result<()> {
     mount(Some("overlay"), target, Some("overlay"), flags, Some(options))?;
-    // Below a mount that is seen elsewhere this one would be too, with all that a container mounts in it.
+    // Under a shared mount, the overlay and everything a container mounts in it would propagate to the peers.
     mount(None::<&str>, target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)
 }
 
@@ -80,40 +79,40 @@ fn open(path: &Path) -> rustix::io::Result<OwnedFd> {
     rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())
 }
 
-/// The kernel wants the uppermost first.
+/// Opens the layers topmost first, the order that `lowerdir` expects.
 fn open_all(layers: &[&Path]) -> rustix::io::Result<Vec<OwnedFd>> {
     layers.iter().rev().map(|layer| open(layer)).collect()
 }
 
 fn lowerdir(layers: &[OwnedFd]) -> String {
-    format!("lowerdir={}", layers.iter().map(name).collect::<Vec<_>>().join(":"))
+    format!("lowerdir={}", layers.iter().map(fd_path).collect::<Vec<_>>().join(":"))
 }
 
-fn name(folder: &OwnedFd) -> String {
-    format!("/proc/self/fd/{}", folder.as_raw_fd())
+fn fd_path(dir: &OwnedFd) -> String {
+    format!("/proc/self/fd/{}", dir.as_raw_fd())
 }
 
-/// What the kernel says in one word.
-fn said(error: Errno) -> io::Error {
+/// Replaces the bare errnos of an overlay mount with actionable messages.
+fn explain_mount_error(error: Errno) -> io::Error {
     match error {
         Errno::EINVAL => io::Error::new(
             io::ErrorKind::InvalidInput,
-            "overlayfs cannot write to this file system (it can to ext4, btrfs, tmpfs, and xfs with ftype=1)",
+            "this file system cannot be an overlayfs upper directory (use ext4, btrfs, tmpfs, or xfs with ftype=1)",
         ),
-        Errno::ENODEV => io::Error::new(io::ErrorKind::Unsupported, "this kernel has no overlayfs"),
+        Errno::ENODEV => io::Error::new(io::ErrorKind::Unsupported, "the kernel does not support overlayfs"),
         other => other.into(),
     }
 }
 
-/// Whether an overlay is mounted at `path`.
+/// Returns whether an overlay is mounted at `path`.
 pub fn is_mounted(path: &Path) -> io::Result<bool> {
-    let found = match rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
+    let stat = match rustix::fs::statx(CWD, path, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::BASIC_STATS) {
         Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => return Ok(false),
-        found => found?,
+        stat => stat?,
     };
-    if !found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+    if !stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
         return Ok(false);
     }
-    // As `linux/magic.h` has it.
+    // `OVERLAYFS_SUPER_MAGIC` from `linux/magic.h`.
     Ok(rustix::fs::statfs(path)?.f_type == 0x794c_7630)
 }

@@ -1,48 +1,48 @@
-//! Which images this machine can run, in OCI's words for machines.
+//! Matches OCI platforms against the host.
 //!
-//! As containerd has it: a machine also runs what is for the older ones of its kind, and 64-bit machines the 32-bit
-//! images of their family, each less gladly than the one before.
+//! As in containerd, a host also runs images for older variants of its architecture, and a 64-bit host runs the 32-bit
+//! images of its family, in decreasing order of preference.
 
 use crate::manifest::{Descriptor, Platform};
 
-/// Whether a platform is that of a WebAssembly program.
+/// Returns whether `platform` is a Wasm platform.
 pub fn is_wasm(platform: &Platform) -> bool {
     platform.architecture == "wasm" || platform.os.starts_with("wasi")
 }
 
-/// How gladly this machine runs a Linux image for `platform`: the smaller the better, `None` for not at all.
+/// Ranks a Linux platform for this host. Lower is better, and `None` means that the host cannot run it.
 pub fn rank(platform: &Platform) -> Option<usize> {
     if !platform.os.is_empty() && platform.os != "linux" {
         return None;
     }
-    let wanted = normal(platform);
-    runnable().iter().position(|(architecture, variant)| (*architecture, *variant) == wanted)
+    let wanted = normalize(platform);
+    supported().iter().position(|(architecture, variant)| (*architecture, *variant) == wanted)
 }
 
-/// This machine's kind, for messages.
-pub fn here() -> String {
-    format!("linux/{}", runnable()[0].0)
+/// Returns the host's platform, for error messages.
+pub fn host() -> String {
+    format!("linux/{}", supported()[0].0)
 }
 
-/// A platform as people write it.
-pub fn shown(platform: &Platform) -> String {
+/// Formats a platform as `os/architecture[/variant]`.
+pub fn display(platform: &Platform) -> String {
     let or = |text: &str, otherwise: &str| if text.is_empty() { otherwise.to_owned() } else { text.to_owned() };
-    let (architecture, variant) = normal(platform);
-    let ending = if variant.is_empty() { String::new() } else { format!("/{variant}") };
-    format!("{}/{}{ending}", or(&platform.os, "linux"), or(architecture, "unknown"))
+    let (architecture, variant) = normalize(platform);
+    let suffix = if variant.is_empty() { String::new() } else { format!("/{variant}") };
+    format!("{}/{}{suffix}", or(&platform.os, "linux"), or(architecture, "unknown"))
 }
 
-/// What the entries of an index are for, for messages.
-pub fn offered(entries: &[Descriptor]) -> String {
+/// Lists the platforms of an index's entries, for error messages.
+pub fn available(entries: &[Descriptor]) -> String {
     let known = entries.iter().filter_map(|entry| entry.platform.as_ref()).filter(|platform| platform.os != "unknown");
-    let mut all: Vec<String> = known.map(shown).collect();
+    let mut all: Vec<String> = known.map(display).collect();
     all.sort();
     all.dedup();
     if all.is_empty() { "nothing".to_owned() } else { all.join(", ") }
 }
 
-/// One word for each machine; what goes without saying is not said.
-fn normal(platform: &Platform) -> (&str, &str) {
+/// Returns the canonical architecture and variant, resolving aliases and default variants.
+fn normalize(platform: &Platform) -> (&str, &str) {
     let architecture = match platform.architecture.as_str() {
         "x86_64" | "x86-64" => "amd64",
         "aarch64" => "arm64",
@@ -58,8 +58,8 @@ fn normal(platform: &Platform) -> (&str, &str) {
     (architecture, variant)
 }
 
-/// What this machine runs, what it runs best first.
-fn runnable() -> &'static [(&'static str, &'static str)] {
+/// Returns the architectures and variants that this host runs, best first.
+fn supported() -> &'static [(&'static str, &'static str)] {
     const AMD64: &[(&str, &str)] = &[("amd64", "v4"), ("amd64", "v3"), ("amd64", "v2"), ("amd64", ""), ("386", "")];
     const ARM64: &[(&str, &str)] = &[("arm64", ""), ("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
     match std::env::consts::ARCH {
@@ -71,11 +71,11 @@ fn runnable() -> &'static [(&'static str, &'static str)] {
         "s390x" => &[("s390x", "")],
         "powerpc64" => &[("ppc64le", "")],
         "loongarch64" => &[("loong64", "")],
-        _nobody_makes_images_for_it => &[("a machine without images", "")],
+        _unsupported => &[("unsupported", "")],
     }
 }
 
-/// The level of the x86-64 instruction set, from 1 to 4.
+/// Returns the x86-64 microarchitecture level, from 1 to 4.
 #[cfg(target_arch = "x86_64")]
 fn x86_level() -> usize {
     macro_rules! has {
@@ -105,21 +105,21 @@ mod tests {
     }
 
     #[test]
-    fn a_machine_runs_its_own_kind_and_nothing_of_another_system() {
-        let own = platform(&here());
-        let rank_own = rank(&own).expect("the plain image of its kind runs everywhere");
-        for (architecture, variant) in &runnable()[..rank_own] {
-            assert!(*architecture == own.architecture && !variant.is_empty(), "only more of the same is better");
+    fn host_runs_own_platform_and_no_other_os() {
+        let own = platform(&host());
+        let rank_own = rank(&own).expect("the baseline variant always runs");
+        for (architecture, variant) in &supported()[..rank_own] {
+            assert!(*architecture == own.architecture && !variant.is_empty(), "only newer variants rank higher");
         }
         for foreign in ["windows/amd64", "windows/arm64", "darwin/arm64", "unknown/unknown", "linux/mips", "linux/"] {
             assert_eq!(rank(&platform(foreign)), None, "{foreign}");
         }
-        // An old config may leave out its system, which was Linux then.
+        // Old configs may omit the OS, which means Linux.
         assert_eq!(rank(&Platform { os: String::new(), ..own }), Some(rank_own));
     }
 
     #[test]
-    fn one_machine_has_one_name() {
+    fn aliases_are_normalized() {
         for (written, read) in [
             ("linux/x86_64", "linux/amd64"),
             ("linux/amd64/v1", "linux/amd64"),
@@ -128,7 +128,7 @@ mod tests {
             ("linux/arm", "linux/arm/v7"),
             ("/", "linux/unknown"),
         ] {
-            assert_eq!(shown(&platform(written)), read);
+            assert_eq!(display(&platform(written)), read);
         }
     }
 }

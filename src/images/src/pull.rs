@@ -1,8 +1,8 @@
-//! From a registry.
+//! Pulls images from a registry.
 //!
-//! The manifest first, then its config, and only when both say that this node can run the image its layers. Whatever
-//! is downloaded goes through its digest. A registry that sends nothing for a while is given up on, with that as the
-//! error; the kubelet decides when to try again.
+//! The manifest and config are fetched first, and the layers only if this node can run the image. Every download is
+//! verified against its digest. A pull fails if the registry sends nothing within the idle timeout. The kubelet decides
+//! when to retry.
 
 mod layer;
 mod progress;
@@ -21,23 +21,23 @@ use oci_client::{
 use crate::{
     Credentials, ImageError, ImageRecord, Registries, Registry, Store,
     blobs::Digest,
-    layout::{self, Planned},
+    layout::{self, ImagePlan},
     manifest::{DOCKER_INDEX, DOCKER_MANIFEST, Descriptor, INDEX_DEPTH_MAX, Manifest, OCI_INDEX, OCI_MANIFEST},
     reference,
-    store::{Hold, Incoming, Names, PROGRAM_BYTES_MAX},
+    store::{Lease, Names, NewImage, PROGRAM_BYTES_MAX},
 };
 
 pub(crate) use progress::Progress;
 
-const CONNECT_TIME_MAX: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
 const ACCEPTED: [&str; 4] = [OCI_MANIFEST, OCI_INDEX, DOCKER_MANIFEST, DOCKER_INDEX];
 
 impl Store {
-    /// Pulls `reference`, and compiles or unpacks it; what is here already is not fetched again.
+    /// Pulls `reference` and compiles or unpacks it. Content that is already stored is not fetched again.
     ///
     /// # Errors
-    /// When the registry does not give it, it is not what its digest says, or this node cannot run it.
+    /// Fails if the registry does not serve the image, a digest does not match, or this node cannot run the image.
     pub async fn pull(
         &self,
         reference: &str,
@@ -45,17 +45,17 @@ impl Store {
         registries: &Registries,
     ) -> Result<ImageRecord, ImageError> {
         let parsed = reference::parse(reference)?;
-        let lock = self.lock_of(&parsed.whole());
+        let lock = self.lock_for(&parsed.whole());
         let _pulling = lock.lock().await;
-        let settings = registries.of(parsed.registry());
-        let authorities = registries.authorities(&settings)?;
+        let settings = registries.for_host(parsed.registry());
+        let ca_certificates = registries.ca_certificates(&settings)?;
         let name = parsed.whole();
-        let shown = self.show_progress(&name);
-        let pull = Pull::new(self, &parsed, credentials, settings, authorities, shown.progress())?;
-        let mut hold = self.hold_for(&name);
-        let pulled = pull.run(&mut hold).await;
-        if let Err(ImageError::Stalled { .. } | ImageError::Broken { .. }) = &pulled {
-            self.leave_unfinished(&name, hold);
+        let tracker = self.track_progress(&name);
+        let pull = Pull::new(self, &parsed, credentials, settings, ca_certificates, tracker.progress())?;
+        let mut lease = self.lease_for(&name);
+        let pulled = pull.run(&mut lease).await;
+        if let Err(ImageError::Stalled { .. } | ImageError::Connection { .. }) = &pulled {
+            self.retain_partial_pull(&name, lease);
         }
         pulled
     }
@@ -75,7 +75,7 @@ impl<'a> Pull<'a> {
         reference: &'a Reference,
         credentials: Option<Credentials>,
         settings: Registry,
-        authorities: Vec<Vec<u8>>,
+        ca_certificates: Vec<Vec<u8>>,
         progress: Arc<Progress>,
     ) -> Result<Self, ImageError> {
         let auth = match credentials.or(settings.credentials) {
@@ -85,57 +85,57 @@ impl<'a> Pull<'a> {
         };
         let config = ClientConfig {
             protocol: if settings.plain_http { ClientProtocol::Http } else { ClientProtocol::Https },
-            extra_root_certificates: authorities
+            extra_root_certificates: ca_certificates
                 .into_iter()
                 .map(|data| Certificate { encoding: CertificateEncoding::Pem, data })
                 .collect(),
-            connect_timeout: Some(CONNECT_TIME_MAX),
-            read_timeout: Some(store.config.silence_max),
+            connect_timeout: Some(CONNECT_TIMEOUT),
+            read_timeout: Some(store.config.idle_timeout),
             user_agent: concat!("coracle/", env!("CARGO_PKG_VERSION")),
             ..ClientConfig::default()
         };
         let client = Client::try_from(config).map_err(|error| ImageError::Registry {
             image: reference.whole(),
-            message: format!("set up the client: {}", causes(&error)),
+            message: format!("failed to create the registry client: {}", causes(&error)),
         })?;
         Ok(Self { store, reference, client, auth, progress })
     }
 
-    async fn run(self, hold: &mut Hold<'_>) -> Result<ImageRecord, ImageError> {
+    async fn run(self, lease: &mut Lease<'_>) -> Result<ImageRecord, ImageError> {
         let image = self.reference.whole();
         let (mut bytes, mut manifest) = self.manifest(self.reference).await?;
-        let names = Names::of(self.reference, &Digest::of(&bytes));
+        let names = Names::new(self.reference, &Digest::of(&bytes));
         for _ in 0..INDEX_DEPTH_MAX {
             if !manifest.is_index() {
                 break;
             }
-            let digest = manifest.chosen(&image)?;
+            let digest = manifest.select_digest(&image)?;
             (bytes, manifest) = self.manifest(&self.reference.clone_with_digest(digest.as_str().to_owned())).await?;
         }
         let config = match &manifest.config {
             Some(config) => {
-                hold.keep(&Digest::parse(&config.digest)?);
+                lease.add(&Digest::parse(&config.digest)?);
                 self.content(config, MANIFEST_BYTES_MAX as u64).await?
             }
             None => Vec::new(),
         };
         let planned = layout::plan(&image, &manifest, &config)?;
-        let incoming = Incoming { image: &image, manifest: &manifest, bytes: &bytes, names };
+        let new_image = NewImage { image: &image, manifest: &manifest, bytes: &bytes, names };
         let plan = match planned {
-            Planned::Linux(plan) => return self.store.admit_linux(incoming, plan, &self, hold).await,
-            Planned::Wasm(plan) => plan,
+            ImagePlan::Linux(plan) => return self.store.add_linux(new_image, plan, &self, lease).await,
+            ImagePlan::Wasm(plan) => plan,
         };
-        plan.layers.iter().for_each(|layer| hold.keep(layer));
+        plan.layers.iter().for_each(|layer| lease.add(layer));
         for layer in
             manifest.layers.iter().filter(|layer| plan.layers.iter().any(|needed| needed.as_str() == layer.digest))
         {
             self.blob(layer, PROGRAM_BYTES_MAX).await?;
         }
-        self.store.admit_program(incoming, plan, hold).await
+        self.store.add_wasm(new_image, plan, lease).await
     }
 
     async fn manifest(&self, reference: &Reference) -> Result<(Vec<u8>, Manifest), ImageError> {
-        let (bytes, _) = self.within(self.client.pull_manifest_raw(reference, &self.auth, &ACCEPTED)).await?;
+        let (bytes, _) = self.with_timeout(self.client.pull_manifest_raw(reference, &self.auth, &ACCEPTED)).await?;
         if bytes.len() > MANIFEST_BYTES_MAX {
             return Err(ImageError::TooLarge {
                 subject: format!("manifest of {}", self.reference.whole()),
@@ -153,7 +153,7 @@ impl<'a> Pull<'a> {
             }
         }
         let manifest = serde_json::from_slice(&bytes)
-            .map_err(|error| self.said(format!("its manifest cannot be read: {error}")))?;
+            .map_err(|error| self.registry_error(format!("invalid manifest: {error}")))?;
         Ok((bytes.to_vec(), manifest))
     }
 
@@ -162,16 +162,16 @@ impl<'a> Pull<'a> {
         self.store.blobs.read(&digest)
     }
 
-    /// Downloads one blob, unless it is here.
+    /// Downloads a blob unless it is already stored.
     async fn blob(&self, descriptor: &Descriptor, limit: u64) -> Result<Digest, ImageError> {
         let digest = Digest::parse(&descriptor.digest)?;
         if self.store.blobs.has(&digest) {
             return Ok(digest);
         }
-        let wanted = descriptor.digest.as_str();
-        let mut stream = self.within(self.client.pull_blob_stream(self.reference, wanted)).await?.stream;
+        let blob_digest = descriptor.digest.as_str();
+        let mut stream = self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await?.stream;
         let mut writer = self.store.blobs.writer(limit)?;
-        while let Some(bytes) = self.next_of(&mut stream).await? {
+        while let Some(bytes) = self.next_chunk(&mut stream).await? {
             writer.write(&bytes)?;
         }
         writer.finish(Some(&digest)).map_err(|error| match error {
@@ -182,30 +182,33 @@ impl<'a> Pull<'a> {
         })
     }
 
-    /// What comes next of a blob.
-    async fn next_of(
+    /// Reads the next chunk of a blob, subject to the idle timeout.
+    async fn next_chunk(
         &self,
         stream: &mut (impl Stream<Item = io::Result<Bytes>> + Unpin),
     ) -> Result<Option<Bytes>, ImageError> {
-        match tokio::time::timeout(self.store.config.silence_max, stream.next()).await {
+        match tokio::time::timeout(self.store.config.idle_timeout, stream.next()).await {
             Err(_) => Err(self.stalled()),
-            Ok(next) => next.transpose().map_err(|error| self.broken(&error)),
+            Ok(next) => next.transpose().map_err(|error| self.classify_error(&error)),
         }
     }
 
-    async fn within<T>(&self, call: impl Future<Output = Result<T, OciDistributionError>>) -> Result<T, ImageError> {
-        match tokio::time::timeout(self.store.config.silence_max + CONNECT_TIME_MAX, call).await {
+    async fn with_timeout<T>(
+        &self,
+        call: impl Future<Output = Result<T, OciDistributionError>>,
+    ) -> Result<T, ImageError> {
+        match tokio::time::timeout(self.store.config.idle_timeout + CONNECT_TIMEOUT, call).await {
             Err(_) => Err(self.stalled()),
-            Ok(Err(error)) => Err(self.broken(&error)),
+            Ok(Err(error)) => Err(self.classify_error(&error)),
             Ok(Ok(value)) => Ok(value),
         }
     }
 
-    fn said(&self, message: String) -> ImageError {
+    fn registry_error(&self, message: String) -> ImageError {
         ImageError::Registry { image: self.reference.whole(), message }
     }
 
-    fn absent(&self) -> ImageError {
+    fn not_found(&self) -> ImageError {
         ImageError::Absent { image: self.reference.whole() }
     }
 
@@ -213,44 +216,46 @@ impl<'a> Pull<'a> {
         ImageError::Stalled {
             image: self.reference.whole(),
             registry: self.reference.resolve_registry().to_owned(),
-            waited: self.store.config.silence_max,
+            waited: self.store.config.idle_timeout,
         }
     }
 
-    fn broken(&self, error: &(dyn std::error::Error + 'static)) -> ImageError {
+    fn classify_error(&self, error: &(dyn std::error::Error + 'static)) -> ImageError {
         if is_timeout(error) {
             return self.stalled();
         }
         match error.downcast_ref() {
-            Some(OciDistributionError::UnauthorizedError { .. }) => self.said(
-                "pull access denied: the registry wants other credentials, or the repository is not there".to_owned(),
+            Some(OciDistributionError::UnauthorizedError { .. }) => self.registry_error(
+                "pull access denied: the repository does not exist or requires other credentials".to_owned(),
             ),
             Some(
                 OciDistributionError::ImageManifestNotFoundError(_)
                 | OciDistributionError::ServerError { code: 404, .. },
-            ) => self.absent(),
+            ) => self.not_found(),
             Some(OciDistributionError::RegistryError { envelope, .. }) => {
                 use OciErrorCode::{ManifestUnknown, NameUnknown, NotFound};
                 if envelope.errors.iter().any(|error| matches!(error.code, ManifestUnknown | NameUnknown | NotFound)) {
-                    return self.absent();
+                    return self.not_found();
                 }
                 let errors: Vec<String> =
                     envelope.errors.iter().map(|error| format!("{:?}: {}", error.code, error.message)).collect();
-                self.said(errors.join("; "))
+                self.registry_error(errors.join("; "))
             }
-            _ if is_of_line(error) => ImageError::Broken { image: self.reference.whole(), message: causes(error) },
-            _ => self.said(causes(error)),
+            _ if is_connection_error(error) => {
+                ImageError::Connection { image: self.reference.whole(), message: causes(error) }
+            }
+            _ => self.registry_error(causes(error)),
         }
     }
 }
 
-/// Whether one of the causes is that nothing came in time.
+/// Returns whether any error in the chain is a timeout.
 fn is_timeout(error: &(dyn std::error::Error + 'static)) -> bool {
     std::iter::successors(Some(error), |error| error.source()).any(|error| error.to_string() == "operation timed out")
 }
 
-/// Whether one of the causes lies between here and the registry.
-fn is_of_line(error: &(dyn std::error::Error + 'static)) -> bool {
+/// Returns whether any error in the chain is a network failure.
+fn is_connection_error(error: &(dyn std::error::Error + 'static)) -> bool {
     use io::ErrorKind::{
         BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, HostUnreachable, NetworkDown,
         NetworkUnreachable, UnexpectedEof,
@@ -274,15 +279,15 @@ fn is_of_line(error: &(dyn std::error::Error + 'static)) -> bool {
     })
 }
 
-/// An error with all its causes, since the outer ones of an HTTP client say nothing.
+/// Formats an error with its sources, since the HTTP client's outer errors carry no detail.
 fn causes(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
-        let words = cause.to_string();
-        if !text.ends_with(&words) {
+        let message = cause.to_string();
+        if !text.ends_with(&message) {
             text.push_str(": ");
-            text.push_str(&words);
+            text.push_str(&message);
         }
         next = cause.source();
     }

@@ -1,4 +1,4 @@
-//! What the store knows of an image.
+//! The per-image entries of the store index.
 
 use std::collections::BTreeSet;
 
@@ -6,75 +6,75 @@ use serde::{Deserialize, Serialize};
 
 use crate::{blobs::Digest, linux::LinuxRecord};
 
-/// One image of this node. Names may move to another image; the rest never changes.
+/// An image on this node. Its names can move to another image, but its content never changes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRecord {
-    /// The manifest's digest, which is the image's identity here.
+    /// The manifest digest, used as the image ID.
     pub id: Digest,
     /// Names with a tag, for example `ghcr.io/acme/shop:v1`.
     pub tags: BTreeSet<String>,
     /// Names with a digest, for example `ghcr.io/acme/shop@sha256:…`.
     pub digests: BTreeSet<String>,
-    /// What it takes on the disk, in bytes; what it shares with other images included.
+    /// Disk usage in bytes, including content shared with other images.
     pub size: u64,
-    /// How the artifact was laid out.
+    /// The artifact's layout.
     pub layout: Layout,
-    /// The program; a Linux image has none.
+    /// The digest of the Wasm binary. `None` for a Linux image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<Digest>,
-    /// What the program is called, the default `argv[0]`.
+    /// The default `argv[0]` of the Wasm binary.
     #[serde(default)]
     pub program_name: String,
-    /// What a Linux image has besides; see [`crate::LinuxImage`].
+    /// Set for Linux images. See [`crate::LinuxImage`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linux: Option<LinuxRecord>,
-    /// Everything the image holds under its digest, that may go when the image goes.
+    /// The blobs that the image references. They become garbage when no image references them.
     pub blobs: BTreeSet<Digest>,
-    /// Whether there are files that the guest sees below `/`.
+    /// Whether a Wasm image has files for the guest's root directory.
     #[serde(default)]
     pub has_files: bool,
-    /// Arguments before those of `cmd`; empty for artifacts that have no such field.
+    /// Arguments that precede `cmd`. Empty for artifacts without an entrypoint.
     #[serde(default)]
     pub entrypoint: Vec<String>,
     /// Default arguments.
     #[serde(default)]
     pub cmd: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     #[serde(default)]
     pub env: Vec<String>,
-    /// Where the program starts; empty for `/`.
+    /// The working directory. Empty means `/`.
     #[serde(default)]
     pub working_dir: String,
-    /// The user the image asks for; without meaning to a guest, reported all the same.
+    /// The image's `USER`. It has no effect on a Wasm guest but is still reported.
     #[serde(default)]
     pub user: String,
-    /// When it came to this node, in seconds since 1970.
+    /// When the image was added to this node, in Unix seconds.
     pub since: i64,
-    /// It came from a file, so perhaps no registry has it.
+    /// Whether the image was imported from a file, in which case no registry may have it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub imported: bool,
 }
 
 impl ImageRecord {
-    /// It stays until somebody removes it: what was imported could not be fetched again. Once its names are another's, nobody
-    /// asks for it any more.
+    /// Returns whether image garbage collection must skip the image. An imported image cannot be pulled again, so it is
+    /// pinned until its tags move to another image.
     pub fn is_pinned(&self) -> bool {
         self.imported && !self.tags.is_empty()
     }
 
-    /// All content that the image needs: what it holds, and its unpacked layers.
+    /// Returns the digests of the image's blobs and the chain IDs of its layers.
     pub(crate) fn content(&self) -> impl Iterator<Item = &Digest> {
         let layers = self.linux.iter().flat_map(|linux| &linux.layers);
         self.blobs.iter().chain(layers.map(|layer| &layer.chain))
     }
 }
 
-/// The ways in which a program is put into an OCI artifact: WebAssembly in six, and Linux.
+/// The supported artifact layouts: six for WebAssembly, and Linux images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Layout {
     /// Type 1: CNCF's Wasm OCI artifact.
     WasmArtifact,
-    /// Type 2: an image of platform wasi/wasm whose layer is the program.
+    /// Type 2: a wasi/wasm image whose layer is the Wasm binary.
     WasiImage,
     /// Type 3: a Spin application.
     SpinApplication,
@@ -82,9 +82,9 @@ pub enum Layout {
     WasmToOci,
     /// Type 5: solo.io's module image.
     ModuleImage,
-    /// Type 6: an ordinary image with a program in its files.
+    /// Type 6: a container image with a Wasm binary among its files.
     Compat,
-    /// An ordinary image for Linux.
+    /// A Linux container image.
     Linux,
 }
 
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_older_versions_wrote_is_read() {
+    fn record_format_is_compatible_with_older_versions() {
         let digest = Digest::of(b"program");
         let text = format!(
             r#"{{"id": "{digest}", "tags": ["a.b/shop:v1"], "digests": [], "size": 7, "layout": "WasmArtifact",
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(
             again,
             serde_json::from_str::<serde_json::Value>(&text).expect("text"),
-            "and they read what we write"
+            "older versions must be able to read new records"
         );
     }
 }

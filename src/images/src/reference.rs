@@ -1,5 +1,7 @@
-//! Names of images, parsed by hand: the library's expression for them takes twelve megabytes and a tenth of a second
-//! of every runtime. It still says what is right: the tests compare.
+//! Parses image references.
+//!
+//! The regex in `oci-client` costs every runtime process 12 MB and 100 ms, so this parser replaces it. The tests
+//! compare the two.
 
 use oci_client::Reference;
 
@@ -11,10 +13,11 @@ const DOCKER_OFFICIAL: &str = "library";
 const REPOSITORY_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
 
-/// `[HOST[:PORT]/]PATH[:TAG][@DIGEST]` in full: with registry, and with the tag `latest` where neither is given.
+/// Parses `[HOST[:PORT]/]PATH[:TAG][@DIGEST]`. The registry defaults to Docker Hub, and the tag to `latest` if there is
+/// no digest.
 ///
 /// # Errors
-/// When it is no such name.
+/// Fails if `text` is not a valid reference.
 pub fn parse(text: &str) -> Result<Reference, ImageError> {
     split(text).ok_or_else(|| ImageError::InvalidReference { reference: text.to_owned() })
 }
@@ -65,7 +68,7 @@ fn is_host(host: &str) -> bool {
         && port.is_none_or(|port| !port.is_empty() && port.bytes().all(|byte| byte.is_ascii_digit()))
 }
 
-/// Small letters and digits, between them single `.` or `_`, `__`, or any number of `-`.
+/// Accepts lowercase letters and digits, separated by `.`, `_`, `__`, or any number of `-`.
 fn is_path_part(part: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let mut separators = part.split(|c: char| c.is_ascii() && plain(c as u8)).filter(|between| !between.is_empty());
@@ -81,7 +84,7 @@ fn is_tag(tag: &str) -> bool {
         && tag.bytes().all(|byte| word(byte) || matches!(byte, b'.' | b'-'))
 }
 
-/// Of the usual algorithms the right length; what this store can use is checked where it is used.
+/// Checks only the form and length. The store rejects unsupported algorithms later.
 fn is_digest(digest: &str) -> bool {
     let Some((algorithm, hex)) = digest.split_once(':') else { return false };
     let part = |part: &str| {
@@ -102,12 +105,12 @@ mod tests {
 
     use super::*;
 
-    fn agree(text: &str) {
+    fn assert_matches_oci_client(text: &str) {
         let theirs = text.parse::<Reference>().ok();
         match split(text) {
             Some(ours) => assert_eq!(Some(ours), theirs, "{text:?}"),
-            // The library takes capitals in what it first took for a host, hosts with a `_`, and letters of all scripts in a
-            // tag; no registry does.
+            // `oci-client` also accepts uppercase letters in a first component that is not a host, `_` in hosts, and
+            // non-ASCII tags. No registry does.
             None => assert!(
                 theirs.is_none_or(|theirs| {
                     !text.is_ascii() || theirs.repository().contains(char::is_uppercase) || !is_host(theirs.registry())
@@ -118,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_as_the_library_reads_them() {
+    fn known_references_parse_like_oci_client() {
         let digest = format!("sha256:{}", "0aF1".repeat(16));
         for name in [
             "",
@@ -160,21 +163,21 @@ mod tests {
                 "@sha256:00",
                 "@md5:00",
             ] {
-                agree(&format!("{name}{end}"));
+                assert_matches_oci_client(&format!("{name}{end}"));
             }
         }
-        agree(&format!("a:{}", "x".repeat(129)));
-        agree(&format!("a.io/{}", "x".repeat(256)));
+        assert_matches_oci_client(&format!("a:{}", "x".repeat(129)));
+        assert_matches_oci_client(&format!("a.io/{}", "x".repeat(256)));
         let full = parse("shop").expect("a name");
         assert_eq!(full.whole(), "docker.io/library/shop:latest");
-        assert!(parse("not a name").expect_err("refused").to_string().contains("not a name"));
+        assert!(parse("not a name").expect_err("must be rejected").to_string().contains("not a name"));
     }
 
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(2000))]
         #[test]
-        fn no_text_is_read_otherwise(text in "[a-cA-Z0-9./:@_-]{0,24}") {
-            agree(&text);
+        fn arbitrary_references_parse_like_oci_client(text in "[a-cA-Z0-9./:@_-]{0,24}") {
+            assert_matches_oci_client(&text);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What an operator says about registries, and who pulls.
+//! Registry configuration and pull credentials.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 
@@ -6,17 +6,16 @@ use serde::Deserialize;
 
 use crate::ImageError;
 
-/// One file may hold several certificates; the HTTP client takes them one by one.
+/// A CA file may hold several certificates, but the HTTP client takes them one at a time.
 const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
-/// Settings by registry host (`registry.local:5000`). A registry that is not named is spoken to over TLS and trusted
-/// by the host's own roots.
+/// Registry settings by host (`registry.local:5000`). Unlisted registries use HTTPS and the system's CA roots.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Registries {
-    /// By host, with its port where it has one.
+    /// Settings keyed by `HOST[:PORT]`.
     pub registries: BTreeMap<String, Registry>,
-    /// PEM files of authorities to trust for all registries beside the host's.
+    /// Additional CA certificate files (PEM) to trust for all registries.
     pub ca_files: Vec<PathBuf>,
 }
 
@@ -24,26 +23,26 @@ pub struct Registries {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub struct Registry {
-    /// Speak plain HTTP to it. Nothing but this setting makes a pull use plain HTTP.
+    /// Use plain HTTP. Pulls never fall back to plain HTTP without this setting.
     pub plain_http: bool,
-    /// A PEM file of authorities to trust for it beside the host's.
+    /// An additional CA certificate file (PEM) to trust for this registry.
     pub ca_file: Option<PathBuf>,
-    /// Credentials for pulls that bring none.
+    /// Default credentials, used when a pull request has none.
     pub credentials: Option<Credentials>,
 }
 
-/// Who pulls.
+/// Credentials for a registry.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub enum Credentials {
-    /// A user and a password.
+    /// HTTP basic authentication.
     Basic {
-        /// The user.
+        /// The user name.
         username: String,
         /// The password.
         password: String,
     },
-    /// A token that is sent as it is.
+    /// A bearer token, sent unchanged.
     Bearer(String),
 }
 
@@ -57,20 +56,20 @@ impl std::fmt::Debug for Credentials {
 }
 
 impl Registries {
-    /// The settings of one registry, by host.
-    pub(crate) fn of(&self, host: &str) -> Registry {
+    /// Returns the settings for `host`, or the defaults.
+    pub(crate) fn for_host(&self, host: &str) -> Registry {
         self.registries.get(host).cloned().unwrap_or_default()
     }
 
-    /// The authorities to trust for a registry with these settings, beside the host's; each in PEM.
-    pub(crate) fn authorities(&self, registry: &Registry) -> Result<Vec<Vec<u8>>, ImageError> {
-        let mut authorities = Vec::new();
+    /// Loads the additional CA certificates for `registry`, each as PEM.
+    pub(crate) fn ca_certificates(&self, registry: &Registry) -> Result<Vec<Vec<u8>>, ImageError> {
+        let mut ca_certificates = Vec::new();
         for path in registry.ca_file.iter().chain(&self.ca_files) {
             let text = fs::read_to_string(path).map_err(ImageError::io("read", path))?;
             let certificates = text.split_inclusive(CERTIFICATE_END).filter(|part| part.ends_with(CERTIFICATE_END));
-            authorities.extend(certificates.map(|certificate| certificate.as_bytes().to_vec()));
+            ca_certificates.extend(certificates.map(|certificate| certificate.as_bytes().to_vec()));
         }
-        Ok(authorities)
+        Ok(ca_certificates)
     }
 }
 
@@ -79,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_read_by_host_and_misspelt_ones_refused() {
+    fn parses_settings_and_rejects_unknown_fields() {
         let text = r#"{"registries":{"registry.local:5000":{"plainHttp":true,
             "credentials":{"basic":{"username":"u","password":"secret"}}}}}"#;
         let registries: Registries = serde_json::from_str(text).expect("settings");
@@ -90,14 +89,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_hold_several_authorities_and_a_missing_one_is_named() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("ca.pem");
+    fn loads_ca_bundle_and_reports_missing_file() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("ca.pem");
         let one = |body: &str| format!("-----BEGIN CERTIFICATE-----\n{body}\n{CERTIFICATE_END}\n");
         fs::write(&path, format!("{}{}", one("YQ=="), one("Yg=="))).expect("written");
         let all = Registries { ca_files: vec![path], ..Registries::default() };
-        assert_eq!(all.authorities(&Registry::default()).expect("read").len(), 2);
-        let missing = Registry { ca_file: Some(folder.path().join("none.pem")), ..Registry::default() };
-        assert!(all.authorities(&missing).expect_err("missing").to_string().contains("none.pem"));
+        assert_eq!(all.ca_certificates(&Registry::default()).expect("read").len(), 2);
+        let missing = Registry { ca_file: Some(dir.path().join("none.pem")), ..Registry::default() };
+        assert!(all.ca_certificates(&missing).expect_err("missing").to_string().contains("none.pem"));
     }
 }

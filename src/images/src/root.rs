@@ -1,11 +1,11 @@
-//! The root file system of a container: its image's layers, and a layer of its own on top of them.
+//! Container root file systems: an overlay of the image's layers and a writable layer.
 //!
 //! ```text
-//!   FOLDER/rootfs/     where it is mounted
-//!          upper/      what the container wrote
-//!          work/       overlayfs' own
-//!          layers      which layers it uses, below the name of a link in ROOT/roots that leads here: whoever collects
-//!                      garbage finds it by that
+//!   DIR/rootfs/     the mount point
+//!       upper/      the container's writable layer
+//!       work/       the overlayfs work directory
+//!       layers      the path of the symlink in ROOT/roots that points to this file, then the layers in use;
+//!                   garbage collection finds the file through that symlink
 //! ```
 
 use std::{
@@ -30,201 +30,202 @@ use nix::{
 use crate::{
     ImageError, LinuxImage, Store,
     blobs::Digest,
-    overlay::{is_mounted, mount_overlay, mount_owned, mount_read_only},
+    overlay::{is_mounted, mount_idmapped, mount_overlay, mount_read_only},
 };
 
-/// The file in a container's folder that names its layers.
-const USED: &str = "layers";
+/// The file in a container's directory that lists its layers.
+const LAYER_LIST: &str = "layers";
 
-/// Whom the files of an image belong to, where its root is not the node's.
+/// The user namespace into which an image's files are ID-mapped.
 #[derive(Debug, Clone, Copy)]
-pub struct Owners<'a> {
-    /// The user namespace.
+pub struct IdMapping<'a> {
+    /// A file descriptor of the user namespace.
     pub users: BorrowedFd<'a>,
-    /// What number its root has on the node.
+    /// The host UID and GID of the namespace's root user.
     pub root: u32,
 }
 
 impl Store {
-    /// Mounts the root file system of a container in `folder`, which is the container's own and is made if it is not
-    /// there. Returns where it is. Its files belong to `owners`, if they are given.
+    /// Mounts a container's root file system under `dir` and returns the mount point. `dir` belongs to the container
+    /// and is created if needed. With `owners`, the files are ID-mapped into that user namespace.
     ///
-    /// **Guarantees.** What is mounted there already stays as it is, so that this may be repeated after a crash. What
-    /// the container wrote is kept from one mount to the next. As long as it is mounted, and until
-    /// [`Store::unmount_root`] or the folder's removal, its layers are kept, also when the image is removed. On failure
-    /// nothing is mounted.
+    /// **Guarantees.** An existing mount is left alone, so the call can be repeated after a crash. The writable layer
+    /// persists across mounts. The layers are protected from garbage collection, even if the image is removed, until
+    /// [`Store::unmount_root`] is called or `dir` is removed. On failure nothing is mounted.
     ///
-    /// **Caveats.** It can always be written to, so that other things can be mounted in it; where the container may not,
-    /// its runtime sees to that when everything is in its place. What a container writes is not flushed to the disk when
-    /// it says so: it does not outlive the machine's loss of power, and neither does the container. Needs root.
+    /// **Caveats.** The mount is always writable so that mount points can be created in it. The OCI runtime makes it
+    /// read-only afterwards if required. `fsync` in the container is a no-op: the writable layer does not survive a
+    /// power loss, and neither does the container. Requires root.
     ///
     /// # Errors
-    /// When a layer is gone, or the kernel refuses.
+    /// Fails if a layer is missing or the mount fails.
     pub fn mount_root(
         &self,
         image: &LinuxImage,
-        folder: &Path,
-        owners: Option<Owners<'_>>,
+        dir: &Path,
+        owners: Option<IdMapping<'_>>,
     ) -> Result<PathBuf, ImageError> {
-        let [path, upper, work] = ["rootfs", "upper", "work"].map(|name| folder.join(name));
-        if is_mounted(&path).map_err(ImageError::io("look at", &path))? {
+        let [path, upper, work] = ["rootfs", "upper", "work"].map(|name| dir.join(name));
+        if is_mounted(&path).map_err(ImageError::io("stat", &path))? {
             return Ok(path);
         }
-        Self::unmount_root(folder)?;
-        // What overlayfs keeps there refuses another mount after one that did not flush.
+        Self::unmount_root(dir)?;
+        // A `volatile` mount leaves a marker in the work directory that blocks the next mount.
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 return Err(ImageError::io("remove", work)(error));
             }
-            _gone => {}
+            _removed => {}
         }
-        let make = |path: &Path| DirBuilder::new().recursive(true).create(path).map_err(ImageError::io("create", path));
-        [folder, &path, &upper, &work].into_iter().try_for_each(make)?;
-        // The container's `/` has the mode of this folder.
-        fs::set_permissions(&upper, Permissions::from_mode(0o755)).map_err(ImageError::io("change", &upper))?;
-        if let Some(Owners { root, .. }) = owners {
-            chown(&upper, Some(root), Some(root)).map_err(ImageError::io("change", &upper))?;
+        let create_dir =
+            |path: &Path| DirBuilder::new().recursive(true).create(path).map_err(ImageError::io("create", path));
+        [dir, &path, &upper, &work].into_iter().try_for_each(create_dir)?;
+        // The container's `/` takes its mode from the upper directory.
+        fs::set_permissions(&upper, Permissions::from_mode(0o755)).map_err(ImageError::io("chmod", &upper))?;
+        if let Some(IdMapping { root, .. }) = owners {
+            chown(&upper, Some(root), Some(root)).map_err(ImageError::io("chown", &upper))?;
         }
-        // Overlayfs wants one layer at least.
+        // Overlayfs requires at least one lower layer.
         let empty = self.config.root.join("empty");
-        make(&empty)?;
+        create_dir(&empty)?;
         let layers: Vec<&Path> = match image.layers.as_slice() {
             [] => vec![empty.as_path()],
             layers => layers.iter().map(PathBuf::as_path).collect(),
         };
-        self.use_layers(image, folder)?;
+        self.retain_layers(image, dir)?;
         let mount = || mount_overlay(&layers, [&upper, &work], &path);
-        let mounted = owners.map_or_else(mount, |owners| mount_owned(&layers, owners.users, &path, mount));
+        let mounted = owners.map_or_else(mount, |owners| mount_idmapped(&layers, owners.users, &path, mount));
         mounted.map_err(|error| {
-            // It is the first error that is told.
-            let _ = Self::unmount_root(folder);
+            // Report the mount error, not a cleanup error.
+            let _ = Self::unmount_root(dir);
             ImageError::io("mount", &path)(error)
         })?;
         Ok(path)
     }
 
-    /// Shows the files of an image to who does not run it, in `folder`, which is theirs and is made if it is not there.
-    /// Returns where they are; nobody can write to them or run them. They are kept, and taken away, as those of [`Store::mount_root`];
-    /// those beside a WebAssembly program are kept as long as the image is, and belong to the node's root in any case.
+    /// Mounts an image's files read-only and `noexec` under `dir` for an image volume, and returns their path. `dir` is
+    /// created if needed.
+    ///
+    /// Layers are protected and released as for [`Store::mount_root`]. The files of a Wasm image are not mounted: they
+    /// live as long as the image and are always owned by the host's root.
     ///
     /// # Errors
-    /// When the image is not there or has no files, or the kernel refuses.
+    /// Fails if the image is missing or has no files, or the mount fails.
     pub fn mount_files(
         &self,
         reference: &str,
-        folder: &Path,
-        owners: Option<Owners<'_>>,
+        dir: &Path,
+        owners: Option<IdMapping<'_>>,
     ) -> Result<PathBuf, ImageError> {
         let record = self.status(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
         let Some(image) = self.linux_image(&record) else {
-            let problem = "it has no files beside its program".to_owned();
-            let none = ImageError::Layout { image: reference.to_owned(), problem };
-            return if record.has_files { Ok(self.files_folder(&record.id)) } else { Err(none) };
+            let problem = "contains only a Wasm binary and no files to mount".to_owned();
+            let no_files = ImageError::Layout { image: reference.to_owned(), problem };
+            return if record.has_files { Ok(self.files_dir(&record.id)) } else { Err(no_files) };
         };
-        let (path, empty) = (folder.join("rootfs"), self.config.root.join("empty"));
+        let (path, empty) = (dir.join("rootfs"), self.config.root.join("empty"));
         for path in [&path, &empty] {
             fs::create_dir_all(path).map_err(ImageError::io("create", path))?;
         }
         if image.layers.is_empty() {
             return Ok(empty);
         }
-        self.use_layers(&image, folder)?;
-        // Overlayfs wants two at least.
+        self.retain_layers(&image, dir)?;
+        // A read-only overlay requires at least two lower layers.
         let layers: Vec<&Path> = [&empty].into_iter().chain(&image.layers).map(PathBuf::as_path).collect();
         let mount = || mount_read_only(&layers, &path);
-        let mounted = owners.map_or_else(mount, |owners| mount_owned(&layers, owners.users, &path, mount));
+        let mounted = owners.map_or_else(mount, |owners| mount_idmapped(&layers, owners.users, &path, mount));
         mounted.map_err(ImageError::io("mount", &path))?;
         Ok(path)
     }
 
-    /// Unmounts the root file system of a container, and lets go of its layers. One that is not mounted, or not there
-    /// at all, is no error. What the container wrote stays until its folder is removed.
+    /// Unmounts a container's root file system and releases its layers. Succeeds if nothing is mounted or `dir` does
+    /// not exist. The writable layer stays until `dir` is removed.
     ///
     /// # Errors
-    /// When the kernel refuses.
-    pub fn unmount_root(folder: &Path) -> Result<(), ImageError> {
-        let path = folder.join("rootfs");
-        // As often as it was mounted, should that have happened twice.
+    /// Fails if the unmount fails.
+    pub fn unmount_root(dir: &Path) -> Result<(), ImageError> {
+        let path = dir.join("rootfs");
+        // Loop in case mounts are stacked.
         loop {
             let unmounted = match umount2(&path, MntFlags::UMOUNT_NOFOLLOW) {
-                // Somebody looks into it, or something is mounted in it: it goes from here now, and for them when they
-                // are done.
+                // The mount is in use or has submounts, so unmount lazily.
                 Err(Errno::EBUSY) => umount2(&path, MntFlags::UMOUNT_NOFOLLOW | MntFlags::MNT_DETACH),
                 other => other,
             };
             match unmounted {
                 Ok(()) => {}
                 Err(Errno::EINVAL | Errno::ENOENT | Errno::ENOTDIR) => break,
-                // Who may not unmount anything has not mounted anything.
+                // An unprivileged process cannot have mounted anything.
                 Err(Errno::EPERM) if !rustix::process::geteuid().is_root() => break,
                 Err(error) => return Err(ImageError::io("unmount", path)(error.into())),
             }
         }
-        let link = fs::read_to_string(folder.join(USED)).unwrap_or_default();
+        let link = fs::read_to_string(dir.join(LAYER_LIST)).unwrap_or_default();
         if let Some(link) = link.lines().next() {
-            // One that stays is removed by whoever collects garbage.
+            // Garbage collection removes a dangling link.
             let _ = fs::remove_file(link);
         }
-        match fs::remove_file(folder.join(USED)) {
+        match fs::remove_file(dir.join(LAYER_LIST)) {
             Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-                Err(ImageError::io("remove", folder.join(USED))(error))
+                Err(ImageError::io("remove", dir.join(LAYER_LIST))(error))
             }
-            _gone => Ok(()),
+            _removed => Ok(()),
         }
     }
 
-    /// Notes which layers are used in `folder`, unless one of them is gone.
-    fn use_layers(&self, image: &LinuxImage, folder: &Path) -> Result<(), ImageError> {
-        // Nobody takes layers away meanwhile.
+    /// Records that the container in `dir` uses the image's layers. Fails if one is missing.
+    fn retain_layers(&self, image: &LinuxImage, dir: &Path) -> Result<(), ImageError> {
+        // The index lock keeps garbage collection from removing layers meanwhile.
         let _index = self.index.lock();
-        if let Some(gone) = image.layers.iter().find(|layer| !layer.is_dir()) {
+        if let Some(missing) = image.layers.iter().find(|layer| !layer.is_dir()) {
             return Err(ImageError::Layout {
                 image: image.record.tags.first().cloned().unwrap_or_else(|| image.record.id.to_string()),
-                problem: format!("its layer {} is gone: it has to be pulled again", gone.display()),
+                problem: format!("layer {} is missing; the image must be pulled again", missing.display()),
             });
         }
-        self.roots.enter(folder, &image.layers)
+        self.roots.register(dir, &image.layers)
     }
 }
 
-/// Which layers are used by containers.
+/// Garbage collection roots: tracks which layers containers use.
 ///
-/// A link here leads to the file in a container's folder that names them. Where that is gone the link means nothing any
-/// more, so whoever unmounts a root or removes a container need not know of the store.
+/// Each symlink here points to the layer list in a container's directory. A dangling link is ignored, so unmounting or
+/// removing a container needs no access to the store.
 #[derive(Debug)]
 pub struct Roots {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Roots {
-    /// Opens the folder of links.
+    /// Opens the directory of symlinks, creating it if needed.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn open(folder: PathBuf) -> Result<Self, ImageError> {
-        fs::create_dir_all(&folder).map_err(ImageError::io("create", &folder))?;
-        Ok(Self { folder })
+    /// Fails if the directory cannot be created.
+    pub fn open(dir: PathBuf) -> Result<Self, ImageError> {
+        fs::create_dir_all(&dir).map_err(ImageError::io("create", &dir))?;
+        Ok(Self { dir })
     }
 
-    fn enter(&self, container: &Path, layers: &[PathBuf]) -> Result<(), ImageError> {
-        let used = std::path::absolute(container.join(USED)).map_err(ImageError::io("find", container))?;
-        let link = self.folder.join(Digest::of(used.as_os_str().as_bytes()).hex());
+    fn register(&self, container: &Path, layers: &[PathBuf]) -> Result<(), ImageError> {
+        let used = std::path::absolute(container.join(LAYER_LIST)).map_err(ImageError::io("resolve", container))?;
+        let link = self.dir.join(Digest::of(used.as_os_str().as_bytes()).hex());
         let names = layers.iter().filter_map(|layer| layer.file_name()?.to_str());
         let lines: Vec<&str> = link.to_str().into_iter().chain(names).collect();
         fs::write(&used, lines.join("\n")).map_err(ImageError::io("write", &used))?;
         match symlink(&used, &link) {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(ImageError::io("create", link)(error)),
-            _there => Ok(()),
+            _exists => Ok(()),
         }
     }
 
-    /// The names of all layers that are used, among others.
+    /// Returns the names of all layers in use. The set also contains the symlink paths from the lists' first lines.
     ///
     /// # Errors
-    /// When that cannot be said for sure.
+    /// Fails if a list cannot be read, since the set would be incomplete.
     pub fn layers(&self) -> io::Result<BTreeSet<String>> {
         let mut used = BTreeSet::new();
-        for link in fs::read_dir(&self.folder)? {
+        for link in fs::read_dir(&self.dir)? {
             let link = link?.path();
             match fs::read_to_string(&link) {
                 Ok(names) => used.extend(names.lines().map(str::to_owned)),

@@ -1,25 +1,26 @@
-//! The images of this node.
+//! The node's image store.
 //!
 //! ```text
-//!   ROOT/blobs/sha256/HEX      content, whole and checked
-//!   ROOT/files/HEX/            files beside a program, by image
-//!   ROOT/compiled/KEY/HEX      machine code, by engine and program
-//!   ROOT/layers/HEX/           unpacked layers of Linux images, by chain
-//!   ROOT/roots/                which of them containers use
-//!   ROOT/empty/                the layer of an image that has none
-//!   ROOT/images.json           which images there are, by what names
-//!   ROOT/tmp/                  what is being written
+//!   ROOT/blobs/sha256/HEX      verified blobs
+//!   ROOT/files/HEX/            files of Wasm images, by image ID
+//!   ROOT/compiled/KEY/HEX      machine code, by engine key and binary digest
+//!   ROOT/layers/HEX/           unpacked layers of Linux images, by chain ID
+//!   ROOT/roots/                symlinks to the layer lists of containers
+//!   ROOT/empty/                the lower directory for images without layers
+//!   ROOT/images.json           the index of images and their names
+//!   ROOT/tmp/                  incomplete files
 //! ```
 //!
-//! **Guarantees.** A name is in `images.json` only after everything it needs is durable. Who fails leaves nothing, but
-//! for a pull whose registry went silent: what it has brought waits a while for the next. A killed process leaves at most content that nothing names; [`Store::open`] clears it. A layer that a container uses
-//! is never taken away. Code is loaded only from `compiled/`, which only this store's user may write and where only
-//! finished files are moved.
+//! **Guarantees.** An image enters `images.json` only after all its content is durable. A failed pull or import leaves
+//! nothing behind, except that a pull that stalled or lost its connection keeps its content for a while for the retry.
+//! A crash leaves at most unreferenced content, which [`Store::open`] removes. A layer that a container uses is never
+//! removed. Machine code is loaded only from `compiled/`, which only the store's user can write and which contains only
+//! complete files.
 
-mod hold;
 mod index;
+mod lease;
 mod linux;
-mod program;
+mod wasm;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -36,13 +37,13 @@ use parking_lot::Mutex;
 
 use self::index::Index;
 pub(crate) use self::{
-    hold::Hold,
     index::{Names, normalize},
-    linux::{Supplier, Supply},
+    lease::Lease,
+    linux::{LayerFeed, LayerSource},
 };
 use crate::{
     Compiler, ImageError, ImageRecord,
-    blobs::{Blobs, Digest, sync_folder},
+    blobs::{Blobs, Digest, sync_dir},
     compile::engine_key,
     layers::Layers,
     linux::{LinuxConfig, LinuxImage},
@@ -51,72 +52,72 @@ use crate::{
     root::Roots,
 };
 
-/// The largest program that is taken.
+/// Maximum size of a Wasm binary.
 pub(crate) const PROGRAM_BYTES_MAX: u64 = 512 << 20;
 
-/// What a store is made of.
+/// Configuration of a [`Store`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Its folder.
+    /// The store's root directory.
     pub root: PathBuf,
-    /// Who compiles.
+    /// How Wasm binaries are compiled.
     pub compiler: Compiler,
-    /// What time it is.
+    /// The clock for image timestamps.
     pub clock: SharedClock,
-    /// A registry that sends nothing for so long is given up on.
-    pub silence_max: Duration,
-    /// Whether this node runs Linux containers. Where not, their images are refused before they are downloaded.
-    /// Unpacking them needs root.
+    /// A pull fails if the registry sends nothing for this long.
+    pub idle_timeout: Duration,
+    /// Whether this node runs Linux containers. If not, Linux images are rejected before their layers are downloaded.
+    /// Unpacking them requires root.
     pub linux: bool,
 }
 
 impl Config {
-    /// The usual waits, and Linux images for root.
+    /// Returns the defaults: a 30 s idle timeout, and Linux images only when running as root.
     pub fn new(root: PathBuf, compiler: Compiler, clock: SharedClock) -> Self {
         let linux = rustix::process::geteuid().is_root();
-        Self { root, compiler, clock, silence_max: Duration::from_secs(30), linux }
+        Self { root, compiler, clock, idle_timeout: Duration::from_secs(30), linux }
     }
 }
 
-/// The images of this node; see the module's head.
+/// The node's image store: an index of images, their blobs, unpacked layers and compiled code.
 #[derive(Debug)]
 pub struct Store {
     pub(crate) config: Config,
     pub(crate) blobs: Blobs,
     compiled: PathBuf,
     pub(crate) layers: Layers,
-    /// Which layers containers use.
+    /// Tracks the layers that containers use.
     pub(crate) roots: Roots,
-    /// Locked before `held`, where both are.
+    /// Lock order: `index` before `leased`.
     pub(crate) index: Mutex<Index>,
-    /// By how many each content that comes in is held.
-    held: Mutex<BTreeMap<Digest, usize>>,
-    /// What pulls have brought that are to be tried again, by the image's whole name.
-    unfinished: Mutex<HashMap<String, hold::Unfinished>>,
-    /// One lock a thing being made (an image being pulled, a program being compiled), so that it is made once.
-    making: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
-    /// What is being pulled, by its whole name.
+    /// The number of leases on each blob or layer.
+    leased: Mutex<BTreeMap<Digest, usize>>,
+    /// The content of interrupted pulls, by full image reference.
+    partial_pulls: Mutex<HashMap<String, lease::PartialPull>>,
+    /// One lock per image being pulled, layer being unpacked or binary being compiled, to avoid duplicate work.
+    locks: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
+    /// The progress of running pulls, by full image reference.
     pub(crate) pulling: Mutex<HashMap<String, Arc<Progress>>>,
 }
 
-/// An image, ready to be started by the runtime that it is for.
+/// An image that is ready for its runtime.
 #[derive(Debug, Clone)]
 pub enum ResolvedImage {
-    /// A WebAssembly program.
+    /// A compiled Wasm image.
     Wasm {
-        /// What is known of it.
+        /// The image's entry in the index.
         record: ImageRecord,
-        /// Its machine code.
+        /// The compiled code.
         program: Program,
-        /// The folder of its files, if it has any.
+        /// The directory with the image's files, if it has any.
         files: Option<PathBuf>,
     },
-    /// The files of a Linux container.
+    /// An unpacked Linux image.
     Linux(LinuxImage),
 }
 
 impl ResolvedImage {
-    /// What is known of it.
+    /// Returns the image's entry in the index.
     pub fn record(&self) -> &ImageRecord {
         match self {
             Self::Wasm { record, .. } => record,
@@ -125,32 +126,32 @@ impl ResolvedImage {
     }
 }
 
-/// An image that comes in: its manifest, and how it is called.
-pub(crate) struct Incoming<'a> {
-    /// The name that was asked for.
+/// An image that is being added to the store.
+pub(crate) struct NewImage<'a> {
+    /// The reference that was requested.
     pub image: &'a str,
     pub manifest: &'a Manifest,
-    /// The manifest as it came.
+    /// The raw manifest, whose digest is the image ID.
     pub bytes: &'a [u8],
     pub names: Names,
 }
 
-/// Machine code of this store: a file to map.
+/// The path of precompiled machine code in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Program {
-    /// Of a core module.
+    /// A compiled core module.
     Module(PathBuf),
-    /// Of a component.
+    /// A compiled component.
     Component(PathBuf),
 }
 
 impl Store {
-    /// Opens the store, and clears what an earlier process did not finish.
+    /// Opens the store and removes anything that a previous process left incomplete.
     ///
     /// # Errors
-    /// When its folder cannot be used, or its index cannot be read.
+    /// Fails if the root directory is unusable or the index cannot be read.
     pub fn open(config: Config) -> Result<Self, ImageError> {
-        // Registries are spoken to with rustls, which wants to be told once in a process which cryptography to use.
+        // The registry client uses rustls, which needs a process-wide crypto provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let root = &config.root;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(ImageError::io("create", root))?;
@@ -167,33 +168,33 @@ impl Store {
             layers: Layers::open(root.join("layers"))?,
             roots: Roots::open(root.join("roots"))?,
             index: Mutex::new(Index::read(&root.join("images.json"))?),
-            held: Mutex::default(),
-            unfinished: Mutex::default(),
-            making: Mutex::default(),
+            leased: Mutex::default(),
+            partial_pulls: Mutex::default(),
+            locks: Mutex::default(),
             pulling: Mutex::default(),
             blobs,
             compiled,
             config,
         };
-        store.forget_incomplete()?;
-        store.clear_unnamed(&key)?;
+        store.drop_incomplete_images()?;
+        store.remove_unreferenced(&key)?;
         Ok(store)
     }
 
-    /// All images.
+    /// Lists all images.
     pub fn list(&self) -> Vec<ImageRecord> {
         self.index.lock().images.values().cloned().collect()
     }
 
-    /// The image of that name, digest or id.
+    /// Looks up an image by tag, digest or ID.
     pub fn status(&self, reference: &str) -> Option<ImageRecord> {
         self.index.lock().find(reference).cloned()
     }
 
-    /// The image of that name, ready for the runtime that it is for: a program is compiled now if it is not yet.
+    /// Looks up an image and prepares it for its runtime, compiling a Wasm binary if no cached code exists.
     ///
     /// # Errors
-    /// When it is not here or does not compile.
+    /// Fails if the image is not stored or does not compile.
     pub async fn resolve(&self, reference: &str) -> Result<ResolvedImage, ImageError> {
         let record = self.status(reference).ok_or_else(|| ImageError::NotFound { reference: reference.to_owned() })?;
         if let Some(image) = self.linux_image(&record) {
@@ -201,48 +202,51 @@ impl Store {
         }
         let program = record.program.as_ref().ok_or_else(|| ImageError::Layout {
             image: reference.to_owned(),
-            problem: "its record names no program: it has to be pulled again".to_owned(),
+            problem: "the index lists no Wasm binary; the image must be pulled again".to_owned(),
         })?;
         let program = self.compiled_program(reference, program).await?;
-        let files = record.has_files.then(|| self.files_folder(&record.id));
+        let files = record.has_files.then(|| self.files_dir(&record.id));
         Ok(ResolvedImage::Wasm { record, program, files })
     }
 
-    /// The image with the places of its layers, if it is a Linux one.
+    /// Resolves the layer paths of a Linux image. Returns `None` for a Wasm image.
     pub(crate) fn linux_image(&self, record: &ImageRecord) -> Option<LinuxImage> {
         let linux = record.linux.as_ref()?;
         let layers = self.layers.stack(linux.layers.iter().map(|layer| &layer.chain));
-        Some(LinuxImage { config: LinuxConfig::of(record, linux), layers, record: record.clone() })
+        Some(LinuxImage { config: LinuxConfig::from_record(record, linux), layers, record: record.clone() })
     }
 
-    /// Takes names away: a tag or digest its own, an id all. An image without a name goes, and with it what no other
-    /// image needs; removing that may take a while. An unknown name is no error. `used_by` is asked who uses the image:
-    /// whoever looks for it after that does not find it any more.
+    /// Removes a tag or digest reference, or all of an image's references if given its ID. An unknown reference is not
+    /// an error.
+    ///
+    /// An image without references is deleted along with the content that no other image needs, which can be slow.
+    /// `used_by` returns a container that uses the image. It runs under the index lock, so a later lookup cannot find
+    /// the removed image.
     ///
     /// # Errors
-    /// When it is used, or the index cannot be written.
+    /// Fails if the image is in use or the index cannot be written.
     pub fn remove(
         &self,
         reference: &str,
         used_by: impl FnOnce(&ImageRecord) -> Option<String>,
     ) -> Result<(), ImageError> {
-        // Room is wanted.
-        self.forget_unfinished(Duration::ZERO);
+        // The caller wants disk space, so drop partial pulls too.
+        self.expire_partial_pulls(Duration::ZERO);
         self.change(|index| {
             if let Some(user) = index.find(reference).and_then(used_by) {
                 return Err(ImageError::Used { image: reference.to_owned(), user });
             }
-            index.unname(reference);
+            index.remove_reference(reference);
             Ok(())
         })?
     }
 
-    /// What the store takes. It is asked for all the time: what waits in vain for an image to be pulled again goes then.
+    /// Returns the store's disk usage. The kubelet polls this, so it also expires the content of interrupted pulls.
     pub fn usage(&self) -> DiskUsage {
-        self.forget_unfinished(hold::UNFINISHED_TIME_MAX);
+        self.expire_partial_pulls(lease::PARTIAL_PULL_TTL);
         let mut usage = DiskUsage::default();
         for entry in fs::read_dir(&self.config.root).into_iter().flatten().flatten() {
-            // Layers have many files and never change: it is known what they take.
+            // Layers are large and immutable, so their recorded usage is used instead of a walk.
             if entry.file_name() != "layers" {
                 usage += DiskUsage::below(&entry.path());
             }
@@ -254,24 +258,24 @@ impl Store {
         usage
     }
 
-    /// Where the store is.
+    /// Returns the store's root directory.
     pub fn root(&self) -> &Path {
         &self.config.root
     }
 
-    pub(crate) fn files_folder(&self, id: &Digest) -> PathBuf {
+    pub(crate) fn files_dir(&self, id: &Digest) -> PathBuf {
         self.config.root.join("files").join(id.hex())
     }
 
-    /// The lock of one thing to be made.
-    pub(crate) fn lock_of(&self, what: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut making = self.making.lock();
-        // Nobody waits on a lock that only the table holds.
-        making.retain(|_, lock| Arc::strong_count(lock) > 1);
-        making.entry(what.to_owned()).or_default().clone()
+    /// Returns the lock that serializes work on `key`.
+    pub(crate) fn lock_for(&self, key: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let mut locks = self.locks.lock();
+        // Drop locks that only the map references.
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        locks.entry(key.to_owned()).or_default().clone()
     }
 
-    /// Changes the index, on the disk first, and removes what no image needs any more.
+    /// Updates the index, on disk first, and removes content that is no longer referenced.
     pub(crate) fn change<T>(&self, change: impl FnOnce(&mut Index) -> T) -> Result<T, ImageError> {
         let mut index = self.index.lock();
         let mut next = index.clone();
@@ -281,30 +285,30 @@ impl Store {
         }
         self.write_index(&next)?;
         let before = std::mem::replace(&mut *index, next);
-        let gone = before.images.values().filter(|image| !index.images.contains_key(&image.id));
-        let away = self.discard(gone.flat_map(ImageRecord::content), &index);
+        let removed = before.images.values().filter(|image| !index.images.contains_key(&image.id));
+        let trash = self.discard(removed.flat_map(ImageRecord::content), &index);
         drop(index);
-        // Removing a layer takes a while.
-        drop(away);
+        // Deleting layers is slow, so it happens outside the lock.
+        drop(trash);
         Ok(outcome)
     }
 
-    /// Forgets images of which somebody removed a layer by hand, so that they are pulled again.
-    fn forget_incomplete(&self) -> Result<(), ImageError> {
+    /// Drops images whose layers were deleted externally, so that they are pulled again.
+    fn drop_incomplete_images(&self) -> Result<(), ImageError> {
         self.change(|index| {
             index.images.retain(|id, image| {
                 let mut layers = image.linux.iter().flat_map(|linux| &linux.layers);
-                let whole = layers.all(|layer| self.layers.has(&layer.chain));
-                if !whole {
-                    tracing::warn!(image = %id, tags = ?image.tags, "the image is forgotten: a layer of it is gone");
+                let complete = layers.all(|layer| self.layers.has(&layer.chain));
+                if !complete {
+                    tracing::warn!(image = %id, tags = ?image.tags, "dropping image with a missing layer");
                 }
-                whole
+                complete
             });
         })
     }
 
-    /// Removes content that no image needs, and code of other engines.
-    fn clear_unnamed(&self, key: &str) -> Result<(), ImageError> {
+    /// Removes unreferenced content and code compiled by other engine versions.
+    fn remove_unreferenced(&self, key: &str) -> Result<(), ImageError> {
         let index = self.index.lock();
         let needed: BTreeSet<&str> = index.needed().into_iter().map(Digest::hex).collect();
         let images: BTreeSet<&str> = index.images.keys().map(Digest::hex).collect();
@@ -318,19 +322,19 @@ impl Store {
     }
 
     fn write_index(&self, index: &Index) -> Result<(), ImageError> {
-        let (scratch, place) = (self.blobs.scratch(), self.config.root.join("images.json"));
-        let fresh = scratch.path();
-        let text = serde_json::to_vec_pretty(index).expect("plain data always encodes");
-        fs::write(fresh, text)
-            .and_then(|()| fs::File::open(fresh)?.sync_all())
-            .map_err(ImageError::io("write", fresh))?;
-        fs::rename(fresh, &place).map_err(ImageError::io("place", &place))?;
-        sync_folder(&self.config.root)
+        let (scratch, destination) = (self.blobs.scratch(), self.config.root.join("images.json"));
+        let temporary = scratch.path();
+        let text = serde_json::to_vec_pretty(index).expect("serialization is infallible");
+        fs::write(temporary, text)
+            .and_then(|()| fs::File::open(temporary)?.sync_all())
+            .map_err(ImageError::io("write", temporary))?;
+        fs::rename(temporary, &destination).map_err(ImageError::io("rename to", &destination))?;
+        sync_dir(&self.config.root)
     }
 }
 
-fn remove_others(folder: &Path, keep: impl Fn(&str) -> bool) -> Result<(), ImageError> {
-    for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+fn remove_others(dir: &Path, keep: impl Fn(&str) -> bool) -> Result<(), ImageError> {
+    for entry in fs::read_dir(dir).into_iter().flatten().flatten() {
         let path = entry.path();
         if path.file_name().and_then(OsStr::to_str).is_some_and(&keep) {
             continue;

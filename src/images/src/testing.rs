@@ -1,9 +1,8 @@
-//! What the tests of Linux images have in common.
+//! Test fixtures for Linux images.
 
 use std::{
     collections::BTreeMap,
     fs,
-    io::{self, Write},
     os::unix::fs::{FileTypeExt, MetadataExt},
     path::Path,
 };
@@ -12,34 +11,24 @@ use tar::{EntryType, Header};
 
 use crate::{
     blobs::Digest,
-    layers::Expected,
+    layers::LayerDigests,
     manifest::{OCI_CONFIG, OCI_MANIFEST},
 };
 
 pub const LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
 
-/// Whether this is root. Where not, the test shows nothing, and says so past whoever collects what tests say.
-pub fn is_root() -> bool {
-    let root = rustix::process::geteuid().is_root();
-    if !root {
-        let test = std::thread::current().name().unwrap_or_default().to_owned();
-        let _ = writeln!(io::stderr(), "SKIPPED, since it needs root: {test}");
-    }
-    root
-}
-
-/// An entry of a layer, with its path as it is to be written.
+/// A layer entry. Its path is written verbatim.
 #[derive(Debug, Clone, Copy)]
-pub enum E<'a> {
+pub enum TarEntry<'a> {
     File(&'a str, &'a str),
-    Folder(&'a str),
+    Directory(&'a str),
     Symlink(&'a str, &'a str),
     HardLink(&'a str, &'a str),
-    /// With major and minor number.
+    /// A character device with its major and minor number.
     Device(&'a str, u32, u32),
 }
 
-/// The header of an entry without content, with its path as it is to be written. The checksum is still to be made.
+/// Builds an empty entry's header with `path` written verbatim. The caller sets the checksum.
 pub fn header(kind: EntryType, path: &str) -> Header {
     let mut header = Header::new_gnu();
     header.set_entry_type(kind);
@@ -52,16 +41,16 @@ pub fn header(kind: EntryType, path: &str) -> Header {
     header
 }
 
-/// A layer of these entries, whatever they are: no library that writes archives would write some of them.
-pub fn layer(entries: &[E<'_>]) -> Vec<u8> {
+/// Builds a layer, including entries that tar libraries would reject.
+pub fn layer(entries: &[TarEntry<'_>]) -> Vec<u8> {
     let mut builder = tar::Builder::new(Vec::new());
     for entry in entries {
         let (mut header, link, content) = match *entry {
-            E::File(path, content) => (header(EntryType::Regular, path), "", content),
-            E::Folder(path) => (header(EntryType::Directory, path), "", ""),
-            E::Symlink(path, target) => (header(EntryType::Symlink, path), target, ""),
-            E::HardLink(path, target) => (header(EntryType::Link, path), target, ""),
-            E::Device(path, major, minor) => {
+            TarEntry::File(path, content) => (header(EntryType::Regular, path), "", content),
+            TarEntry::Directory(path) => (header(EntryType::Directory, path), "", ""),
+            TarEntry::Symlink(path, target) => (header(EntryType::Symlink, path), target, ""),
+            TarEntry::HardLink(path, target) => (header(EntryType::Link, path), target, ""),
+            TarEntry::Device(path, major, minor) => {
                 let mut header = header(EntryType::Char, path);
                 header.set_device_major(major).expect("a number");
                 header.set_device_minor(minor).expect("a number");
@@ -76,27 +65,27 @@ pub fn layer(entries: &[E<'_>]) -> Vec<u8> {
     builder.into_inner().expect("an archive")
 }
 
-/// What a layer that nothing compresses has to be.
-pub fn expected(layer: &[u8]) -> Expected {
-    Expected { packed: Digest::of(layer), size: layer.len() as u64, diff: Digest::of(layer) }
+/// Returns the expected digests and size of an uncompressed layer.
+pub fn expected(layer: &[u8]) -> LayerDigests {
+    LayerDigests { packed: Digest::of(layer), size: layer.len() as u64, diff: Digest::of(layer) }
 }
 
-/// A Linux image of layers that nothing compresses.
+/// A Linux image with uncompressed layers.
 pub struct Image {
     pub manifest: Vec<u8>,
     pub config: Vec<u8>,
     pub layers: Vec<Vec<u8>>,
 }
 
-/// An image of these layers that says `config` of its containers.
+/// Builds an image with `config` as its container defaults.
 pub fn image(layers: &[Vec<u8>], config: serde_json::Value) -> Image {
     let diffs: Vec<Digest> = layers.iter().map(|layer| Digest::of(layer)).collect();
     let config = serde_json::json!({"os": "linux", "config": config, "rootfs": {"type": "layers", "diff_ids": diffs}});
-    of_config(layers, config)
+    image_with_config(layers, config)
 }
 
-/// An image of these layers with this whole config.
-pub fn of_config(layers: &[Vec<u8>], config: serde_json::Value) -> Image {
+/// Builds an image with `config` as its entire image config.
+pub fn image_with_config(layers: &[Vec<u8>], config: serde_json::Value) -> Image {
     let config = config.to_string().into_bytes();
     let manifest = serde_json::json!({
         "schemaVersion": 2,
@@ -112,35 +101,35 @@ fn descriptor(kind: &str, content: &[u8]) -> serde_json::Value {
 }
 
 impl Image {
-    /// All content by digest.
+    /// Returns the manifest, config and layer blobs.
     pub fn blobs(&self) -> impl Iterator<Item = &Vec<u8>> {
         [&self.manifest, &self.config].into_iter().chain(&self.layers)
     }
 
-    /// As an OCI layout in a folder.
-    pub fn write_to(&self, folder: &Path) {
-        fs::create_dir_all(folder.join("blobs/sha256")).expect("a folder");
+    /// Writes the image to `dir` as an OCI layout.
+    pub fn write_to(&self, dir: &Path) {
+        fs::create_dir_all(dir.join("blobs/sha256")).expect("a directory");
         for blob in self.blobs() {
-            fs::write(folder.join("blobs/sha256").join(Digest::of(blob).hex()), blob).expect("written");
+            fs::write(dir.join("blobs/sha256").join(Digest::of(blob).hex()), blob).expect("written");
         }
         let entry = descriptor(OCI_MANIFEST, &self.manifest);
         let index = serde_json::json!({"schemaVersion": 2, "manifests": [entry]});
-        fs::write(folder.join("index.json"), index.to_string()).expect("written");
+        fs::write(dir.join("index.json"), index.to_string()).expect("written");
     }
 }
 
-/// All below a folder, each in one line: what it is, whose, since when, and what is in it.
+/// Describes every file below `root` in one line: type, content, mode, owner, mtime and xattrs.
 pub fn listing(root: &Path) -> BTreeMap<String, String> {
     let mut all = BTreeMap::new();
-    let mut folders = vec![root.to_owned()];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(&folder).expect("a folder") {
+    let mut dirs = vec![root.to_owned()];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(&dir).expect("a directory") {
             let path = entry.expect("an entry").path();
             let data = fs::symlink_metadata(&path).expect("what is listed is there");
             let kind = data.file_type();
-            let what = if kind.is_dir() {
-                folders.push(path.clone());
-                "folder".to_owned()
+            let description = if kind.is_dir() {
+                dirs.push(path.clone());
+                "directory".to_owned()
             } else if kind.is_symlink() {
                 format!("link to {}", fs::read_link(&path).expect("a link").display())
             } else if kind.is_file() {
@@ -164,7 +153,7 @@ pub fn listing(root: &Path) -> BTreeMap<String, String> {
             let (mode, uid, gid) = (data.mode() & 0o7777, data.uid(), data.gid());
             let changed = format!("{}.{}", data.mtime(), data.mtime_nsec());
             let name = path.strip_prefix(root).expect("below").to_string_lossy().into_owned();
-            all.insert(name, format!("{what} {mode:o} {uid}:{gid} {changed} {attributes:?}"));
+            all.insert(name, format!("{description} {mode:o} {uid}:{gid} {changed} {attributes:?}"));
         }
     }
     all

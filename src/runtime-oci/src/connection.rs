@@ -1,4 +1,4 @@
-//! The runtime's end of the line to a pod's helper.
+//! The runtime's connection to a Pod's shim.
 
 use std::{
     collections::HashMap,
@@ -17,171 +17,171 @@ use tokio::{
 };
 
 use crate::{
-    line::{self, PACKET_BYTES_MAX},
-    message::{Asked, Ended, Request, Told, decode, encode},
+    message::{ExitStatus, Request, RequestEnvelope, ShimMessage, decode, encode},
+    seqpacket::{self, PACKET_BYTES_MAX},
 };
 
-/// What a container's end is told to. It is dropped untold when the helper is gone.
-pub type EndedSender = watch::Sender<Option<Ended>>;
+/// Receives a container's exit status. It is dropped without a value if the shim exits first.
+pub type ExitSender = watch::Sender<Option<ExitStatus>>;
 
-/// The helper is gone, with whatever it was asked.
+/// The shim exited before it responded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the pod's helper process ended")]
-pub struct Gone;
+#[error("the Pod's shim exited")]
+pub struct ShimClosed;
 
-/// A connection to a helper, until that ends.
+/// A connection to a shim. It stays open until the shim exits.
 #[derive(Debug)]
 pub struct Connection {
     socket: AsyncFd<OwnedFd>,
     next: AtomicU64,
-    waiting: Mutex<Waiting>,
-    gone: watch::Sender<bool>,
+    waiters: Mutex<Waiters>,
+    closed: watch::Sender<bool>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
-    answers: HashMap<u64, oneshot::Sender<Result<(), String>>>,
+struct Waiters {
+    responses: HashMap<u64, oneshot::Sender<Result<(), String>>>,
     commands: HashMap<u64, oneshot::Sender<i32>>,
-    containers: HashMap<String, EndedSender>,
-    /// How containers ended that nobody waited for yet: found again, and over before they were looked at.
-    untold: HashMap<String, Ended>,
+    containers: HashMap<String, ExitSender>,
+    /// Exits that arrived before the container was watched, as when an adopted container exits right away.
+    unclaimed_exits: HashMap<String, ExitStatus>,
 }
 
 impl Connection {
-    /// Over a socket from which the helper's greeting was read.
+    /// Wraps a socket from which the shim's `Hello` has been read.
     ///
     /// # Errors
-    /// When the event loop does not take it.
+    /// Fails if the socket cannot be registered with the reactor.
     pub fn new(socket: OwnedFd) -> io::Result<Arc<Self>> {
-        // SAFETY: an `OwnedFd` keeps the descriptor it names open until it is dropped, and nobody can replace it in here.
+        // SAFETY: the `OwnedFd` keeps the descriptor open until it is dropped, and nothing here can replace it.
         let socket = unsafe { AsyncFd::register(socket) }?;
         let connection = Arc::new(Self {
             socket,
             next: AtomicU64::new(1),
-            waiting: Mutex::default(),
-            gone: watch::Sender::new(false),
+            waiters: Mutex::default(),
+            closed: watch::Sender::new(false),
         });
-        tokio::spawn(connection.clone().listen());
+        tokio::spawn(connection.clone().read_messages());
         Ok(connection)
     }
 
-    /// Whether the helper is gone.
-    pub fn is_gone(&self) -> bool {
-        *self.gone.borrow()
+    /// Returns whether the shim has closed the connection.
+    pub fn is_closed(&self) -> bool {
+        *self.closed.borrow()
     }
 
-    /// Resolves when the helper is gone.
-    pub async fn gone(&self) {
-        // The sender is here.
-        let _ = self.gone.subscribe().wait_for(|gone| *gone).await;
+    /// Resolves when the shim closes the connection.
+    pub async fn closed(&self) {
+        // Cannot fail, because `self` owns the sender.
+        let _ = self.closed.subscribe().wait_for(|closed| *closed).await;
     }
 
-    /// Tells `ended` how the container ends, if the helper lives to see it.
-    pub fn watch(&self, container: &str, ended: EndedSender) {
-        let mut waiting = self.waiting.lock();
-        match waiting.untold.remove(container) {
-            Some(already) => drop(ended.send_replace(Some(already))),
-            // Whoever closes the line says so before all who wait are dropped.
-            None if self.is_gone() => {}
-            None => drop(waiting.containers.insert(container.to_owned(), ended)),
+    /// Sends the container's exit status to `exit_status`, unless the shim exits first.
+    pub fn watch(&self, container: &str, exit_status: ExitSender) {
+        let mut waiters = self.waiters.lock();
+        match waiters.unclaimed_exits.remove(container) {
+            Some(already) => drop(exit_status.send_replace(Some(already))),
+            // `closed` is set before the waiters are cleared, so a waiter added now would never be dropped.
+            None if self.is_closed() => {}
+            None => drop(waiters.containers.insert(container.to_owned(), exit_status)),
         }
     }
 
-    /// The container did not come to run.
-    pub fn forget(&self, container: &str) {
-        self.waiting.lock().containers.remove(container);
+    /// Stops watching a container that failed to start.
+    pub fn unwatch(&self, container: &str) {
+        self.waiters.lock().containers.remove(container);
     }
 
-    /// Asks, and waits for the answer.
+    /// Sends a request and waits for the response.
     ///
     /// # Errors
-    /// When the helper is gone; the inner one is the helper's.
-    pub async fn ask(&self, request: Request) -> Result<Result<(), String>, Gone> {
-        let id = self.number();
-        self.ask_as(id, request, &[]).await
+    /// The outer error means that the shim exited. The inner error is the shim's response.
+    pub async fn call(&self, request: Request) -> Result<Result<(), String>, ShimClosed> {
+        let id = self.next_id();
+        self.call_with_fds(id, request, &[]).await
     }
 
-    /// A number for [`Connection::ask_as`].
-    pub fn number(&self) -> u64 {
+    /// Allocates a request ID for [`Connection::call_with_fds`].
+    pub fn next_id(&self) -> u64 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Tells the returned end how the command ends that is started under that number.
-    pub fn watch_command(&self, id: u64) -> oneshot::Receiver<i32> {
+    /// Returns a receiver for the exit code of the exec with request ID `id`.
+    pub fn watch_exec(&self, id: u64) -> oneshot::Receiver<i32> {
         let (sender, receiver) = oneshot::channel();
-        self.waiting.lock().commands.insert(id, sender);
+        self.waiters.lock().commands.insert(id, sender);
         receiver
     }
 
-    /// Nobody waits for that command any more.
-    pub fn forget_command(&self, id: u64) {
-        self.waiting.lock().commands.remove(&id);
+    /// Stops watching the exec with request ID `id`.
+    pub fn unwatch_exec(&self, id: u64) {
+        self.waiters.lock().commands.remove(&id);
     }
 
-    /// Asks under a number, with descriptors beside.
+    /// Sends a request with the given ID and file descriptors, and waits for the response.
     ///
     /// # Errors
-    /// As [`Connection::ask`].
-    pub async fn ask_as(
+    /// See [`Connection::call`].
+    pub async fn call_with_fds(
         &self,
         id: u64,
         request: Request,
-        beside: &[BorrowedFd<'_>],
-    ) -> Result<Result<(), String>, Gone> {
-        let packet = encode(&Asked { id, request });
+        fds: &[BorrowedFd<'_>],
+    ) -> Result<Result<(), String>, ShimClosed> {
+        let packet = encode(&RequestEnvelope { id, request });
         if packet.len() > PACKET_BYTES_MAX {
-            return Ok(Err(format!("{} bytes are asked, and {PACKET_BYTES_MAX} can be", packet.len())));
+            return Ok(Err(format!("request of {} bytes exceeds the limit of {PACKET_BYTES_MAX}", packet.len())));
         }
-        let (sender, answer) = oneshot::channel();
-        self.waiting.lock().answers.insert(id, sender);
-        // Looked at after waiting began: whoever closes the line drops all who wait.
-        if self.is_gone() {
-            return Err(Gone);
+        let (sender, response) = oneshot::channel();
+        self.waiters.lock().responses.insert(id, sender);
+        // Check after registering, because closing the connection drops only the waiters registered before.
+        if self.is_closed() {
+            return Err(ShimClosed);
         }
         loop {
-            let mut ready = self.socket.writable().await.map_err(|_| Gone)?;
-            match ready.try_io(|socket| line::send(socket.get_ref().as_fd(), &packet, beside)) {
-                Ok(sent) => break sent.map_err(|_| Gone)?,
+            let mut ready = self.socket.writable().await.map_err(|_| ShimClosed)?;
+            match ready.try_io(|socket| seqpacket::send(socket.get_ref().as_fd(), &packet, fds)) {
+                Ok(sent) => break sent.map_err(|_| ShimClosed)?,
                 Err(_would_block) => {}
             }
         }
-        answer.await.map_err(|_| Gone)
+        response.await.map_err(|_| ShimClosed)
     }
 
-    async fn listen(self: Arc<Self>) {
+    async fn read_messages(self: Arc<Self>) {
         let mut buffer = vec![0; PACKET_BYTES_MAX];
         loop {
-            // Without an event loop it is this process that ends, and not the helper.
+            // If the reactor has shut down, this process is exiting and the shim is still alive.
             let Ok(mut ready) = self.socket.readable().await else { return };
-            match ready.try_io(|socket| line::receive(socket.get_ref().as_fd(), &mut buffer)) {
+            match ready.try_io(|socket| seqpacket::receive(socket.get_ref().as_fd(), &mut buffer)) {
                 Ok(Ok((length, _))) if length > 0 => {
-                    if let Some(told) = decode(&buffer[..length]) {
-                        self.take(told);
+                    if let Some(message) = decode(&buffer[..length]) {
+                        self.dispatch(message);
                     }
                 }
-                Ok(_ended) => break,
+                Ok(_exited) => break,
                 Err(_would_block) => {}
             }
         }
-        self.gone.send_replace(true);
-        let mut waiting = self.waiting.lock();
-        *waiting = Waiting::default();
+        self.closed.send_replace(true);
+        let mut waiters = self.waiters.lock();
+        *waiters = Waiters::default();
     }
 
-    fn take(&self, told: Told) {
-        let mut waiting = self.waiting.lock();
-        // Whoever waited may have gone.
-        match told {
-            Told::Hello { .. } => {}
-            Told::Answer { id, outcome } => {
-                let _ = waiting.answers.remove(&id).map(|answer| answer.send(outcome));
+    fn dispatch(&self, message: ShimMessage) {
+        let mut waiters = self.waiters.lock();
+        // The receiver may have been dropped.
+        match message {
+            ShimMessage::Hello { .. } => {}
+            ShimMessage::Response { id, outcome } => {
+                let _ = waiters.responses.remove(&id).map(|response| response.send(outcome));
             }
-            Told::ExecEnded { exec, code } => {
-                let _ = waiting.commands.remove(&exec).map(|ended| ended.send(code));
+            ShimMessage::ExecExited { exec, code } => {
+                let _ = waiters.commands.remove(&exec).map(|exit_status| exit_status.send(code));
             }
-            Told::Exited { container, ended } => match waiting.containers.remove(&container) {
-                Some(sender) => drop(sender.send_replace(Some(ended))),
-                None => drop(waiting.untold.insert(container, ended)),
+            ShimMessage::Exited { container, exit_status } => match waiters.containers.remove(&container) {
+                Some(sender) => drop(sender.send_replace(Some(exit_status))),
+                None => drop(waiters.unclaimed_exits.insert(container, exit_status)),
             },
         }
     }

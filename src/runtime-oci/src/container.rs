@@ -1,4 +1,4 @@
-//! One Linux container, as the runtime has it.
+//! The runtime's handle to a Linux container.
 
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
@@ -8,47 +8,47 @@ use tokio::sync::watch;
 
 use crate::{
     cgroup::{Cgroup, Usage},
-    connection::{Connection, Gone},
-    message::{Ended, Request, Wants},
+    connection::{Connection, ShimClosed},
+    message::{ExitStatus, Request, StdioConfig},
     pod::Pod,
-    service::{LinuxError, system},
+    service::{LinuxError, syscall_error},
 };
 
-/// As of a killed process.
+/// The exit code of a process killed by SIGKILL.
 const EXIT_KILLED: i32 = 137;
-/// As Kubernetes calls a container of which nobody saw the end.
-const REASON_LOST: &str = "ContainerStatusUnknown";
-/// A start takes some tens of milliseconds; a disk that hangs must not hold the pod's worker for ever.
-const START_TIME_MAX: Duration = Duration::from_secs(60);
-/// A killed process is gone in milliseconds, unless it waits for a disk.
-const KILL_TIME_MAX: Duration = Duration::from_secs(10);
+/// The Kubernetes reason for a container whose exit was not observed.
+const REASON_UNKNOWN: &str = "ContainerStatusUnknown";
+/// Starting takes tens of milliseconds. The timeout keeps a hung disk from blocking the Pod worker forever.
+const START_TIMEOUT: Duration = Duration::from_secs(60);
+/// A killed process exits within milliseconds, unless it is blocked on disk I/O.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How a container ended.
+/// The termination status of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exit {
-    /// As of a process.
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
     /// `Completed`, `Error`, `OOMKilled` or `ContainerStatusUnknown`.
     pub reason: &'static str,
-    /// One line for people; empty when there is nothing to say.
+    /// A human-readable explanation. Usually empty.
     pub message: String,
-    /// When.
+    /// When the container exited.
     pub at: Timestamp,
 }
 
-impl From<Ended> for Exit {
-    fn from(ended: Ended) -> Self {
-        let reason = match ended {
-            Ended { out_of_memory: true, .. } => "OOMKilled",
-            Ended { code: 0, .. } => "Completed",
+impl From<ExitStatus> for Exit {
+    fn from(exit_status: ExitStatus) -> Self {
+        let reason = match exit_status {
+            ExitStatus { out_of_memory: true, .. } => "OOMKilled",
+            ExitStatus { code: 0, .. } => "Completed",
             _ => "Error",
         };
-        let at = Timestamp::from_nanosecond(ended.at.into()).unwrap_or_default();
-        Self { code: ended.code, reason, message: String::new(), at }
+        let at = Timestamp::from_nanosecond(exit_status.at.into()).unwrap_or_default();
+        Self { code: exit_status.code, reason, message: String::new(), at }
     }
 }
 
-/// A container. Dropping it changes nothing: it is its pod's helper that has it.
+/// A handle to a container. Dropping it has no effect, because the shim owns the container.
 #[derive(Debug)]
 pub struct Container {
     pod: Arc<Pod>,
@@ -56,8 +56,8 @@ pub struct Container {
     cgroup: Cgroup,
     log_path: Option<PathBuf>,
     stop_signal: i32,
-    wants: Wants,
-    beside: Option<String>,
+    stdio_config: StdioConfig,
+    pid_target: Option<String>,
     exit: Arc<watch::Sender<Option<Exit>>>,
 }
 
@@ -68,169 +68,169 @@ impl Container {
         cgroup: Cgroup,
         log_path: Option<PathBuf>,
         stop_signal: i32,
-        wants: Wants,
+        stdio_config: StdioConfig,
     ) -> Self {
-        let (id, beside, exit) = (id.to_owned(), None, Arc::new(watch::Sender::new(None)));
-        Self { pod, id, cgroup, log_path, stop_signal, wants, beside, exit }
+        let (id, pid_target, exit) = (id.to_owned(), None, Arc::new(watch::Sender::new(None)));
+        Self { pod, id, cgroup, log_path, stop_signal, stdio_config, pid_target, exit }
     }
 
-    /// It sees the processes of that container besides its own.
-    pub(crate) fn beside(self, container: Option<String>) -> Self {
-        Self { beside: container, ..self }
+    /// Makes the container join the PID namespace of the target `container`, as ephemeral containers do.
+    pub(crate) fn with_pid_target(self, container: Option<String>) -> Self {
+        Self { pid_target: container, ..self }
     }
 
-    /// Starts it; resolves when its program runs.
+    /// Starts the container. Resolves once its command has been executed.
     ///
     /// # Errors
-    /// With why it does not.
+    /// Fails if the container cannot be created or its command cannot be executed.
     pub async fn start(&self) -> Result<(), LinuxError> {
-        match self.start_by(self.pod.helper().await?).await {
-            // Who killed that did not mean the container, and the next one is there at once.
-            Err(LinuxError::HelperGone) => self.start_by(self.pod.helper().await?).await,
+        match self.start_with_shim(self.pod.ensure_shim().await?).await {
+            // The shim died, which is not the container's fault. Retry once with a new shim.
+            Err(LinuxError::ShimExited) => self.start_with_shim(self.pod.ensure_shim().await?).await,
             outcome => outcome,
         }
     }
 
-    async fn start_by(&self, helper: Arc<Connection>) -> Result<(), LinuxError> {
+    async fn start_with_shim(&self, shim: Arc<Connection>) -> Result<(), LinuxError> {
         let (container, log) = (self.id.clone(), self.log_path.clone());
-        let (sender, ended) = watch::channel(None);
-        helper.watch(&self.id, sender);
+        let (sender, exit_status) = watch::channel(None);
+        shim.watch(&self.id, sender);
         let request = Request::Start {
             container,
-            beside: self.beside.clone(),
-            wants: self.wants,
+            pid_target: self.pid_target.clone(),
+            stdio_config: self.stdio_config,
             log,
             stop_signal: self.stop_signal,
         };
-        let answer = match tokio::time::timeout(START_TIME_MAX, helper.ask(request)).await {
-            Ok(answer) => answer,
+        let response = match tokio::time::timeout(START_TIMEOUT, shim.call(request)).await {
+            Ok(response) => response,
             Err(_late) => {
-                self.tell_to_end(true).await;
-                Ok(Err(format!("its program did not run after {} s", START_TIME_MAX.as_secs())))
+                self.send_stop(true).await;
+                Ok(Err(format!("the container did not start within {} s", START_TIMEOUT.as_secs())))
             }
         };
-        match answer {
+        match response {
             Ok(Ok(())) => {
-                self.follow(ended, helper);
+                self.watch_exit(exit_status, shim);
                 Ok(())
             }
             failed => {
-                helper.forget(&self.id);
+                shim.unwatch(&self.id);
                 if failed.is_err() {
-                    // What it had begun is not to go on without it.
-                    self.pod.clear_helper(&helper).await;
+                    // Kill the dead shim's children, which may still be creating the container.
+                    self.pod.clean_up_dead_shim(&shim).await;
                 }
-                self.clear().await;
+                self.clean_up().await;
                 Err(failed
-                    .map_or(LinuxError::HelperGone, |refused| LinuxError::Start(refused.err().unwrap_or_default())))
+                    .map_or(LinuxError::ShimExited, |response| LinuxError::Start(response.err().unwrap_or_default())))
             }
         }
     }
 
-    /// It runs already, and `helper` has it.
-    pub(crate) fn runs(&self, helper: Arc<Connection>) {
-        let (sender, ended) = watch::channel(None);
-        helper.watch(&self.id, sender);
-        self.follow(ended, helper);
+    /// Attaches this handle to a container that is already running under `shim`.
+    pub(crate) fn adopt(&self, shim: Arc<Connection>) {
+        let (sender, exit_status) = watch::channel(None);
+        shim.watch(&self.id, sender);
+        self.watch_exit(exit_status, shim);
     }
 
-    /// Waits for its end and tells it.
-    fn follow(&self, mut ended: watch::Receiver<Option<Ended>>, helper: Arc<Connection>) {
+    /// Spawns a task that waits for the container to exit and publishes its status.
+    fn watch_exit(&self, mut exit_status: watch::Receiver<Option<ExitStatus>>, shim: Arc<Connection>) {
         let (exit, pod, id, cgroup) = (self.exit.clone(), self.pod.clone(), self.id.clone(), self.cgroup.clone());
         tokio::spawn(async move {
-            let seen = ended.wait_for(Option::is_some).await.ok().and_then(|ended| *ended);
-            if seen.is_none() && !helper.is_gone() {
-                // It is this process that ends, and the container goes on.
+            let observed = exit_status.wait_for(Option::is_some).await.ok().and_then(|exit_status| *exit_status);
+            if observed.is_none() && !shim.is_closed() {
+                // The runtime is shutting down, and the container keeps running.
                 return;
             }
-            let cleared = tokio::task::spawn_blocking(move || {
-                // The helper may have written it down before it was gone. Without it nobody takes the container's output
-                // or reaps, so what is left of it ends too.
-                let seen = seen.or_else(|| pod.ended(&id));
+            let cleanup = tokio::task::spawn_blocking(move || {
+                // The shim may have written the exit status before it died. Without a shim, nothing drains the
+                // container's output or reaps it, so remaining processes are killed.
+                let observed = observed.or_else(|| pod.exit_status(&id));
                 if let Err(error) = cgroup.remove() {
-                    tracing::warn!(%error, container = id, "a control group stays");
+                    tracing::warn!(%error, container = id, "failed to remove cgroup");
                 }
-                seen.map_or_else(|| lost(pod.shared.config.clock.now()), Exit::from)
+                observed.map_or_else(|| unknown_exit(pod.shared.config.clock.now()), Exit::from)
             });
-            if let Ok(found) = cleared.await {
-                exit.send_replace(Some(found));
+            if let Ok(status) = cleanup.await {
+                exit.send_replace(Some(status));
             }
         });
     }
 
-    /// What a start that failed may have left.
-    async fn clear(&self) {
+    /// Removes the cgroup that a failed start may have left.
+    async fn clean_up(&self) {
         let cgroup = self.cgroup.clone();
         if let Ok(Err(error)) = tokio::task::spawn_blocking(move || cgroup.remove()).await {
-            tracing::warn!(%error, container = self.id, "a control group stays");
+            tracing::warn!(%error, container = self.id, "failed to remove cgroup");
         }
     }
 
-    /// Tells it how it ended, once it has.
+    /// Returns a receiver that yields the termination status once the container has exited.
     pub fn exited(&self) -> watch::Receiver<Option<Exit>> {
         self.exit.subscribe()
     }
 
-    /// Tells it to end, and kills it when it has not after `grace`. Resolves when it ended.
+    /// Sends the stop signal, then SIGKILL after `grace`. Resolves once the container has exited.
     ///
     /// # Errors
-    /// When it does not end for all that.
+    /// Fails if the container does not exit even after SIGKILL.
     pub async fn stop(&self, grace: Duration) -> Result<(), LinuxError> {
         let mut exit = self.exited();
         if !grace.is_zero() {
-            self.tell_to_end(false).await;
+            self.send_stop(false).await;
             if tokio::time::timeout(grace, exit.wait_for(Option::is_some)).await.is_ok() {
                 return Ok(());
             }
         }
-        self.tell_to_end(true).await;
-        match tokio::time::timeout(KILL_TIME_MAX, exit.wait_for(Option::is_some)).await {
-            Ok(_ended) => Ok(()),
-            Err(_late) => Err(LinuxError::Start(format!("container {} was killed and has not ended", self.id))),
+        self.send_stop(true).await;
+        match tokio::time::timeout(KILL_TIMEOUT, exit.wait_for(Option::is_some)).await {
+            Ok(_exited) => Ok(()),
+            Err(_late) => Err(LinuxError::Start(format!("container {} did not exit after SIGKILL", self.id))),
         }
     }
 
-    async fn tell_to_end(&self, kill: bool) {
+    async fn send_stop(&self, kill: bool) {
         let container = self.id.clone();
-        // One whose helper is gone ends by itself, and one that does not run has ended. A helper that does not answer ends with
-        // its pod.
-        if let Some(helper) = self.helper().await
+        // Errors are ignored: a container without a shim is killed anyway, one that is not running has exited, and an
+        // unresponsive shim is killed with its Pod.
+        if let Some(shim) = self.shim().await
             && let Ok(Ok(Err(why))) =
-                tokio::time::timeout(KILL_TIME_MAX, helper.ask(Request::Stop { container, kill })).await
+                tokio::time::timeout(KILL_TIMEOUT, shim.call(Request::Stop { container, kill })).await
         {
-            tracing::debug!(why, container = self.id, "a container was not told to end");
+            tracing::debug!(why, container = self.id, "failed to signal container");
         }
     }
 
-    /// Goes on in a new log file.
+    /// Reopens the container's log file after rotation.
     ///
     /// # Errors
-    /// When it does not run, or the file cannot be made.
+    /// Fails if the container is not running or the file cannot be opened.
     pub async fn reopen_log(&self) -> Result<(), LinuxError> {
-        self.ask(Request::ReopenLog { container: self.id.clone() }).await
+        self.call(Request::ReopenLog { container: self.id.clone() }).await
     }
 
-    async fn ask(&self, request: Request) -> Result<(), LinuxError> {
-        let answer = self.helper().await.ok_or(LinuxError::NotRunning)?.ask(request).await;
-        answer.map_err(|Gone| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)
+    async fn call(&self, request: Request) -> Result<(), LinuxError> {
+        let response = self.shim().await.ok_or(LinuxError::NotRunning)?.call(request).await;
+        response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)
     }
 
-    /// What it uses.
+    /// Reads the container's resource usage from its cgroup.
     pub fn usage(&self) -> Usage {
         self.cgroup.usage()
     }
 
-    /// Changes what it may use; what is zero stays as it is. Waits for the system.
+    /// Updates the container's limits. Zero fields are left unchanged. Blocks on cgroup writes.
     ///
     /// # Errors
-    /// With what the system does not take.
+    /// Fails if the kernel rejects a limit.
     pub fn update(&self, resources: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
         self.cgroup.limit(resources).map_err(|error| LinuxError::Invalid(error.to_string()))
     }
 
-    /// The helper that has it.
-    pub(crate) async fn helper(&self) -> Option<Arc<Connection>> {
-        self.pod.present_helper().await
+    /// Returns the connection to the container's shim, if the shim is alive.
+    pub(crate) async fn shim(&self) -> Option<Arc<Connection>> {
+        self.pod.live_shim().await
     }
 
     pub(crate) fn id(&self) -> &str {
@@ -238,14 +238,14 @@ impl Container {
     }
 }
 
-fn lost(at: Timestamp) -> Exit {
-    let message = "the pod's helper process ended while the container ran".to_owned();
-    Exit { code: EXIT_KILLED, reason: REASON_LOST, message, at }
+fn unknown_exit(at: Timestamp) -> Exit {
+    let message = "the Pod's shim exited while the container was running".to_owned();
+    Exit { code: EXIT_KILLED, reason: REASON_UNKNOWN, message, at }
 }
 
-/// Makes a pipe whose end for reading belongs to the event loop.
+/// Creates a pipe whose read end is registered with the reactor.
 pub(crate) fn pipe() -> Result<(tokio::net::unix::pipe::Receiver, std::os::fd::OwnedFd), LinuxError> {
-    let (ours, theirs) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).map_err(system("make a pipe"))?;
-    let ours = tokio::net::unix::pipe::Receiver::from_owned_fd(ours).map_err(system("watch a pipe"))?;
+    let (ours, theirs) = nix::unistd::pipe2(nix::fcntl::OFlag::O_CLOEXEC).map_err(syscall_error("create a pipe"))?;
+    let ours = tokio::net::unix::pipe::Receiver::from_owned_fd(ours).map_err(syscall_error("register a pipe"))?;
     Ok((ours, theirs))
 }

@@ -1,37 +1,37 @@
-//! Commands in containers that run: probes, lifecycle hooks, whatever else nobody speaks with.
+//! Non-interactive exec (CRI `ExecSync`), used for probes and lifecycle hooks.
 
 use std::{fs::File, os::fd::AsFd, pin::pin, sync::Arc, time::Duration};
 
 use tokio::{io::AsyncReadExt, net::unix::pipe::Receiver};
 
 use crate::{
-    connection::{Connection, Gone},
+    connection::{Connection, ShimClosed},
     container::{Container, pipe},
     message::Request,
-    service::{LinuxError, system},
+    service::{LinuxError, syscall_error},
 };
 
-/// What of each stream is kept; the rest is read and dropped, so that the command does not stop.
+/// Maximum captured bytes per stream. The rest is read and discarded so that the command does not block.
 const OUTPUT_BYTES_MAX: usize = 16 << 20;
-/// How long a stream may be held open by who is left of a command that has ended.
-pub(crate) const LAST_WORDS_MAX: Duration = Duration::from_millis(500);
+/// How long to keep reading after a command exits, in case a background process holds its streams open.
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// What a command wrote and ended with.
+/// The captured output and exit code of a command.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Output {
     /// Standard output.
     pub stdout: Vec<u8>,
     /// Standard error.
     pub stderr: Vec<u8>,
-    /// As of a process.
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
 }
 
 impl Container {
-    /// Runs a command to its end, or for `limit`. It is killed when this future is dropped.
+    /// Runs a command until it exits or `limit` expires. Dropping the future kills the command.
     ///
     /// # Errors
-    /// When the container does not run, the command cannot, or takes too long.
+    /// Fails if the container is not running, or the command cannot be executed or times out.
     pub async fn exec(&self, command: Vec<String>, limit: Option<Duration>) -> Result<Output, LinuxError> {
         if command.is_empty() {
             return Err(LinuxError::Invalid("the command is empty".to_owned()));
@@ -39,19 +39,19 @@ impl Container {
         if self.exited().borrow().is_some() {
             return Err(LinuxError::NotRunning);
         }
-        let helper = self.helper().await.ok_or(LinuxError::NotRunning)?;
-        let mut running = Running { id: helper.number(), helper, over: false };
-        let ended = running.helper.watch_command(running.id);
-        let nothing = File::open("/dev/null").map_err(system("open /dev/null"))?;
+        let shim = self.shim().await.ok_or(LinuxError::NotRunning)?;
+        let mut running = ExecGuard { id: shim.next_id(), shim, skip_kill: false };
+        let exit_status = running.shim.watch_exec(running.id);
+        let dev_null = File::open("/dev/null").map_err(syscall_error("open /dev/null"))?;
         let ((stdout, their_stdout), (stderr, their_stderr)) = (pipe()?, pipe()?);
         let request = Request::Exec { container: self.id().to_owned(), command };
         let run = async {
-            let beside = [nothing.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()];
-            let answer = running.helper.ask_as(running.id, request, &beside).await;
-            answer.map_err(|Gone| LinuxError::NotRunning)?.map_err(LinuxError::Start)?;
-            // Ours of their ends, so that the streams end with the command.
+            let fds = [dev_null.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()];
+            let response = running.shim.call_with_fds(running.id, request, &fds).await;
+            response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Start)?;
+            // Close our copies of the write ends, so that the streams reach EOF when the command exits.
             drop((their_stdout, their_stderr));
-            collect(stdout, stderr, ended).await
+            collect(stdout, stderr, exit_status).await
         };
         let outcome = match limit {
             Some(limit) => {
@@ -59,7 +59,7 @@ impl Container {
             }
             None => run.await,
         };
-        running.over = !matches!(outcome, Err(LinuxError::Timeout { .. }));
+        running.skip_kill = !matches!(outcome, Err(LinuxError::Timeout { .. }));
         outcome
     }
 }
@@ -67,51 +67,51 @@ impl Container {
 async fn collect(
     stdout: Receiver,
     stderr: Receiver,
-    ended: tokio::sync::oneshot::Receiver<i32>,
+    exit_status: tokio::sync::oneshot::Receiver<i32>,
 ) -> Result<Output, LinuxError> {
     let (mut out, mut err) = (Vec::new(), Vec::new());
     let code = {
         let mut reading = pin!(async { tokio::join!(read(stdout, &mut out), read(stderr, &mut err)) });
-        let mut ended = pin!(ended);
+        let mut exit_status = pin!(exit_status);
         tokio::select! {
-            code = &mut ended => {
-                // What it started in the background may hold the streams for ever.
-                let _ = tokio::time::timeout(LAST_WORDS_MAX, reading).await;
+            code = &mut exit_status => {
+                // A background process may hold the streams open forever.
+                let _ = tokio::time::timeout(DRAIN_TIMEOUT, reading).await;
                 code
             }
-            _ = &mut reading => ended.await,
+            _ = &mut reading => exit_status.await,
         }
     };
     Ok(Output { stdout: out, stderr: err, code: code.map_err(|_| LinuxError::NotRunning)? })
 }
 
-async fn read(mut stream: Receiver, kept: &mut Vec<u8>) {
+async fn read(mut stream: Receiver, captured: &mut Vec<u8>) {
     let mut buffer = vec![0; 64 * 1024];
     while let Ok(length) = stream.read(&mut buffer).await
         && length > 0
     {
-        let room = OUTPUT_BYTES_MAX - kept.len();
-        kept.extend_from_slice(&buffer[..length.min(room)]);
+        let capacity = OUTPUT_BYTES_MAX - captured.len();
+        captured.extend_from_slice(&buffer[..length.min(capacity)]);
     }
 }
 
-/// A command that runs, until this is dropped.
-pub(crate) struct Running {
-    pub helper: Arc<Connection>,
-    /// The number under which it was started.
+/// A running exec. Dropping it kills the command unless `skip_kill` is set.
+pub(crate) struct ExecGuard {
+    pub shim: Arc<Connection>,
+    /// The ID of the request that started it.
     pub id: u64,
-    /// Whether it need not be killed.
-    pub over: bool,
+    /// Whether to leave the command alone on drop.
+    pub skip_kill: bool,
 }
 
-impl Drop for Running {
+impl Drop for ExecGuard {
     fn drop(&mut self) {
-        self.helper.forget_command(self.id);
+        self.shim.unwatch_exec(self.id);
         if let Ok(runtime) = tokio::runtime::Handle::try_current()
-            && !self.over
+            && !self.skip_kill
         {
-            let (helper, exec) = (self.helper.clone(), self.id);
-            runtime.spawn(async move { helper.ask(Request::EndExec { exec }).await });
+            let (shim, exec) = (self.shim.clone(), self.id);
+            runtime.spawn(async move { shim.call(Request::KillExec { exec }).await });
         }
     }
 }

@@ -1,9 +1,9 @@
-//! This program, so that no container can write to it.
+//! A read-only handle to the `coracle` binary, for executing shims.
 //!
-//! A helper's code is seen from inside a container for a moment (as `/proc/PID/exe`, while it becomes the container's
-//! program or joins it), and a hostile image could write to the file behind it, which is the node's own `coracle`
-//! (CVE-2019-5736). So helpers run from a place where it cannot be written: a read-only overlay of its folder that is
-//! mounted nowhere, which costs nothing; or, where the system has no such, a sealed copy in memory, made once.
+//! While a shim's child enters a container, the container can briefly see its binary as `/proc/PID/exe`. A malicious
+//! image could write through that link and overwrite the node's `coracle` (CVE-2019-5736). Shims therefore run from a
+//! detached read-only overlay of the binary's directory, which costs nothing. If overlayfs is unavailable, they run
+//! from a sealed memfd copy that is created once.
 
 use std::{
     fs::File,
@@ -17,41 +17,41 @@ use rustix::{
     mount::{FsMountFlags, FsOpenFlags, MountAttrFlags},
 };
 
-/// A program that can be run and not be written.
+/// A binary that can be executed but not written.
 #[derive(Debug)]
 pub struct Executable(OwnedFd);
 
 impl Executable {
-    /// `program`, seen so. `empty` is a folder with nothing in it.
+    /// Opens `program` read-only. `empty` must be an empty directory.
     ///
     /// # Errors
-    /// When neither way is open.
+    /// Fails if both the overlay and the memfd copy fail.
     pub fn new(program: &Path, empty: &Path) -> io::Result<Self> {
-        match overlaid(program, empty) {
-            Ok(seen) => Ok(Self(seen)),
+        match open_via_overlay(program, empty) {
+            Ok(fd) => Ok(Self(fd)),
             Err(error) => {
-                tracing::debug!(%error, "this program cannot be seen through an overlay; it is copied into memory");
-                copied(program).map(Self)
+                tracing::debug!(%error, "failed to mount a read-only overlay of the binary; copying it to a memfd");
+                copy_to_memfd(program).map(Self)
             }
         }
     }
 
-    /// Where this process, and whoever it starts, finds it.
+    /// Returns a path that this process and its children can execute.
     pub fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
     }
 }
 
-fn overlaid(program: &Path, empty: &Path) -> io::Result<OwnedFd> {
-    // A program whose file was replaced since is called "… (deleted)" here, and is not found below.
+fn open_via_overlay(program: &Path, empty: &Path) -> io::Result<OwnedFd> {
+    // If the binary has been replaced, its path ends in " (deleted)" and the lookup fails.
     let program = program.canonicalize()?;
-    let (Some(folder), Some(name)) = (program.parent(), program.file_name()) else {
+    let (Some(dir), Some(name)) = (program.parent(), program.file_name()) else {
         return Err(io::ErrorKind::InvalidFilename.into());
     };
     let escaped = |path: &Path| path.to_string_lossy().replace('\\', "\\\\").replace(':', "\\:");
     let filesystem = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
-    // Without an upper layer nothing can be written; there have to be two lower ones.
-    let layers = format!("{}:{}", escaped(folder), escaped(empty));
+    // An overlay without an upper directory is read-only, and needs two lower directories.
+    let layers = format!("{}:{}", escaped(dir), escaped(empty));
     rustix::mount::fsconfig_set_string(filesystem.as_fd(), "lowerdir", layers)?;
     rustix::mount::fsconfig_create(filesystem.as_fd())?;
     let attributes =
@@ -60,13 +60,13 @@ fn overlaid(program: &Path, empty: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::openat(&mounted, name, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty())?)
 }
 
-fn copied(program: &Path) -> io::Result<OwnedFd> {
+fn copy_to_memfd(program: &Path) -> io::Result<OwnedFd> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut copy = File::from(rustix::fs::memfd_create("coracle", flags)?);
     io::copy(&mut File::open(program)?, &mut copy)?;
     copy.seek(SeekFrom::Start(0))?;
     rustix::fs::fcntl_add_seals(&copy, SealFlags::WRITE | SealFlags::SHRINK | SealFlags::GROW | SealFlags::SEAL)?;
-    // Read only, so that it may be run: a file that somebody has open for writing may not.
+    // Reopen without write access, because executing a file that is open for writing fails with ETXTBSY.
     let path = format!("/proc/self/fd/{}", copy.as_raw_fd());
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
 }
@@ -78,23 +78,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_runs_and_cannot_be_written_either_way() {
-        // Overlayfs stacks no folder on one that it is in.
-        let [folder, empty] = [0; 2].map(|_| tempfile::tempdir().expect("a temporary folder"));
-        let program = folder.path().join("true:1");
+    fn executable_runs_but_is_not_writable() {
+        // Overlayfs rejects lower directories that contain each other.
+        let [dir, empty] = [0; 2].map(|_| tempfile::tempdir().expect("a temporary directory"));
+        let program = dir.path().join("true:1");
         std::fs::copy("/bin/true", &program).expect("a program");
-        // As it is, it can be.
-        File::options().write(true).open(&program).expect("it is root's, and so is this");
-        let mut ways = vec![copied(&program).expect("a copy")];
-        // Only root mounts.
-        ways.extend(overlaid(&program, empty.path()));
-        assert!(ways.len() == 2 || !rustix::process::geteuid().is_root());
-        for way in ways.into_iter().map(Executable) {
-            assert!(Command::new(way.path()).status().expect("it runs").success());
-            let written = File::options().write(true).open(way.path()).and_then(|mut file| file.write_all(b"x"));
+        // The original file is writable.
+        File::options().write(true).open(&program).expect("the original is writable");
+        let mut handles = vec![copy_to_memfd(&program).expect("a copy")];
+        // Mounting requires root.
+        handles.extend(open_via_overlay(&program, empty.path()));
+        assert!(handles.len() == 2 || !test_support::check_root());
+        for handle in handles.into_iter().map(Executable) {
+            assert!(Command::new(handle.path()).status().expect("it runs").success());
+            let written = File::options().write(true).open(handle.path()).and_then(|mut file| file.write_all(b"x"));
             assert!(written.is_err(), "it cannot be written");
         }
         std::fs::remove_file(&program).expect("removed");
-        assert!(overlaid(&program, empty.path()).is_err());
+        assert!(open_via_overlay(&program, empty.path()).is_err());
     }
 }

@@ -1,52 +1,53 @@
 //! Runs Linux containers with libcontainer.
 //!
 //! ```text
-//!   runtime                                          a pod's helper (this program again, one thread)
-//!   LinuxRuntime ─► Pod ── begins, finds again ────► helper ──────┬─ fork ─► libcontainer ─► program
+//!   runtime                                          per-Pod shim (same binary, single-threaded)
+//!   LinuxRuntime ─► Pod ── spawn, reconnect ───────► shim ────────┬─ fork ─► libcontainer ─► container
 //!                    └► Container ── Connection ─── pod/socket ───┤
-//!                         start, stop, exec, usage                └─ logs, exits, orphans
+//!                         start, stop, exec, usage                └─ logs, exit statuses, reaping
 //! ```
 //!
-//! **Words.** A *pod* is what containers share: a folder, a control group, namespaces. Its *helper* is the process whose
-//! children they are. A *document* is what the OCI runtime specification calls `config.json`.
+//! A [`Pod`] holds what its containers share: a directory, a cgroup and namespaces. Its shim is the parent of its
+//! containers.
 //!
-//! **Guarantees.** Containers outlive the runtime, which finds them again by the socket in the pod's folder. Who dies
-//! leaves nothing: without their helper containers end, and what no pod owns is cleared at the next start. What a
-//! container writes is in its log before its end is told. A container cannot write to this program, and has no
-//! descriptor, variable or right that is not in its document. What it cannot have is refused by the field's name.
+//! **Guarantees.** Containers outlive the runtime, which reconnects through the socket in the Pod's directory. Crashes
+//! leak nothing: containers are killed if their shim dies, and processes of unknown Pods are killed at the next
+//! startup. A container's output is in its log before its exit is reported. A container cannot write to the `coracle`
+//! binary, and has no descriptor, environment variable or privilege that is not in its OCI spec. Unsupported settings
+//! are rejected with the name of the Pod field.
 //!
-//! **Assumption.** The pod's folder is deep and private: only its owner may look into it.
+//! **Assumption.** The Pod's directory is below a directory that only its owner can access.
 //!
-//! **Left to others.** Images and their file systems (`images`), what pods there are (`runtime`), volumes (kubelet).
+//! The `images` crate provides root file systems, `runtime` tracks sandboxes, and the kubelet prepares volumes.
 
-mod after;
 mod cgroup;
 mod connection;
 mod container;
 mod exec;
 mod executable;
-mod helper;
-mod helpers;
-mod line;
 mod message;
-mod parts;
-mod places;
+mod mount_fixups;
+mod mount_points;
 mod pod;
 mod pod_files;
-mod refuse;
+mod seqpacket;
 mod service;
+mod shim;
+mod shim_spawner;
 mod spec;
+mod staged_mounts;
 mod streams;
 mod terminal;
 #[cfg(test)]
 mod tests;
+mod validation;
 
 pub use cgroup::Usage;
 use component_base::mounts;
 pub use container::{Container, Exit};
 pub use exec::Output;
-pub use helper::{HelperError, run as run_helpers};
-pub use pod::{ContainerSpec, OWN_FOLDER, Pod};
-pub use refuse::{Refused, users};
+pub use pod::{ContainerSpec, Pod, SHARED_DIR};
 pub use service::{Config, LinuxError, LinuxRuntime};
+pub use shim::{ShimError, run as run_zygote};
 pub use spec::Image;
+pub use validation::{UnsupportedField, user_range};

@@ -1,8 +1,10 @@
-//! What the runtime and a pod's helper say to each other.
+//! The protocol between the runtime and a Pod's shim.
 //!
-//! Every message is a packet of JSON. The runtime numbers what it asks; the helper answers each number once, in any
-//! order, and tells by itself how processes end. How a container ended is also in a file of its folder
-//! ([`Ended::FILE`]), for a runtime that was away.
+//! Each message is one JSON packet. The runtime gives each request an ID. The shim responds to each ID once, in any
+//! order, and also sends exit notifications. A container's exit status is written to its directory as well
+//! ([`ExitStatus::FILE`]), for a runtime that was not connected.
+//!
+//! A new runtime adopts the shims of an old one, so the serialized names must not change.
 
 use std::{ops::Range, path::PathBuf};
 
@@ -10,162 +12,172 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use crate::cgroup::Cgroup;
 
-/// Where a helper listens, in its pod's folder.
+/// The shim's socket, relative to the Pod's directory.
 pub const SOCKET: &str = "pod/socket";
-/// Leads to the namespace of the pod's processes, if its containers share them; in its folder.
-pub const PROCESSES: &str = "pod/processes";
+/// The symlink to the Pod's shared PID namespace, relative to the Pod's directory.
+pub const PID_NAMESPACE_LINK: &str = "pod/processes";
 
-/// What all containers of a pod have in common, as its helper is told when it begins. The socket on which it is to listen
-/// comes along, and the pod's network if it has one.
+/// The Pod-wide settings that a shim starts with. The message also carries the listening socket and, if the Pod has
+/// one, its network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// The pod's.
-    pub folder: PathBuf,
-    /// The control group that its containers are in.
+    /// The Pod's directory.
+    #[serde(rename = "folder")]
+    pub dir: PathBuf,
+    /// The parent cgroup of the Pod's containers.
     pub cgroup: Cgroup,
-    /// Whether they share their processes.
+    /// Whether the containers share a PID namespace.
     pub shared_processes: bool,
-    /// The users that the pod has to itself, by their numbers on the node. Its network belongs to them.
+    /// The host UID and GID range of the Pod's user namespace, which also owns its network namespace.
     pub users: Option<Range<u32>>,
-    /// Whether they share the node's inter-process communication.
+    /// Whether the Pod uses the host's IPC namespace.
     pub host_ipc: bool,
-    /// What the pod calls itself, if not as the node does.
+    /// The Pod's hostname, or `None` to use the host's UTS namespace.
     pub host_name: Option<String>,
-    /// Settings of the pod's own kernel namespaces.
+    /// Sysctls to set in the Pod's namespaces.
     pub sysctls: Vec<(String, String)>,
 }
 
-/// What the runtime asks.
+/// A request with its ID.
 #[derive(Debug, Serialize, Deserialize)]
-pub struct Asked {
-    /// Its number.
+pub struct RequestEnvelope {
+    /// The ID that the response refers to.
     pub id: u64,
-    /// What.
+    /// The operation.
     pub request: Request,
 }
 
-/// What a helper does.
+/// A request from the runtime to a shim.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// Start the container whose `config.json` is in its folder. It is answered when its program runs.
+    /// Starts a container from the `config.json` in its directory. The shim responds once the command has been
+    /// executed.
     Start {
-        /// The container.
+        /// The container ID.
         container: String,
-        /// The container whose processes it sees besides its own.
-        beside: Option<String>,
-        /// What it reads.
-        wants: Wants,
-        /// Its log.
+        /// The container whose PID namespace this one joins.
+        #[serde(rename = "beside")]
+        pid_target: Option<String>,
+        /// The stdin and TTY settings.
+        #[serde(rename = "wants")]
+        stdio_config: StdioConfig,
+        /// The path of the container's log.
         log: Option<PathBuf>,
-        /// The signal by which it is told to end.
+        /// The signal that requests a graceful stop.
         stop_signal: i32,
     },
-    /// Run a command in a container. Its standard input, output and error come along, or the line over which it hands its
-    /// terminal back. It is answered when it runs; how it ends is told under the same number.
+    /// Runs a command in a container. The message carries stdin, stdout and stderr, or a console socket. The shim
+    /// responds once the command has been executed, and later reports its exit under the same ID.
     Exec {
-        /// The container.
+        /// The container ID.
         container: String,
-        /// The command.
+        /// The command and its arguments.
         command: Vec<String>,
     },
-    /// Let somebody read along what a container writes, and write to it. Where its output and errors go comes along, and a
-    /// line over which the end of its input comes back, or its terminal, if it has one of them.
+    /// Attaches a client to a container. The message carries pipes for stdout and stderr, and a socket over which the
+    /// shim returns the container's stdin or PTY master, if it has one.
     Attach {
-        /// The container.
+        /// The container ID.
         container: String,
     },
-    /// One who could write to a container has said all.
-    InputSaid {
-        /// The container.
+    /// Reports that an attached client has closed its input.
+    #[serde(rename = "InputSaid")]
+    StdinClosed {
+        /// The container ID.
         container: String,
     },
-    /// Tell a container to end, or kill it with all its processes. It is answered when that is done, not when it ended.
+    /// Sends a container its stop signal, or kills all its processes. The shim responds without waiting for the exit.
     Stop {
-        /// The container.
+        /// The container ID.
         container: String,
-        /// Whether it is killed.
+        /// Whether to use SIGKILL.
         kill: bool,
     },
-    /// End a command, and what it started.
-    EndExec {
-        /// The number under which it was started.
+    /// Kills an exec's process group.
+    #[serde(rename = "EndExec")]
+    KillExec {
+        /// The ID of the `Exec` request.
         exec: u64,
     },
-    /// Go on in a new log file.
+    /// Reopens a container's log file after rotation.
     ReopenLog {
-        /// The container.
+        /// The container ID.
         container: String,
     },
-    /// End everything.
-    End,
+    /// Kills all containers and shuts the shim down.
+    #[serde(rename = "End")]
+    Shutdown,
 }
 
-/// What a container's program reads, besides its files.
+/// The `stdin`, `stdinOnce` and `tty` settings of a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Wants {
-    /// Whether it has an input that others write to.
+pub struct StdioConfig {
+    /// Whether stdin is open for attached clients.
     pub stdin: bool,
-    /// Whether that ends with the first of them.
+    /// Whether stdin closes when the first attached client closes its input.
     pub once: bool,
-    /// Whether it has a terminal.
+    /// Whether the container has a TTY.
     pub terminal: bool,
 }
 
-/// What a helper says.
+/// A message from a shim to the runtime.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum Told {
-    /// Who it is, and what runs; the first message of a connection.
+pub enum ShimMessage {
+    /// The first message on a connection.
     Hello {
-        /// Its process.
+        /// The shim's PID.
         pid: i32,
-        /// Containers that run or are being started.
+        /// The containers that are running or starting.
         containers: Vec<String>,
     },
-    /// The answer to a request.
-    Answer {
-        /// The request's number.
+    /// The response to a request.
+    #[serde(rename = "Answer")]
+    Response {
+        /// The request ID.
         id: u64,
-        /// An error is for people.
+        /// The result, with a human-readable error.
         outcome: Result<(), String>,
     },
-    /// A container ended.
+    /// A container has exited.
     Exited {
-        /// The container.
+        /// The container ID.
         container: String,
-        /// How.
-        ended: Ended,
+        /// Its exit status.
+        #[serde(rename = "ended")]
+        exit_status: ExitStatus,
     },
-    /// A command ended.
-    ExecEnded {
-        /// The number under which it was started.
+    /// An exec has exited.
+    #[serde(rename = "ExecEnded")]
+    ExecExited {
+        /// The ID of the `Exec` request.
         exec: u64,
-        /// As of a process.
+        /// The exit code, or 128 plus the signal number.
         code: i32,
     },
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ended {
-    /// As of a process: 128 and the signal's number for one that was killed.
+pub struct ExitStatus {
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
-    /// Whether the kernel killed one of its processes because it had used up its memory.
+    /// Whether the OOM killer killed any of its processes.
     pub out_of_memory: bool,
-    /// Nanoseconds since 1970.
+    /// The exit time in Unix nanoseconds.
     pub at: i64,
 }
 
-impl Ended {
-    /// In the container's folder.
+impl ExitStatus {
+    /// The file in the container's directory that holds the status.
     pub const FILE: &str = "ended";
 }
 
-/// A message as a packet.
+/// Serializes a message.
 pub fn encode(message: &impl Serialize) -> Vec<u8> {
-    serde_json::to_vec(message).expect("plain data always encodes")
+    serde_json::to_vec(message).expect("serialization is infallible")
 }
 
-/// The message in a packet.
+/// Deserializes a message. Returns `None` if it is malformed.
 pub fn decode<T: DeserializeOwned>(packet: &[u8]) -> Option<T> {
     serde_json::from_slice(packet).ok()
 }
@@ -175,13 +187,51 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_survive_the_wire() {
+    fn wire_format_is_stable() {
+        fn assert_round_trips<T: Serialize + DeserializeOwned>(json: &str) {
+            let message: T = decode(json.as_bytes()).expect(json);
+            assert_eq!(String::from_utf8_lossy(&encode(&message)), json);
+        }
+
+        for request in [
+            r#"{"Start":{"container":"c","beside":"d","wants":{"stdin":true,"once":true,"terminal":true},"log":"/l","stop_signal":15}}"#,
+            r#"{"Exec":{"container":"c","command":["sh"]}}"#,
+            r#"{"Attach":{"container":"c"}}"#,
+            r#"{"InputSaid":{"container":"c"}}"#,
+            r#"{"Stop":{"container":"c","kill":true}}"#,
+            r#"{"EndExec":{"exec":1}}"#,
+            r#"{"ReopenLog":{"container":"c"}}"#,
+            r#""End""#,
+        ] {
+            assert_round_trips::<RequestEnvelope>(&format!(r#"{{"id":1,"request":{request}}}"#));
+        }
+        for message in [
+            r#"{"Hello":{"pid":1,"containers":["c"]}}"#,
+            r#"{"Answer":{"id":1,"outcome":{"Ok":null}}}"#,
+            r#"{"Exited":{"container":"c","ended":{"code":1,"out_of_memory":false,"at":2}}}"#,
+            r#"{"ExecEnded":{"exec":1,"code":2}}"#,
+        ] {
+            assert_round_trips::<ShimMessage>(message);
+        }
+        assert_round_trips::<Settings>(
+            r#"{"folder":"/p","cgroup":{"name":"/g","mounts":[]},"shared_processes":true,"users":{"start":1,"end":2},"host_ipc":true,"host_name":"h","sysctls":[]}"#,
+        );
+        assert_round_trips::<crate::mount_fixups::MountFixups>(
+            r#"{"late":[{"host":"/h","place":"/p","read_only":true}],"seen":[["/a","Nowhere"],["/b","FromTheNode"],["/c","BothWays"]]}"#,
+        );
+        assert_round_trips::<crate::staged_mounts::StagedMounts>(r#"["/a",{"owned":"/b"}]"#);
+    }
+
+    #[test]
+    fn messages_round_trip() {
         let command = vec!["sh".to_owned(), "-c".to_owned(), "echo \"ä\"\n".to_owned()];
-        let packet = encode(&Asked { id: 7, request: Request::Exec { container: "c".to_owned(), command } });
-        let asked: Asked = decode(&packet).expect("a message");
-        assert!(matches!(asked.request, Request::Exec { command, .. } if command[2] == "echo \"ä\"\n"));
-        let packet = encode(&Told::Answer { id: 7, outcome: Err("no".to_owned()) });
-        assert!(matches!(decode(&packet), Some(Told::Answer { id: 7, outcome: Err(why) }) if why == "no"));
-        assert!(decode::<Asked>(b"{}").is_none());
+        let packet = encode(&RequestEnvelope { id: 7, request: Request::Exec { container: "c".to_owned(), command } });
+        let envelope: RequestEnvelope = decode(&packet).expect("a message");
+        assert!(matches!(envelope.request, Request::Exec { command, .. } if command[2] == "echo \"ä\"\n"));
+        let packet = encode(&ShimMessage::Response { id: 7, outcome: Err("no".to_owned()) });
+        assert!(
+            matches!(decode(&packet), Some(ShimMessage::Response { id: 7, outcome: Err(message) }) if message == "no")
+        );
+        assert!(decode::<RequestEnvelope>(b"{}").is_none());
     }
 }

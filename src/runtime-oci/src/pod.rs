@@ -1,4 +1,4 @@
-//! One pod with Linux containers, as the runtime has it: its folder, its control group and the line to its helper.
+//! The runtime's handle to a Pod with Linux containers: its directory, its cgroup and the connection to its shim.
 
 use std::{
     fs, io,
@@ -20,65 +20,64 @@ use cri::{
 use parking_lot::Mutex;
 
 use crate::{
-    after::{self, After},
     cgroup::{Cgroup, CgroupError},
     connection::Connection,
     container::Container,
-    line,
-    message::{Ended, PROCESSES, SOCKET, Settings, Told, Wants, decode},
-    mounts,
-    parts::Parts,
-    places, pod_files, refuse,
-    service::{HELPER_GROUP, LinuxError, Shared, system},
+    message::{ExitStatus, PID_NAMESPACE_LINK, SOCKET, Settings, ShimMessage, StdioConfig, decode},
+    mount_fixups::{self, MountFixups},
+    mount_points, mounts, pod_files, seqpacket,
+    service::{LinuxError, SHIM_CGROUP, Shared, syscall_error},
     spec::{self, Image, process::stop_signal},
+    staged_mounts::StagedMounts,
+    validation,
 };
 
-/// What a pod has for all its containers, in its folder beside theirs.
-pub const OWN_FOLDER: &str = "pod";
-/// A helper greets in some milliseconds, on a busy machine in some hundreds.
-const GREETING_TIME_MAX: Duration = Duration::from_secs(20);
-/// A helper that an earlier process left is there already.
-const FOUND_TIME_MAX: Duration = Duration::from_secs(2);
-/// What a helper needs of its pod's memory, twice over; it comes on top of what the containers may use.
-pub(crate) const HELPER_BYTES_MAX: i64 = 8 << 20;
-/// As of whatever belongs to a node's runtime: it is a container that ends when its pod has used up its memory.
-const HELPER_SCORE: &str = "-998";
-/// The helper gives its containers half of that.
-const END_TIME_MAX: Duration = Duration::from_secs(20);
+/// The subdirectory for files that all containers of a Pod share, next to the containers' own directories.
+pub const SHARED_DIR: &str = "pod";
+/// A new shim sends `Hello` within milliseconds, or a few hundred on a busy node.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(20);
+/// A shim left by an earlier runtime is already running, so it responds quickly.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Memory added to the Pod's limit for the shim: twice what it needs.
+pub(crate) const SHIM_MEMORY_BYTES: i64 = 8 << 20;
+/// The OOM score of runtime processes. When the Pod runs out of memory, a container is killed, not the shim.
+const SHIM_OOM_SCORE: &str = "-998";
+/// The shim waits half this long for its containers.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What a container is made of.
+/// The inputs for creating a container.
 #[derive(Debug)]
 pub struct ContainerSpec<'a> {
-    /// Its id, which is its folder's name in the pod's.
+    /// The container ID, which is also the name of its directory within the Pod's.
     pub id: &'a str,
-    /// Its file system, mounted and writable.
+    /// The mounted, writable root file system.
     pub root: &'a Path,
-    /// What its image says.
+    /// The image's defaults.
     pub image: &'a Image,
-    /// What is asked for.
+    /// The CRI container config.
     pub config: &'a v1::ContainerConfig,
-    /// Its log; without one what it writes is dropped.
+    /// The path of the log file. Output is discarded if there is none.
     pub log_path: Option<PathBuf>,
 }
 
-/// A pod; see the module's head.
+/// A Pod sandbox's Linux containers and what they share.
 #[derive(Debug)]
 pub struct Pod {
     pub(crate) shared: Arc<Shared>,
     id: String,
-    folder: PathBuf,
+    dir: PathBuf,
     config: v1::PodSandboxConfig,
-    helper: tokio::sync::Mutex<Option<Arc<Connection>>>,
-    /// What ran when the helper of an earlier process was found.
-    found: Mutex<Vec<String>>,
-    /// Its own network, and its address there; without one it is in the node's.
+    shim: tokio::sync::Mutex<Option<Arc<Connection>>>,
+    /// The containers that were running when the runtime reconnected to an existing shim.
+    adoptable: Mutex<Vec<String>>,
+    /// The Pod's network namespace and IP. `None` means the host network.
     network: Mutex<Option<(Arc<Namespace>, IpAddr)>>,
-    /// What all its containers together may use.
+    /// The Pod-level resource limits.
     resources: Mutex<Option<v1::LinuxContainerResources>>,
 }
 
 impl Pod {
-    pub(crate) fn new(shared: Arc<Shared>, id: &str, folder: PathBuf, config: &v1::PodSandboxConfig) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Self {
         let resources = config.linux.as_ref().and_then(|linux| linux.resources.clone());
         let config = v1::PodSandboxConfig {
             linux: config.linux.clone(),
@@ -89,237 +88,243 @@ impl Pod {
         Self {
             shared,
             id: id.to_owned(),
-            folder,
+            dir,
             config,
-            helper: Default::default(),
-            found: Mutex::default(),
+            shim: Default::default(),
+            adoptable: Mutex::default(),
             network: Mutex::default(),
             resources: Mutex::new(resources),
         }
     }
 
-    /// Has what is made from now on in `network`, at `address`.
-    pub fn join(&self, network: Arc<Namespace>, address: IpAddr) {
+    /// Sets the network namespace and Pod IP for containers created from now on.
+    pub fn set_network(&self, network: Arc<Namespace>, address: IpAddr) {
         *self.network.lock() = Some((network, address));
     }
 
-    /// Changes what all its containers together may use; what is zero stays as it is. Waits for the system.
+    /// Updates the Pod-level limits. Zero fields are left unchanged. Blocks on cgroup writes.
     ///
     /// # Errors
-    /// With what the system does not take.
-    pub fn update(&self, news: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
+    /// Fails if the kernel rejects a limit.
+    pub fn update(&self, update: &v1::LinuxContainerResources) -> Result<(), LinuxError> {
         let mut resources = self.resources.lock();
-        // Without Linux containers there is nobody to limit yet.
+        // Until a shim exists there is no cgroup to update.
         if let Ok(group) = self.group()
-            && group.child(HELPER_GROUP).is_made()
+            && group.child(SHIM_CGROUP).exists()
         {
-            limit(&group, news).map_err(|error| LinuxError::Invalid(error.to_string()))?;
+            limit(&group, update).map_err(|error| LinuxError::Invalid(error.to_string()))?;
         }
         let all = resources.get_or_insert_default();
         for (old, new) in [
-            (&mut all.cpu_shares, news.cpu_shares),
-            (&mut all.cpu_period, news.cpu_period),
-            (&mut all.cpu_quota, news.cpu_quota),
-            (&mut all.memory_limit_in_bytes, news.memory_limit_in_bytes),
+            (&mut all.cpu_shares, update.cpu_shares),
+            (&mut all.cpu_period, update.cpu_period),
+            (&mut all.cpu_quota, update.cpu_quota),
+            (&mut all.memory_limit_in_bytes, update.memory_limit_in_bytes),
         ] {
             *old = if new == 0 { *old } else { new };
         }
         Ok(())
     }
 
-    /// Whether such a container can be, as far as that is known without its files.
+    /// Validates a container config, as far as that is possible without its root file system.
     ///
     /// # Errors
-    /// When it cannot be so, or this node has no Linux containers.
+    /// Fails if the config is unsupported or this node cannot run Linux containers.
     pub fn check(&self, config: &v1::ContainerConfig) -> Result<(), LinuxError> {
-        refuse::check_pod(&self.config)?;
-        refuse::check_container(config, refuse::users(&self.config)?.as_ref())?;
+        validation::check_pod(&self.config)?;
+        validation::check_container(config, validation::user_range(&self.config)?.as_ref())?;
         self.shared.host()?;
-        check_shared(&config.mounts)
+        check_mount_propagation(&config.mounts)
     }
 
-    /// Prepares a container: all that can be wrong with it is found out, and its document written. Waits for the disk.
+    /// Validates a container and writes its OCI bundle, without starting it. Blocks on disk I/O.
     ///
     /// # Errors
-    /// As [`Pod::check`], and when its image does not have what is asked for.
-    pub fn create(self: &Arc<Self>, wanted: &ContainerSpec<'_>) -> Result<Container, LinuxError> {
-        self.check(wanted.config)?;
+    /// Fails like [`Pod::check`], or if the image lacks the requested user or a command.
+    pub fn create(self: &Arc<Self>, container: &ContainerSpec<'_>) -> Result<Container, LinuxError> {
+        self.check(container.config)?;
         let host = self.shared.host()?;
         let dns = self.config.dns_config.clone().unwrap_or_default();
         let address = self.network.lock().as_ref().map(|(_, address)| *address);
         let host_name = self.host_name().unwrap_or(&host.name);
-        let users = refuse::users(&self.config)?;
-        let mut pod_files = pod_files::prepare(&self.own_folder()?, &dns, host_name, address, self.host_ipc())
-            .map_err(system("prepare the pod's files"))?;
-        let cgroup = self.group()?.child(wanted.id);
-        let folder = self.folder.join(wanted.id);
-        let mut config = wanted.config.clone();
-        let mut parts = Parts::default();
+        let users = validation::user_range(&self.config)?;
+        let mut pod_files = pod_files::prepare(&self.shared_dir()?, &dns, host_name, address, self.host_ipc())
+            .map_err(syscall_error("prepare the Pod's files"))?;
+        let cgroup = self.group()?.child(container.id);
+        let dir = self.dir.join(container.id);
+        let mut config = container.config.clone();
+        let mut staged = StagedMounts::default();
         for mount in &mut config.mounts {
-            let (name, owned) = (Path::new(&mount.host_path), !mount.uid_mappings.is_empty());
-            let taken = if users.is_some() { parts.take_any(name, owned, &folder) } else { parts.take(name, &folder) };
-            mount.host_path = taken.map_err(system("open a part of a volume"))?.to_string_lossy().into_owned();
+            let (name, id_mapped) = (Path::new(&mount.host_path), !mount.uid_mappings.is_empty());
+            let source =
+                if users.is_some() { staged.stage(name, id_mapped, &dir) } else { staged.stage_subpath(name, &dir) };
+            mount.host_path = source.map_err(syscall_error("open a volume subPath"))?.to_string_lossy().into_owned();
         }
         let is_file = |(_, file): &&(&'static str, PathBuf)| file.is_file();
-        let files: Vec<_> = pod_files.iter().filter(is_file).map(|(place, _)| *place).collect();
+        let files: Vec<_> = pod_files.iter().filter(is_file).map(|(destination, _)| *destination).collect();
         if users.is_some() {
             for (_, file) in &mut pod_files {
-                *file = parts.take_any(file, true, &folder).map_err(system("take the pod's files"))?;
+                *file = staged.stage(file, true, &dir).map_err(syscall_error("stage the Pod's files"))?;
             }
         }
-        let document = spec::document(&spec::Parts {
+        let oci_spec = spec::oci_spec(&spec::SpecInputs {
             config: &config,
-            image: wanted.image,
-            root: wanted.root,
+            image: container.image,
+            root: container.root,
             cgroup: &cgroup,
             pod_files: &pod_files,
-            processes: &self.folder.join(PROCESSES),
+            processes: &self.dir.join(PID_NAMESPACE_LINK),
             host_name,
             capabilities: host.capabilities,
             bounds: host.bounds,
             users: users.as_ref(),
         })
         .map_err(LinuxError::Invalid)?;
-        let working_dir = document["process"]["cwd"].as_str().unwrap_or("/");
-        places::make(wanted.root, Path::new(working_dir), &files, users.as_ref().map(|users| users.start))?;
-        let write =
-            |name: &str, text: &[u8]| fs::create_dir_all(&folder).and_then(|()| fs::write(folder.join(name), text));
-        let text = serde_json::to_vec(&document).expect("JSON encodes");
-        write("config.json", &text).map_err(system("write the container's document"))?;
+        let working_dir = oci_spec["process"]["cwd"].as_str().unwrap_or("/");
+        mount_points::create(container.root, Path::new(working_dir), &files, users.as_ref().map(|users| users.start))?;
+        let write = |name: &str, text: &[u8]| fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(name), text));
+        let text = serde_json::to_vec(&oci_spec).expect("JSON encodes");
+        write("config.json", &text).map_err(syscall_error("write the container's OCI spec"))?;
         if users.is_some() {
-            // The pod's root has to find its way; nobody else gets as far as here.
-            fs::set_permissions(&folder, fs::Permissions::from_mode(0o755)).map_err(system("open the folder"))?;
+            // The Pod's root must be able to traverse it. The parent directories keep other users out.
+            fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))
+                .map_err(syscall_error("chmod the container's directory"))?;
         }
-        if !parts.is_empty() {
-            let text = serde_json::to_vec(&parts).expect("plain data always encodes");
-            write(Parts::FILE, &text).map_err(system("write the container's document"))?;
+        if !staged.is_empty() {
+            let text = serde_json::to_vec(&staged).expect("serialization is infallible");
+            write(StagedMounts::FILE, &text).map_err(syscall_error("write the container's staged mounts"))?;
         }
-        if let Some(after) = After::of(&config.mounts) {
-            let text = serde_json::to_vec(&after).expect("plain data always encodes");
-            write(after::FILE, &text).map_err(system("write the container's document"))?;
+        if let Some(fixups) = MountFixups::for_mounts(&config.mounts) {
+            let text = serde_json::to_vec(&fixups).expect("serialization is infallible");
+            write(mount_fixups::FILE, &text).map_err(syscall_error("write the container's mount fixups"))?;
         }
-        let stop_signal = stop_signal(&wanted.image.stop_signal);
-        let v1::ContainerConfig { stdin, stdin_once: once, tty: terminal, .. } = *wanted.config;
-        let wants = Wants { stdin, once, terminal };
-        let made = Container::new(self.clone(), wanted.id, cgroup, wanted.log_path.clone(), stop_signal, wants);
-        Ok(made.beside(target(wanted.config).map(str::to_owned)))
+        let stop_signal = stop_signal(&container.image.stop_signal);
+        let v1::ContainerConfig { stdin, stdin_once: once, tty: terminal, .. } = *container.config;
+        let stdio_config = StdioConfig { stdin, once, terminal };
+        let handle =
+            Container::new(self.clone(), container.id, cgroup, container.log_path.clone(), stop_signal, stdio_config);
+        Ok(handle.with_pid_target(target(container.config).map(str::to_owned)))
     }
 
-    /// Looks for the helper that an earlier process left, and waits for its greeting. To be called before the containers
-    /// are [adopted](Pod::adopt). Returns the network that it is in, if that is the pod's own.
-    pub fn find(&self) -> Option<Namespace> {
-        let mut helper = self.helper.try_lock().ok()?;
-        let socket = line::connect(&self.folder, SOCKET).ok()?;
-        let (socket, process, containers) = wait_for_greeting(socket, FOUND_TIME_MAX).ok()?;
-        *helper = Some(Connection::new(socket).ok()?);
-        *self.found.lock() = containers;
+    /// Reconnects to the shim of an earlier runtime and waits for its `Hello`. Call this before [adopting](Pod::adopt)
+    /// containers. Returns the Pod's network namespace, unless it uses the host network.
+    pub fn reconnect(&self) -> Option<Namespace> {
+        let mut shim = self.shim.try_lock().ok()?;
+        let socket = seqpacket::connect(&self.dir, SOCKET).ok()?;
+        let (socket, process, containers) = wait_for_hello(socket, RECONNECT_TIMEOUT).ok()?;
+        *shim = Some(Connection::new(socket).ok()?);
+        *self.adoptable.lock() = containers;
         if self.host_network() { None } else { Namespace::of_process(process).ok() }
     }
 
-    /// A container that an earlier process started, if it still runs; otherwise how it ended, if somebody saw it.
+    /// Adopts a container that an earlier runtime started, if it is still running.
     ///
     /// # Errors
-    /// With how it ended, or with nothing: it then ends now, whatever is left of it.
+    /// Returns the container's exit status if it has exited, or `None` if the exit was not observed. Leftover processes
+    /// are killed in both cases.
     pub fn adopt(self: &Arc<Self>, id: &str) -> Result<Container, Option<crate::Exit>> {
         let group = self.group().map(|group| group.child(id)).map_err(|_| None)?;
-        if let Ok(helper) = self.helper.try_lock()
-            && let Some(helper) = helper.as_ref()
-            && self.found.lock().iter().any(|found| found == id)
+        if let Ok(shim) = self.shim.try_lock()
+            && let Some(shim) = shim.as_ref()
+            && self.adoptable.lock().iter().any(|adoptable| adoptable == id)
         {
-            let container = Container::new(self.clone(), id, group, None, 0, Wants::default());
-            container.runs(helper.clone());
+            let container = Container::new(self.clone(), id, group, None, 0, StdioConfig::default());
+            container.adopt(shim.clone());
             return Ok(container);
         }
-        let ended = ended(&self.folder.join(id));
+        let last_status = exit_status(&self.dir.join(id));
         if let Err(error) = group.remove() {
-            tracing::warn!(%error, container = id, "leftovers of a container stay");
+            tracing::warn!(%error, container = id, "failed to remove container cgroup");
         }
-        Err(ended.map(crate::Exit::from))
+        Err(last_status.map(crate::Exit::from))
     }
 
-    /// The pod's helper, if there is one.
-    pub(crate) async fn present_helper(&self) -> Option<Arc<Connection>> {
-        self.helper.lock().await.clone().filter(|helper| !helper.is_gone())
+    /// Returns the connection to the Pod's shim, if one is alive.
+    pub(crate) async fn live_shim(&self) -> Option<Arc<Connection>> {
+        self.shim.lock().await.clone().filter(|shim| !shim.is_closed())
     }
 
-    /// The pod's helper, started if there is none.
-    pub(crate) async fn helper(&self) -> Result<Arc<Connection>, LinuxError> {
-        let mut helper = self.helper.lock().await;
-        if let Some(there) = helper.as_ref().filter(|helper| !helper.is_gone()) {
-            return Ok(there.clone());
+    /// Returns the connection to the Pod's shim, starting a shim if needed.
+    pub(crate) async fn ensure_shim(&self) -> Result<Arc<Connection>, LinuxError> {
+        let mut shim = self.shim.lock().await;
+        if let Some(connection) = shim.as_ref().filter(|shim| !shim.is_closed()) {
+            return Ok(connection.clone());
         }
         let group = self.group()?;
-        // One that had a helper is limited already, and perhaps otherwise by now.
-        if let Some(resources) = self.resources.lock().as_ref().filter(|_| !group.child(HELPER_GROUP).is_made()) {
-            let limited = group.make_limited().and_then(|()| limit(&group, resources));
-            limited.map_err(|error| LinuxError::Impossible(error.to_string()))?;
+        // If the Pod had a shim before, its limits are already set and may have been updated since.
+        if let Some(resources) = self.resources.lock().as_ref().filter(|_| !group.child(SHIM_CGROUP).exists()) {
+            let limited = group.create_with_controllers().and_then(|()| limit(&group, resources));
+            limited.map_err(|error| LinuxError::Unavailable(error.to_string()))?;
         }
         let settings = Settings {
-            folder: self.folder.clone(),
+            dir: self.dir.clone(),
             cgroup: group,
             shared_processes: self.namespaces().is_some_and(|options| options.pid() == NamespaceMode::Pod),
-            users: refuse::users(&self.config)?,
+            users: validation::user_range(&self.config)?,
             host_ipc: self.host_ipc(),
             host_name: self.host_name().map(str::to_owned),
             sysctls: self.config.linux.iter().flat_map(|linux| linux.sysctls.clone()).collect(),
         };
-        self.own_folder()?;
-        let listener = line::listen(&self.folder, SOCKET).map_err(system("open the pod's socket"))?;
+        self.shared_dir()?;
+        let listener = seqpacket::listen(&self.dir, SOCKET).map_err(syscall_error("open the shim socket"))?;
         let network = self.network.lock().as_ref().map(|(network, _)| network.clone());
-        let Shared { config, helpers, .. } = &*self.shared;
+        let Shared { config, shims, .. } = &*self.shared;
         let network = network.as_ref().map(|network| network.as_fd());
-        let begun = helpers.begin((config, self.shared.host()?), &settings, listener, network);
-        begun.map_err(system("start the pod's helper"))?;
-        let socket = line::connect(&self.folder, SOCKET).map_err(system("reach the pod's helper"))?;
-        let greeted = tokio::task::spawn_blocking(move || wait_for_greeting(socket, GREETING_TIME_MAX));
-        let (socket, process, _) = greeted
+        let spawned = shims.spawn((config, self.shared.host()?), &settings, listener, network);
+        spawned.map_err(syscall_error("start the Pod's shim"))?;
+        let socket = seqpacket::connect(&self.dir, SOCKET).map_err(syscall_error("connect to the Pod's shim"))?;
+        let hello = tokio::task::spawn_blocking(move || wait_for_hello(socket, HELLO_TIMEOUT));
+        let (socket, process, _) = hello
             .await
-            .map_err(system("wait for the pod's helper"))?
-            .map_err(system("the pod's helper does not answer; the runtime's log may say why"))?;
-        // Not everybody may set it.
-        let _ = fs::write(format!("/proc/{process}/oom_score_adj"), HELPER_SCORE);
-        let connection = Connection::new(socket).map_err(system("watch the pod's helper"))?;
-        *helper = Some(connection.clone());
+            .map_err(syscall_error("wait for the Pod's shim"))?
+            .map_err(syscall_error("get a response from the Pod's shim (see the runtime's log)"))?;
+        // Best effort: lowering the score needs CAP_SYS_RESOURCE.
+        let _ = fs::write(format!("/proc/{process}/oom_score_adj"), SHIM_OOM_SCORE);
+        let connection = Connection::new(socket).map_err(syscall_error("register the shim socket"))?;
+        *shim = Some(connection.clone());
         Ok(connection)
     }
 
-    /// Ends the children of a helper that is gone, unless there is another by now.
-    pub(crate) async fn clear_helper(&self, gone: &Arc<Connection>) {
-        let mut helper = self.helper.lock().await;
-        if let Some(_last) = helper.take_if(|helper| Arc::ptr_eq(helper, gone))
+    /// Kills the children of a dead shim, unless another shim has replaced it.
+    pub(crate) async fn clean_up_dead_shim(&self, dead: &Arc<Connection>) {
+        let mut shim = self.shim.lock().await;
+        if let Some(_last) = shim.take_if(|shim| Arc::ptr_eq(shim, dead))
             && let Ok(group) = self.group()
         {
-            group.child(HELPER_GROUP).kill();
+            group.child(SHIM_CGROUP).kill();
         }
     }
 
-    /// Ends the pod's helper and whatever still runs, and leaves nothing of it but files. One that has none is no error.
+    /// Shuts down the shim, kills remaining processes, and removes the Pod's cgroup and mounts. Files are left in
+    /// place. Succeeds if there is no shim.
     ///
     /// # Errors
-    /// When something stays; it is then to be tried again.
-    pub async fn end(&self) -> Result<(), LinuxError> {
-        let helper = self.helper.lock().await.take();
-        if let Some(helper) = helper {
-            // One that is gone has ended, and one that does not answer is ended with its group.
-            let _ = tokio::time::timeout(END_TIME_MAX, helper.ask(crate::message::Request::End)).await;
-            let _ = tokio::time::timeout(END_TIME_MAX, helper.gone()).await;
+    /// Fails if the cgroup or a mount cannot be removed. The caller should retry.
+    pub async fn shut_down(&self) -> Result<(), LinuxError> {
+        let shim = self.shim.lock().await.take();
+        if let Some(shim) = shim {
+            // Errors are ignored: the shim has already exited, or it is killed with its cgroup below.
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shim.call(crate::message::Request::Shutdown)).await;
+            let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shim.closed()).await;
         }
-        let folder = self.folder.join(OWN_FOLDER);
-        if !folder.exists() {
+        let dir = self.dir.join(SHARED_DIR);
+        if !dir.exists() {
             return Ok(());
         }
         let group = self.group()?;
-        let cleared = tokio::task::spawn_blocking(move || {
-            group.remove().map_err(|error| system("end what is left of the pod")(io::Error::other(error)))?;
-            mounts::detach_below(&folder).map_err(system("take the pod's shared memory away"))
+        let cleanup = tokio::task::spawn_blocking(move || {
+            group
+                .remove()
+                .map_err(|error| syscall_error("kill the Pod's remaining processes")(io::Error::other(error)))?;
+            mounts::detach_below(&dir).map_err(syscall_error("unmount the Pod's /dev/shm"))
         });
-        cleared.await.map_err(system("clear the pod"))?
+        cleanup.await.map_err(syscall_error("clean up the Pod"))?
     }
 
-    fn own_folder(&self) -> Result<PathBuf, LinuxError> {
-        let folder = self.folder.join(OWN_FOLDER);
-        fs::create_dir_all(&folder).map_err(system("make the pod's folder"))?;
-        Ok(folder)
+    fn shared_dir(&self) -> Result<PathBuf, LinuxError> {
+        let dir = self.dir.join(SHARED_DIR);
+        fs::create_dir_all(&dir).map_err(syscall_error("create the Pod's directory"))?;
+        Ok(dir)
     }
 
     fn group(&self) -> Result<Cgroup, LinuxError> {
@@ -335,7 +340,7 @@ impl Pod {
         self.namespaces().is_some_and(|options| options.network() == NamespaceMode::Node)
     }
 
-    /// What the pod calls itself; one that shares the node's network has the node's name.
+    /// Returns the Pod's hostname, or `None` if it uses the node's, as on the host network.
     fn host_name(&self) -> Option<&str> {
         Some(self.config.hostname.as_str()).filter(|name| !self.host_network() && !name.is_empty())
     }
@@ -344,45 +349,45 @@ impl Pod {
         self.config.linux.as_ref()?.security_context.as_ref()?.namespace_options.as_ref()
     }
 
-    /// How a container ended whose helper is gone.
-    pub(crate) fn ended(&self, container: &str) -> Option<Ended> {
-        ended(&self.folder.join(container))
+    /// Reads the exit status that a shim wrote for `container`.
+    pub(crate) fn exit_status(&self, container: &str) -> Option<ExitStatus> {
+        exit_status(&self.dir.join(container))
     }
 }
 
-/// Limits a pod's group, in which its helper is too.
+/// Applies limits to a Pod's cgroup, adding headroom for the shim, which is in it too.
 fn limit(group: &Cgroup, resources: &v1::LinuxContainerResources) -> Result<(), CgroupError> {
     let mut resources = resources.clone();
     if resources.memory_limit_in_bytes > 0 {
-        resources.memory_limit_in_bytes = resources.memory_limit_in_bytes.saturating_add(HELPER_BYTES_MAX);
+        resources.memory_limit_in_bytes = resources.memory_limit_in_bytes.saturating_add(SHIM_MEMORY_BYTES);
     }
     group.limit(&resources)
 }
 
-fn ended(folder: &Path) -> Option<Ended> {
-    serde_json::from_slice(&fs::read(folder.join(Ended::FILE)).ok()?).ok()
+fn exit_status(dir: &Path) -> Option<ExitStatus> {
+    serde_json::from_slice(&fs::read(dir.join(ExitStatus::FILE)).ok()?).ok()
 }
 
-/// The socket again, with the helper's process and the containers that it has.
-fn wait_for_greeting(socket: OwnedFd, within: Duration) -> io::Result<(OwnedFd, i32, Vec<String>)> {
+/// Waits for the shim's `Hello`. Returns the socket, the shim's PID and its containers.
+fn wait_for_hello(socket: OwnedFd, timeout_after: Duration) -> io::Result<(OwnedFd, i32, Vec<String>)> {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
-    let until = Instant::now() + within;
-    let mut buffer = vec![0; line::PACKET_BYTES_MAX];
+    let until = Instant::now() + timeout_after;
+    let mut buffer = vec![0; seqpacket::PACKET_BYTES_MAX];
     loop {
-        match line::receive(socket.as_fd(), &mut buffer) {
+        match seqpacket::receive(socket.as_fd(), &mut buffer) {
             Ok((0, _)) => return Err(io::ErrorKind::ConnectionAborted.into()),
             Ok((length, _)) => match decode(&buffer[..length]) {
-                Some(Told::Hello { pid, containers }) => return Ok((socket, pid, containers)),
+                Some(ShimMessage::Hello { pid, containers }) => return Ok((socket, pid, containers)),
                 _other => {}
             },
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                let left = until.saturating_duration_since(Instant::now());
-                if left.is_zero() {
+                let remaining = until.saturating_duration_since(Instant::now());
+                if remaining.is_zero() {
                     return Err(io::ErrorKind::TimedOut.into());
                 }
                 let mut watched = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-                let timeout = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
+                let timeout = PollTimeout::try_from(remaining + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX);
                 match poll(&mut watched, timeout) {
                     Ok(_) | Err(nix::errno::Errno::EINTR) => {}
                     Err(errno) => return Err(errno.into()),
@@ -393,17 +398,17 @@ fn wait_for_greeting(socket: OwnedFd, within: Duration) -> io::Result<(OwnedFd, 
     }
 }
 
-/// Mounts that a container makes are seen by the node only where the node lets them.
-fn check_shared(asked: &[v1::Mount]) -> Result<(), LinuxError> {
-    let both_ways = |mount: &&v1::Mount| mount.propagation() == v1::MountPropagation::PropagationBidirectional;
-    let mut wishes = asked.iter().filter(both_ways).peekable();
-    if wishes.peek().is_none() {
+/// Checks that each `Bidirectional` mount is on a shared mount, without which nothing propagates to the host.
+fn check_mount_propagation(requested: &[v1::Mount]) -> Result<(), LinuxError> {
+    let is_bidirectional = |mount: &&v1::Mount| mount.propagation() == v1::MountPropagation::PropagationBidirectional;
+    let mut bidirectional = requested.iter().filter(is_bidirectional).peekable();
+    if bidirectional.peek().is_none() {
         return Ok(());
     }
-    let table = mounts::mounted().map_err(system("read what is mounted"))?;
-    match wishes.find(|mount| !mounts::is_shared(Path::new(&mount.host_path), &table)) {
+    let table = mounts::mounted().map_err(syscall_error("read the mount table"))?;
+    match bidirectional.find(|mount| !mounts::is_shared(Path::new(&mount.host_path), &table)) {
         Some(mount) => Err(LinuxError::Invalid(format!(
-            "path {} is not on a shared mount, as mountPropagation: Bidirectional needs it: mount --make-rshared makes it one",
+            "path {} is not on a shared mount, which mountPropagation: Bidirectional requires; run mount --make-rshared on it",
             mount.host_path
         ))),
         None => Ok(()),

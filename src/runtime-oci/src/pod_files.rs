@@ -1,4 +1,4 @@
-//! Files that all containers of a pod see alike: names of hosts, where names are looked up, and shared memory.
+//! The files that a Pod's containers share: `/etc/hosts`, `/etc/hostname`, `/etc/resolv.conf` and `/dev/shm`.
 
 use std::{
     fs, io,
@@ -12,27 +12,27 @@ use rustix::mount::MountFlags;
 
 use crate::mounts::mounted;
 
-/// What this machine calls itself; so do pods that share its network.
+/// Returns the node's hostname, which Pods on the host network use too.
 pub fn host_name() -> String {
     fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
 }
 
 const LOCALHOST: &str = "127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n";
 
-/// Makes the files in the pod's folder that are not there yet, and says what goes where. A pod with an `address` of its own
-/// knows itself by it.
+/// Creates the missing files in the Pod's directory and returns (container path, host path) pairs. If the Pod has an
+/// IP, `/etc/hosts` maps its hostname to that `address`.
 ///
 /// # Errors
-/// When the system refuses.
+/// Fails if a file cannot be written or the tmpfs cannot be mounted.
 pub fn prepare(
-    folder: &Path,
+    dir: &Path,
     dns: &DnsConfig,
     host_name: &str,
     address: Option<IpAddr>,
     host_ipc: bool,
 ) -> io::Result<Vec<(&'static str, PathBuf)>> {
     let file = |name: &str, text: &dyn Fn() -> io::Result<String>| {
-        let path = folder.join(name);
+        let path = dir.join(name);
         if !path.exists() {
             fs::write(&path, text()?)?;
         }
@@ -44,7 +44,7 @@ pub fn prepare(
     })?;
     let host_name = file("hostname", &|| Ok(format!("{host_name}\n")))?;
     let resolver = file("resolv.conf", &|| Ok(resolver(dns)))?;
-    let memory = if host_ipc { PathBuf::from("/dev/shm") } else { shared_memory(folder)? };
+    let memory = if host_ipc { PathBuf::from("/dev/shm") } else { shared_memory(dir)? };
     Ok(vec![("/etc/hosts", hosts), ("/etc/hostname", host_name), ("/etc/resolv.conf", resolver), ("/dev/shm", memory)])
 }
 
@@ -53,17 +53,17 @@ fn resolver(dns: &DnsConfig) -> String {
         return fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     }
     let mut text: String = dns.servers.iter().map(|server| format!("nameserver {server}\n")).collect();
-    for (word, list) in [("search", &dns.searches), ("options", &dns.options)] {
+    for (keyword, list) in [("search", &dns.searches), ("options", &dns.options)] {
         if !list.is_empty() {
-            text.push_str(&format!("{word} {}\n", list.join(" ")));
+            text.push_str(&format!("{keyword} {}\n", list.join(" ")));
         }
     }
     text
 }
 
-/// One for all containers of the pod, and gone with it.
-fn shared_memory(folder: &Path) -> io::Result<PathBuf> {
-    let place = folder.join("shm");
+/// Mounts the Pod's `/dev/shm` tmpfs unless it is mounted already.
+fn shared_memory(dir: &Path) -> io::Result<PathBuf> {
+    let place = dir.join("shm");
     if mounted()?.iter().any(|mount| mount.place == place) {
         return Ok(place);
     }
@@ -78,8 +78,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_looked_up_as_the_pod_says_or_as_the_node_does() {
-        let list = |words: &[&str]| words.iter().map(|word| (*word).to_owned()).collect();
+    fn resolv_conf_uses_pod_dns_config_or_falls_back_to_host() {
+        let list = |items: &[&str]| items.iter().map(|keyword| (*keyword).to_owned()).collect();
         let dns =
             DnsConfig { servers: list(&["1.1.1.1", "::1"]), searches: list(&["a", "b"]), options: list(&["ndots:5"]) };
         assert_eq!(resolver(&dns), "nameserver 1.1.1.1\nnameserver ::1\nsearch a b\noptions ndots:5\n");

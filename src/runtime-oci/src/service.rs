@@ -1,4 +1,4 @@
-//! What all pods with Linux containers on this node have in common.
+//! Node-wide state of the Linux container runtime.
 
 use std::{
     ffi::OsString,
@@ -14,165 +14,171 @@ use cri::v1;
 use crate::{
     cgroup::Cgroup,
     executable::Executable,
-    helpers::Helpers,
     pod::Pod,
     pod_files,
-    refuse::Refused,
+    shim_spawner::ShimSpawner,
     spec::{capabilities, process::Bounds},
+    validation::UnsupportedField,
 };
 
-/// All groups of all runtimes on this machine are in one of this name.
-const GROUP: &str = "coracle";
-/// The helpers' group, beside those of their containers.
-pub(crate) const HELPER_GROUP: &str = "helper";
+/// The parent cgroup of all runtimes on this host.
+const ROOT_CGROUP: &str = "coracle";
+/// The shim's cgroup, a sibling of its containers' cgroups. Shims of older versions use the same name.
+pub(crate) const SHIM_CGROUP: &str = "helper";
 
-/// What the runtime is made of.
+/// Configuration of a [`LinuxRuntime`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Its folder.
+    /// The runtime's root directory.
     pub root: PathBuf,
-    /// The program that calls [`crate::run_helpers`] when it is started with `arguments`.
-    pub helper: PathBuf,
-    /// For the `coracle` binary `runtime pods`.
+    /// The binary that calls [`crate::run_zygote`] when started with `arguments`.
+    pub shim: PathBuf,
+    /// The zygote's arguments: `runtime pods` for the `coracle` binary.
     pub arguments: Vec<OsString>,
-    /// What time it is.
+    /// The clock for exit timestamps.
     pub clock: SharedClock,
 }
 
-/// Why something was not done.
+/// A failed operation on a Linux container or Pod.
 #[derive(Debug, thiserror::Error)]
 pub enum LinuxError {
-    /// Not on this machine, or not by this user.
+    /// The host or the runtime's user cannot run Linux containers.
     #[error("this node cannot run Linux containers: {0}")]
-    Impossible(String),
-    /// The pod or container asks for what is not there.
+    Unavailable(String),
+    /// The Pod or container uses an unsupported field.
     #[error(transparent)]
-    Refused(#[from] Refused),
-    /// What is asked for cannot be.
+    UnsupportedField(#[from] UnsupportedField),
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// It did not come to run.
+    /// A container or command failed to start, or a container failed to stop.
     #[error("{0}")]
     Start(String),
-    /// Who was to start it ended meanwhile.
-    #[error("the pod's helper process ended")]
-    HelperGone,
-    /// It does not run (any more).
-    #[error("the container does not run")]
+    /// The shim exited during the request.
+    #[error("the Pod's shim exited")]
+    ShimExited,
+    /// The container is not running.
+    #[error("the container is not running")]
     NotRunning,
-    /// A command took too long.
-    #[error("the command was not done after {seconds} s and was killed")]
+    /// An exec timed out.
+    #[error("the command timed out after {seconds} s and was killed")]
     Timeout {
-        /// How long it had.
+        /// The timeout.
         seconds: u64,
     },
-    /// The system refused.
-    #[error("{what}: {source}")]
+    /// A syscall failed.
+    #[error("failed to {action}: {source}")]
     System {
-        /// What was tried.
-        what: String,
-        /// The system's answer.
+        /// The operation, as a verb phrase.
+        action: String,
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// A refusal of the system while `what` was tried, to be used with `map_err`.
-pub(crate) fn system<E: Into<io::Error>>(what: impl Into<String>) -> impl FnOnce(E) -> LinuxError {
-    let what = what.into();
-    move |source| LinuxError::System { what, source: source.into() }
+/// Returns a `map_err` closure for a syscall that failed during `action`.
+pub(crate) fn syscall_error<E: Into<io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> LinuxError {
+    let action = action.into();
+    move |source| LinuxError::System { action, source: source.into() }
 }
 
-/// Runs Linux containers; see the crate's head. Costs nothing until the first one.
+/// The Linux container runtime. It allocates no host resources until the first container is created.
 #[derive(Debug, Clone)]
 pub struct LinuxRuntime(Arc<Shared>);
 
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub config: Config,
-    pub helpers: Helpers,
+    pub shims: ShimSpawner,
     host: OnceLock<Result<Host, String>>,
 }
 
-/// What this machine has for containers.
+/// Host properties, detected once.
 #[derive(Debug)]
 pub(crate) struct Host {
-    /// What helpers are forked from.
+    /// The read-only binary that the zygote runs.
     pub executable: Executable,
-    /// The group of this runtime's pods.
+    /// The default parent cgroup of this runtime's Pods.
     pub cgroup: Cgroup,
-    /// Which capabilities can be given.
+    /// The runtime's capability bounding set, as a bit mask.
     pub capabilities: u64,
-    /// What else can be given.
+    /// The rlimit and OOM score that the runtime can grant.
     pub bounds: Bounds,
-    /// What it calls itself.
+    /// The node's hostname.
     pub name: String,
 }
 
 impl LinuxRuntime {
-    /// Containers of the runtime with that configuration.
+    /// Creates the runtime without touching the host.
     pub fn new(config: Config) -> Self {
-        Self(Arc::new(Shared { config, helpers: Helpers::default(), host: OnceLock::new() }))
+        Self(Arc::new(Shared { config, shims: ShimSpawner::default(), host: OnceLock::new() }))
     }
 
-    /// The pod of that sandbox, whose own folder is `folder`. Nothing is started.
-    pub fn pod(&self, id: &str, folder: PathBuf, config: &v1::PodSandboxConfig) -> Arc<Pod> {
-        Arc::new(Pod::new(self.0.clone(), id, folder, config))
+    /// Returns a handle to the Pod of sandbox `id`, whose directory is `dir`. Starts nothing.
+    pub fn pod(&self, id: &str, dir: PathBuf, config: &v1::PodSandboxConfig) -> Arc<Pod> {
+        Arc::new(Pod::new(self.0.clone(), id, dir, config))
     }
 
-    /// Ends everything that runs for pods which are not `known`: an earlier process left it and nobody asks for it.
-    pub fn clear(&self, known: &dyn Fn(&str) -> bool) {
-        let Ok(group) = own_group(&self.0.config.root) else { return };
+    /// Kills the processes and removes the cgroups of Pods that an earlier runtime left and that are not `known`.
+    pub fn remove_orphans(&self, known: &dyn Fn(&str) -> bool) {
+        let Ok(group) = runtime_cgroup(&self.0.config.root) else { return };
         for id in group.children().iter().filter(|id| !known(id)) {
-            tracing::warn!(pod = id, "processes of a pod that nobody knows are ended");
+            tracing::warn!(pod = id, "killing the processes of an unknown Pod");
             if let Err(error) = group.child(id).remove() {
-                tracing::warn!(%error, "a control group stays");
+                tracing::warn!(%error, "failed to remove cgroup");
             }
         }
     }
 }
 
 impl Shared {
-    /// What this machine has; looked for once.
+    /// Returns the host properties, detecting them on first use.
     pub fn host(&self) -> Result<&Host, LinuxError> {
-        let host = self.host.get_or_init(|| Host::find(&self.config));
-        host.as_ref().map_err(|why| LinuxError::Impossible(why.clone()))
+        let host = self.host.get_or_init(|| Host::detect(&self.config));
+        host.as_ref().map_err(|reason| LinuxError::Unavailable(reason.clone()))
     }
 
-    /// The group of a pod: where the kubelet wants it, or in this runtime's own.
+    /// Returns a Pod's cgroup: under the kubelet's cgroup `parent`, or under this runtime's cgroup if that is empty.
     pub fn group(&self, parent: &str, id: &str) -> Result<Cgroup, LinuxError> {
-        let own = || own_group(&self.config.root).map(|group| group.child(id));
+        let own = || runtime_cgroup(&self.config.root).map(|group| group.child(id));
         let group = if parent.is_empty() { own() } else { Cgroup::root().map(|root| root.child(parent).child(id)) };
-        group.map_err(|error| LinuxError::Impossible(error.to_string()))
+        group.map_err(|error| LinuxError::Unavailable(error.to_string()))
     }
 }
 
 impl Drop for Host {
     fn drop(&mut self) {
-        // As long as pods are in it, it stays.
+        // The cgroup stays while it contains Pods.
         self.cgroup.remove_if_empty();
     }
 }
 
 impl Host {
-    fn find(config: &Config) -> Result<Self, String> {
+    fn detect(config: &Config) -> Result<Self, String> {
         let user = rustix::process::geteuid();
         if !user.is_root() {
-            return Err(format!("the runtime runs as user {}, and only root can", user.as_raw()));
+            return Err(format!("the runtime runs as user {}, but root is required", user.as_raw()));
         }
-        let cgroup = own_group(&config.root).map_err(|error| error.to_string())?;
-        cgroup.make().map_err(|error| error.to_string())?;
+        let cgroup = runtime_cgroup(&config.root).map_err(|error| error.to_string())?;
+        cgroup.create().map_err(|error| error.to_string())?;
         let empty = config.root.join("empty");
-        let said = |error: io::Error| format!("prepare {}: {error}", config.helper.display());
-        fs::create_dir_all(&empty).map_err(said)?;
-        let executable = Executable::new(&config.helper, &empty).map_err(said)?;
+        let context = |error: io::Error| format!("failed to prepare {}: {error}", config.shim.display());
+        fs::create_dir_all(&empty).map_err(context)?;
+        let executable = Executable::new(&config.shim, &empty).map_err(context)?;
         let capabilities = capabilities::available();
-        Ok(Self { executable, cgroup, capabilities, bounds: Bounds::of(capabilities), name: pod_files::host_name() })
+        Ok(Self {
+            executable,
+            cgroup,
+            capabilities,
+            bounds: Bounds::detect(capabilities),
+            name: pod_files::host_name(),
+        })
     }
 }
 
-/// Several runtimes may be on one machine: each has a group that is called by its folder's number, which the folder keeps
-/// when it is moved, and that of its disk: fresh disks number their folders alike.
-fn own_group(root: &Path) -> Result<Cgroup, crate::cgroup::CgroupError> {
-    let [disk, folder] = fs::metadata(root).map_or([0; 2], |data| [data.dev(), data.ino()]);
-    Cgroup::root().map(|root| root.child(GROUP).child(format!("{disk}-{folder}")))
+/// Returns this runtime's cgroup. Several runtimes may share a host, so it is named by the root directory's inode,
+/// which survives a rename, and by its device, because new file systems reuse the same inode numbers.
+fn runtime_cgroup(root: &Path) -> Result<Cgroup, crate::cgroup::CgroupError> {
+    let [device, inode] = fs::metadata(root).map_or([0; 2], |data| [data.dev(), data.ino()]);
+    Cgroup::root().map(|root| root.child(ROOT_CGROUP).child(format!("{device}-{inode}")))
 }

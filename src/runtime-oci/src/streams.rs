@@ -1,4 +1,4 @@
-//! People and programs at the other end: commands with input and a terminal, and a container's own program.
+//! Interactive exec and attach: streams between a client and a container process.
 
 use std::{
     convert::Infallible,
@@ -21,139 +21,148 @@ use tokio::{
 };
 
 use crate::{
-    connection::{Connection, Gone},
+    connection::{Connection, ShimClosed},
     container::{Container, pipe},
-    exec::{LAST_WORDS_MAX, Running},
+    exec::{DRAIN_TIMEOUT, ExecGuard},
     message::Request,
-    service::{LinuxError, system},
+    service::{LinuxError, syscall_error},
     terminal,
 };
 
-/// What is read in one go.
+/// The size of each read.
 const BUFFER_BYTES: usize = 32 * 1024;
 
 impl Container {
-    /// Runs a command that speaks with a client, in a terminal or without, to its end. Dropping this future ends what is
-    /// said, as when a terminal is closed; the command may go on.
+    /// Runs a command connected to a client's streams, optionally with a TTY, and returns its exit code. Dropping the
+    /// future closes the streams, like closing a terminal, but does not kill the command.
     ///
     /// # Errors
-    /// When the container does not run, or the command cannot.
-    pub async fn converse(&self, command: Vec<String>, in_terminal: bool, streams: Streams) -> Result<i32, LinuxError> {
-        let helper = self.helper().await.ok_or(LinuxError::NotRunning)?;
-        // It is not to be killed with this future.
-        let running = Running { id: helper.number(), helper, over: true };
-        let ended = running.helper.watch_command(running.id);
+    /// Fails if the container is not running or the command cannot be executed.
+    pub async fn exec_streaming(&self, command: Vec<String>, tty: bool, streams: Streams) -> Result<i32, LinuxError> {
+        let shim = self.shim().await.ok_or(LinuxError::NotRunning)?;
+        // Do not kill the command when this future is dropped.
+        let running = ExecGuard { id: shim.next_id(), shim, skip_kill: true };
+        let exit_status = running.shim.watch_exec(running.id);
         let request = Request::Exec { container: self.id().to_owned(), command };
-        let ask = async |beside: &[BorrowedFd<'_>]| {
-            let answer = running.helper.ask_as(running.id, request, beside).await;
-            answer.map_err(|Gone| LinuxError::NotRunning)?.map_err(LinuxError::Start)
+        let send_request = async |fds: &[BorrowedFd<'_>]| {
+            let response = running.shim.call_with_fds(running.id, request, fds).await;
+            response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Start)
         };
-        let ends = if in_terminal {
-            let (ours, theirs) = terminal::line().map_err(system("make a line"))?;
-            ask(&[theirs.as_fd()]).await?;
-            let terminal = terminal::handed_over(ours.as_fd());
-            Ends::of_terminal(terminal.ok_or_else(|| LinuxError::Start("the command has no terminal".to_owned()))?)?
+        let stdio = if tty {
+            let (ours, theirs) = terminal::socket_pair().map_err(syscall_error("create a console socket"))?;
+            send_request(&[theirs.as_fd()]).await?;
+            let terminal = terminal::receive_fd(ours.as_fd());
+            ProcessStdio::from_terminal(
+                terminal.ok_or_else(|| LinuxError::Start("the command has no terminal".to_owned()))?,
+            )?
         } else {
             let (stdin, their_stdin) = match streams.stdin {
                 Some(_) => {
-                    let (theirs, ours) = nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(system("make a pipe"))?;
-                    (Some(Sender::from_owned_fd(ours).map_err(system("watch a pipe"))?), theirs)
+                    let (theirs, ours) =
+                        nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(syscall_error("create a pipe"))?;
+                    (Some(Sender::from_owned_fd(ours).map_err(syscall_error("register a pipe"))?), theirs)
                 }
-                None => (None, File::open("/dev/null").map_err(system("open /dev/null"))?.into()),
+                None => (None, File::open("/dev/null").map_err(syscall_error("open /dev/null"))?.into()),
             };
             let ((stdout, their_stdout), (stderr, their_stderr)) = (pipe()?, pipe()?);
-            ask(&[their_stdin.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()]).await?;
-            Ends { stdin, stdout: Some(stdout), stderr: Some(stderr), terminal: None }
+            send_request(&[their_stdin.as_fd(), their_stdout.as_fd(), their_stderr.as_fd()]).await?;
+            ProcessStdio { stdin, stdout: Some(stdout), stderr: Some(stderr), terminal: None }
         };
-        carry(ends, streams, None, ended).await.map_err(|_| LinuxError::NotRunning)
+        pump(stdio, streams, None, exit_status).await.map_err(|_| LinuxError::NotRunning)
     }
 
-    /// Connects a client with the container's own program, until that ends.
+    /// Attaches a client to the container's main process until it exits.
     ///
     /// # Errors
-    /// When the container does not run.
+    /// Fails if the container is not running.
     pub async fn attach(&self, streams: Streams) -> Result<(), LinuxError> {
-        let helper = self.helper().await.ok_or(LinuxError::NotRunning)?;
-        let (ours, theirs) = terminal::line().map_err(system("make a line"))?;
+        let shim = self.shim().await.ok_or(LinuxError::NotRunning)?;
+        let (ours, theirs) = terminal::socket_pair().map_err(syscall_error("create a socket pair"))?;
         let ((stdout, their_stdout), (stderr, their_stderr)) = (pipe()?, pipe()?);
         let container = self.id().to_owned();
-        let beside = [their_stdout.as_fd(), their_stderr.as_fd(), theirs.as_fd()];
+        let fds = [their_stdout.as_fd(), their_stderr.as_fd(), theirs.as_fd()];
         let request = Request::Attach { container: container.clone() };
-        let answer = helper.ask_as(helper.number(), request, &beside).await;
-        answer.map_err(|Gone| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)?;
+        let response = shim.call_with_fds(shim.next_id(), request, &fds).await;
+        response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)?;
         drop((their_stdout, their_stderr, theirs));
-        let input = match terminal::handed_over(ours.as_fd()) {
-            Some(terminal) if isatty(&terminal) => Ends::of_terminal(terminal)?,
-            Some(stdin) => {
-                Ends { stdin: Some(Sender::from_owned_fd(stdin).map_err(system("watch a pipe"))?), ..Ends::default() }
-            }
-            None => Ends::default(),
+        let input = match terminal::receive_fd(ours.as_fd()) {
+            Some(terminal) if isatty(&terminal) => ProcessStdio::from_terminal(terminal)?,
+            Some(stdin) => ProcessStdio {
+                stdin: Some(Sender::from_owned_fd(stdin).map_err(syscall_error("register a pipe"))?),
+                ..ProcessStdio::default()
+            },
+            None => ProcessStdio::default(),
         };
-        let said = streams.stdin.is_some().then(|| Said { helper, container });
-        // What a terminal shows comes this way too, since it is also in the log.
-        let ends = Ends { stdout: Some(stdout), stderr: Some(stderr), ..input };
+        let stdin_guard = streams.stdin.is_some().then(|| StdinGuard { shim, container });
+        // TTY output also arrives through the stdout pipe, because the shim reads it for the log.
+        let stdio = ProcessStdio { stdout: Some(stdout), stderr: Some(stderr), ..input };
         let mut exited = self.exited();
-        carry(ends, streams, said, async { drop(exited.wait_for(Option::is_some).await) }).await;
+        pump(stdio, streams, stdin_guard, async { drop(exited.wait_for(Option::is_some).await) }).await;
         Ok(())
     }
 }
 
-/// This side's ends of what a program reads and writes.
+/// The runtime's ends of a process's standard streams.
 #[derive(Debug, Default)]
-struct Ends {
+struct ProcessStdio {
     stdin: Option<Sender>,
     stdout: Option<Receiver>,
     stderr: Option<Receiver>,
-    /// The other end of its terminal, if it has one.
+    /// The PTY master, if the process has a TTY.
     terminal: Option<OwnedFd>,
 }
 
-impl Ends {
-    fn of_terminal(terminal: OwnedFd) -> Result<Self, LinuxError> {
-        fcntl_setfl(&terminal, OFlags::RDWR | OFlags::NONBLOCK).map_err(system("watch a terminal"))?;
-        let again = || terminal.try_clone().map_err(system("watch a terminal"));
-        let stdin = Sender::from_owned_fd_unchecked(again()?).map_err(system("watch a terminal"))?;
-        let stdout = Receiver::from_owned_fd_unchecked(again()?).map_err(system("watch a terminal"))?;
+impl ProcessStdio {
+    fn from_terminal(terminal: OwnedFd) -> Result<Self, LinuxError> {
+        fcntl_setfl(&terminal, OFlags::RDWR | OFlags::NONBLOCK).map_err(syscall_error("register a terminal"))?;
+        let duplicate = || terminal.try_clone().map_err(syscall_error("register a terminal"));
+        let stdin = Sender::from_owned_fd_unchecked(duplicate()?).map_err(syscall_error("register a terminal"))?;
+        let stdout = Receiver::from_owned_fd_unchecked(duplicate()?).map_err(syscall_error("register a terminal"))?;
         Ok(Self { stdin: Some(stdin), stdout: Some(stdout), stderr: None, terminal: Some(terminal) })
     }
 }
 
-/// A client of a container's own program. When it is dropped, however that comes about, the client has said all: for a
-/// container with `stdinOnce` that is the end of its input.
-struct Said {
-    helper: Arc<Connection>,
+/// Notifies the shim on drop that an attached client's input has ended. With `stdinOnce`, that closes the container's
+/// stdin.
+struct StdinGuard {
+    shim: Arc<Connection>,
     container: String,
 }
 
-impl Drop for Said {
+impl Drop for StdinGuard {
     fn drop(&mut self) {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            let (helper, container) = (self.helper.clone(), std::mem::take(&mut self.container));
-            // One that has ended has no input.
-            runtime.spawn(async move { helper.ask(Request::InputSaid { container }).await });
+            let (shim, container) = (self.shim.clone(), std::mem::take(&mut self.container));
+            // The response is ignored, because the container may have exited.
+            runtime.spawn(async move { shim.call(Request::StdinClosed { container }).await });
         }
     }
 }
 
-/// Carries what both sides say until the program has `ended` and everything that it said is told.
-async fn carry<T>(ends: Ends, streams: Streams, said: Option<Said>, ended: impl Future<Output = T>) -> T {
+/// Copies data in both directions until the process has exited and its output is delivered.
+async fn pump<T>(
+    stdio: ProcessStdio,
+    streams: Streams,
+    stdin_guard: Option<StdinGuard>,
+    exit_status: impl Future<Output = T>,
+) -> T {
     let Streams { stdin, stdout, stderr, sizes } = streams;
-    let over = watch::Sender::new(false);
-    let ended = async {
-        let how = ended.await;
-        over.send_replace(true);
-        how
+    let exited = watch::Sender::new(false);
+    let exit_status = async {
+        let result = exit_status.await;
+        exited.send_replace(true);
+        result
     };
-    let inwards = async {
-        if let (Some(mut from), Some(mut to)) = (stdin, ends.stdin) {
-            // A program need not read everything.
+    let forward_input = async {
+        if let (Some(mut from), Some(mut to)) = (stdin, stdio.stdin) {
+            // The process need not read all its input.
             let _ = copy(&mut from, &mut to).await;
         }
-        drop(said);
+        drop(stdin_guard);
         pending::<Infallible>().await
     };
     let resizing = async {
-        if let (Some(mut sizes), Some(terminal)) = (sizes, ends.terminal) {
+        if let (Some(mut sizes), Some(terminal)) = (sizes, stdio.terminal) {
             while let Some(size) = sizes.next().await {
                 terminal::resize(terminal.as_fd(), size);
             }
@@ -161,31 +170,32 @@ async fn carry<T>(ends: Ends, streams: Streams, said: Option<Said>, ended: impl 
         pending::<Infallible>().await
     };
     tokio::select! {
-        (how, (), ()) = async { tokio::join!(ended, tell(ends.stdout, stdout, &over), tell(ends.stderr, stderr, &over)) } => how,
-        never = inwards => match never {},
+        (result, (), ()) = async { tokio::join!(exit_status, forward_output(stdio.stdout, stdout, &exited), forward_output(stdio.stderr, stderr, &exited)) } => result,
+        never = forward_input => match never {},
         never = resizing => match never {},
     }
 }
 
-/// Tells a client what a program writes, until it is `over` and nothing more comes.
-async fn tell(from: Option<Receiver>, mut to: Option<Output>, over: &watch::Sender<bool>) {
+/// Copies a process's output to a client until EOF, or until the process has `exited` and the stream is idle.
+async fn forward_output(from: Option<Receiver>, mut to: Option<Output>, exited: &watch::Sender<bool>) {
     let Some(mut from) = from else { return };
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
-        let mut over = over.subscribe();
-        // What it started in the background may hold the stream for ever, but a slow client gets everything.
-        let silence = async {
-            let _ = over.wait_for(|over| *over).await;
-            tokio::time::sleep(LAST_WORDS_MAX).await;
+        let mut exited = exited.subscribe();
+        // A background process may hold the stream open forever. The timer runs per read, so a slow client loses
+        // nothing.
+        let idle = async {
+            let _ = exited.wait_for(|exited| *exited).await;
+            tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
         let read = tokio::select! {
             biased;
             read = from.read(&mut buffer) => read,
-            () = silence => break,
+            () = idle => break,
         };
-        // A terminal whose programs have ended is an error to read from.
+        // Reading a PTY master fails with EIO once all its processes have exited.
         let Ok(length @ 1..) = read else { break };
-        // The program is not to stop because nobody listens.
+        // Keep draining after the client disconnects, so that the process does not block.
         if let Some(client) = &mut to
             && client.write_all(&buffer[..length]).await.is_err()
         {
@@ -193,7 +203,7 @@ async fn tell(from: Option<Receiver>, mut to: Option<Output>, over: &watch::Send
         }
     }
     if let Some(mut to) = to {
-        // Whoever is gone does not hear it.
+        // The client may have disconnected.
         let _ = to.shutdown().await;
     }
 }

@@ -1,5 +1,4 @@
-//! Terminals. Each is made by the process that is to have it, among its container's own files, and its other end is handed
-//! out over a line to whoever shows it to people.
+//! PTYs. A process creates its own PTY in its container's `/dev/pts` and sends the master over a console socket.
 
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 
@@ -13,60 +12,60 @@ use rustix::{
     termios::{Winsize, tcsetwinsize},
 };
 
-use crate::line;
+use crate::seqpacket;
 
-/// What programs know it by.
+/// The `TERM` variable for processes with a TTY.
 pub const TERM: &str = "TERM=xterm";
 
-/// A line to hand a descriptor over: the end of who waits for it, and the other.
+/// Creates a socket pair for passing a descriptor: the receiving end, then the sending end.
 ///
 /// # Errors
-/// When the system has no more sockets.
-pub fn line() -> std::io::Result<(OwnedFd, OwnedFd)> {
+/// Fails if the sockets cannot be created.
+pub fn socket_pair() -> std::io::Result<(OwnedFd, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
 }
 
-/// What was handed over, if something was.
-pub fn handed_over(line: BorrowedFd<'_>) -> Option<OwnedFd> {
-    let (_, beside) = line::receive(line, &mut [0; 8]).ok()?;
-    beside.into_iter().next()
+/// Receives a descriptor if one has been sent. Does not block.
+pub fn receive_fd(socket: BorrowedFd<'_>) -> Option<OwnedFd> {
+    let (_, fds) = seqpacket::receive(socket, &mut [0; 8]).ok()?;
+    fds.into_iter().next()
 }
 
-/// The end of a line that a process has which is to have a terminal. It goes through forks as a number.
+/// The process's end of a console socket. It is a raw descriptor so that it can be copied across forks.
 #[derive(Debug, Clone, Copy)]
 pub struct Console(RawFd);
 
 impl Console {
-    /// In the process that was forked for it.
-    pub fn new(line: OwnedFd) -> Self {
-        Self(line.into_raw_fd())
+    /// Takes ownership of the socket in the forked child.
+    pub fn new(socket: OwnedFd) -> Self {
+        Self(socket.into_raw_fd())
     }
 
-    /// Makes a terminal for this process, which leads a session, and hands its other end over.
+    /// Creates a PTY, makes it the controlling terminal and stdio of this session leader, and sends the master.
     ///
     /// # Errors
-    /// With what the system refuses.
-    pub fn take(self) -> Result<(), String> {
-        let said = |what: &'static str| move |errno: Errno| format!("{what}: {errno}");
+    /// Fails if a syscall fails.
+    pub fn attach_pty(self) -> Result<(), String> {
+        let context = |what: &'static str| move |errno: Errno| format!("failed to {what}: {errno}");
         let flags = OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC;
-        let other = openpt(flags).map_err(said("open /dev/ptmx"))?;
-        unlockpt(&other).map_err(said("unlock a terminal"))?;
-        let own = ioctl_tiocgptpeer(&other, flags).map_err(said("open a terminal"))?;
-        ioctl_tiocsctty(&own).map_err(said("take a terminal"))?;
-        for replaced in [dup2_stdin(&own), dup2_stdout(&own), dup2_stderr(&own)] {
-            replaced.map_err(|errno| format!("write to a terminal: {}", errno.desc()))?;
+        let master = openpt(flags).map_err(context("open /dev/ptmx"))?;
+        unlockpt(&master).map_err(context("unlock the PTY"))?;
+        let slave = ioctl_tiocgptpeer(&master, flags).map_err(context("open the PTY slave"))?;
+        ioctl_tiocsctty(&slave).map_err(context("set the controlling terminal"))?;
+        for replaced in [dup2_stdin(&slave), dup2_stdout(&slave), dup2_stderr(&slave)] {
+            replaced.map_err(|errno| format!("failed to redirect stdio to the PTY: {}", errno.desc()))?;
         }
-        // SAFETY: the descriptor is open in the process that was forked for it until it executes something else or ends;
-        // nothing there closes it.
-        let line = unsafe { BorrowedFd::borrow_raw(self.0) };
-        line::send(line, b"tty", &[other.as_fd()]).map_err(|error| format!("hand a terminal over: {error}"))
+        // SAFETY: the descriptor stays open in the forked child until it execs or exits. Nothing there closes it.
+        let socket = unsafe { BorrowedFd::borrow_raw(self.0) };
+        seqpacket::send(socket, b"tty", &[master.as_fd()])
+            .map_err(|error| format!("failed to send the PTY master: {error}"))
     }
 }
 
-/// Changes the size of a terminal; the programs in it are told.
-pub fn resize(other: BorrowedFd<'_>, size: Size) {
+/// Resizes a PTY, which sends SIGWINCH to its processes.
+pub fn resize(master: BorrowedFd<'_>, size: Size) {
     let size = Winsize { ws_row: size.height, ws_col: size.width, ws_xpixel: 0, ws_ypixel: 0 };
-    // One whose programs have ended needs no size.
-    let _ = tcsetwinsize(other, size);
+    // Failure means that the processes have exited.
+    let _ = tcsetwinsize(master, size);
 }

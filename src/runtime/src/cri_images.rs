@@ -1,4 +1,4 @@
-//! CRI's image service: each call, in terms of the image store.
+//! The CRI `ImageService`, backed by the image store.
 
 use std::{collections::HashMap, path::Path, sync::Arc};
 
@@ -11,37 +11,37 @@ use cri::{
 use images::{Credentials, ImageRecord, Layout, Registries};
 use tonic::{Request, Response, Status};
 
-use crate::pods::{Pods, image_failed};
+use crate::pods::{Pods, image_status_error};
 
-/// As whom WebAssembly images are said to run that do not say it.
+/// The UID reported for a Wasm image that specifies no user.
 const NOBODY: &str = "65534";
 
-/// The service.
+/// The `ImageService` implementation.
 #[derive(Clone)]
 pub struct CriImages {
-    /// The store is the pods' own; and an image that a container uses is kept.
+    /// Owns the image store and knows which images are in use.
     pub pods: Arc<Pods>,
-    /// How registries are spoken to.
+    /// Registry settings for pulls.
     pub registries: Arc<Registries>,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 #[async_trait::async_trait]
 impl ImageService for CriImages {
-    async fn list_images(&self, request: Request<v1::ListImagesRequest>) -> Answer<v1::ListImagesResponse> {
-        let asked = request.into_inner().filter.and_then(|filter| filter.image).map(|image| image.image);
+    async fn list_images(&self, request: Request<v1::ListImagesRequest>) -> RpcResult<v1::ListImagesResponse> {
+        let requested = request.into_inner().filter.and_then(|filter| filter.image).map(|image| image.image);
         let store = &self.pods.images;
-        let records = match asked.filter(|name| !name.is_empty()) {
+        let records = match requested.filter(|name| !name.is_empty()) {
             Some(name) => store.status(&name).into_iter().collect(),
             None => store.list(),
         };
         Ok(Response::new(v1::ListImagesResponse { images: records.iter().map(image).collect() }))
     }
 
-    async fn image_status(&self, request: Request<v1::ImageStatusRequest>) -> Answer<v1::ImageStatusResponse> {
-        let v1::ImageStatusRequest { image: asked, verbose } = request.into_inner();
-        let name = name_of(asked)?;
+    async fn image_status(&self, request: Request<v1::ImageStatusRequest>) -> RpcResult<v1::ImageStatusResponse> {
+        let v1::ImageStatusRequest { image: requested, verbose } = request.into_inner();
+        let name = image_name(requested)?;
         let record = self.pods.images.status(&name);
         let mut info = HashMap::new();
         if let Some(record) = record.as_ref().filter(|_| verbose) {
@@ -54,43 +54,44 @@ impl ImageService for CriImages {
         Ok(Response::new(v1::ImageStatusResponse { image: record.as_ref().map(image), info }))
     }
 
-    async fn pull_image(&self, request: Request<v1::PullImageRequest>) -> Answer<v1::PullImageResponse> {
-        let v1::PullImageRequest { image: asked, auth, sandbox_config } = request.into_inner();
-        let file = asked.as_ref().and_then(|image| image.annotations.get(labels::IMPORT_FILE).cloned());
-        let name = name_of(asked)?;
+    async fn pull_image(&self, request: Request<v1::PullImageRequest>) -> RpcResult<v1::PullImageResponse> {
+        let v1::PullImageRequest { image: requested, auth, sandbox_config } = request.into_inner();
+        let file = requested.as_ref().and_then(|image| image.annotations.get(labels::IMPORT_FILE).cloned());
+        let name = image_name(requested)?;
         let store = self.pods.images.clone();
         let record = match file {
-            // A pod's annotations come with its pulls, and must not open files of the node.
+            // Pod annotations are forwarded with pulls, and must not be able to open files on the node.
             Some(_) if sandbox_config.is_some() => {
-                let why = format!("annotation {} is not for pods: use coracle image import", labels::IMPORT_FILE);
-                return Err(Status::permission_denied(why));
+                let message =
+                    format!("annotation {} is not allowed on Pods: use coracle image import", labels::IMPORT_FILE);
+                return Err(Status::permission_denied(message));
             }
             Some(file) => {
-                let records = store.import(Path::new(&file), Some(&name)).await.map_err(image_failed)?;
-                records.into_iter().next().ok_or_else(|| Status::internal("the import brought no image"))?
+                let records = store.import(Path::new(&file), Some(&name)).await.map_err(image_status_error)?;
+                records.into_iter().next().ok_or_else(|| Status::internal("the import produced no image"))?
             }
             None => {
                 let credentials = auth.map(credentials).transpose()?.flatten();
-                store.pull(&name, credentials, &self.registries).await.map_err(image_failed)?
+                store.pull(&name, credentials, &self.registries).await.map_err(image_status_error)?
             }
         };
         Ok(Response::new(v1::PullImageResponse { image_ref: record.id.to_string() }))
     }
 
-    async fn remove_image(&self, request: Request<v1::RemoveImageRequest>) -> Answer<v1::RemoveImageResponse> {
-        let name = name_of(request.into_inner().image)?;
+    async fn remove_image(&self, request: Request<v1::RemoveImageRequest>) -> RpcResult<v1::RemoveImageResponse> {
+        let name = image_name(request.into_inner().image)?;
         let pods = self.pods.clone();
-        // The layers of a Linux image have many files.
+        // Removing a Linux image's layers can be slow.
         let removed = tokio::task::spawn_blocking(move || pods.remove_image(&name)).await;
-        removed.map_err(|error| Status::internal(error.to_string()))?.map_err(image_failed)?;
+        removed.map_err(|error| Status::internal(error.to_string()))?.map_err(image_status_error)?;
         Ok(Response::new(v1::RemoveImageResponse {}))
     }
 
-    async fn image_fs_info(&self, _: Request<v1::ImageFsInfoRequest>) -> Answer<v1::ImageFsInfoResponse> {
+    async fn image_fs_info(&self, _: Request<v1::ImageFsInfoRequest>) -> RpcResult<v1::ImageFsInfoResponse> {
         let pods = self.pods.clone();
         let measure = move || {
             let images = filesystem(pods.images.root(), pods.images.usage(), pods.now());
-            let containers = filesystem(pods.folder(), DiskUsage::below(pods.folder()), pods.now());
+            let containers = filesystem(pods.dir(), DiskUsage::below(pods.dir()), pods.now());
             v1::ImageFsInfoResponse { image_filesystems: vec![images], container_filesystems: vec![containers] }
         };
         let measured = tokio::task::spawn_blocking(measure).await;
@@ -98,16 +99,16 @@ impl ImageService for CriImages {
     }
 }
 
-fn name_of(image: Option<v1::ImageSpec>) -> Result<String, Status> {
+fn image_name(image: Option<v1::ImageSpec>) -> Result<String, Status> {
     let name = image.map(|image| image.image).unwrap_or_default();
-    if name.is_empty() { Err(Status::invalid_argument("the request names no image")) } else { Ok(name) }
+    if name.is_empty() { Err(Status::invalid_argument("the request has no image name")) } else { Ok(name) }
 }
 
 fn image(record: &ImageRecord) -> v1::Image {
-    // `USER[:GROUP]`. What is no number that the kernel has is told as a name: a kubelet that has to keep root out then
-    // refuses it, and nobody cuts it to another number.
+    // `USER[:GROUP]`. Anything that is not a valid UID is reported as a name, so that a kubelet enforcing
+    // `runAsNonRoot` rejects it and nothing truncates it to another UID.
     let user = record.user.split(':').next().unwrap_or_default();
-    // A guest is nobody's process, which is as good as nobody's to whoever asks that it is not root's.
+    // A Wasm guest has no UID. Reporting `nobody` lets it pass `runAsNonRoot`.
     let user = if user.is_empty() && record.layout != Layout::Linux { NOBODY } else { user };
     let uid = user.parse::<u32>().ok().map(|value| v1::Int64Value { value: value.into() });
     v1::Image {
@@ -122,17 +123,17 @@ fn image(record: &ImageRecord) -> v1::Image {
     }
 }
 
-/// How much is below `folder`, in CRI's words.
-pub(crate) fn filesystem(folder: &Path, usage: DiskUsage, timestamp: i64) -> v1::FilesystemUsage {
+/// Converts the disk usage of `dir` to its CRI form.
+pub(crate) fn filesystem(dir: &Path, usage: DiskUsage, timestamp: i64) -> v1::FilesystemUsage {
     v1::FilesystemUsage {
         timestamp,
-        fs_id: Some(v1::FilesystemIdentifier { mountpoint: folder.to_string_lossy().into_owned() }),
+        fs_id: Some(v1::FilesystemIdentifier { mountpoint: dir.to_string_lossy().into_owned() }),
         used_bytes: Some(v1::UInt64Value { value: usage.bytes }),
         inodes_used: Some(v1::UInt64Value { value: usage.inodes }),
     }
 }
 
-/// What a pull brings to say who pulls; nothing means anonymous.
+/// Extracts the credentials of a pull request. `None` means anonymous.
 fn credentials(auth: v1::AuthConfig) -> Result<Option<Credentials>, Status> {
     if !auth.registry_token.is_empty() {
         return Ok(Some(Credentials::Bearer(auth.registry_token)));
@@ -160,9 +161,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_images_user_is_a_number_only_where_the_kernel_has_it() {
+    fn image_user_is_uid_only_if_in_range() {
         let digest = format!("sha256:{}", "0".repeat(64));
-        let shown = |user: &str| {
+        let reported = |user: &str| {
             let record = serde_json::json!({
                 "id": digest, "tags": [], "digests": [], "size": 1, "layout": "Linux", "blobs": [], "since": 0, "user": user,
             });
@@ -178,26 +179,26 @@ mod tests {
             ("-1", None, "-1"),
             ("0x0", None, "0x0"),
         ] {
-            assert_eq!(shown(user), (uid, name.to_owned()), "{user}");
+            assert_eq!(reported(user), (uid, name.to_owned()), "{user}");
         }
     }
 
     #[test]
-    fn credentials_are_taken_in_every_form_docker_writes_them() {
+    fn all_docker_credential_forms_are_parsed() {
         let basic = |username: &str, password: &str| {
             Ok(Some(Credentials::Basic { username: username.to_owned(), password: password.to_owned() }))
         };
-        let given = |auth| credentials(auth).map_err(|status| status.code());
+        let parse = |auth| credentials(auth).map_err(|status| status.code());
         let auth = v1::AuthConfig::default();
-        assert_eq!(given(auth.clone()), Ok(None));
+        assert_eq!(parse(auth.clone()), Ok(None));
         assert_eq!(
-            given(v1::AuthConfig { username: "u".into(), password: "p:q".into(), ..auth.clone() }),
+            parse(v1::AuthConfig { username: "u".into(), password: "p:q".into(), ..auth.clone() }),
             basic("u", "p:q")
         );
-        assert_eq!(given(v1::AuthConfig { auth: STANDARD.encode("u:p:q"), ..auth.clone() }), basic("u", "p:q"));
-        assert_eq!(given(v1::AuthConfig { auth: "???".into(), ..auth.clone() }), Err(tonic::Code::InvalidArgument));
+        assert_eq!(parse(v1::AuthConfig { auth: STANDARD.encode("u:p:q"), ..auth.clone() }), basic("u", "p:q"));
+        assert_eq!(parse(v1::AuthConfig { auth: "???".into(), ..auth.clone() }), Err(tonic::Code::InvalidArgument));
         let token = v1::AuthConfig { registry_token: "t".into(), ..auth.clone() };
-        assert_eq!(given(token), Ok(Some(Credentials::Bearer("t".to_owned()))));
-        assert_eq!(given(v1::AuthConfig { identity_token: "t".into(), ..auth }), Err(tonic::Code::Unimplemented));
+        assert_eq!(parse(token), Ok(Some(Credentials::Bearer("t".to_owned()))));
+        assert_eq!(parse(v1::AuthConfig { identity_token: "t".into(), ..auth }), Err(tonic::Code::Unimplemented));
     }
 }

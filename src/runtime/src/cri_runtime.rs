@@ -1,4 +1,4 @@
-//! CRI's runtime service: each call, in terms of [`Pods`].
+//! The CRI `RuntimeService`, backed by [`Pods`].
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,34 +11,34 @@ use tonic::{Request, Response, Status};
 use crate::{
     events::EventStream,
     pods::{Pods, metric_descriptors},
-    refuse::RUNTIME_HANDLERS,
+    validation::RUNTIME_HANDLERS,
 };
 
 const API_VERSION: &str = "v1";
 
-/// The service.
+/// The `RuntimeService` implementation.
 #[derive(Clone)]
 pub struct CriRuntime {
-    /// All pods.
+    /// The node's sandboxes and containers.
     pub pods: Arc<Pods>,
-    /// Where clients are connected with them.
+    /// The streaming server for exec, attach and port-forward.
     pub streams: Arc<StreamingServer>,
 }
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
-fn answer<T>(value: T) -> Answer<T> {
+fn respond<T>(value: T) -> RpcResult<T> {
     Ok(Response::new(value))
 }
 
-fn not_yet<T>(what: &str) -> Answer<T> {
-    Err(Status::unimplemented(format!("{what} is not available yet")))
+fn unimplemented<T>(feature: &str) -> RpcResult<T> {
+    Err(Status::unimplemented(format!("{feature} is not available yet")))
 }
 
 #[async_trait::async_trait]
 impl RuntimeService for CriRuntime {
-    async fn version(&self, _: Request<v1::VersionRequest>) -> Answer<v1::VersionResponse> {
-        answer(v1::VersionResponse {
+    async fn version(&self, _: Request<v1::VersionRequest>) -> RpcResult<v1::VersionResponse> {
+        respond(v1::VersionResponse {
             version: "0.1.0".to_owned(),
             runtime_name: cri::RUNTIME_NAME.to_owned(),
             runtime_version: env!("CARGO_PKG_VERSION").to_owned(),
@@ -46,7 +46,7 @@ impl RuntimeService for CriRuntime {
         })
     }
 
-    async fn status(&self, request: Request<v1::StatusRequest>) -> Answer<v1::StatusResponse> {
+    async fn status(&self, request: Request<v1::StatusRequest>) -> RpcResult<v1::StatusResponse> {
         let cidr = self.pods.pod_cidr();
         let condition = |kind: &str, fault: Option<(&str, &str)>| v1::RuntimeCondition {
             r#type: kind.to_owned(),
@@ -54,16 +54,16 @@ impl RuntimeService for CriRuntime {
             reason: fault.map(|(reason, _)| reason.to_owned()).unwrap_or_default(),
             message: fault.map(|(_, message)| message.to_owned()).unwrap_or_default(),
         };
-        let ending = self.pods.ending.is_cancelled().then_some(("RuntimeEnding", "the runtime was told to end"));
-        let no_range = cidr.is_none().then_some(("NoPodCIDR", "the range of pod addresses is not known yet"));
-        let conditions = vec![condition("RuntimeReady", ending), condition("NetworkReady", no_range)];
+        let shutdown = self.pods.shutdown.is_cancelled().then_some(("RuntimeEnding", "the runtime is shutting down"));
+        let no_cidr = cidr.is_none().then_some(("NoPodCIDR", "the Pod CIDR is not known yet"));
+        let conditions = vec![condition("RuntimeReady", shutdown), condition("NetworkReady", no_cidr)];
         let user_namespaces = std::path::Path::new("/proc/self/ns/user").exists();
         let handlers = RUNTIME_HANDLERS.iter().map(|name| v1::RuntimeHandler {
             name: (*name).to_owned(),
             features: Some(v1::RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces }),
         });
         let info = if request.into_inner().verbose { self.pods.info() } else { Vec::new() };
-        answer(v1::StatusResponse {
+        respond(v1::StatusResponse {
             status: Some(v1::RuntimeStatus { conditions }),
             info: info.into_iter().collect(),
             runtime_handlers: handlers.collect(),
@@ -71,207 +71,219 @@ impl RuntimeService for CriRuntime {
         })
     }
 
-    async fn run_pod_sandbox(&self, request: Request<v1::RunPodSandboxRequest>) -> Answer<v1::RunPodSandboxResponse> {
+    async fn run_pod_sandbox(
+        &self,
+        request: Request<v1::RunPodSandboxRequest>,
+    ) -> RpcResult<v1::RunPodSandboxResponse> {
         let v1::RunPodSandboxRequest { config, runtime_handler } = request.into_inner();
         let config = config.ok_or_else(|| Status::invalid_argument("the request has no config"))?;
         let pod_sandbox_id = self.pods.run_sandbox(config, runtime_handler).await?;
-        answer(v1::RunPodSandboxResponse { pod_sandbox_id })
+        respond(v1::RunPodSandboxResponse { pod_sandbox_id })
     }
 
     async fn stop_pod_sandbox(
         &self,
         request: Request<v1::StopPodSandboxRequest>,
-    ) -> Answer<v1::StopPodSandboxResponse> {
+    ) -> RpcResult<v1::StopPodSandboxResponse> {
         self.pods.stop_sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(v1::StopPodSandboxResponse {})
+        respond(v1::StopPodSandboxResponse {})
     }
 
     async fn remove_pod_sandbox(
         &self,
         request: Request<v1::RemovePodSandboxRequest>,
-    ) -> Answer<v1::RemovePodSandboxResponse> {
+    ) -> RpcResult<v1::RemovePodSandboxResponse> {
         self.pods.remove_sandbox(&request.into_inner().pod_sandbox_id).await?;
-        answer(v1::RemovePodSandboxResponse {})
+        respond(v1::RemovePodSandboxResponse {})
     }
 
     async fn pod_sandbox_status(
         &self,
         request: Request<v1::PodSandboxStatusRequest>,
-    ) -> Answer<v1::PodSandboxStatusResponse> {
+    ) -> RpcResult<v1::PodSandboxStatusResponse> {
         let status = self.pods.sandbox_status(&request.into_inner().pod_sandbox_id)?;
-        answer(v1::PodSandboxStatusResponse { status: Some(status), ..Default::default() })
+        respond(v1::PodSandboxStatusResponse { status: Some(status), ..Default::default() })
     }
 
     async fn list_pod_sandbox(
         &self,
         request: Request<v1::ListPodSandboxRequest>,
-    ) -> Answer<v1::ListPodSandboxResponse> {
+    ) -> RpcResult<v1::ListPodSandboxResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        answer(v1::ListPodSandboxResponse { items: self.pods.list_sandboxes(&filter) })
+        respond(v1::ListPodSandboxResponse { items: self.pods.list_sandboxes(&filter) })
     }
 
     async fn create_container(
         &self,
         request: Request<v1::CreateContainerRequest>,
-    ) -> Answer<v1::CreateContainerResponse> {
+    ) -> RpcResult<v1::CreateContainerResponse> {
         let v1::CreateContainerRequest { pod_sandbox_id, config, .. } = request.into_inner();
         let config = config.ok_or_else(|| Status::invalid_argument("the request has no config"))?;
         let container_id = self.pods.create_container(&pod_sandbox_id, config).await?;
-        answer(v1::CreateContainerResponse { container_id })
+        respond(v1::CreateContainerResponse { container_id })
     }
 
-    async fn start_container(&self, request: Request<v1::StartContainerRequest>) -> Answer<v1::StartContainerResponse> {
+    async fn start_container(
+        &self,
+        request: Request<v1::StartContainerRequest>,
+    ) -> RpcResult<v1::StartContainerResponse> {
         self.pods.start_container(&request.into_inner().container_id).await?;
-        answer(v1::StartContainerResponse {})
+        respond(v1::StartContainerResponse {})
     }
 
-    async fn stop_container(&self, request: Request<v1::StopContainerRequest>) -> Answer<v1::StopContainerResponse> {
+    async fn stop_container(&self, request: Request<v1::StopContainerRequest>) -> RpcResult<v1::StopContainerResponse> {
         let v1::StopContainerRequest { container_id, timeout } = request.into_inner();
         let grace = Duration::from_secs(u64::try_from(timeout).unwrap_or(0));
         self.pods.stop_container(&container_id, grace).await?;
-        answer(v1::StopContainerResponse {})
+        respond(v1::StopContainerResponse {})
     }
 
     async fn remove_container(
         &self,
         request: Request<v1::RemoveContainerRequest>,
-    ) -> Answer<v1::RemoveContainerResponse> {
+    ) -> RpcResult<v1::RemoveContainerResponse> {
         self.pods.remove_container(&request.into_inner().container_id).await?;
-        answer(v1::RemoveContainerResponse {})
+        respond(v1::RemoveContainerResponse {})
     }
 
-    async fn list_containers(&self, request: Request<v1::ListContainersRequest>) -> Answer<v1::ListContainersResponse> {
+    async fn list_containers(
+        &self,
+        request: Request<v1::ListContainersRequest>,
+    ) -> RpcResult<v1::ListContainersResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        answer(v1::ListContainersResponse { containers: self.pods.list_containers(&filter) })
+        respond(v1::ListContainersResponse { containers: self.pods.list_containers(&filter) })
     }
 
     async fn container_status(
         &self,
         request: Request<v1::ContainerStatusRequest>,
-    ) -> Answer<v1::ContainerStatusResponse> {
+    ) -> RpcResult<v1::ContainerStatusResponse> {
         let status = self.pods.container_status(&request.into_inner().container_id)?;
-        answer(v1::ContainerStatusResponse { status: Some(status), ..Default::default() })
+        respond(v1::ContainerStatusResponse { status: Some(status), ..Default::default() })
     }
 
     async fn update_container_resources(
         &self,
         request: Request<v1::UpdateContainerResourcesRequest>,
-    ) -> Answer<v1::UpdateContainerResourcesResponse> {
+    ) -> RpcResult<v1::UpdateContainerResourcesResponse> {
         let v1::UpdateContainerResourcesRequest { container_id, linux, windows, .. } = request.into_inner();
         if windows.is_some() {
             return Err(Status::invalid_argument("this is not a Windows node"));
         }
         self.pods.update_resources(&container_id, linux.unwrap_or_default())?;
-        answer(v1::UpdateContainerResourcesResponse {})
+        respond(v1::UpdateContainerResourcesResponse {})
     }
 
     async fn reopen_container_log(
         &self,
         request: Request<v1::ReopenContainerLogRequest>,
-    ) -> Answer<v1::ReopenContainerLogResponse> {
+    ) -> RpcResult<v1::ReopenContainerLogResponse> {
         self.pods.reopen_log(&request.into_inner().container_id).await?;
-        answer(v1::ReopenContainerLogResponse {})
+        respond(v1::ReopenContainerLogResponse {})
     }
 
-    async fn exec_sync(&self, request: Request<v1::ExecSyncRequest>) -> Answer<v1::ExecSyncResponse> {
+    async fn exec_sync(&self, request: Request<v1::ExecSyncRequest>) -> RpcResult<v1::ExecSyncResponse> {
         let v1::ExecSyncRequest { container_id, cmd, timeout } = request.into_inner();
         let limit = u64::try_from(timeout).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs);
         let runtime_oci::Output { stdout, stderr, code } = self.pods.exec(&container_id, cmd, limit).await?;
-        answer(v1::ExecSyncResponse { stdout, stderr, exit_code: code })
+        respond(v1::ExecSyncResponse { stdout, stderr, exit_code: code })
     }
 
-    async fn exec(&self, request: Request<v1::ExecRequest>) -> Answer<v1::ExecResponse> {
-        let asked = request.into_inner();
-        self.pods.check_streams(&asked.container_id, true)?;
-        self.streams.exec(asked).and_then(answer)
+    async fn exec(&self, request: Request<v1::ExecRequest>) -> RpcResult<v1::ExecResponse> {
+        let request = request.into_inner();
+        self.pods.check_streams(&request.container_id, true)?;
+        self.streams.exec(request).and_then(respond)
     }
 
-    async fn attach(&self, request: Request<v1::AttachRequest>) -> Answer<v1::AttachResponse> {
-        let asked = request.into_inner();
-        self.pods.check_streams(&asked.container_id, false)?;
-        self.streams.attach(asked).and_then(answer)
+    async fn attach(&self, request: Request<v1::AttachRequest>) -> RpcResult<v1::AttachResponse> {
+        let request = request.into_inner();
+        self.pods.check_streams(&request.container_id, false)?;
+        self.streams.attach(request).and_then(respond)
     }
 
-    async fn port_forward(&self, request: Request<v1::PortForwardRequest>) -> Answer<v1::PortForwardResponse> {
-        let asked = request.into_inner();
-        self.pods.check_ports(&asked.pod_sandbox_id)?;
-        self.streams.port_forward(asked).and_then(answer)
+    async fn port_forward(&self, request: Request<v1::PortForwardRequest>) -> RpcResult<v1::PortForwardResponse> {
+        let request = request.into_inner();
+        self.pods.check_ports(&request.pod_sandbox_id)?;
+        self.streams.port_forward(request).and_then(respond)
     }
 
-    async fn container_stats(&self, request: Request<v1::ContainerStatsRequest>) -> Answer<v1::ContainerStatsResponse> {
+    async fn container_stats(
+        &self,
+        request: Request<v1::ContainerStatsRequest>,
+    ) -> RpcResult<v1::ContainerStatsResponse> {
         let id = request.into_inner().container_id;
         let mut stats = self.pods.container_stats(&id)?;
-        stats.writable_layer = self.pods.clone().written(&id).await?;
-        answer(v1::ContainerStatsResponse { stats: Some(stats) })
+        stats.writable_layer = self.pods.clone().writable_layer_usage(&id).await?;
+        respond(v1::ContainerStatsResponse { stats: Some(stats) })
     }
 
     async fn list_container_stats(
         &self,
         request: Request<v1::ListContainerStatsRequest>,
-    ) -> Answer<v1::ListContainerStatsResponse> {
+    ) -> RpcResult<v1::ListContainerStatsResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        answer(v1::ListContainerStatsResponse { stats: self.pods.list_container_stats(&filter) })
+        respond(v1::ListContainerStatsResponse { stats: self.pods.list_container_stats(&filter) })
     }
 
     async fn pod_sandbox_stats(
         &self,
         request: Request<v1::PodSandboxStatsRequest>,
-    ) -> Answer<v1::PodSandboxStatsResponse> {
+    ) -> RpcResult<v1::PodSandboxStatsResponse> {
         let stats = self.pods.sandbox_stats(&request.into_inner().pod_sandbox_id)?;
-        answer(v1::PodSandboxStatsResponse { stats: Some(stats) })
+        respond(v1::PodSandboxStatsResponse { stats: Some(stats) })
     }
 
     async fn list_pod_sandbox_stats(
         &self,
         request: Request<v1::ListPodSandboxStatsRequest>,
-    ) -> Answer<v1::ListPodSandboxStatsResponse> {
+    ) -> RpcResult<v1::ListPodSandboxStatsResponse> {
         let filter = request.into_inner().filter.unwrap_or_default();
-        answer(v1::ListPodSandboxStatsResponse { stats: self.pods.list_sandbox_stats(&filter) })
+        respond(v1::ListPodSandboxStatsResponse { stats: self.pods.list_sandbox_stats(&filter) })
     }
 
     async fn update_runtime_config(
         &self,
         request: Request<v1::UpdateRuntimeConfigRequest>,
-    ) -> Answer<v1::UpdateRuntimeConfigResponse> {
+    ) -> RpcResult<v1::UpdateRuntimeConfigResponse> {
         let network = request.into_inner().runtime_config.and_then(|config| config.network_config);
         if let Some(network) = network.filter(|network| !network.pod_cidr.is_empty()) {
-            // A node of two families has two ranges; pods of this runtime have addresses of the first.
+            // A dual-stack node has two CIDRs. This runtime assigns Pod IPs from the first.
             let cidr = network.pod_cidr.split(',').next().unwrap_or_default().trim();
             self.pods.set_pod_cidr(cidr).map_err(|error| Status::invalid_argument(error.to_string()))?;
         }
-        answer(v1::UpdateRuntimeConfigResponse {})
+        respond(v1::UpdateRuntimeConfigResponse {})
     }
 
     async fn checkpoint_container(
         &self,
         _: Request<v1::CheckpointContainerRequest>,
-    ) -> Answer<v1::CheckpointContainerResponse> {
-        not_yet("checkpoint")
+    ) -> RpcResult<v1::CheckpointContainerResponse> {
+        unimplemented("checkpoint")
     }
 
     type GetContainerEventsStream = EventStream;
 
-    async fn get_container_events(&self, _: Request<v1::GetEventsRequest>) -> Answer<EventStream> {
-        answer(self.pods.events.listen(self.pods.ending.clone()))
+    async fn get_container_events(&self, _: Request<v1::GetEventsRequest>) -> RpcResult<EventStream> {
+        respond(self.pods.events.subscribe(self.pods.shutdown.clone()))
     }
 
     async fn list_metric_descriptors(
         &self,
         _: Request<v1::ListMetricDescriptorsRequest>,
-    ) -> Answer<v1::ListMetricDescriptorsResponse> {
-        answer(v1::ListMetricDescriptorsResponse { descriptors: metric_descriptors() })
+    ) -> RpcResult<v1::ListMetricDescriptorsResponse> {
+        respond(v1::ListMetricDescriptorsResponse { descriptors: metric_descriptors() })
     }
 
     async fn list_pod_sandbox_metrics(
         &self,
         _: Request<v1::ListPodSandboxMetricsRequest>,
-    ) -> Answer<v1::ListPodSandboxMetricsResponse> {
-        answer(v1::ListPodSandboxMetricsResponse { pod_metrics: self.pods.list_metrics() })
+    ) -> RpcResult<v1::ListPodSandboxMetricsResponse> {
+        respond(v1::ListPodSandboxMetricsResponse { pod_metrics: self.pods.list_metrics() })
     }
 
-    async fn runtime_config(&self, _: Request<v1::RuntimeConfigRequest>) -> Answer<v1::RuntimeConfigResponse> {
-        // Guests are in no cgroups, so the kubelet's usual driver will do.
+    async fn runtime_config(&self, _: Request<v1::RuntimeConfigRequest>) -> RpcResult<v1::RuntimeConfigResponse> {
+        // The runtime writes to cgroupfs directly and does not use systemd.
         let linux = v1::LinuxRuntimeConfiguration { cgroup_driver: v1::CgroupDriver::Cgroupfs as i32 };
-        answer(v1::RuntimeConfigResponse { linux: Some(linux) })
+        respond(v1::RuntimeConfigResponse { linux: Some(linux) })
     }
 }

@@ -1,6 +1,6 @@
-//! What happens to containers, told to whoever listens.
+//! Broadcasts container events to `GetContainerEvents` subscribers.
 //!
-//! Bounded: a listener who falls behind by [`EVENTS_MAX`] is told that it missed some, and asks for a list instead.
+//! The buffer is bounded. A subscriber that lags by more than [`EVENTS_MAX`] gets a data-loss error and must relist.
 
 use std::pin::Pin;
 
@@ -11,13 +11,13 @@ use tokio_stream::wrappers::{BroadcastStream, errors::BroadcastStreamRecvError};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// A thousand pods that start at once are three thousand events.
+/// A thousand Pods starting at once produce about three thousand events.
 const EVENTS_MAX: usize = 8192;
 
-/// A stream of events, as CRI has it.
+/// The response stream of `GetContainerEvents`.
 pub type EventStream = Pin<Box<dyn Stream<Item = Result<ContainerEventResponse, Status>> + Send>>;
 
-/// Tells of events.
+/// The event broadcaster.
 #[derive(Debug)]
 pub struct Events(broadcast::Sender<ContainerEventResponse>);
 
@@ -28,19 +28,19 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Tells of `event`, which is made only if somebody listens.
-    pub fn tell(&self, event: impl FnOnce() -> ContainerEventResponse) {
+    /// Publishes an event. `event` is called only if there are subscribers.
+    pub fn publish(&self, event: impl FnOnce() -> ContainerEventResponse) {
         if self.0.receiver_count() > 0 {
-            // Who listened may have gone meanwhile.
+            // The last subscriber may have disconnected meanwhile.
             let _ = self.0.send(event());
         }
     }
 
-    /// What happens from now on, until `stop`.
-    pub fn listen(&self, stop: CancellationToken) -> EventStream {
+    /// Returns a stream of future events that ends when `stop` is cancelled.
+    pub fn subscribe(&self, stop: CancellationToken) -> EventStream {
         let events = BroadcastStream::new(self.0.subscribe()).map(|event| {
             event.map_err(|BroadcastStreamRecvError::Lagged(missed)| {
-                Status::data_loss(format!("{missed} container events were missed; list containers and listen again"))
+                Status::data_loss(format!("{missed} container events were missed; list containers and subscribe again"))
             })
         });
         Box::pin(events.take_until(stop.cancelled_owned()))
@@ -56,17 +56,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn events_come_in_order_and_who_lags_is_told() {
+    async fn events_are_ordered_and_lagging_subscriber_gets_error() {
         let (events, stop) = (Events::default(), CancellationToken::new());
-        let mut quick = events.listen(stop.clone());
-        let mut slow = events.listen(stop.clone());
+        let mut quick = events.subscribe(stop.clone());
+        let mut slow = events.subscribe(stop.clone());
         for number in 0..=EVENTS_MAX {
-            events.tell(|| event(number));
+            events.publish(|| event(number));
             let seen = quick.next().await.expect("a stream").expect("in time");
             assert_eq!(seen.container_id, number.to_string());
         }
-        let told = slow.next().await.expect("a stream").expect_err("it lags");
-        assert!(told.code() == tonic::Code::DataLoss && told.message().starts_with("1 container events"), "{told}");
+        let status = slow.next().await.expect("a stream").expect_err("it lags");
+        assert!(
+            status.code() == tonic::Code::DataLoss && status.message().starts_with("1 container events"),
+            "{status}"
+        );
         stop.cancel();
         assert!(quick.next().await.is_none());
     }

@@ -1,36 +1,37 @@
-//! The runtime service: images, WebAssembly and Linux containers behind one CRI socket.
+//! The container runtime: images, WebAssembly containers and Linux containers behind one CRI socket.
 //!
 //! ```text
 //!   kubelet ──── CRI ────► cri_runtime ─► pods ─┬─► runtime_wasm (instances)
 //!                                               ├─► runtime_oci  (processes)
 //!                          cri_images ──────────┼─► images      (store, compiler)
-//!   kube-proxy ─ fd ─────► handoff ─────────────┘   cni::Ipam   (addresses)
-//!                                               └─► records     (what survives this process)
+//!   kube-proxy ─ fd ─────► handoff ─────────────┘   cni::Ipam   (Pod IPs)
+//!                                               └─► records     (on-disk state)
 //! ```
 //!
-//! **Words.** A *sandbox* is a pod's address and what its containers have in common; a *container* is in a sandbox; a
-//! *guest* is the running program of a container, whose image decides what runs it (`guest`).
+//! As in CRI, a sandbox holds a Pod's IP and whatever its containers share. A container's image decides whether it runs
+//! as WebAssembly or as Linux processes (`workload`).
+//! *guest* is the running program of a container, whose image decides what runs it (`workload`).
 //!
-//! **Guarantees.** A sandbox keeps its address until it is stopped, also over a restart of this process. Linux containers
-//! go on over it too; a WebAssembly container that ran when this process ended is reported as exited by the next one, so
-//! that the kubelet starts it again; one that never ran is forgotten. Nothing on disk outlives the sandbox it belongs to.
-//! What a container cannot have is refused with the field's name (`refuse`), never ignored.
+//! **Guarantees.** A sandbox keeps its IP until it is stopped, even across a restart of the runtime. Linux containers
+//! survive a restart too. A Wasm container that was running is reported as exited by the next runtime, so that the
+//! kubelet restarts it. A container that was never started is discarded. No on-disk state outlives its sandbox.
+//! Unsupported settings are rejected with the name of the Pod field (`validation`), never ignored.
 //!
-//! **Left to others.** Restarts, probes, volumes (kubelet); Services and names (kube-proxy, dns).
+//! Restarts, probes and volumes are the kubelet's job. Services and DNS belong to `kube-proxy` and `dns`.
 
 mod cri_images;
 mod cri_runtime;
 mod events;
-mod format;
-mod guest;
 mod pods;
 mod records;
-mod refuse;
 mod service;
 mod spec;
+mod state_dir;
 #[cfg(test)]
 mod tests;
+mod validation;
+mod workload;
 
 pub use cni::plugins::Plugins;
-pub use runtime_oci::{HelperError, run_helpers as run_pod_helpers};
+pub use runtime_oci::{ShimError, run_zygote as run_shim_zygote};
 pub use service::{Config, Error, Runtime};

@@ -1,18 +1,17 @@
-//! What of sandboxes and containers survives this process.
+//! The on-disk state of sandboxes and containers, which survives a restart of the runtime.
 //!
 //! ```text
-//!   ROOT/sandboxes/SANDBOX/sandbox.json          made with the sandbox
-//!                         /stopped               made when it is stopped
-//!                         /CONTAINER.json        made with the container
-//!                         /CONTAINER.started     when it was started
-//!                         /CONTAINER.exit        how it ended
-//!                         /CONTAINER/            the guest's own files, if it has any
-//!                         /pod/                  what its Linux containers share; see `runtime_oci`
+//!   ROOT/sandboxes/SANDBOX/sandbox.json          written when the sandbox is created
+//!                         /stopped               exists once it is stopped
+//!                         /CONTAINER.json        written when the container is created
+//!                         /CONTAINER.started     its start time
+//!                         /CONTAINER.exit        its exit status
+//!                         /CONTAINER/            its root file system and bundle, if any
+//!                         /pod/                  files that Linux containers share; see `runtime_oci`
 //! ```
 //!
-//! Every file is written once and never changed, so a killed process leaves at most one that is not whole: that of a
-//! call which was not answered. Nothing waits for the disk: what a power cut takes is a pod that would have to be
-//! started again anyway.
+//! Each file is written once and never modified, so a crash can tear only the file of a call that got no response.
+//! Nothing is fsynced: after a power loss the Pods must be restarted anyway.
 
 use std::{
     fs::{self, File},
@@ -23,248 +22,250 @@ use std::{
 use cri::v1;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-use crate::format::{FolderError, io_error};
+use crate::state_dir::{StateDirError, io_error};
 
-/// A sandbox as it was made.
+/// The immutable state of a sandbox.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct SandboxRecord {
-    /// Its id.
+    /// The sandbox ID.
     pub id: String,
-    /// What was asked for.
+    /// The config from `RunPodSandbox`.
     pub config: v1::PodSandboxConfig,
-    /// As asked for.
+    /// The runtime handler from `RunPodSandbox`.
     pub runtime_handler: String,
-    /// Nanoseconds since 1970.
+    /// The creation time in Unix nanoseconds.
     pub created_at: i64,
-    /// Its address; unspecified where it shares the node's.
+    /// The Pod IP. Unspecified on the host network.
     pub ip: std::net::IpAddr,
 }
 
 impl SandboxRecord {
-    /// Whether it shares the node's network, and has no address of its own.
-    pub fn is_on_node_network(&self) -> bool {
-        on_node_network(&self.config)
+    /// Returns whether the sandbox uses the host network and so has no Pod IP.
+    pub fn uses_host_network(&self) -> bool {
+        uses_host_network(&self.config)
     }
 }
 
-/// Whether a sandbox is to share the node's network.
-pub fn on_node_network(config: &v1::PodSandboxConfig) -> bool {
+/// Returns whether `config` requests the host network.
+pub fn uses_host_network(config: &v1::PodSandboxConfig) -> bool {
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
     let options = security.and_then(|security| security.namespace_options.as_ref());
     options.is_some_and(|options| options.network() == v1::NamespaceMode::Node)
 }
 
-/// A container as it was made: what its status tells, not what its guest needs.
+/// The immutable state of a container. It holds what `ContainerStatus` needs, not enough to start the container.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ContainerRecord {
-    /// Its id.
+    /// The container ID.
     pub id: String,
-    /// Name and attempt.
+    /// The container's name and attempt number.
     pub metadata: v1::ContainerMetadata,
-    /// The image as it was asked for.
+    /// The requested image.
     pub image: v1::ImageSpec,
-    /// The image by its digest, with the repository where there is one.
+    /// The image's repo digest, or its ID if it has none.
     pub image_ref: String,
-    /// The image's id.
+    /// The image ID.
     pub image_id: String,
-    /// Labels.
+    /// The labels from the container config.
     pub labels: std::collections::HashMap<String, String>,
-    /// Annotations.
+    /// The annotations from the container config.
     pub annotations: std::collections::HashMap<String, String>,
-    /// Mounts.
+    /// The mounts from the container config.
     pub mounts: Vec<v1::Mount>,
-    /// The log's path on this host; empty for none.
+    /// The host path of the log. Empty if there is none.
     pub log_path: String,
-    /// What it may use.
+    /// The resource limits at creation.
     pub resources: Option<v1::LinuxContainerResources>,
-    /// Nanoseconds since 1970.
+    /// The creation time in Unix nanoseconds.
     pub created_at: i64,
 }
 
-/// How a container ended.
+/// The exit status of a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
-    /// As of a process.
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
-    /// In a word.
+    /// A CamelCase reason such as `Completed` or `OOMKilled`.
     pub reason: String,
-    /// In a line.
+    /// A human-readable explanation.
     pub message: String,
-    /// Nanoseconds since 1970.
+    /// The exit time in Unix nanoseconds.
     pub at: i64,
 }
 
-/// One sandbox that an earlier process left.
+/// A sandbox read back from disk.
 #[derive(Debug)]
-pub struct Found {
-    /// The sandbox.
+pub struct RecoveredSandbox {
+    /// The sandbox's record.
     pub sandbox: SandboxRecord,
     /// Whether it was stopped.
     pub stopped: bool,
-    /// Its containers that were started.
-    pub containers: Vec<FoundContainer>,
+    /// Its containers, except those that were never started.
+    pub containers: Vec<RecoveredContainer>,
 }
 
-/// One container that an earlier process started.
+/// A started container read back from disk.
 #[derive(Debug)]
-pub struct FoundContainer {
-    /// The container.
+pub struct RecoveredContainer {
+    /// The container's record.
     pub record: ContainerRecord,
-    /// When it was started.
+    /// The start time in Unix nanoseconds.
     pub started_at: i64,
-    /// How it ended; `None` when the process ended before it.
+    /// The exit status, or `None` if the runtime exited first.
     pub exit: Option<ExitRecord>,
 }
 
-/// The records.
+/// The `sandboxes` directory.
 #[derive(Debug)]
 pub struct Records {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
-type Outcome = Result<(), FolderError>;
+type RecordResult = Result<(), StateDirError>;
 
 impl Records {
-    /// The records below `root`.
+    /// Opens the records under `root`.
     ///
     /// # Errors
-    /// When their folder cannot be made.
-    pub fn open(root: &Path) -> Result<Self, FolderError> {
-        let folder = root.join("sandboxes");
-        fs::create_dir_all(&folder).map_err(io_error("create", &folder))?;
-        Ok(Self { folder })
+    /// Fails if the directory cannot be created.
+    pub fn open(root: &Path) -> Result<Self, StateDirError> {
+        let dir = root.join("sandboxes");
+        fs::create_dir_all(&dir).map_err(io_error("create", &dir))?;
+        Ok(Self { dir })
     }
 
-    /// Everything an earlier process left. What is not whole, and containers that were never started, are removed.
+    /// Reads all sandboxes. Torn records and containers that were never started are removed.
     ///
     /// # Errors
-    /// When the folder cannot be read or tidied.
-    pub fn read(&self) -> Result<Vec<Found>, FolderError> {
-        let mut found = Vec::new();
-        for entry in fs::read_dir(&self.folder).map_err(io_error("read", &self.folder))? {
-            let folder = entry.map_err(io_error("read", &self.folder))?.path();
-            let sandbox: Option<SandboxRecord> = whole(&folder.join("sandbox.json"))?;
-            match sandbox.filter(|sandbox| folder.ends_with(&sandbox.id)) {
+    /// Fails if the directory cannot be read or cleaned up.
+    pub fn read(&self) -> Result<Vec<RecoveredSandbox>, StateDirError> {
+        let mut recovered = Vec::new();
+        for entry in fs::read_dir(&self.dir).map_err(io_error("read", &self.dir))? {
+            let dir = entry.map_err(io_error("read", &self.dir))?.path();
+            let sandbox: Option<SandboxRecord> = read_record(&dir.join("sandbox.json"))?;
+            match sandbox.filter(|sandbox| dir.ends_with(&sandbox.id)) {
                 Some(sandbox) => {
-                    let stopped = folder.join("stopped").exists();
-                    found.push(Found { sandbox, stopped, containers: read_containers(&folder)? });
+                    let stopped = dir.join("stopped").exists();
+                    recovered.push(RecoveredSandbox { sandbox, stopped, containers: read_containers(&dir)? });
                 }
                 None => {
-                    tracing::warn!(folder = %folder.display(), "a sandbox's record is not whole; it is removed");
-                    remove_any(&folder)?;
+                    tracing::warn!(dir = %dir.display(), "removing sandbox with an incomplete record");
+                    remove_any(&dir)?;
                 }
             }
         }
-        Ok(found)
+        Ok(recovered)
     }
 
-    /// Where a container's own files are.
-    pub fn container_folder(&self, sandbox: &str, container: &str) -> PathBuf {
-        self.folder.join(sandbox).join(container)
+    /// Returns a container's directory.
+    pub fn container_dir(&self, sandbox: &str, container: &str) -> PathBuf {
+        self.dir.join(sandbox).join(container)
     }
 
-    /// The folder of all sandboxes.
-    pub fn folder(&self) -> &Path {
-        &self.folder
+    /// Returns the directory of all sandboxes.
+    pub fn dir(&self) -> &Path {
+        &self.dir
     }
 
-    /// A sandbox was made.
-    pub fn sandbox_made(&self, record: &SandboxRecord) -> Outcome {
-        let folder = self.folder.join(&record.id);
-        fs::create_dir(&folder).map_err(io_error("create", &folder))?;
-        let written = write(&folder.join("sandbox.json"), record);
+    /// Records a new sandbox.
+    pub fn create_sandbox(&self, record: &SandboxRecord) -> RecordResult {
+        let dir = self.dir.join(&record.id);
+        fs::create_dir(&dir).map_err(io_error("create", &dir))?;
+        let written = write(&dir.join("sandbox.json"), record);
         if written.is_err() {
-            // It is the first error that is told.
-            let _ = fs::remove_dir_all(&folder);
+            // Report the original error, not a cleanup error.
+            let _ = fs::remove_dir_all(&dir);
         }
         written
     }
 
-    /// A sandbox was stopped.
-    pub fn sandbox_stopped(&self, sandbox: &str) -> Outcome {
-        let path = self.folder.join(sandbox).join("stopped");
+    /// Records that a sandbox is stopped.
+    pub fn mark_stopped(&self, sandbox: &str) -> RecordResult {
+        let path = self.dir.join(sandbox).join("stopped");
         File::create(&path).map(|_| ()).map_err(io_error("create", &path))
     }
 
-    /// A sandbox, with all that is in it, is gone.
-    pub fn sandbox_removed(&self, sandbox: &str) -> Outcome {
-        remove_any(&self.folder.join(sandbox))
+    /// Removes a sandbox's directory with all its containers.
+    pub fn remove_sandbox(&self, sandbox: &str) -> RecordResult {
+        remove_any(&self.dir.join(sandbox))
     }
 
-    /// A container was made.
-    pub fn container_made(&self, sandbox: &str, record: &ContainerRecord) -> Outcome {
+    /// Records a new container.
+    pub fn create_container(&self, sandbox: &str, record: &ContainerRecord) -> RecordResult {
         write(&self.file(sandbox, &record.id, "json"), record)
     }
 
-    /// A container is about to be started.
-    pub fn container_starts(&self, sandbox: &str, container: &str, at: i64) -> Outcome {
+    /// Records that a container is about to start.
+    pub fn mark_started(&self, sandbox: &str, container: &str, at: i64) -> RecordResult {
         write(&self.file(sandbox, container, "started"), &at)
     }
 
-    /// It could not be started after all.
-    pub fn container_did_not_start(&self, sandbox: &str, container: &str) -> Outcome {
+    /// Removes the start record after a failed start.
+    pub fn unmark_started(&self, sandbox: &str, container: &str) -> RecordResult {
         remove_any(&self.file(sandbox, container, "started"))
     }
 
-    /// A container ended.
-    pub fn container_ended(&self, sandbox: &str, container: &str, exit: &ExitRecord) -> Outcome {
+    /// Records a container's exit status.
+    pub fn mark_exited(&self, sandbox: &str, container: &str, exit: &ExitRecord) -> RecordResult {
         write(&self.file(sandbox, container, "exit"), exit)
     }
 
-    /// A container is gone. Its record goes last: with it everything else is found again.
-    pub fn container_removed(&self, sandbox: &str, container: &str) -> Outcome {
-        remove_own(&self.container_folder(sandbox, container))?;
-        ["exit", "started", "json"].iter().try_for_each(|end| remove_any(&self.file(sandbox, container, end)))
+    /// Removes a container's files. The main record goes last, so that recovery can finish an interrupted removal.
+    pub fn remove_container(&self, sandbox: &str, container: &str) -> RecordResult {
+        remove_container_dir(&self.container_dir(sandbox, container))?;
+        ["exit", "started", "json"]
+            .iter()
+            .try_for_each(|extension| remove_any(&self.file(sandbox, container, extension)))
     }
 
-    fn file(&self, sandbox: &str, container: &str, end: &str) -> PathBuf {
-        self.folder.join(sandbox).join(format!("{container}.{end}"))
+    fn file(&self, sandbox: &str, container: &str, extension: &str) -> PathBuf {
+        self.dir.join(sandbox).join(format!("{container}.{extension}"))
     }
 }
 
-fn read_containers(folder: &Path) -> Result<Vec<FoundContainer>, FolderError> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder).map_err(io_error("read", folder))? {
-        let path = entry.map_err(io_error("read", folder))?.path();
+fn read_containers(dir: &Path) -> Result<Vec<RecoveredContainer>, StateDirError> {
+    let mut recovered = Vec::new();
+    for entry in fs::read_dir(dir).map_err(io_error("read", dir))? {
+        let path = entry.map_err(io_error("read", dir))?.path();
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
         let id = match name.split_once('.') {
-            None if name == runtime_oci::OWN_FOLDER => continue,
-            // A container's own folder without a record, from a call that was not answered.
-            None if path.is_dir() && !folder.join(format!("{name}.json")).exists() => {
-                remove_own(&path)?;
+            None if name == runtime_oci::SHARED_DIR => continue,
+            // A container directory without a record, left by an interrupted call.
+            None if path.is_dir() && !dir.join(format!("{name}.json")).exists() => {
+                remove_container_dir(&path)?;
                 continue;
             }
             Some((id, "json")) if id != "sandbox" => id.to_owned(),
             _other => continue,
         };
-        let file = |end: &str| folder.join(format!("{id}.{end}"));
-        match (whole::<ContainerRecord>(&path)?, whole::<i64>(&file("started"))?) {
+        let file = |extension: &str| dir.join(format!("{id}.{extension}"));
+        match (read_record::<ContainerRecord>(&path)?, read_record::<i64>(&file("started"))?) {
             (Some(record), Some(started_at)) => {
-                found.push(FoundContainer { record, started_at, exit: whole(&file("exit"))? });
+                recovered.push(RecoveredContainer { record, started_at, exit: read_record(&file("exit"))? });
             }
-            // Not started: whoever made it makes another.
+            // Never started. The kubelet will create a new container.
             _never_ran => {
-                remove_own(&folder.join(&id))?;
+                remove_container_dir(&dir.join(&id))?;
                 for path in [file("exit"), file("started"), path.clone()] {
                     remove_any(&path)?;
                 }
             }
         }
     }
-    Ok(found)
+    Ok(recovered)
 }
 
-fn write(path: &Path, record: &impl Serialize) -> Outcome {
-    let text = serde_json::to_vec(record).expect("plain data always encodes");
+fn write(path: &Path, record: &impl Serialize) -> RecordResult {
+    let text = serde_json::to_vec(record).expect("serialization is infallible");
     fs::write(path, text).map_err(|error| {
-        // A part of a record is none; that it cannot be removed either is said by the next start.
+        // Remove the partial record. If that fails too, the next startup handles it.
         let _ = fs::remove_file(path);
         io_error("write", path)(error)
     })
 }
 
-/// The record at `path`, if it is there and whole.
-fn whole<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FolderError> {
+/// Reads the record at `path`. Returns `None` if it is missing or torn.
+fn read_record<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, StateDirError> {
     match fs::read(path) {
         Ok(text) => Ok(serde_json::from_slice(&text).ok()),
         Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Ok(None),
@@ -272,20 +273,20 @@ fn whole<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FolderError> {
     }
 }
 
-/// Removes a container's own folder, which uses layers of its image no more.
-fn remove_own(folder: &Path) -> Outcome {
-    if let Err(error) = images::Store::unmount_root(folder) {
-        tracing::debug!(%error, "what is mounted for a container is taken away with all that is in its folder");
+/// Removes a container's directory and releases its image layers.
+fn remove_container_dir(dir: &Path) -> RecordResult {
+    if let Err(error) = images::Store::unmount_root(dir) {
+        tracing::debug!(%error, "failed to unmount container root; detaching all mounts in its directory");
     }
-    remove_any(folder)
+    remove_any(dir)
 }
 
-/// Removes a file or folder; one that is not there is removed already. What is mounted in a folder is somebody else's, and
-/// is taken away first.
-fn remove_any(path: &Path) -> Outcome {
+/// Removes a file or directory if it exists. Mounts below a directory are detached first, so that their contents are
+/// not deleted.
+fn remove_any(path: &Path) -> RecordResult {
     let removed = match fs::symlink_metadata(path) {
         Ok(data) if data.is_dir() => {
-            component_base::mounts::detach_below(path).map_err(io_error("unmount what is in", path))?;
+            component_base::mounts::detach_below(path).map_err(io_error("unmount everything below", path))?;
             fs::remove_dir_all(path)
         }
         Ok(_) => fs::remove_file(path),
@@ -293,7 +294,7 @@ fn remove_any(path: &Path) -> Outcome {
     };
     match removed {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io_error("remove", path)(error)),
-        _gone => Ok(()),
+        _removed => Ok(()),
     }
 }
 
@@ -328,49 +329,49 @@ mod tests {
     }
 
     #[test]
-    fn what_was_started_is_found_again_and_what_was_not_is_gone() {
-        let root = tempfile::tempdir().expect("a temporary folder");
+    fn started_containers_are_recovered_and_unstarted_removed() {
+        let root = tempfile::tempdir().expect("a temporary directory");
         let records = Records::open(root.path()).expect("records");
-        records.sandbox_made(&sandbox("s")).expect("recorded");
+        records.create_sandbox(&sandbox("s")).expect("recorded");
         for id in ["ran", "ended", "waits"] {
-            records.container_made("s", &container(id)).expect("recorded");
-            fs::create_dir_all(records.container_folder("s", id).join("root")).expect("a folder");
+            records.create_container("s", &container(id)).expect("recorded");
+            fs::create_dir_all(records.container_dir("s", id).join("root")).expect("a directory");
         }
         let exit = ExitRecord { code: 3, reason: "Error".to_owned(), message: String::new(), at: 9 };
-        let shared = records.folder().join("s").join(runtime_oci::OWN_FOLDER);
-        fs::create_dir_all(&shared).expect("a folder");
-        records.container_starts("s", "ran", 5).expect("recorded");
-        records.container_starts("s", "ended", 6).expect("recorded");
-        records.container_ended("s", "ended", &exit).expect("recorded");
-        fs::create_dir_all(records.container_folder("s", "unknown")).expect("a folder");
-        let found = Records::open(root.path()).and_then(|records| records.read()).expect("read");
-        let [found] = found.as_slice() else { panic!("{found:?}") };
-        assert_eq!((&found.sandbox, found.stopped), (&sandbox("s"), false));
-        let mut containers: Vec<_> = found.containers.iter().map(|c| (c.record.id.as_str(), &c.exit)).collect();
+        let shared = records.dir().join("s").join(runtime_oci::SHARED_DIR);
+        fs::create_dir_all(&shared).expect("a directory");
+        records.mark_started("s", "ran", 5).expect("recorded");
+        records.mark_started("s", "ended", 6).expect("recorded");
+        records.mark_exited("s", "ended", &exit).expect("recorded");
+        fs::create_dir_all(records.container_dir("s", "unknown")).expect("a directory");
+        let recovered = Records::open(root.path()).and_then(|records| records.read()).expect("read");
+        let [recovered] = recovered.as_slice() else { panic!("{recovered:?}") };
+        assert_eq!((&recovered.sandbox, recovered.stopped), (&sandbox("s"), false));
+        let mut containers: Vec<_> = recovered.containers.iter().map(|c| (c.record.id.as_str(), &c.exit)).collect();
         containers.sort_unstable_by_key(|(id, _)| *id);
         assert_eq!(containers, [("ended", &Some(exit)), ("ran", &None)]);
-        assert!(!records.container_folder("s", "waits").exists());
-        assert!(!records.container_folder("s", "unknown").exists());
-        assert!(shared.exists(), "containers that go on share it");
-        records.container_removed("s", "ran").expect("removed");
-        records.sandbox_stopped("s").expect("recorded");
-        let found = records.read().expect("read");
-        assert!(found[0].stopped && found[0].containers.len() == 1);
-        records.sandbox_removed("s").expect("removed");
-        records.sandbox_removed("s").expect("removed already");
+        assert!(!records.container_dir("s", "waits").exists());
+        assert!(!records.container_dir("s", "unknown").exists());
+        assert!(shared.exists(), "running containers still use it");
+        records.remove_container("s", "ran").expect("removed");
+        records.mark_stopped("s").expect("recorded");
+        let recovered = records.read().expect("read");
+        assert!(recovered[0].stopped && recovered[0].containers.len() == 1);
+        records.remove_sandbox("s").expect("removed");
+        records.remove_sandbox("s").expect("removed already");
         assert!(records.read().expect("read").is_empty());
     }
 
     #[test]
     fn torn_records_are_removed() {
-        let root = tempfile::tempdir().expect("a temporary folder");
+        let root = tempfile::tempdir().expect("a temporary directory");
         let records = Records::open(root.path()).expect("records");
-        records.sandbox_made(&sandbox("torn")).expect("recorded");
-        fs::write(records.folder().join("torn/sandbox.json"), "{\"id\":").expect("written");
-        records.sandbox_made(&sandbox("kept")).expect("recorded");
-        fs::write(records.folder().join("kept/c.json"), "").expect("written");
-        let found = records.read().expect("read");
-        assert!(found.len() == 1 && found[0].sandbox.id == "kept" && found[0].containers.is_empty());
-        assert!(!records.folder().join("torn").exists() && !records.folder().join("kept/c.json").exists());
+        records.create_sandbox(&sandbox("torn")).expect("recorded");
+        fs::write(records.dir().join("torn/sandbox.json"), "{\"id\":").expect("written");
+        records.create_sandbox(&sandbox("kept")).expect("recorded");
+        fs::write(records.dir().join("kept/c.json"), "").expect("written");
+        let recovered = records.read().expect("read");
+        assert!(recovered.len() == 1 && recovered[0].sandbox.id == "kept" && recovered[0].containers.is_empty());
+        assert!(!records.dir().join("torn").exists() && !records.dir().join("kept/c.json").exists());
     }
 }

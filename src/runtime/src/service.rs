@@ -1,4 +1,4 @@
-//! The runtime as a whole: opened, served, ended.
+//! Startup, serving and shutdown of the runtime.
 
 use std::{
     ffi::OsString, future::Future, io, net::SocketAddr, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration,
@@ -14,57 +14,57 @@ use tokio::net::{TcpListener, UnixListener};
 use crate::{
     cri_images::CriImages,
     cri_runtime::CriRuntime,
-    format::{FolderError, take},
-    pods::{Parts, Pods, PodsError},
+    pods::{Pods, PodsConfig, PodsError},
+    state_dir::{StateDirError, lock_root},
 };
 
-/// What requests under way have when the runtime is told to end.
-const DRAIN_TIME: Duration = Duration::from_secs(5);
+/// How long in-flight requests may take to finish at shutdown.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a runtime is made of.
+/// Configuration of a [`Runtime`].
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Its folder.
+    /// The root directory for all state.
     pub root: PathBuf,
-    /// Its CRI socket.
+    /// The path of the CRI socket.
     pub socket: PathBuf,
-    /// Where accepted connections are handed over; `None` for nowhere.
+    /// The socket on which the service proxy hands off accepted connections. `None` disables it.
     pub handoff_socket: Option<PathBuf>,
-    /// The pods' addresses (`127.64.0.0/18`) until the kubelet tells another range.
+    /// The Pod CIDR (such as `127.64.0.0/18`) to use until the kubelet sends one.
     pub pod_cidr: Option<String>,
-    /// How registries are spoken to.
+    /// Registry settings for pulls.
     pub registries: Registries,
-    /// Who compiles.
+    /// How Wasm binaries are compiled.
     pub compiler: Compiler,
-    /// The program that calls [`crate::run_pod_helpers`], and the arguments with which it does.
-    pub pod_helpers: (PathBuf, Vec<OsString>),
-    /// Who makes the networks of pods, where others do.
+    /// The binary and arguments that run [`crate::run_shim_zygote`].
+    pub shim_command: (PathBuf, Vec<OsString>),
+    /// The CNI plugins that set up Pod networks. `None` selects the built-in networking.
     pub network_plugins: Option<cni::plugins::Plugins>,
-    /// Whether Linux containers end when this runtime is told to. They go on otherwise, and the next one finds them.
+    /// Whether to stop Linux containers at shutdown. Otherwise they keep running and the next runtime adopts them.
     pub end_containers: bool,
-    /// A registry that sends nothing for so long is given up on; `None` for the usual time.
-    pub registry_silence_max: Option<Duration>,
-    /// The most guests at once; `None` for what the host allows.
+    /// A pull fails if the registry sends nothing for this long. `None` selects the default.
+    pub registry_idle_timeout: Option<Duration>,
+    /// Maximum concurrent Wasm instances. `None` derives it from the host's limits.
     pub guests_max: Option<u32>,
-    /// What time it is.
+    /// The clock for timestamps.
     pub clock: SharedClock,
-    /// Randomness.
+    /// The source of IDs, tokens and guest randomness.
     pub entropy: SharedEntropy,
 }
 
-/// Why there is no runtime (any more).
+/// A fatal error of the runtime.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// Its folder cannot be used.
+    /// The root directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
-    /// Its images cannot be.
+    StateDir(#[from] StateDirError),
+    /// The image store cannot be opened.
     #[error(transparent)]
     Images(#[from] ImageError),
-    /// The engine does not start.
+    /// The Wasm engine failed to start.
     #[error(transparent)]
     Engine(#[from] runtime_wasm::RuntimeError),
-    /// What an earlier process left cannot be taken over.
+    /// The state of an earlier runtime cannot be recovered.
     #[error(transparent)]
     Pods(#[from] PodsError),
     /// A socket cannot be opened.
@@ -73,15 +73,15 @@ pub enum Error {
     /// The CRI server failed.
     #[error(transparent)]
     Serve(#[from] ServeError),
-    /// No port for streams can be had.
-    #[error("open a port for exec, attach and port-forward: {0}")]
+    /// The streaming server cannot bind a port.
+    #[error("failed to open a port for exec, attach and port-forward: {0}")]
     Streams(io::Error),
-    /// The hand-over socket failed.
-    #[error("take over connections: {0}")]
+    /// The handoff socket failed.
+    #[error("failed to receive handed-off connections: {0}")]
     Handoff(io::Error),
 }
 
-/// A runtime that is open: connections to its sockets queue.
+/// A runtime whose sockets are bound. Connections queue until [`Runtime::serve`] is called.
 pub struct Runtime {
     pods: Arc<Pods>,
     registries: Arc<Registries>,
@@ -92,26 +92,26 @@ pub struct Runtime {
 }
 
 impl Runtime {
-    /// Takes the folder, finds what an earlier process left there, and opens the sockets.
+    /// Locks the root directory, recovers existing sandboxes and binds the sockets.
     ///
     /// # Errors
-    /// When any of it cannot be had.
+    /// Fails if any of these steps fails.
     pub fn open(config: Config) -> Result<Self, Error> {
-        let lock = take(&config.root)?;
+        let lock = lock_root(&config.root)?;
         let store = images::Config::new(config.root.join("images"), config.compiler, config.clock.clone());
-        let silence_max = config.registry_silence_max.unwrap_or(store.silence_max);
-        let images = Arc::new(Store::open(images::Config { silence_max, ..store })?);
+        let idle_timeout = config.registry_idle_timeout.unwrap_or(store.idle_timeout);
+        let images = Arc::new(Store::open(images::Config { idle_timeout, ..store })?);
         let wasm = WasmRuntime::new(runtime_wasm::Config {
             clock: config.clock.clone(),
             entropy: config.entropy.clone(),
             guests_max: config.guests_max,
             mesh_socket: config.root.join(cri::mesh::SOCKET).into(),
         })?;
-        let (helper, arguments) = config.pod_helpers;
+        let (shim, arguments) = config.shim_command;
         let clock = config.clock.clone();
-        let linux = LinuxRuntime::new(runtime_oci::Config { root: config.root.clone(), helper, arguments, clock });
+        let linux = LinuxRuntime::new(runtime_oci::Config { root: config.root.clone(), shim, arguments, clock });
         let streams = StreamingServer::bind(config.entropy.clone()).map_err(Error::Streams)?;
-        let pods = Pods::open(Parts {
+        let pods = Pods::open(PodsConfig {
             root: config.root,
             pod_cidr: config.pod_cidr,
             images,
@@ -127,44 +127,44 @@ impl Runtime {
         Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, streams, _lock: lock })
     }
 
-    /// Serves until `stop` resolves; then lets requests under way finish for a moment, and ends all WebAssembly guests.
+    /// Serves until `stop` resolves, then drains in-flight requests briefly and stops all Wasm containers.
     ///
     /// # Errors
-    /// When a socket fails.
+    /// Fails if a socket fails.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<(), Error> {
         let Self { pods, registries, listener, handoff, streams: (streams, streaming), _lock } = self;
-        let ending = pods.ending.clone();
+        let shutdown = pods.shutdown.clone();
         let images = CriImages { pods: pods.clone(), registries };
         let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone() };
-        let cri = cri::server::serve_on(listener, runtime, images, ending.clone().cancelled_owned());
+        let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(cri);
-        let handed = {
+        let handoff_server = {
             let pods = pods.clone();
             async move {
                 match handoff {
-                    Some(listener) => listener.serve(move |address, fd| take_over(pods.clone(), address, fd)).await,
+                    Some(listener) => listener.serve(move |address, fd| serve_handoff(pods.clone(), address, fd)).await,
                     None => std::future::pending().await,
                 }
             }
         };
         let outcome = tokio::select! {
             () = stop => Ok(()),
-            failed = handed => failed.map_err(Error::Handoff),
+            failed = handoff_server => failed.map_err(Error::Handoff),
             () = streams.serve(streaming, pods.clone()) => Ok(()),
-            never = pods.count_usage() => match never {},
+            never = pods.sample_cpu_usage() => match never {},
         };
-        ending.cancel();
-        pods.stop_everything(DRAIN_TIME).await;
-        // Calls that are still under way would wait for what has ended.
-        match tokio::time::timeout(DRAIN_TIME, cri).await {
+        shutdown.cancel();
+        pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
+        // Calls still in flight may be waiting for something that has stopped.
+        match tokio::time::timeout(DRAIN_TIMEOUT, cri).await {
             Ok(Ok(served)) => served?,
-            Ok(Err(error)) => tracing::error!(%error, "the CRI server"),
-            Err(_late) => tracing::warn!("calls were under way when the runtime ended"),
+            Ok(Err(error)) => tracing::error!(%error, "the CRI server task failed"),
+            Err(_late) => tracing::warn!("CRI calls were still in flight at shutdown"),
         }
         outcome
     }
 }
 
-async fn take_over(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), String> {
+async fn serve_handoff(pods: Arc<Pods>, address: SocketAddr, connection: OwnedFd) -> Result<(), String> {
     pods.serve_connection(address, connection.into())
 }

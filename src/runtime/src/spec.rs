@@ -1,4 +1,4 @@
-//! From a container in CRI's words and its image to what a WebAssembly guest is made of. Pure.
+//! Builds the spec of a Wasm container from its CRI config and image.
 
 use std::{collections::HashMap, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -8,56 +8,56 @@ use images::{ImageRecord, LinuxConfig, Program};
 use runtime_wasm::{ContainerSpec, Limits, Mount, names::DnsConfig};
 use serde::Deserialize;
 
-/// Where an HTTP component is served that names no port.
+/// The port of an HTTP component whose container declares none.
 const HTTP_PORT_DEFAULT: u16 = 8080;
 
-/// An image that holds a program.
+/// A resolved Wasm image.
 #[derive(Debug)]
 pub struct WasmImage {
-    /// What is known of it.
+    /// The image's entry in the store index.
     pub record: ImageRecord,
-    /// Its machine code.
+    /// The compiled code.
     pub program: Program,
-    /// The folder of its files, if it has any.
+    /// The directory with the image's files, if it has any.
     pub files: Option<PathBuf>,
 }
 
-/// What of a sandbox matters to its containers.
+/// The sandbox state and paths that a container's spec depends on.
 #[derive(Debug)]
-pub struct Surroundings<'a> {
+pub struct SandboxContext<'a> {
     /// The sandbox's configuration.
     pub sandbox: &'a v1::PodSandboxConfig,
-    /// Its address.
+    /// The Pod IP.
     pub pod_ip: IpAddr,
-    /// Its own network, if it has one.
+    /// The Pod's network namespace, if it has one.
     pub network: Option<Arc<Namespace>>,
-    /// The container's own folder.
-    pub folder: PathBuf,
-    /// The container's log.
+    /// The container's directory.
+    pub dir: PathBuf,
+    /// The path of the container's log.
     pub log_path: Option<PathBuf>,
 }
 
-/// What the guest of container `id` is made of.
+/// Builds the Wasm runtime's spec for the container `id`.
 ///
 /// # Errors
-/// When an annotation of the container or its pod cannot be read.
-pub fn guest_spec(
+/// Fails if an annotation of the container or Pod is invalid.
+pub fn wasm_spec(
     id: &str,
     config: v1::ContainerConfig,
     image: WasmImage,
-    around: Surroundings<'_>,
+    context: SandboxContext<'_>,
 ) -> Result<ContainerSpec, String> {
     let http_port = http_port(&config)?;
-    let requests_per_instance = requests_per_instance(&around.sandbox.annotations)?;
+    let requests_per_instance = requests_per_instance(&context.sandbox.annotations)?;
     let limits = config.linux.as_ref().and_then(|linux| linux.resources.as_ref()).map(limits).unwrap_or_default();
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
-    let dns = around.sandbox.dns_config.clone().unwrap_or_default();
+    let dns = context.sandbox.dns_config.clone().unwrap_or_default();
     let WasmImage { record, program, files } = image;
     Ok(ContainerSpec {
         id: id.to_owned(),
         program,
         files,
-        folder: around.folder,
+        folder: context.dir,
         args: arguments(&config.command, &config.args, &record),
         env: environment(&record.env, config.envs),
         working_dir: if config.working_dir.is_empty() { record.working_dir } else { config.working_dir },
@@ -72,18 +72,18 @@ pub fn guest_spec(
             .collect(),
         root_read_only: security.is_some_and(|security| security.readonly_rootfs),
         limits,
-        pod_ip: around.pod_ip,
-        network: around.network,
+        pod_ip: context.pod_ip,
+        network: context.network,
         http_port,
         requests_per_instance,
         dns: DnsConfig::new(&dns.servers, &dns.searches, &dns.options),
-        log_path: around.log_path,
+        log_path: context.log_path,
         stdin: config.stdin,
         stdin_once: config.stdin_once,
     })
 }
 
-/// What an image says of its Linux containers.
+/// Converts an image's container defaults for the Linux runtime.
 pub fn linux_image(config: &LinuxConfig) -> runtime_oci::Image {
     runtime_oci::Image {
         entrypoint: config.entrypoint.clone(),
@@ -95,7 +95,7 @@ pub fn linux_image(config: &LinuxConfig) -> runtime_oci::Image {
     }
 }
 
-/// What a container may use; CRI's zero is "no limit".
+/// Converts CRI resources to Wasm limits. Zero means unlimited.
 pub fn limits(resources: &v1::LinuxContainerResources) -> Limits {
     let positive = |number: i64| u64::try_from(number).ok().filter(|number| *number > 0);
     let quota = positive(resources.cpu_quota).map(Duration::from_micros);
@@ -103,8 +103,9 @@ pub fn limits(resources: &v1::LinuxContainerResources) -> Limits {
     Limits { memory_bytes: positive(resources.memory_limit_in_bytes), cpu: quota.map(|quota| (quota, period)) }
 }
 
-/// As Kubernetes has it: `command` stands for the image's entrypoint, `args` for its arguments, and an own command
-/// takes the image's arguments away too. An image that names its program in its arguments has it as entrypoint.
+/// Computes `argv` by the Kubernetes rules: `command` replaces the image's entrypoint and discards its `CMD`, and
+/// `args` replaces the `CMD`. If the image has no entrypoint and its `CMD` starts with a `.wasm` file, that file acts
+/// as the entrypoint.
 fn arguments(command: &[String], args: &[String], image: &ImageRecord) -> Vec<String> {
     if !command.is_empty() {
         return [command, args].concat();
@@ -117,19 +118,19 @@ fn arguments(command: &[String], args: &[String], image: &ImageRecord) -> Vec<St
     [entrypoint.as_slice(), if args.is_empty() { own_args } else { args }].concat()
 }
 
-/// The image's variables, then the container's: the last of a name counts.
+/// Merges the image's and the container's variables. The last value of a name wins.
 fn environment(image: &[String], own: Vec<v1::KeyValue>) -> Vec<(String, String)> {
     let image = image.iter().map(|pair| match pair.split_once('=') {
         Some((name, value)) => (name.to_owned(), value.to_owned()),
         None => (pair.clone(), String::new()),
     });
-    let mut places = HashMap::new();
+    let mut positions = HashMap::new();
     let mut all: Vec<(String, String)> = Vec::with_capacity(own.len());
     for (name, value) in image.chain(own.into_iter().map(|pair| (pair.key, pair.value))) {
-        match places.get(&name) {
-            Some(place) => all[*place] = (name, value),
+        match positions.get(&name) {
+            Some(position) => all[*position] = (name, value),
             None => {
-                places.insert(name.clone(), all.len());
+                positions.insert(name.clone(), all.len());
                 all.push((name, value));
             }
         }
@@ -150,12 +151,10 @@ struct Port {
 fn requests_per_instance(annotations: &HashMap<String, String>) -> Result<u32, String> {
     let Some(text) = annotations.get(labels::REQUESTS_PER_INSTANCE) else { return Ok(1) };
     let count = text.parse().ok().filter(|count| *count > 0);
-    count.ok_or_else(|| {
-        format!("annotation {}: {text:?} is not a number of requests from 1 on", labels::REQUESTS_PER_INSTANCE)
-    })
+    count.ok_or_else(|| format!("annotation {}: {text:?} is not a positive integer", labels::REQUESTS_PER_INSTANCE))
 }
 
-/// The container's port named `http`, else its first TCP port.
+/// Returns the container's port named `http`, or else its first TCP port.
 fn http_port(config: &v1::ContainerConfig) -> Result<u16, String> {
     let Some(text) = config.annotations.get(labels::CONTAINER_PORTS) else { return Ok(HTTP_PORT_DEFAULT) };
     let ports: Vec<Port> =
@@ -185,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_as_kubernetes_says() {
+    fn command_and_args_follow_kubernetes_rules() {
         let cases = [
-            // (entrypoint, cmd of the image; command, args of the container; what the guest sees)
+            // (image entrypoint, image cmd, container command, container args, expected argv)
             ("/e", "c", "", "", "/e c"),
             ("/e", "c", "", "a b", "/e a b"),
             ("/e", "c", "x", "", "x"),
@@ -205,15 +204,15 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_variables_win_over_the_images() {
+    fn container_env_overrides_image_env() {
         let own = [("A", "2"), ("B", "3")].map(|(key, value)| v1::KeyValue { key: key.into(), value: value.into() });
         let found = environment(&words("A=1 P=x=y EMPTY"), own.to_vec());
-        let shown: Vec<String> = found.iter().map(|(name, value)| format!("{name}:{value}")).collect();
-        assert_eq!(shown, ["A:2", "P:x=y", "EMPTY:", "B:3"]);
+        let pairs: Vec<String> = found.iter().map(|(name, value)| format!("{name}:{value}")).collect();
+        assert_eq!(pairs, ["A:2", "P:x=y", "EMPTY:", "B:3"]);
     }
 
     #[test]
-    fn http_is_served_at_the_port_of_that_name_or_the_first() {
+    fn http_port_is_named_port_or_first_tcp_port() {
         let port = |ports: Option<&str>| {
             let annotations = ports.map(|ports| (labels::CONTAINER_PORTS.to_owned(), ports.to_owned()));
             http_port(&v1::ContainerConfig { annotations: annotations.into_iter().collect(), ..Default::default() })
@@ -226,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn zero_is_no_limit() {
+    fn zero_means_unlimited() {
         let given = |quota, memory| {
             limits(&v1::LinuxContainerResources {
                 cpu_quota: quota,

@@ -1,4 +1,4 @@
-//! What a file with images holds, taken over into the store.
+//! Reads an OCI layout or Docker archive and copies its blobs into the store.
 
 use std::{
     collections::BTreeMap,
@@ -15,104 +15,104 @@ use crate::{
     layers::{
         entries::{Entries, Kind},
         stream::LAYER_BYTES_MAX,
-        tree::inside,
+        tree::sanitize_path,
     },
-    store::Hold,
+    store::Lease,
 };
 
 const INDEX_BYTES_MAX: u64 = 4 << 20;
 const FILES_MAX: usize = 100_000;
 
-/// What a layout or archive holds.
+/// The indexes and files of an OCI layout or Docker archive.
 #[derive(Debug, Default)]
 pub struct Contents {
-    /// The index of an OCI layout.
+    /// `index.json` of an OCI layout.
     pub index: Option<Vec<u8>>,
-    /// The list of images of a Docker archive.
+    /// `manifest.json` of a Docker archive.
     pub docker: Option<Vec<u8>>,
     files: BTreeMap<PathBuf, Digest>,
-    /// Docker writes a layer that several images have once.
+    /// Link targets by link path. Docker stores a shared layer once and links to it.
     links: BTreeMap<PathBuf, PathBuf>,
 }
 
 impl Contents {
-    /// Takes over all blobs of the folder or archive at `path`; those that are named by their digest are checked.
+    /// Copies every blob of the directory or archive at `path` into `blobs`. Blobs named by digest are verified.
     ///
     /// # Errors
-    /// When it cannot be read, or a blob is not what its name says.
-    pub fn read(path: &Path, blobs: &Blobs, hold: &mut Hold<'_>) -> Result<Self, ImageError> {
+    /// Fails if `path` cannot be read or a blob does not match its digest.
+    pub fn read(path: &Path, blobs: &Blobs, lease: &mut Lease<'_>) -> Result<Self, ImageError> {
         let mut contents = Self::default();
         if path.is_dir() {
-            contents.read_folder(path, blobs, hold)?;
+            contents.read_layout_dir(path, blobs, lease)?;
         } else {
-            contents.read_archive(path, blobs, hold)?;
+            contents.read_archive(path, blobs, lease)?;
         }
         Ok(contents)
     }
 
-    /// The content of a file in a Docker archive.
+    /// Returns the digest of the file at `path` in a Docker archive.
     pub fn find(&self, path: &str) -> Option<&Digest> {
-        let path = inside(path.as_bytes()).ok()?;
+        let path = sanitize_path(path.as_bytes()).ok()?;
         self.files.get(&path).or_else(|| self.files.get(self.links.get(&path)?))
     }
 
-    fn read_folder(&mut self, folder: &Path, blobs: &Blobs, hold: &mut Hold<'_>) -> Result<(), ImageError> {
+    fn read_layout_dir(&mut self, dir: &Path, blobs: &Blobs, lease: &mut Lease<'_>) -> Result<(), ImageError> {
         for name in ["index.json", "manifest.json"] {
-            match File::open(folder.join(name)) {
-                Ok(mut file) => self.take(folder, Path::new(name), &mut file, blobs, hold)?,
+            match File::open(dir.join(name)) {
+                Ok(mut file) => self.add_file(dir, Path::new(name), &mut file, blobs, lease)?,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                Err(error) => return Err(ImageError::io("open", folder.join(name))(error)),
+                Err(error) => return Err(ImageError::io("open", dir.join(name))(error)),
             }
         }
-        let all = folder.join("blobs/sha256");
-        for blob in fs::read_dir(&all).into_iter().flatten() {
-            let path = blob.map_err(ImageError::io("read", &all))?.path();
+        let blob_dir = dir.join("blobs/sha256");
+        for blob in fs::read_dir(&blob_dir).into_iter().flatten() {
+            let path = blob.map_err(ImageError::io("read", &blob_dir))?.path();
             let mut file = File::open(&path).map_err(ImageError::io("open", &path))?;
-            let name = path.strip_prefix(folder).expect("it is listed there");
-            self.take(folder, name, &mut file, blobs, hold)?;
+            let name = path.strip_prefix(dir).expect("the entry is in this directory");
+            self.add_file(dir, name, &mut file, blobs, lease)?;
         }
         Ok(())
     }
 
-    fn read_archive(&mut self, file: &Path, blobs: &Blobs, hold: &mut Hold<'_>) -> Result<(), ImageError> {
-        let broken = |error: io::Error| ImageError::Archive {
+    fn read_archive(&mut self, file: &Path, blobs: &Blobs, lease: &mut Lease<'_>) -> Result<(), ImageError> {
+        let invalid = |error: io::Error| ImageError::Archive {
             file: file.to_owned(),
-            problem: format!("it is neither WebAssembly nor an archive of images: {error}"),
+            problem: format!("not a Wasm binary or an image archive: {error}"),
         };
         let source = open_maybe_compressed(file).map_err(ImageError::io("open", file))?;
         let mut entries = Entries::new(BufReader::with_capacity(128 << 10, source));
-        while let Some(entry) = entries.next_entry().map_err(broken)? {
-            let path = inside(&entry.path).map_err(broken)?;
+        while let Some(entry) = entries.next_entry().map_err(invalid)? {
+            let path = sanitize_path(&entry.path).map_err(invalid)?;
             match entry.kind {
-                Kind::File => self.take(file, &path, &mut entries, blobs, hold)?,
+                Kind::File => self.add_file(file, &path, &mut entries, blobs, lease)?,
                 Kind::Symlink | Kind::HardLink => {
-                    // One is written from where it stands, the other from the archive's root.
+                    // A symlink target is relative to the link, a hard link target to the archive root.
                     let base = if entry.kind == Kind::Symlink { path.parent() } else { None };
                     let target =
                         base.unwrap_or(Path::new("")).join(Path::new(std::ffi::OsStr::from_bytes(&entry.link)));
-                    self.links.insert(path, inside(target.as_os_str().as_bytes()).map_err(broken)?);
+                    self.links.insert(path, sanitize_path(target.as_os_str().as_bytes()).map_err(invalid)?);
                 }
                 _other => {}
             }
             if self.files.len() + self.links.len() > FILES_MAX {
-                return Err(broken(io::Error::other(format!("it holds more than {FILES_MAX} files"))));
+                return Err(invalid(io::Error::other(format!("it has more than {FILES_MAX} files"))));
             }
         }
         Ok(())
     }
 
-    fn take(
+    fn add_file(
         &mut self,
         source: &Path,
         path: &Path,
         content: &mut dyn Read,
         blobs: &Blobs,
-        hold: &mut Hold<'_>,
+        lease: &mut Lease<'_>,
     ) -> Result<(), ImageError> {
         let index = match path.to_str() {
             Some("index.json") => &mut self.index,
             Some("manifest.json") => &mut self.docker,
-            _blob => return self.take_blob(source, path, content, blobs, hold),
+            _blob => return self.add_blob(source, path, content, blobs, lease),
         };
         let mut text = Vec::new();
         content.take(INDEX_BYTES_MAX).read_to_end(&mut text).map_err(ImageError::io("read", source))?;
@@ -120,13 +120,13 @@ impl Contents {
         Ok(())
     }
 
-    fn take_blob(
+    fn add_blob(
         &mut self,
         source: &Path,
         path: &Path,
         content: &mut dyn Read,
         blobs: &Blobs,
-        hold: &mut Hold<'_>,
+        lease: &mut Lease<'_>,
     ) -> Result<(), ImageError> {
         let expected = match path.strip_prefix("blobs/sha256") {
             Ok(hex) => Some(Digest::parse(&format!("sha256:{}", hex.display()))?),
@@ -134,7 +134,7 @@ impl Contents {
             Err(_) => return Ok(()),
         };
         if let Some(expected) = &expected {
-            hold.keep(expected);
+            lease.add(expected);
         }
         let digest = match expected {
             Some(known) if blobs.has(&known) => known,
@@ -145,7 +145,7 @@ impl Contents {
                 other => other,
             })?,
         };
-        hold.keep(&digest);
+        lease.add(&digest);
         self.files.insert(path.to_owned(), digest);
         Ok(())
     }

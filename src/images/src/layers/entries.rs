@@ -1,8 +1,9 @@
-//! A tar archive as a stream of entries.
+//! A streaming tar reader.
 //!
-//! The `tar` crate knows what a header looks like; reading is done here, for three reasons. What describes an entry has
-//! a bound. Extended attributes may hold any byte. And where two readers could disagree on how long an entry is, and so
-//! on what comes after it, this one says what containerd says: an image that was looked at there is the same here.
+//! Only the header layout comes from the `tar` crate. Reading is implemented here for three reasons: extension headers
+//! need a size limit, extended attributes may contain any byte, and where tar readers disagree on an entry's size (and
+//! so on the entries that follow) this one must agree with containerd, so that an image scanned there has the same
+//! contents here.
 
 use std::{
     borrow::Cow,
@@ -13,40 +14,40 @@ use rustix::fs::Timespec;
 use tar::Header;
 
 use super::{
-    broken,
-    pax::Extended,
-    sparse::{self, Piece},
+    malformed,
+    pax::PaxHeader,
+    sparse::{self, Extent},
 };
 
 pub const BLOCK: usize = 512;
-/// The most that names and extended headers of one entry may take each.
-const DESCRIPTION_BYTES_MAX: u64 = 1 << 20;
+/// Maximum size of each long-name or PAX header.
+const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 
-/// A file, folder or whatever else, without its content.
+/// The metadata of a tar entry.
 #[derive(Debug, Clone)]
 pub struct Entry {
     pub path: Vec<u8>,
-    /// What a link leads to.
+    /// The target of a symlink or hard link.
     pub link: Vec<u8>,
     pub kind: Kind,
-    /// Permissions, with the bits for set-user-id, set-group-id and sticky.
+    /// Permission bits, including setuid, setgid and sticky.
     pub mode: u32,
     pub uid: u64,
     pub gid: u64,
     pub modified: Timespec,
     /// Major and minor number.
     pub device: (u32, u32),
-    /// How long the file is; with holes, longer than its content.
+    /// The logical file size. For a sparse file this exceeds the stored size.
     pub size: u64,
-    /// Where the content belongs, unless it is the whole file.
-    pub pieces: Option<Vec<Piece>>,
+    /// The sparse map, or `None` if the file is not sparse.
+    pub extents: Option<Vec<Extent>>,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     File,
-    Folder,
+    Directory,
     Symlink,
     HardLink,
     CharDevice,
@@ -54,10 +55,10 @@ pub enum Kind {
     Fifo,
 }
 
-/// Reads entries, and after each its content through [`Read`].
+/// Iterates over the entries of an archive. The current entry's content is read through [`Read`].
 pub struct Entries<R> {
     source: R,
-    /// What is left of the current entry's content, and what fills its last block.
+    /// Unread content bytes of the current entry. `padding` fills its last block.
     content: u64,
     padding: u64,
 }
@@ -67,42 +68,42 @@ impl<R: Read> Entries<R> {
         Self { source, content: 0, padding: 0 }
     }
 
-    /// What was read from, wherever that stands.
+    /// Returns the underlying reader at its current position.
     pub fn into_source(self) -> R {
         self.source
     }
 
-    /// Goes on to the next entry; what was not read of the last one is passed over.
+    /// Advances to the next entry, skipping any unread content of the current one.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
-        let mut extended = Extended::default();
+        let mut extended = PaxHeader::default();
         let (mut long_path, mut long_link) = (None, None);
-        let mut described = false;
+        let mut has_extension = false;
         loop {
-            self.pass_over()?;
+            self.skip_content()?;
             let Some(header) = self.header()? else {
-                return if described { Err(broken("it ends where an entry is described")) } else { Ok(None) };
+                return if has_extension { Err(malformed("archive ends after an extension header")) } else { Ok(None) };
             };
             let size = number(&header.as_old().size)?;
             let flag = header.as_old().linkflag[0];
-            described |= flag != b'g';
+            has_extension |= flag != b'g';
             match flag {
                 b'L' => long_path = Some(self.long_name(size)?),
                 b'K' => long_link = Some(self.long_name(size)?),
-                b'x' => extended.read(&self.description(size)?)?,
+                b'x' => extended.read(&self.read_extension(size)?)?,
                 b'g' => {
-                    // What is said of all entries says nothing of files: a commit, for example.
-                    let mut of_all = Extended::default();
-                    of_all.read(&self.description(size)?)?;
-                    if of_all.path.is_some() || of_all.link.is_some() || of_all.size.is_some() {
-                        return Err(broken(
-                            "all entries are said to have one name or size, which not everybody believes",
+                    // Global headers legitimately carry only metadata such as a commit ID.
+                    let mut global = PaxHeader::default();
+                    global.read(&self.read_extension(size)?)?;
+                    if global.path.is_some() || global.link.is_some() || global.size.is_some() {
+                        return Err(malformed(
+                            "global PAX header sets a path or size, which tar readers interpret differently",
                         ));
                     }
                 }
                 _entry => {
                     if long_path.is_some() && extended.path.is_some() || long_link.is_some() && extended.link.is_some()
                     {
-                        return Err(broken("an entry has two names, of which everybody takes another"));
+                        return Err(malformed("entry has both a GNU long name and a PAX path"));
                     }
                     extended.path = long_path.or(extended.path);
                     extended.link = long_link.or(extended.link);
@@ -112,22 +113,22 @@ impl<R: Read> Entries<R> {
         }
     }
 
-    fn entry(&mut self, header: &Header, flag: u8, stored: u64, extended: Extended) -> io::Result<Entry> {
+    fn entry(&mut self, header: &Header, flag: u8, stored: u64, extended: PaxHeader) -> io::Result<Entry> {
         let old = header.as_old();
         let path = extended.path.unwrap_or_else(|| header.path_bytes().into_owned());
         let kind = match flag {
-            // Before there was a type for folders their names ended so.
-            0 | b'0' if path.ends_with(b"/") => Kind::Folder,
+            // Pre-POSIX archives mark directories with a trailing slash.
+            0 | b'0' if path.ends_with(b"/") => Kind::Directory,
             0 | b'0' | b'7' | b'S' => Kind::File,
             b'1' => Kind::HardLink,
             b'2' => Kind::Symlink,
             b'3' => Kind::CharDevice,
             b'4' => Kind::BlockDevice,
-            b'5' => Kind::Folder,
+            b'5' => Kind::Directory,
             b'6' => Kind::Fifo,
             _other => {
                 let flag = flag.escape_ascii();
-                return Err(broken(format!("{:?} is of the unknown type {flag}", String::from_utf8_lossy(&path))));
+                return Err(malformed(format!("{:?} has unknown entry type {flag}", String::from_utf8_lossy(&path))));
             }
         };
         let mut entry = Entry {
@@ -138,43 +139,43 @@ impl<R: Read> Entries<R> {
             uid: extended.uid.map_or_else(|| number(&old.uid), Ok)?,
             gid: extended.gid.map_or_else(|| number(&old.gid), Ok)?,
             modified: extended.modified.unwrap_or_else(|| {
-                // Of a time that cannot be read nothing depends.
+                // Nothing depends on the mtime, so an unparsable one is ignored.
                 let seconds = number(&old.mtime).ok().and_then(|seconds| i64::try_from(seconds).ok());
                 Timespec { tv_sec: seconds.unwrap_or_default(), tv_nsec: 0 }
             }),
             device: device(header)?,
             size: stored,
-            pieces: None,
+            extents: None,
             xattrs: extended.xattrs,
         };
         if matches!(flag, 0 | b'0' | b'7' | b'S') {
-            self.expect(stored);
+            self.begin_content(stored);
         } else if stored > 0 && kind != Kind::HardLink {
-            // Some pass over as much, and others take it for further entries.
-            return Err(broken(format!("{:?} has a size and no content", String::from_utf8_lossy(&entry.path))));
+            // Some readers skip that many bytes, while others parse them as further entries.
+            return Err(malformed(format!("{:?} has a size and no content", String::from_utf8_lossy(&entry.path))));
         } else {
             entry.size = 0;
         }
-        let pieces = if let (b'S', Some(gnu)) = (flag, header.as_gnu()) {
+        let extents = if let (b'S', Some(gnu)) = (flag, header.as_gnu()) {
             entry.size = number(&gnu.realsize)?;
-            Some(sparse::of_header(gnu, &mut self.source)?)
+            Some(sparse::from_header(gnu, &mut self.source)?)
         } else if extended.sparse_map_inside {
-            Some(sparse::of_content(self)?)
+            Some(sparse::from_content(self)?)
         } else if extended.sparse_size.is_some() {
-            Some(sparse::of_numbers(&extended.sparse_map)?)
+            Some(sparse::from_numbers(&extended.sparse_map)?)
         } else {
             None
         };
-        if let Some(pieces) = pieces {
+        if let Some(extents) = extents {
             entry.size = extended.sparse_size.unwrap_or(entry.size);
             entry.path = extended.sparse_path.unwrap_or(entry.path);
-            sparse::check(&pieces, entry.size, self.content)?;
-            entry.pieces = Some(pieces);
+            sparse::check(&extents, entry.size, self.content)?;
+            entry.extents = Some(extents);
         }
         Ok(entry)
     }
 
-    /// The next header; `None` at the end, which is a block of zeros or of the archive itself.
+    /// Reads the next header. Returns `None` at a zero block or at EOF.
     fn header(&mut self) -> io::Result<Option<Header>> {
         let mut header = Header::new_old();
         let bytes = header.as_mut_bytes();
@@ -182,7 +183,7 @@ impl<R: Read> Entries<R> {
         while filled < BLOCK {
             match self.source.read(&mut bytes[filled..]) {
                 Ok(0) if filled == 0 => return Ok(None),
-                Ok(0) => return Err(cut_off()),
+                Ok(0) => return Err(truncated()),
                 Ok(count) => filled += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
@@ -192,44 +193,44 @@ impl<R: Read> Entries<R> {
             return Ok(None);
         }
         let field = 148..156;
-        let summed = |value: fn(u8) -> i64| -> i64 {
+        let checksum = |value: fn(u8) -> i64| -> i64 {
             bytes.iter().enumerate().map(|(at, byte)| value(if field.contains(&at) { b' ' } else { *byte })).sum()
         };
-        let said = number(&bytes[field.clone()]).ok();
-        // Some old programs took bytes for signed.
-        let sums = [summed(i64::from), summed(|byte| i64::from(byte.cast_signed()))];
-        if !sums.iter().any(|sum| u64::try_from(*sum).ok() == said) {
-            return Err(broken("it is no tar archive, or damaged: the checksum of a header is wrong"));
+        let stored_checksum = number(&bytes[field.clone()]).ok();
+        // Some old tar implementations sum signed bytes.
+        let checksums = [checksum(i64::from), checksum(|byte| i64::from(byte.cast_signed()))];
+        if !checksums.iter().any(|sum| u64::try_from(*sum).ok() == stored_checksum) {
+            return Err(malformed("not a tar archive, or corrupt: wrong header checksum"));
         }
         Ok(Some(header))
     }
 
     fn long_name(&mut self, size: u64) -> io::Result<Vec<u8>> {
-        let mut name = self.description(size)?;
+        let mut name = self.read_extension(size)?;
         name.truncate(name.iter().position(|byte| *byte == 0).unwrap_or(name.len()));
         Ok(name)
     }
 
-    fn description(&mut self, size: u64) -> io::Result<Vec<u8>> {
-        if size > DESCRIPTION_BYTES_MAX {
-            return Err(broken(format!("an entry is described in more than {DESCRIPTION_BYTES_MAX} bytes")));
+    fn read_extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
+        if size > EXTENSION_BYTES_MAX {
+            return Err(malformed(format!("extension header is larger than {EXTENSION_BYTES_MAX} bytes")));
         }
-        self.expect(size);
+        self.begin_content(size);
         let mut text = Vec::new();
         self.read_to_end(&mut text)?;
         Ok(text)
     }
 
-    fn expect(&mut self, content: u64) {
+    fn begin_content(&mut self, content: u64) {
         self.content = content;
         self.padding = (BLOCK as u64 - content % BLOCK as u64) % BLOCK as u64;
     }
 
-    fn pass_over(&mut self) -> io::Result<()> {
+    fn skip_content(&mut self) -> io::Result<()> {
         let left = self.content.saturating_add(std::mem::take(&mut self.padding));
         self.content = 0;
-        let passed = io::copy(&mut self.source.by_ref().take(left), &mut io::sink())?;
-        if passed == left { Ok(()) } else { Err(cut_off()) }
+        let skipped = io::copy(&mut self.source.by_ref().take(left), &mut io::sink())?;
+        if skipped == left { Ok(()) } else { Err(truncated()) }
     }
 }
 
@@ -240,7 +241,7 @@ impl<R: Read> Read for Entries<R> {
             return Ok(0);
         }
         match self.source.read(&mut buffer[..length])? {
-            0 => Err(cut_off()),
+            0 => Err(truncated()),
             count => {
                 self.content -= count as u64;
                 Ok(count)
@@ -249,8 +250,8 @@ impl<R: Read> Read for Entries<R> {
     }
 }
 
-fn cut_off() -> io::Error {
-    io::Error::new(io::ErrorKind::UnexpectedEof, "it ends within an entry")
+fn truncated() -> io::Error {
+    io::Error::new(io::ErrorKind::UnexpectedEof, "archive ends inside an entry")
 }
 
 fn device(header: &Header) -> io::Result<(u32, u32)> {
@@ -260,27 +261,26 @@ fn device(header: &Header) -> io::Result<(u32, u32)> {
         (None, None) => return Ok((0, 0)),
     };
     let [major, minor] = fields.map(|field| number(field).ok().and_then(|number| u32::try_from(number).ok()));
-    major.zip(minor).ok_or_else(|| broken("the number of a device cannot be read"))
+    major.zip(minor).ok_or_else(|| malformed("invalid device number"))
 }
 
-/// A number in a header: octal digits, or with the first bit set the bytes of the number itself. An empty field is
-/// zero.
+/// Parses a numeric header field: octal digits, or base-256 if the high bit is set. An empty field is zero.
 pub fn number(field: &[u8]) -> io::Result<u64> {
-    let unreadable = || broken(format!("a header has {:?} for a number", field.escape_ascii().to_string()));
+    let invalid_number = || malformed(format!("invalid number {:?} in tar header", field.escape_ascii().to_string()));
     if let [first, rest @ ..] = field
         && first & 0x80 != 0
     {
-        // A second set bit makes it negative, which nothing here can be.
-        let head = if first & 0x40 == 0 { u64::from(first & 0x3f) } else { return Err(unreadable()) };
+        // The second bit marks a negative number, which is never valid here.
+        let head = if first & 0x40 == 0 { u64::from(first & 0x3f) } else { return Err(invalid_number()) };
         return rest.iter().try_fold(head, |number, byte| {
-            number.checked_mul(256).map(|number| number | u64::from(*byte)).ok_or_else(unreadable)
+            number.checked_mul(256).map(|number| number | u64::from(*byte)).ok_or_else(invalid_number)
         });
     }
     let filler = |byte: &u8| matches!(byte, 0 | b' ');
     let Some(start) = field.iter().position(|byte| !filler(byte)) else { return Ok(0) };
     let digits = field[start..].split(filler).next().unwrap_or_default();
-    let digits = std::str::from_utf8(digits).map_err(|_| unreadable())?;
-    u64::from_str_radix(digits, 8).map_err(|_| unreadable())
+    let digits = std::str::from_utf8(digits).map_err(|_| invalid_number())?;
+    u64::from_str_radix(digits, 8).map_err(|_| invalid_number())
 }
 
 #[cfg(test)]
@@ -300,35 +300,34 @@ mod tests {
         Ok(read)
     }
 
-    /// An archive that GNU tar makes of a folder.
-    fn archive(folder: &std::path::Path, options: &[&str]) -> Vec<u8> {
-        let made =
-            Command::new("tar").args(options).args(["-c", "-C"]).arg(folder).arg(".").output().expect("tar runs");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
-        made.stdout
+    /// Archives `dir` with GNU tar.
+    fn archive(dir: &std::path::Path, options: &[&str]) -> Vec<u8> {
+        let output = Command::new("tar").args(options).args(["-c", "-C"]).arg(dir).arg(".").output().expect("tar runs");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        output.stdout
     }
 
     #[test]
-    fn what_gnu_tar_writes_in_any_format_is_read() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
+    fn reads_gnu_and_posix_formats() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let long = format!("{}/{}", "d".repeat(120), "f".repeat(200));
-        fs::create_dir(folder.path().join("d".repeat(120))).expect("a folder");
-        fs::write(folder.path().join(&long), "content").expect("written");
-        std::os::unix::fs::symlink("t".repeat(150), folder.path().join("link")).expect("a link");
+        fs::create_dir(dir.path().join("d".repeat(120))).expect("a directory");
+        fs::write(dir.path().join(&long), "content").expect("written");
+        std::os::unix::fs::symlink("t".repeat(150), dir.path().join("link")).expect("a link");
         for format in ["gnu", "posix"] {
-            let read = all(&archive(folder.path(), &[&format!("--format={format}")])).expect(format);
+            let read = all(&archive(dir.path(), &[&format!("--format={format}")])).expect(format);
             let find = |path: &str| read.iter().find(|(entry, _)| entry.path == path.as_bytes()).expect(format);
             let (file, content) = find(&format!("./{long}"));
             assert_eq!((file.kind, file.size, content.as_slice()), (Kind::File, 7, &b"content"[..]), "{format}");
             assert_eq!(find("./link").0.link, "t".repeat(150).as_bytes(), "{format}");
-            assert_eq!(find("./").0.kind, Kind::Folder, "{format}");
+            assert_eq!(find("./").0.kind, Kind::Directory, "{format}");
         }
     }
 
     #[test]
-    fn holes_are_found_in_all_three_forms() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let file = fs::File::create(folder.path().join("sparse")).expect("a file");
+    fn reads_all_sparse_formats() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let file = fs::File::create(dir.path().join("sparse")).expect("a file");
         for piece in 0..40 {
             std::os::unix::fs::FileExt::write_all_at(&file, &[b'x'; 4096], piece * (1 << 20)).expect("written");
         }
@@ -339,40 +338,40 @@ mod tests {
             &["--sparse", "--format=posix", "--sparse-version=0.1"],
             &["--sparse", "--format=posix", "--sparse-version=1.0"],
         ] {
-            let read = all(&archive(folder.path(), options)).expect("read");
+            let read = all(&archive(dir.path(), options)).expect("read");
             let (file, content) = read.iter().find(|(entry, _)| entry.path.ends_with(b"sparse")).expect("the file");
             assert_eq!((file.size, content.len()), (100 << 20, 40 * 4096), "{options:?}");
-            let pieces = file.pieces.as_ref().expect("a map");
-            assert!(pieces.contains(&Piece { offset: 39 << 20, length: 4096 }), "{options:?}: {pieces:?}");
+            let extents = file.extents.as_ref().expect("a map");
+            assert!(extents.contains(&Extent { offset: 39 << 20, length: 4096 }), "{options:?}: {extents:?}");
         }
     }
 
     #[test]
-    fn what_is_no_archive_or_cut_off_is_refused() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        fs::write(folder.path().join("f"), [7; 2000]).expect("written");
-        let whole = archive(folder.path(), &["--format=gnu"]);
-        assert!(all(&whole).is_ok());
-        let file = all(&whole[..3 * BLOCK]).expect_err("cut off").to_string();
+    fn rejects_truncated_and_invalid_archives() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        fs::write(dir.path().join("f"), [7; 2000]).expect("written");
+        let complete = archive(dir.path(), &["--format=gnu"]);
+        assert!(all(&complete).is_ok());
+        let file = all(&complete[..3 * BLOCK]).expect_err("cut off").to_string();
         assert!(file.contains("ends"), "{file}");
-        assert!(all(&[b'x'; 2 * BLOCK]).expect_err("no archive").to_string().contains("no tar archive"));
-        let mut damaged = whole.clone();
+        assert!(all(&[b'x'; 2 * BLOCK]).expect_err("no archive").to_string().contains("not a tar archive"));
+        let mut damaged = complete.clone();
         damaged[0] ^= 1;
         assert!(all(&damaged).is_err());
     }
 
     #[test]
-    fn a_description_without_end_is_not_read_into_memory() {
+    fn rejects_oversized_extension_header() {
         let mut header = Header::new_gnu();
         header.set_entry_type(tar::EntryType::GNULongName);
         header.set_size(1 << 40);
         header.set_cksum();
-        let error = all(header.as_bytes()).expect_err("refused");
-        assert!(error.to_string().contains("described in more than"), "{error}");
+        let error = all(header.as_bytes()).expect_err("must be rejected");
+        assert!(error.to_string().contains("extension header is larger than"), "{error}");
     }
 
     #[test]
-    fn numbers_are_octal_or_binary_and_an_empty_field_is_zero() {
+    fn parses_octal_base256_and_empty_numbers() {
         for (field, value) in [
             (&b"0000644\0"[..], Some(0o644)),
             (b"  644 \0 ", Some(0o644)),

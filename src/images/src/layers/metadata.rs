@@ -1,4 +1,4 @@
-//! Owner, mode, times and extended attributes.
+//! Applies ownership, mode, timestamps and extended attributes to unpacked files.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -16,21 +16,22 @@ use rustix::{
     io::Errno,
 };
 
-use super::{broken, entries::Entry};
+use super::{entries::Entry, malformed};
 
-/// Whose a file is; a number beyond what the kernel has would be cut to another's.
+/// Returns the entry's UID and GID. IDs wider than 32 bits are rejected, because they would be truncated to another
+/// user's.
 pub fn owner(entry: &Entry) -> io::Result<(Uid, Gid)> {
-    // The last number means "as it is" to the kernel.
+    // `chown` treats `u32::MAX` as "leave unchanged".
     let number = |id: u64| u32::try_from(id).ok().filter(|id| *id != u32::MAX);
     match (number(entry.uid), number(entry.gid)) {
         (Some(uid), Some(gid)) => Ok((Uid::from_raw(uid), Gid::from_raw(gid))),
-        _out_of_range => Err(broken(format!("it belongs to {}:{}, which is no owner", entry.uid, entry.gid))),
+        _out_of_range => Err(malformed(format!("invalid owner {}:{}", entry.uid, entry.gid))),
     }
 }
 
-/// Gives an open file or folder what the archive says of it, but for its times. In this order: a new owner takes away
-/// capabilities and the bits of the mode that lend rights.
-pub fn dress(fd: impl AsFd, entry: &Entry) -> io::Result<()> {
+/// Applies an entry's owner, xattrs and mode to an open file or directory. The owner comes first because `chown` clears
+/// file capabilities and the setuid and setgid bits.
+pub fn apply_metadata(fd: impl AsFd, entry: &Entry) -> io::Result<()> {
     let (uid, gid) = owner(entry)?;
     rustix::fs::fchown(&fd, Some(uid), Some(gid))?;
     for (name, value) in &entry.xattrs {
@@ -40,8 +41,8 @@ pub fn dress(fd: impl AsFd, entry: &Entry) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives an open folder what `other` has, but for its times.
-pub fn dress_like(fd: impl AsFd, other: &Path, data: &Metadata) -> io::Result<()> {
+/// Copies the owner, xattrs and mode of `other` to an open directory.
+pub fn copy_metadata(fd: impl AsFd, other: &Path, data: &Metadata) -> io::Result<()> {
     rustix::fs::fchown(&fd, Some(Uid::from_raw(data.uid())), Some(Gid::from_raw(data.gid())))?;
     for name in xattrs(other)? {
         let mut value = vec![0; XATTR_BYTES_MAX];
@@ -52,12 +53,12 @@ pub fn dress_like(fd: impl AsFd, other: &Path, data: &Metadata) -> io::Result<()
     Ok(())
 }
 
-/// Both times of a file; archives know when it was last read no better.
+/// Uses the mtime for both timestamps, since archives have no meaningful atime.
 pub fn times(modified: Timespec) -> Timestamps {
     Timestamps { last_access: modified, last_modification: modified }
 }
 
-/// As the kernel has it, for one value and for all names of a file.
+/// The kernel's limit for one xattr value and for a file's list of xattr names.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 fn xattrs(path: &Path) -> io::Result<Vec<OsString>> {
@@ -72,20 +73,20 @@ fn xattrs(path: &Path) -> io::Result<Vec<OsString>> {
 }
 
 fn set_xattr(fd: impl AsFd, name: &OsStr, value: &[u8]) -> io::Result<()> {
-    if !is_kept(name.as_bytes()) {
+    if !is_allowed_xattr(name.as_bytes()) {
         return Ok(());
     }
     match rustix::fs::fsetxattr(fd, name, value, XattrFlags::empty()) {
-        // As others do it: a file system without them has programs that run all the same.
+        // Like other runtimes, carry on: most images work without xattrs.
         Err(Errno::NOTSUP) => {
-            tracing::debug!(name = %name.display(), "the file system has no such extended attributes");
+            tracing::debug!(name = %name.display(), "file system does not support this extended attribute");
             Ok(())
         }
         set => set.map_err(io::Error::from),
     }
 }
 
-/// What overlayfs reads from a layer is this program's to say, and how a file is labelled the node's.
-fn is_kept(name: &[u8]) -> bool {
-    ![&b"trusted.overlay."[..], b"user.overlay.", b"security.selinux"].iter().any(|own| name.starts_with(own))
+/// An image may not set overlayfs attributes, which the store controls, or SELinux labels, which the node controls.
+fn is_allowed_xattr(name: &[u8]) -> bool {
+    ![&b"trusted.overlay."[..], b"user.overlay.", b"security.selinux"].iter().any(|prefix| name.starts_with(prefix))
 }

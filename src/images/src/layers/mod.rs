@@ -1,21 +1,21 @@
 //! Unpacked layers of Linux images.
 //!
 //! ```text
-//!   stream ─► entries ─► unpack ─► settle ─► LAYERS/CHAIN/      a folder that overlayfs stacks
-//!   (checks)  (tar)      (tree)    (below)
+//!   stream ─► entries ─► unpack ─► finalize ─► LAYERS/CHAIN/      an overlayfs lower directory
+//!   (verify)  (tar)      (tree)    (lower)
 //! ```
 //!
-//! **Guarantees.** A folder in `LAYERS` is whole and durable: it is made elsewhere, flushed, and moved there. What a
-//! layer removes is a whiteout as overlayfs has it, and there is none that hides nothing, since those would be seen.
-//! Nothing is written outside of the layer's own folder, whatever the archive says ([`tree`]).
+//! **Guarantees.** Every directory in `LAYERS` is complete and durable: it is built elsewhere, synced, and renamed into
+//! place. Deletions are stored as overlayfs whiteouts. Whiteouts that hide nothing are dropped, because overlayfs would
+//! show them. No archive can write outside its layer's directory ([`tree`]).
 //!
-//! **Left to others.** Which layers are needed ([`crate::Store`]), and mounting them ([`crate::root`]).
+//! [`crate::Store`] decides which layers are needed, and [`crate::root`] mounts them.
 
-mod below;
 pub mod entries;
+mod finalize;
+mod lower;
 pub mod metadata;
 mod pax;
-mod settle;
 mod sparse;
 pub mod stream;
 pub mod tree;
@@ -27,96 +27,95 @@ use std::{
     path::{Path, PathBuf},
 };
 
-pub use stream::Expected;
-pub use unpack::{Unpacked, unpack};
+pub use stream::LayerDigests;
+pub use unpack::{UnpackedLayer, unpack};
 
 use crate::{
     ImageError,
-    blobs::{Digest, Scratch, sync_folder},
+    blobs::{Digest, Scratch, sync_dir},
 };
 
-/// Why a layer was not unpacked.
+/// A failure to unpack a layer.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// The layer is at fault.
+    /// The layer is malformed.
     #[error("{0}")]
-    Broken(String),
-    /// It is another one.
+    Invalid(String),
+    /// The layer does not match its digest or diff ID.
     #[error("{what} has the digest {actual}, expected {expected}")]
     WrongDigest {
-        /// The layer as it came, or what is in it.
+        /// Whether the compressed layer or its content was hashed.
         what: &'static str,
-        /// What it should be.
+        /// The expected digest.
         expected: Digest,
-        /// What it is.
+        /// The computed digest.
         actual: Digest,
     },
-    /// The operating system refused.
-    #[error("unpack {}: {source}", path.display())]
+    /// A syscall failed.
+    #[error("failed to unpack {}: {source}", path.display())]
     System {
-        /// What was to be made.
+        /// The path being created.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl LayerError {
-    /// A failure at an entry of the layer, to be used with `map_err`: what the operating system did not say is about
-    /// the layer.
+    /// Returns a `map_err` closure for an error at `path`. An error without an errno means that the layer is malformed.
     fn at(path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
         move |source| match source.raw_os_error() {
             Some(_) => Self::System { path, source },
-            None => Self::Broken(format!("{:?}: {source}", path.display().to_string())),
+            None => Self::Invalid(format!("{:?}: {source}", path.display().to_string())),
         }
     }
 }
 
-/// A failure to read the layer itself.
+/// Treats a read error as a malformed layer.
 impl From<io::Error> for LayerError {
     fn from(error: io::Error) -> Self {
-        Self::Broken(error.to_string())
+        Self::Invalid(error.to_string())
     }
 }
 
-/// What is wrong with a layer.
-fn broken(problem: impl Into<String>) -> io::Error {
+/// Builds the error for a malformed layer.
+fn malformed(problem: impl Into<String>) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, problem.into())
 }
 
-/// The folder of unpacked layers, each by its chain's digest.
+/// The directory of unpacked layers, named by chain ID.
 #[derive(Debug, Clone)]
 pub struct Layers {
-    folder: PathBuf,
+    dir: PathBuf,
 }
 
 impl Layers {
-    /// Opens the folder.
+    /// Opens the layer directory, creating it if needed.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub fn open(folder: PathBuf) -> Result<Self, ImageError> {
-        fs::create_dir_all(&folder).map_err(ImageError::io("create", &folder))?;
-        Ok(Self { folder })
+    /// Fails if the directory cannot be created.
+    pub fn open(dir: PathBuf) -> Result<Self, ImageError> {
+        fs::create_dir_all(&dir).map_err(ImageError::io("create", &dir))?;
+        Ok(Self { dir })
     }
 
-    /// Where the layer is or would be.
+    /// Returns the path of a layer, whether or not it exists.
     pub fn path(&self, chain: &Digest) -> PathBuf {
-        self.folder.join(chain.hex())
+        self.dir.join(chain.hex())
     }
 
-    /// Whether the layer is here.
+    /// Returns whether the layer is unpacked.
     pub fn has(&self, chain: &Digest) -> bool {
         self.path(chain).is_dir()
     }
 
-    /// The folders that make up an image, of its layers from the lowest on: those below one that hides everything are
-    /// left out, since overlayfs would not hide them.
+    /// Returns an image's lower directories, lowest first. Layers below one with an opaque root are omitted, because
+    /// overlayfs ignores the opaque flag on a layer's root.
     pub fn stack<'d>(&self, chains: impl DoubleEndedIterator<Item = &'d Digest>) -> Vec<PathBuf> {
         let mut stack = Vec::new();
         for path in chains.rev().map(|chain| self.path(chain)) {
-            let hides_all = below::is_opaque(&path);
+            let hides_all = lower::is_opaque(&path);
             stack.push(path);
             if hides_all {
                 break;
@@ -126,58 +125,62 @@ impl Layers {
         stack
     }
 
-    /// Finishes the layers of one image and puts them into their places. `chains` are all of its layers from the lowest
-    /// on, `fresh` those of them that were not here yet.
+    /// Finalizes an image's newly unpacked layers and renames them into place. `chains` lists the image's layers,
+    /// lowest first, and `fresh` those that are not stored yet.
     ///
     /// # Errors
-    /// When the disk refuses; then none is in its place.
-    pub fn place(&self, chains: &[Digest], fresh: Vec<(Digest, Unpacked)>) -> Result<(), ImageError> {
+    /// Fails on an I/O error, in which case none of the layers is committed.
+    pub fn commit(&self, chains: &[Digest], fresh: Vec<(Digest, UnpackedLayer)>) -> Result<(), ImageError> {
         if fresh.is_empty() {
             return Ok(());
         }
         let mut below: Vec<PathBuf> = Vec::new();
         for chain in chains {
-            let unpacked = fresh.iter().find(|(own, _)| own == chain).map(|(_, unpacked)| unpacked);
-            let folder = unpacked.map_or_else(|| self.path(chain), |unpacked| unpacked.folder.path().to_owned());
+            let unpacked = fresh.iter().find(|(fresh_chain, _)| fresh_chain == chain).map(|(_, unpacked)| unpacked);
+            let dir = unpacked.map_or_else(|| self.path(chain), |unpacked| unpacked.dir.path().to_owned());
             if let Some(unpacked) = unpacked {
-                unpacked.settle(&below).map_err(ImageError::io("finish layer", &folder))?;
+                unpacked.finalize(&below).map_err(ImageError::io("finalize layer", &dir))?;
             }
-            below.push(folder);
+            below.push(dir);
         }
-        // One call for all files of all layers.
-        File::open(&self.folder)
-            .and_then(|folder| rustix::fs::syncfs(folder).map_err(io::Error::from))
-            .map_err(ImageError::io("flush", &self.folder))?;
-        let mut placed: Vec<PathBuf> = Vec::new();
+        // One syncfs covers every file of every layer.
+        File::open(&self.dir)
+            .and_then(|dir| rustix::fs::syncfs(dir).map_err(io::Error::from))
+            .map_err(ImageError::io("sync", &self.dir))?;
+        let mut committed: Vec<PathBuf> = Vec::new();
         for (chain, unpacked) in &fresh {
-            let place = self.path(chain);
-            if let Err(error) = fs::rename(unpacked.folder.path(), &place) {
-                for place in placed {
-                    // What stays is cleared at the next start.
-                    let _ = fs::remove_dir_all(place);
+            let destination = self.path(chain);
+            if let Err(error) = fs::rename(unpacked.dir.path(), &destination) {
+                for destination in committed {
+                    // Anything left behind is removed at the next startup.
+                    let _ = fs::remove_dir_all(destination);
                 }
-                return Err(ImageError::io("place", place)(error));
+                return Err(ImageError::io("rename to", destination)(error));
             }
-            placed.push(place);
+            committed.push(destination);
         }
-        sync_folder(&self.folder)
+        sync_dir(&self.dir)
     }
 
-    /// Takes layers out of their places that `keep` does not want; they are removed when what is returned is dropped.
+    /// Moves the layers that `keep` rejects to temporary paths. They are deleted when the result is dropped.
     ///
     /// # Errors
-    /// When the folder cannot be read, or a layer not moved.
-    pub fn take_out(&self, keep: impl Fn(&Digest) -> bool, scratch: impl Fn() -> Scratch) -> io::Result<Vec<Scratch>> {
-        let mut out = Vec::new();
-        for entry in fs::read_dir(&self.folder)? {
+    /// Fails if the directory cannot be read or a layer cannot be moved.
+    pub fn remove_unused(
+        &self,
+        keep: impl Fn(&Digest) -> bool,
+        scratch: impl Fn() -> Scratch,
+    ) -> io::Result<Vec<Scratch>> {
+        let mut removed = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
             let entry = entry?;
             let chain = entry.file_name().to_str().and_then(|hex| Digest::parse(&format!("sha256:{hex}")).ok());
             if !chain.is_some_and(|chain| keep(&chain)) {
-                let away = scratch();
-                fs::rename(entry.path(), away.path())?;
-                out.push(away);
+                let trash = scratch();
+                fs::rename(entry.path(), trash.path())?;
+                removed.push(trash);
             }
         }
-        Ok(out)
+        Ok(removed)
     }
 }

@@ -1,18 +1,18 @@
-//! Extended headers of a tar archive: `LENGTH KEY=VALUE\n`, again and again.
+//! PAX extended headers: a sequence of `LENGTH KEY=VALUE\n` records.
 //!
-//! The length says where a record ends, and a value may hold any byte: a file's capabilities do.
+//! Records are delimited by their length, because a value may contain any byte. File capabilities contain newlines.
 
 use std::{io, str::FromStr};
 
 use rustix::fs::Timespec;
 
-use super::broken;
+use super::malformed;
 
 const XATTR: &[u8] = b"SCHILY.xattr.";
 
-/// What extended headers say of the entry that follows them.
+/// The PAX overrides for the next entry.
 #[derive(Debug, Default)]
-pub struct Extended {
+pub struct PaxHeader {
     pub path: Option<Vec<u8>>,
     pub link: Option<Vec<u8>>,
     pub size: Option<u64>,
@@ -21,34 +21,35 @@ pub struct Extended {
     pub modified: Option<Timespec>,
     /// Extended attributes, by name.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// A sparse file's own name and size, whether its map stands before its content, and its map where it does not.
+    /// The real name of a sparse file. The next fields are its real size, whether its map precedes the content, and
+    /// otherwise the map.
     pub sparse_path: Option<Vec<u8>>,
     pub sparse_size: Option<u64>,
     pub sparse_map_inside: bool,
     pub sparse_map: Vec<u64>,
 }
 
-impl Extended {
-    /// Takes over the records of one header.
+impl PaxHeader {
+    /// Applies the records of one PAX header.
     ///
     /// # Errors
-    /// When it is not one.
+    /// Fails if the header is malformed.
     pub fn read(&mut self, header: &[u8]) -> io::Result<()> {
         let mut rest = header;
         while !rest.is_empty() {
-            let (key, value, after) = record(rest).ok_or_else(|| broken("an extended header cannot be read"))?;
-            self.take(key, value)?;
+            let (key, value, after) = record(rest).ok_or_else(|| malformed("malformed PAX header"))?;
+            self.apply_record(key, value)?;
             rest = after;
         }
         Ok(())
     }
 
-    fn take(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
+    fn apply_record(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
         if let Some(name) = key.strip_prefix(XATTR) {
             self.xattrs.push((name.to_owned(), value.to_owned()));
             return Ok(());
         }
-        // Without a value a record takes back what an earlier one said.
+        // An empty value cancels an earlier record.
         let text = || (!value.is_empty()).then(|| value.to_owned());
         match key {
             b"path" => self.path = text(),
@@ -71,7 +72,7 @@ impl Extended {
     }
 }
 
-/// The first record's key and value, and what comes after it.
+/// Splits off the first record and returns its key, its value and the remaining bytes.
 fn record(text: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
     let space = text.iter().position(|byte| *byte == b' ')?;
     let length: usize = std::str::from_utf8(&text[..space]).ok()?.parse().ok()?;
@@ -82,10 +83,10 @@ fn record(text: &[u8]) -> Option<(&[u8], &[u8], &[u8])> {
 
 fn parse<T: FromStr>(value: &[u8]) -> io::Result<T> {
     let number = std::str::from_utf8(value).ok().and_then(|text| text.parse().ok());
-    number.ok_or_else(|| broken(format!("{:?} is no number", String::from_utf8_lossy(value))))
+    number.ok_or_else(|| malformed(format!("invalid number {:?}", String::from_utf8_lossy(value))))
 }
 
-/// `SECONDS[.FRACTION]`; what was before 1970 is taken for then.
+/// Parses `SECONDS[.FRACTION]`. Times before 1970 are clamped to the epoch.
 fn time(value: &[u8]) -> io::Result<Timespec> {
     if value.starts_with(b"-") {
         return Ok(Timespec::default());
@@ -102,7 +103,7 @@ mod tests {
 
     use super::*;
 
-    fn written(records: &[(&[u8], &[u8])]) -> Vec<u8> {
+    fn encode(records: &[(&[u8], &[u8])]) -> Vec<u8> {
         let mut text = Vec::new();
         for (key, value) in records {
             let rest = 3 + key.len() + value.len();
@@ -113,19 +114,19 @@ mod tests {
         text
     }
 
-    fn read(text: &[u8]) -> io::Result<Extended> {
-        let mut extended = Extended::default();
+    fn read(text: &[u8]) -> io::Result<PaxHeader> {
+        let mut extended = PaxHeader::default();
         extended.read(text).map(|()| extended)
     }
 
     #[test]
-    fn what_is_said_of_a_file_is_read() {
-        let text = written(&[
+    fn parses_path_size_mtime_and_xattrs() {
+        let text = encode(&[
             (b"path", b"a/b\nc=d"),
             (b"size", b"12"),
             (b"mtime", b"1700000000.25"),
             (b"SCHILY.xattr.security.capability", b"\x01\0\0\x02\n=\n\0"),
-            (b"comment", b"nobody reads this"),
+            (b"comment", b"ignored"),
         ]);
         let read = read(&text).expect("read");
         assert_eq!((read.path.as_deref(), read.size), (Some(&b"a/b\nc=d"[..]), Some(12)));
@@ -134,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn times_have_nine_digits_and_begin_in_1970() {
+    fn times_have_nanosecond_precision_and_clamp_to_epoch() {
         for (text, seconds, nanoseconds) in
             [("1", 1, 0), ("1.", 1, 0), ("2.5", 2, 500_000_000), ("3.1234567891", 3, 123_456_789), ("-7.5", 0, 0)]
         {
@@ -146,15 +147,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_value_comes_back_and_nonsense_does_no_harm(
+        fn values_round_trip_and_garbage_does_not_panic(
             name in "[a-z.]{1,20}",
             value in prop::collection::vec(any::<u8>(), 0..200),
             cut in any::<prop::sample::Index>(),
         ) {
             let key = [XATTR, name.as_bytes()].concat();
-            let text = written(&[(&key, &value), (b"uid", b"7")]);
-            let whole = read(&text).expect("read");
-            prop_assert_eq!((whole.uid, &whole.xattrs[0].1), (Some(7), &value));
+            let text = encode(&[(&key, &value), (b"uid", b"7")]);
+            let parsed = read(&text).expect("read");
+            prop_assert_eq!((parsed.uid, &parsed.xattrs[0].1), (Some(7), &value));
             let _ = read(&text[..cut.index(text.len())]);
             let _ = read(&value);
         }

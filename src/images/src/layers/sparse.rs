@@ -1,60 +1,59 @@
-//! Where the content of a sparse file belongs. GNU tar has three ways to say it; images should have none of them, and
-//! some do.
+//! Sparse file maps in GNU tar's three formats. Images should not contain sparse files, but some do.
 
 use std::io::{self, Read};
 
 use tar::{GnuExtSparseHeader, GnuHeader, GnuSparseHeader};
 
 use super::{
-    broken,
     entries::{BLOCK, number},
+    malformed,
 };
 
-/// More pieces than this nobody needs; it bounds what a map takes in memory.
-const PIECES_MAX: usize = 1 << 16;
+/// Bounds the memory that a sparse map takes.
+const EXTENTS_MAX: usize = 1 << 16;
 
-/// A part of a sparse file that has content.
+/// A region of a sparse file that has data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Piece {
+pub struct Extent {
     pub offset: u64,
     pub length: u64,
 }
 
-/// The map in a header of type `S`, which goes on in blocks of its own.
-pub fn of_header(header: &GnuHeader, source: &mut impl Read) -> io::Result<Vec<Piece>> {
-    let mut pieces = Vec::new();
-    take(&header.sparse, &mut pieces)?;
+/// Reads the map from a type `S` header and its continuation blocks.
+pub fn from_header(header: &GnuHeader, source: &mut impl Read) -> io::Result<Vec<Extent>> {
+    let mut extents = Vec::new();
+    push_extents(&header.sparse, &mut extents)?;
     let mut more = header.isextended[0] == 1;
     while more {
         let mut block = GnuExtSparseHeader::new();
         source.read_exact(block.as_mut_bytes())?;
-        take(block.sparse(), &mut pieces)?;
+        push_extents(block.sparse(), &mut extents)?;
         more = block.isextended[0] == 1;
     }
-    Ok(pieces)
+    Ok(extents)
 }
 
-fn take(entries: &[GnuSparseHeader], pieces: &mut Vec<Piece>) -> io::Result<()> {
+fn push_extents(entries: &[GnuSparseHeader], extents: &mut Vec<Extent>) -> io::Result<()> {
     for entry in entries.iter().filter(|entry| entry.offset[0] != 0 && entry.numbytes[0] != 0) {
-        pieces.push(Piece { offset: number(&entry.offset)?, length: number(&entry.numbytes)? });
+        extents.push(Extent { offset: number(&entry.offset)?, length: number(&entry.numbytes)? });
     }
-    if pieces.len() > PIECES_MAX { Err(too_many()) } else { Ok(()) }
+    if extents.len() > EXTENTS_MAX { Err(too_many()) } else { Ok(()) }
 }
 
-/// The map as numbers in an extended header.
-pub fn of_numbers(numbers: &[u64]) -> io::Result<Vec<Piece>> {
-    if numbers.len() > 2 * PIECES_MAX {
+/// Builds the map from the offset and length pairs of a PAX header.
+pub fn from_numbers(numbers: &[u64]) -> io::Result<Vec<Extent>> {
+    if numbers.len() > 2 * EXTENTS_MAX {
         return Err(too_many());
     }
     let (pairs, rest) = numbers.as_chunks::<2>();
     if !rest.is_empty() {
-        return Err(broken("the map of a sparse file cannot be read"));
+        return Err(malformed("malformed sparse map"));
     }
-    Ok(pairs.iter().map(|[offset, length]| Piece { offset: *offset, length: *length }).collect())
+    Ok(pairs.iter().map(|[offset, length]| Extent { offset: *offset, length: *length }).collect())
 }
 
-/// The map before the content: lines of a number each, first how many pieces follow, up to the end of a block.
-pub fn of_content(content: &mut impl Read) -> io::Result<Vec<Piece>> {
+/// Reads the map that precedes the content: one number per line, starting with the extent count, padded to a block.
+pub fn from_content(content: &mut impl Read) -> io::Result<Vec<Extent>> {
     let mut numbers: Vec<u64> = Vec::new();
     let mut digits = Vec::new();
     loop {
@@ -66,35 +65,35 @@ pub fn of_content(content: &mut impl Read) -> io::Result<Vec<Piece>> {
                 continue;
             }
             let number = std::str::from_utf8(&digits).ok().and_then(|text| text.parse().ok());
-            numbers.push(number.ok_or_else(|| broken("the map of a sparse file cannot be read"))?);
+            numbers.push(number.ok_or_else(|| malformed("malformed sparse map"))?);
             digits.clear();
             let count = usize::try_from(numbers[0]).unwrap_or(usize::MAX);
-            if count > PIECES_MAX {
+            if count > EXTENTS_MAX {
                 return Err(too_many());
             }
             if numbers.len() == 1 + 2 * count {
-                return of_numbers(&numbers[1..]);
+                return from_numbers(&numbers[1..]);
             }
         }
         if digits.len() > BLOCK {
-            return Err(broken("the map of a sparse file cannot be read"));
+            return Err(malformed("malformed sparse map"));
         }
     }
 }
 
-/// Holds a map to the file's size and to what the archive has of it.
-pub fn check(pieces: &[Piece], size: u64, stored: u64) -> io::Result<()> {
+/// Validates a map against the file's logical size and the number of bytes stored in the archive.
+pub fn check(extents: &[Extent], size: u64, stored: u64) -> io::Result<()> {
     let (mut end, mut sum) = (0_u64, 0_u64);
-    for Piece { offset, length } in pieces {
+    for Extent { offset, length } in extents {
         let next = offset.checked_add(*length).filter(|next| *offset >= end && *next <= size);
-        end = next.ok_or_else(|| broken("the pieces of a sparse file overlap or lie behind its end"))?;
+        end = next.ok_or_else(|| malformed("sparse extents overlap or exceed the file size"))?;
         sum += length;
     }
-    if sum == stored { Ok(()) } else { Err(broken("a sparse file has other content than its map says")) }
+    if sum == stored { Ok(()) } else { Err(malformed("sparse map does not match the stored size")) }
 }
 
 fn too_many() -> io::Error {
-    broken(format!("a sparse file has more than {PIECES_MAX} pieces"))
+    malformed(format!("sparse file has more than {EXTENTS_MAX} extents"))
 }
 
 #[cfg(test)]
@@ -102,31 +101,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_map_before_the_content_is_read_over_blocks() {
+    fn inline_map_spans_blocks() {
         let mut text: String = "100\n".to_owned();
-        for piece in 0..100 {
-            text.push_str(&format!("{}\n{}\n", piece * 8192, 4096));
+        for extent in 0..100 {
+            text.push_str(&format!("{}\n{}\n", extent * 8192, 4096));
         }
         let blocks = text.len().div_ceil(BLOCK) * BLOCK;
         let mut content = text.into_bytes();
         content.resize(blocks, 0);
         content.extend(b"content");
         let mut rest = content.as_slice();
-        let pieces = of_content(&mut rest).expect("a map");
-        assert_eq!((pieces.len(), pieces[99]), (100, Piece { offset: 99 * 8192, length: 4096 }));
+        let extents = from_content(&mut rest).expect("a map");
+        assert_eq!((extents.len(), extents[99]), (100, Extent { offset: 99 * 8192, length: 4096 }));
         assert_eq!(rest, b"content");
-        assert!(of_content(&mut &[b'7'; 2 * BLOCK][..]).is_err());
-        assert!(of_content(&mut [b"99999999999\n".as_slice(), &[0; BLOCK]].concat().as_slice()).is_err());
+        assert!(from_content(&mut &[b'7'; 2 * BLOCK][..]).is_err());
+        assert!(from_content(&mut [b"99999999999\n".as_slice(), &[0; BLOCK]].concat().as_slice()).is_err());
     }
 
     #[test]
-    fn a_map_that_lies_is_refused() {
-        let piece = |offset, length| Piece { offset, length };
-        check(&[piece(0, 10), piece(10, 5), piece(100, 0)], 100, 15).expect("a map");
-        assert!(check(&[piece(0, 10), piece(9, 5)], 100, 15).is_err());
-        assert!(check(&[piece(0, 10)], 9, 10).is_err());
-        assert!(check(&[piece(u64::MAX, 10)], u64::MAX, 10).is_err());
-        assert!(check(&[piece(0, 10)], 100, 11).is_err());
-        assert!(of_numbers(&[1, 2, 3]).is_err());
+    fn inconsistent_map_is_rejected() {
+        let extent = |offset, length| Extent { offset, length };
+        check(&[extent(0, 10), extent(10, 5), extent(100, 0)], 100, 15).expect("a map");
+        assert!(check(&[extent(0, 10), extent(9, 5)], 100, 15).is_err());
+        assert!(check(&[extent(0, 10)], 9, 10).is_err());
+        assert!(check(&[extent(u64::MAX, 10)], u64::MAX, 10).is_err());
+        assert!(check(&[extent(0, 10)], 100, 11).is_err());
+        assert!(from_numbers(&[1, 2, 3]).is_err());
     }
 }

@@ -1,47 +1,47 @@
-//! A layer on its way: checked as it comes, decompressed, and checked again.
+//! Streams a layer through digest verification, decompression and diff ID verification.
 //!
 //! ```text
-//!   bytes ─► Packed (size, digest) ─► gzip, zstd or nothing ─► Stream (diff id, bounds) ─► entries
+//!   bytes ─► BlobReader (size, digest) ─► gzip, zstd or none ─► Stream (diff ID, limits) ─► entries
 //! ```
 //!
-//! What is unpacked of a layer that turns out to be another is thrown away, see [`super::unpack`].
+//! If verification fails, [`super::unpack`] discards what it has unpacked.
 
 use std::io::{self, BufRead, BufReader, Chain, Cursor, Read};
 
 use flate2::bufread::MultiGzDecoder;
 use sha2::{Digest as _, Sha256};
 
-use super::{LayerError, broken};
+use super::{LayerError, malformed};
 use crate::blobs::Digest;
 
 /// The largest known layers are models of some 50 GB.
 pub const LAYER_BYTES_MAX: u64 = 128 << 30;
-/// What a layer may hold however well it is compressed, and how well the rest of it may be. Programs reach 5, and
-/// files of nothing but zeros a thousand.
-const DENSE_BYTES_MAX: u64 = 512 << 20;
+/// Decompression bomb limits: beyond this size, the compression ratio may not exceed [`RATIO_MAX`]. Binaries compress
+/// about 5:1, and files of zeros about 1000:1.
+const RATIO_CHECK_BYTES: u64 = 512 << 20;
 const RATIO_MAX: u64 = 200;
 const BUFFER_BYTES: usize = 128 << 10;
 
-/// What a layer has to be.
+/// The digests and size that a layer must match.
 #[derive(Debug, Clone)]
-pub struct Expected {
-    /// The digest and size of what is transported.
+pub struct LayerDigests {
+    /// The digest of the blob as transferred. `size` is its length.
     pub packed: Digest,
     pub size: u64,
-    /// The digest of what is in it.
+    /// The diff ID: the digest of the uncompressed tar archive.
     pub diff: Digest,
 }
 
-/// The archive in a layer.
+/// A reader of a layer's uncompressed tar archive.
 pub struct Stream<R: Read> {
     decoder: Decoder<Source<R>>,
-    expected: Expected,
+    expected: LayerDigests,
     hash: Sha256,
     length: u64,
 }
 
-/// The first bytes were looked at already.
-type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, Packed<R>>>;
+/// The blob, with the magic bytes that were already read put back in front.
+type Source<R> = BufReader<Chain<Cursor<Vec<u8>>, BlobReader<R>>>;
 
 enum Decoder<S: BufRead> {
     Plain(S),
@@ -50,16 +50,16 @@ enum Decoder<S: BufRead> {
 }
 
 impl<R: Read> Stream<R> {
-    /// Begins to read; by what the layer is compressed its first bytes say.
-    pub fn open(source: R, expected: Expected) -> io::Result<Self> {
-        let mut packed = Packed { source, hash: Sha256::new(), length: 0, length_max: expected.size };
+    /// Opens a layer, detecting its compression from the magic bytes.
+    pub fn open(source: R, expected: LayerDigests) -> io::Result<Self> {
+        let mut packed = BlobReader { source, hash: Sha256::new(), length: 0, length_max: expected.size };
         let mut start = Vec::new();
         packed.by_ref().take(4).read_to_end(&mut start)?;
         let magic: [u8; 4] = start.as_slice().try_into().unwrap_or_default();
         let source = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(start).chain(packed));
         let decoder = match magic {
             [0x1f, 0x8b, ..] => Decoder::Gzip(Box::new(MultiGzDecoder::new(source))),
-            // The second is a frame to be skipped, with which some programs begin.
+            // The second pattern is a skippable frame, which some encoders write first.
             [0x28, 0xb5, 0x2f, 0xfd] | [0x50..=0x5f, 0x2a, 0x4d, 0x18] => {
                 Decoder::Zstd(Box::new(zstd::Decoder::with_buffer(source)?))
             }
@@ -68,7 +68,7 @@ impl<R: Read> Stream<R> {
         Ok(Self { decoder, expected, hash: Sha256::new(), length: 0 })
     }
 
-    /// Reads what is left, and says whether all of it was what it should be.
+    /// Drains the layer and verifies its size, digest and diff ID.
     pub fn finish(mut self) -> Result<(), LayerError> {
         io::copy(&mut self, &mut io::sink())?;
         let mut source = match self.decoder {
@@ -79,13 +79,13 @@ impl<R: Read> Stream<R> {
         io::copy(&mut source, &mut io::sink())?;
         let (_, packed) = source.into_inner().into_inner();
         if packed.length != self.expected.size {
-            let (had, size) = (packed.length, self.expected.size);
-            return Err(LayerError::Broken(format!("ends after {had} of its {size} bytes")));
+            let (received, size) = (packed.length, self.expected.size);
+            return Err(LayerError::Invalid(format!("ends after {received} of its {size} bytes")));
         }
         for (what, expected, hash) in
             [("a layer", self.expected.packed, packed.hash), ("the content of a layer", self.expected.diff, self.hash)]
         {
-            let actual = Digest::of_hash(hash);
+            let actual = Digest::from_hasher(hash);
             if actual != expected {
                 return Err(LayerError::WrongDigest { what, expected, actual });
             }
@@ -93,7 +93,7 @@ impl<R: Read> Stream<R> {
         Ok(())
     }
 
-    fn packed(&self) -> &Packed<R> {
+    fn packed(&self) -> &BlobReader<R> {
         let source = match &self.decoder {
             Decoder::Plain(source) => source,
             Decoder::Gzip(decoder) => decoder.get_ref(),
@@ -113,31 +113,31 @@ impl<R: Read> Read for Stream<R> {
         self.hash.update(&buffer[..count]);
         self.length += count as u64;
         if self.length > LAYER_BYTES_MAX {
-            return Err(broken(format!("it holds more than {LAYER_BYTES_MAX} bytes")));
+            return Err(malformed(format!("uncompressed size exceeds {LAYER_BYTES_MAX} bytes")));
         }
-        if self.length > DENSE_BYTES_MAX && self.length / RATIO_MAX > self.packed().length {
+        if self.length > RATIO_CHECK_BYTES && self.length / RATIO_MAX > self.packed().length {
             let length = self.packed().length;
-            return Err(broken(format!("it holds {} bytes in {length}, as only a bomb does", self.length)));
+            return Err(malformed(format!("suspected decompression bomb: {} bytes from {length}", self.length)));
         }
         Ok(count)
     }
 }
 
-/// What is transported, counted and hashed.
-struct Packed<R> {
+/// Counts and hashes the compressed blob.
+struct BlobReader<R> {
     source: R,
     hash: Sha256,
     length: u64,
     length_max: u64,
 }
 
-impl<R: Read> Read for Packed<R> {
+impl<R: Read> Read for BlobReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let count = self.source.read(buffer)?;
         self.hash.update(&buffer[..count]);
         self.length += count as u64;
         if self.length > self.length_max {
-            return Err(broken(format!("it is larger than its {} bytes", self.length_max)));
+            return Err(malformed(format!("blob is larger than its declared {} bytes", self.length_max)));
         }
         Ok(count)
     }
@@ -161,11 +161,11 @@ mod tests {
         zstd::encode_all(content, 1).expect("compressed")
     }
 
-    fn expected(packed: &[u8], content: &[u8]) -> Expected {
-        Expected { packed: Digest::of(packed), size: packed.len() as u64, diff: Digest::of(content) }
+    fn expected(packed: &[u8], content: &[u8]) -> LayerDigests {
+        LayerDigests { packed: Digest::of(packed), size: packed.len() as u64, diff: Digest::of(content) }
     }
 
-    fn read(packed: &[u8], expected: Expected) -> Result<Vec<u8>, LayerError> {
+    fn read(packed: &[u8], expected: LayerDigests) -> Result<Vec<u8>, LayerError> {
         let mut stream = Stream::open(packed, expected)?;
         let mut content = vec![0; 3];
         let count = stream.read(&mut content)?;
@@ -175,10 +175,10 @@ mod tests {
     }
 
     #[test]
-    fn layers_are_read_however_they_are_compressed() {
+    fn reads_plain_gzip_and_zstd_layers() {
         let content = b"an archive, as far as this is concerned".repeat(1000);
         let halves = content.split_at(content.len() / 2);
-        // eStargz is gzip in many members, zstd:chunked has frames that are to be skipped.
+        // eStargz uses many gzip members, and zstd:chunked uses skippable frames.
         let skipped = [&zstd(halves.0)[..], b"\x50\x2a\x4d\x18\x03\0\0\0toc", &zstd(halves.1)].concat();
         for packed in [
             content.clone(),
@@ -193,27 +193,27 @@ mod tests {
     }
 
     #[test]
-    fn layers_that_are_not_what_was_promised_are_refused() {
+    fn rejects_wrong_size_digest_or_diff_id() {
         let content = b"an archive".repeat(1000);
         let packed = gzip(&content);
         let right = expected(&packed, &content);
-        let refused = |packed: &[u8], expected| read(packed, expected).expect_err("refused").to_string();
+        let error = |packed: &[u8], expected| read(packed, expected).expect_err("must be rejected").to_string();
         let other = Digest::of(b"other");
-        assert!(refused(&packed, Expected { packed: other.clone(), ..right.clone() }).contains(other.as_str()));
-        assert!(refused(&packed, Expected { diff: other.clone(), ..right.clone() }).contains("content of a layer"));
-        assert!(refused(&packed, Expected { size: right.size + 1, ..right.clone() }).contains("ends after"));
-        assert!(refused(&packed, Expected { size: right.size - 1, ..right.clone() }).contains("larger than"));
-        assert!(!refused(&packed[..packed.len() / 2], right.clone()).is_empty());
-        assert!(!refused(&[&packed[..], b"more"].concat(), right).is_empty());
+        assert!(error(&packed, LayerDigests { packed: other.clone(), ..right.clone() }).contains(other.as_str()));
+        assert!(error(&packed, LayerDigests { diff: other.clone(), ..right.clone() }).contains("content of a layer"));
+        assert!(error(&packed, LayerDigests { size: right.size + 1, ..right.clone() }).contains("ends after"));
+        assert!(error(&packed, LayerDigests { size: right.size - 1, ..right.clone() }).contains("larger than"));
+        assert!(!error(&packed[..packed.len() / 2], right.clone()).is_empty());
+        assert!(!error(&[&packed[..], b"more"].concat(), right).is_empty());
     }
 
     #[test]
-    fn a_bomb_is_given_up_on_before_it_is_large() {
+    fn aborts_decompression_bomb_early() {
         let mut encoder = zstd::Encoder::new(Vec::new(), 1).expect("an encoder");
-        io::copy(&mut io::repeat(0).take(2 * DENSE_BYTES_MAX), &mut encoder).expect("compressed");
+        io::copy(&mut io::repeat(0).take(2 * RATIO_CHECK_BYTES), &mut encoder).expect("compressed");
         let packed = encoder.finish().expect("compressed");
         let mut stream = Stream::open(packed.as_slice(), expected(&packed, b"")).expect("opened");
-        let error = io::copy(&mut stream, &mut io::sink()).expect_err("refused");
-        assert!(error.to_string().contains("bomb") && stream.length < DENSE_BYTES_MAX + (1 << 20), "{error}");
+        let error = io::copy(&mut stream, &mut io::sink()).expect_err("must be rejected");
+        assert!(error.to_string().contains("bomb") && stream.length < RATIO_CHECK_BYTES + (1 << 20), "{error}");
     }
 }

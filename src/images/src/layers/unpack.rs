@@ -1,6 +1,6 @@
-//! From the entries of a layer to a folder of files.
+//! Unpacks a layer's tar entries into a directory.
 //!
-//! What an entry needs of the layers below is left to [`super::settle`], so that layers are unpacked beside each other.
+//! Everything that depends on lower layers is deferred to [`super::finalize`], so layers can be unpacked in parallel.
 
 use std::{
     collections::BTreeMap,
@@ -21,11 +21,12 @@ use rustix::{
 };
 
 use super::{
-    LayerError, broken,
+    LayerError,
     entries::{Entries, Entry, Kind},
-    metadata::{dress, owner, times},
-    stream::{Expected, LAYER_BYTES_MAX, Stream},
-    tree::{Found, Place, Tree, inside, look},
+    malformed,
+    metadata::{apply_metadata, owner, times},
+    stream::{LAYER_BYTES_MAX, LayerDigests, Stream},
+    tree::{NodeType, OpenDir, Tree, node_type, sanitize_path},
 };
 use crate::blobs::Scratch;
 
@@ -33,106 +34,112 @@ use crate::blobs::Scratch;
 const ENTRIES_MAX: u64 = 4_000_000;
 const BUFFER_BYTES: usize = 128 << 10;
 const WHITEOUT: &[u8] = b".wh.";
-/// Hides all that the layers below have in its folder.
+/// With the whiteout prefix, the name that marks its directory as opaque.
 const OPAQUE: &[u8] = b".wh..opq";
 
-/// A layer that is unpacked, but for what it takes from those below.
+/// An unpacked layer that has not been finalized yet.
 #[derive(Debug)]
-pub struct Unpacked {
-    /// Its folder.
-    pub folder: Scratch,
-    /// What it takes.
+pub struct UnpackedLayer {
+    /// The temporary directory with the layer's files.
+    pub dir: Scratch,
+    /// The layer's disk usage.
     pub usage: DiskUsage,
     pub(super) tree: Tree,
-    /// What hides something below, if there is something.
+    /// The whiteouts created so far. Finalizing removes those that hide nothing.
     pub(super) whiteouts: Vec<PathBuf>,
-    /// When folders were changed, which is set when nothing more is made in them.
+    /// Directory mtimes, applied once no more entries are created.
     pub(super) modified: BTreeMap<PathBuf, Timespec>,
 }
 
-/// Unpacks a layer into `folder`, which is empty. Takes as long as `source` does; on failure nothing is left.
+/// Unpacks a layer into the empty directory `dir`, blocking on `source`. On failure the directory is removed.
 ///
 /// # Errors
-/// When the layer is not what is expected, holds what cannot be unpacked, or the disk refuses.
-pub fn unpack(source: impl Read, expected: Expected, folder: Scratch) -> Result<Unpacked, LayerError> {
-    // Whatever the image says of its root: everybody may enter it.
-    fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o755)).map_err(LayerError::at(folder.path()))?;
-    let tree = Tree::open(folder.path()).map_err(LayerError::at(folder.path()))?;
+/// Fails if the layer is malformed or does not match `expected`, or on an I/O error.
+pub fn unpack(source: impl Read, expected: LayerDigests, dir: Scratch) -> Result<UnpackedLayer, LayerError> {
+    // The root is always world-searchable, whatever mode the image gives it.
+    fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).map_err(LayerError::at(dir.path()))?;
+    let tree = Tree::open(dir.path()).map_err(LayerError::at(dir.path()))?;
     let stream = BufReader::with_capacity(BUFFER_BYTES, Stream::open(source, expected)?);
     let mut entries = Entries::new(stream);
     let unpacked =
-        Unpacked { folder, usage: DiskUsage::default(), tree, whiteouts: Vec::new(), modified: BTreeMap::new() };
+        UnpackedLayer { dir, usage: DiskUsage::default(), tree, whiteouts: Vec::new(), modified: BTreeMap::new() };
     let mut unpacker = Unpacker { unpacked, buffer: vec![0; BUFFER_BYTES] };
     while let Some(entry) = entries.next_entry()? {
-        unpacker.take(&entry, &mut entries)?;
+        unpacker.unpack_entry(&entry, &mut entries)?;
     }
     entries.into_source().into_inner().finish()?;
     Ok(unpacker.unpacked)
 }
 
 struct Unpacker {
-    unpacked: Unpacked,
+    unpacked: UnpackedLayer,
     buffer: Vec<u8>,
 }
 
 impl Unpacker {
-    fn take(&mut self, entry: &Entry, content: &mut impl Read) -> Result<(), LayerError> {
-        let path = inside(&entry.path)?;
-        // The root itself is nobody's to change.
+    fn unpack_entry(&mut self, entry: &Entry, content: &mut impl Read) -> Result<(), LayerError> {
+        let path = sanitize_path(&entry.path)?;
+        // Entries for the root directory are ignored.
         let Some(name) = path.file_name() else { return Ok(()) };
         let usage = &mut self.unpacked.usage;
         usage.inodes += 1;
         if usage.inodes > ENTRIES_MAX {
-            return Err(LayerError::Broken(format!("it holds more than {ENTRIES_MAX} files")));
+            return Err(LayerError::Invalid(format!("it has more than {ENTRIES_MAX} files")));
         }
         let parent = path.parent().unwrap_or(Path::new(""));
-        let place = self.unpacked.tree.make(parent).map_err(LayerError::at(&path))?;
-        let made = match name.as_bytes().strip_prefix(WHITEOUT) {
-            Some(hidden) => self.hide(&place, hidden),
-            None => self.make(&place, name, entry, content),
+        let parent_dir = self.unpacked.tree.create_dir_all(parent).map_err(LayerError::at(&path))?;
+        let result = match name.as_bytes().strip_prefix(WHITEOUT) {
+            Some(hidden) => self.apply_whiteout(&parent_dir, hidden),
+            None => self.create_entry(&parent_dir, name, entry, content),
         };
-        made.map_err(LayerError::at(&path))
+        result.map_err(LayerError::at(&path))
     }
 
-    /// Takes away from the layers below, never from this one: whatever the order, both are meant.
-    fn hide(&mut self, place: &Place, hidden: &[u8]) -> io::Result<()> {
+    /// Applies a `.wh.` entry. Whiteouts affect only lower layers, so their order within this layer does not matter.
+    fn apply_whiteout(&mut self, parent_dir: &OpenDir, hidden: &[u8]) -> io::Result<()> {
         if hidden == OPAQUE {
-            return self.unpacked.tree.hide_below(&place.at);
+            return self.unpacked.tree.make_opaque(&parent_dir.at);
         }
         if hidden.starts_with(WHITEOUT) {
-            // Notes of a file system that nobody has any more.
+            // Other `.wh..wh.` names are AUFS metadata.
             return Ok(());
         }
         if matches!(hidden, b"" | b"." | b"..") {
-            return Err(broken("a whiteout has no name"));
+            return Err(malformed("whiteout has no name"));
         }
-        self.white_out(place, OsStr::from_bytes(hidden))
+        self.create_whiteout(parent_dir, OsStr::from_bytes(hidden))
     }
 
-    fn white_out(&mut self, place: &Place, name: &OsStr) -> io::Result<()> {
-        match look(&place.fd, name)? {
-            Some(Found::Folder) => self.unpacked.tree.hide_below(&place.at.join(name)),
+    fn create_whiteout(&mut self, parent_dir: &OpenDir, name: &OsStr) -> io::Result<()> {
+        match node_type(&parent_dir.fd, name)? {
+            Some(NodeType::Directory) => self.unpacked.tree.make_opaque(&parent_dir.at.join(name)),
             Some(_) => Ok(()),
             None => {
-                rustix::fs::mknodat(&place.fd, name, FileType::CharacterDevice, Mode::empty(), 0)?;
-                self.unpacked.whiteouts.push(place.at.join(name));
+                rustix::fs::mknodat(&parent_dir.fd, name, FileType::CharacterDevice, Mode::empty(), 0)?;
+                self.unpacked.whiteouts.push(parent_dir.at.join(name));
                 Ok(())
             }
         }
     }
 
-    fn make(&mut self, place: &Place, name: &OsStr, entry: &Entry, content: &mut impl Read) -> io::Result<()> {
+    fn create_entry(
+        &mut self,
+        parent_dir: &OpenDir,
+        name: &OsStr,
+        entry: &Entry,
+        content: &mut impl Read,
+    ) -> io::Result<()> {
         match entry.kind {
-            Kind::File => self.make_file(place, name, entry, content),
-            Kind::Folder => self.make_folder(place, name, entry),
-            Kind::HardLink => self.make_hard_link(place, name, entry),
+            Kind::File => self.create_file(parent_dir, name, entry, content),
+            Kind::Directory => self.create_dir(parent_dir, name, entry),
+            Kind::HardLink => self.create_hard_link(parent_dir, name, entry),
             Kind::Symlink => {
                 let target = OsStr::from_bytes(&entry.link);
-                self.instead(place, name, |fd, name| rustix::fs::symlinkat(target, fd, name))?;
-                dress_node(place, name, entry)
+                self.create_replacing(parent_dir, name, |fd, name| rustix::fs::symlinkat(target, fd, name))?;
+                apply_node_metadata(parent_dir, name, entry)
             }
-            // What overlayfs takes for a whiteout is one.
-            Kind::CharDevice if entry.device == (0, 0) => self.white_out(place, name),
+            // Overlayfs treats character device 0:0 as a whiteout.
+            Kind::CharDevice if entry.device == (0, 0) => self.create_whiteout(parent_dir, name),
             Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {
                 let kind = match entry.kind {
                     Kind::CharDevice => FileType::CharacterDevice,
@@ -143,88 +150,99 @@ impl Unpacker {
                     FileType::Fifo => 0,
                     _device => rustix::fs::makedev(entry.device.0, entry.device.1),
                 };
-                self.instead(place, name, |fd, name| rustix::fs::mknodat(fd, name, kind, Mode::empty(), device))?;
-                dress_node(place, name, entry)?;
-                // After the owner, who would take bits of it away. It is no link: it was made here just now.
-                Ok(rustix::fs::chmodat(&place.fd, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?)
+                self.create_replacing(parent_dir, name, |fd, name| {
+                    rustix::fs::mknodat(fd, name, kind, Mode::empty(), device)
+                })?;
+                apply_node_metadata(parent_dir, name, entry)?;
+                // After chown, which clears mode bits. The node was just created, so it cannot be a symlink.
+                Ok(rustix::fs::chmodat(&parent_dir.fd, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?)
             }
         }
     }
 
-    /// Makes something where an earlier entry of the layer may have made something else.
-    fn instead<T>(
+    /// Runs `create`, first removing anything that an earlier entry of this layer created under the same name.
+    fn create_replacing<T>(
         &self,
-        place: &Place,
+        parent_dir: &OpenDir,
         name: &OsStr,
-        make: impl Fn(&OwnedFd, &OsStr) -> Result<T, Errno>,
+        create: impl Fn(&OwnedFd, &OsStr) -> Result<T, Errno>,
     ) -> io::Result<T> {
-        match make(&place.fd, name) {
+        match create(&parent_dir.fd, name) {
             Err(Errno::EXIST) => {
-                self.unpacked.tree.clear(place, name)?;
-                Ok(make(&place.fd, name)?)
+                self.unpacked.tree.clear(parent_dir, name)?;
+                Ok(create(&parent_dir.fd, name)?)
             }
-            made => Ok(made?),
+            result => Ok(result?),
         }
     }
 
-    fn make_folder(&mut self, place: &Place, name: &OsStr, entry: &Entry) -> io::Result<()> {
-        let at = place.at.join(name);
+    fn create_dir(&mut self, parent_dir: &OpenDir, name: &OsStr, entry: &Entry) -> io::Result<()> {
+        let at = parent_dir.at.join(name);
         let tree = &mut self.unpacked.tree;
-        match look(&place.fd, name)? {
-            Some(Found::Folder) => {}
-            None | Some(Found::Whiteout) => tree.make_folder(place, name)?,
+        match node_type(&parent_dir.fd, name)? {
+            Some(NodeType::Directory) => {}
+            None | Some(NodeType::Whiteout) => tree.create_dir(parent_dir, name)?,
             Some(_) => {
-                tree.clear(place, name)?;
-                tree.make_folder(place, name)?;
+                tree.clear(parent_dir, name)?;
+                tree.create_dir(parent_dir, name)?;
             }
         }
         tree.implied.remove(&at);
-        dress(tree.read(&at)?, entry)?;
+        apply_metadata(tree.read(&at)?, entry)?;
         self.unpacked.modified.insert(at, entry.modified);
         Ok(())
     }
 
-    fn make_hard_link(&mut self, place: &Place, name: &OsStr, entry: &Entry) -> io::Result<()> {
-        let shown = || String::from_utf8_lossy(&entry.link).into_owned();
-        let missing = || broken(format!("a hard link leads to {:?}, which is no file of this layer", shown()));
-        let path = inside(&entry.link)?;
+    fn create_hard_link(&mut self, parent_dir: &OpenDir, name: &OsStr, entry: &Entry) -> io::Result<()> {
+        let link_target = || String::from_utf8_lossy(&entry.link).into_owned();
+        let missing = || malformed(format!("hard link target {:?} is not a file in this layer", link_target()));
+        let path = sanitize_path(&entry.link)?;
         let target = path.file_name().ok_or_else(missing)?;
         let from = self.unpacked.tree.find(path.parent().unwrap_or(Path::new("")))?.ok_or_else(missing)?;
-        if from.at == place.at && target == name {
-            return Err(broken(format!("{:?} is a hard link to itself", shown())));
+        if from.at == parent_dir.at && target == name {
+            return Err(malformed(format!("{:?} is a hard link to itself", link_target())));
         }
-        if matches!(look(&from.fd, target)?, None | Some(Found::Folder | Found::Whiteout)) {
+        if matches!(node_type(&from.fd, target)?, None | Some(NodeType::Directory | NodeType::Whiteout)) {
             return Err(missing());
         }
-        // Owner, mode and times are those of the file, which the archive told with it.
-        self.instead(place, name, |fd, name| rustix::fs::linkat(&from.fd, target, fd, name, AtFlags::empty()))
+        // Owner, mode and times come from the target's own entry.
+        self.create_replacing(parent_dir, name, |fd, name| {
+            rustix::fs::linkat(&from.fd, target, fd, name, AtFlags::empty())
+        })
     }
 
-    fn make_file(&mut self, place: &Place, name: &OsStr, entry: &Entry, content: &mut impl Read) -> io::Result<()> {
+    fn create_file(
+        &mut self,
+        parent_dir: &OpenDir,
+        name: &OsStr,
+        entry: &Entry,
+        content: &mut impl Read,
+    ) -> io::Result<()> {
         let new = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let mode = Mode::from_raw_mode(0o600);
-        let mut file = File::from(self.instead(place, name, |fd, name| rustix::fs::openat(fd, name, new, mode))?);
-        let written = match &entry.pieces {
+        let mut file =
+            File::from(self.create_replacing(parent_dir, name, |fd, name| rustix::fs::openat(fd, name, new, mode))?);
+        let written = match &entry.extents {
             None => self.copy(content, &mut file, u64::MAX)?,
-            Some(pieces) => {
+            Some(extents) => {
                 let mut written = 0;
-                for piece in pieces {
-                    file.seek(SeekFrom::Start(piece.offset))?;
-                    written += self.copy(content, &mut file, piece.length)?;
+                for extent in extents {
+                    file.seek(SeekFrom::Start(extent.offset))?;
+                    written += self.copy(content, &mut file, extent.length)?;
                 }
                 if entry.size > LAYER_BYTES_MAX {
-                    return Err(broken(format!("it is {} bytes long", entry.size)));
+                    return Err(malformed(format!("sparse file is too large ({} bytes)", entry.size)));
                 }
                 file.set_len(entry.size)?;
                 written
             }
         };
         self.unpacked.usage.bytes += written.next_multiple_of(4096);
-        dress(&file, entry)?;
+        apply_metadata(&file, entry)?;
         Ok(rustix::fs::futimens(&file, &times(entry.modified))?)
     }
 
-    /// Copies at most `limit` bytes of what is left of the entry.
+    /// Copies at most `limit` bytes of the entry's remaining content.
     fn copy(&mut self, content: &mut impl Read, file: &mut File, limit: u64) -> io::Result<u64> {
         let mut copied = 0;
         while copied < limit {
@@ -243,11 +261,11 @@ impl Unpacker {
     }
 }
 
-/// Owner and times of what cannot be opened without doing something.
-fn dress_node(place: &Place, name: &OsStr, entry: &Entry) -> io::Result<()> {
+/// Sets the owner and times by path, for symlinks, devices and FIFOs, which cannot be opened without side effects.
+fn apply_node_metadata(parent_dir: &OpenDir, name: &OsStr, entry: &Entry) -> io::Result<()> {
     let (uid, gid) = owner(entry)?;
-    rustix::fs::chownat(&place.fd, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
-    rustix::fs::utimensat(&place.fd, name, &times(entry.modified), AtFlags::SYMLINK_NOFOLLOW)?;
+    rustix::fs::chownat(&parent_dir.fd, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
+    rustix::fs::utimensat(&parent_dir.fd, name, &times(entry.modified), AtFlags::SYMLINK_NOFOLLOW)?;
     Ok(())
 }
 

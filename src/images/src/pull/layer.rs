@@ -1,4 +1,4 @@
-//! A layer from a registry, straight to who unpacks it: nothing is written but its files.
+//! Streams a layer from the registry straight to the unpacker. The blob itself is never written to disk.
 
 use std::io::{self, Read};
 
@@ -10,16 +10,16 @@ use super::Pull;
 use crate::{
     ImageError,
     manifest::Descriptor,
-    store::{Supplier, Supply},
+    store::{LayerFeed, LayerSource},
 };
 
-/// How many pieces may wait to be unpacked; each is what the network had at once, some ten kilobytes.
-const PIECES_MAX: usize = 64;
+/// Maximum chunks queued for the unpacker. A chunk is one network read, typically tens of kilobytes.
+const QUEUED_CHUNKS_MAX: usize = 64;
 
-impl Supplier for Pull<'_> {
-    fn supply<'a>(&'a self, layer: &'a Descriptor) -> Result<Supply<'a>, ImageError> {
-        let (sink, pieces) = mpsc::channel(PIECES_MAX);
-        Ok((Box::new(Received { pieces, piece: Bytes::new() }), Box::pin(self.feed(layer, sink))))
+impl LayerSource for Pull<'_> {
+    fn open_layer<'a>(&'a self, layer: &'a Descriptor) -> Result<LayerFeed<'a>, ImageError> {
+        let (sink, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+        Ok((Box::new(ChunkReader { chunks, chunk: Bytes::new() }), Box::pin(self.feed(layer, sink))))
     }
 
     fn expect(&self, bytes: u64) {
@@ -28,48 +28,47 @@ impl Supplier for Pull<'_> {
 }
 
 impl Pull<'_> {
-    /// Sends a layer's bytes as long as somebody takes them. Where the connection breaks it is made anew, as long as
-    /// that brings anything: a large layer over a bad line comes in the end.
+    /// Sends a layer's bytes to `sink` until the receiver is dropped. An interrupted download is resumed as long as
+    /// each attempt makes progress, so a large layer eventually arrives over an unreliable connection.
     async fn feed(&self, layer: &Descriptor, sink: mpsc::Sender<Bytes>) -> Result<(), ImageError> {
         let mut sent = 0;
         loop {
             let before = sent;
             let outcome = self.send(layer, &mut sent, &sink).await;
-            // What is all there is judged by its digest.
+            // Once all bytes have arrived, the digest check decides.
             if sent >= layer.size || sink.is_closed() {
                 return Ok(());
             }
             if sent == before {
                 return outcome;
             }
-            tracing::debug!(
-                layer = layer.digest,
-                sent,
-                "the registry stopped within a layer; it is asked for the rest"
-            );
+            tracing::debug!(layer = layer.digest, sent, "layer download was interrupted; resuming");
         }
     }
 
-    /// Sends a layer's bytes from `sent` on.
+    /// Sends a layer's bytes from offset `sent` onwards.
     async fn send(&self, layer: &Descriptor, sent: &mut u64, sink: &mpsc::Sender<Bytes>) -> Result<(), ImageError> {
-        // Other addresses that an image may name are not followed: this registry is who was asked.
-        let wanted = layer.digest.as_str();
-        let (mut stream, mut known) = if *sent == 0 {
-            (self.within(self.client.pull_blob_stream(self.reference, wanted)).await?, 0)
+        // The descriptor's `urls` are ignored: only the requested registry is contacted.
+        let blob_digest = layer.digest.as_str();
+        let (mut stream, mut to_skip) = if *sent == 0 {
+            (self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await?, 0)
         } else {
-            match self.within(self.client.pull_blob_stream_partial(self.reference, wanted, *sent, None)).await? {
+            match self
+                .with_timeout(self.client.pull_blob_stream_partial(self.reference, blob_digest, *sent, None))
+                .await?
+            {
                 BlobResponse::Partial(stream) => (stream, 0),
-                // It begins again.
+                // The registry ignored the range, so skip what was already sent.
                 BlobResponse::Full(stream) => (stream, *sent),
             }
         };
-        while let Some(mut piece) = self.next_of(&mut stream).await? {
-            let skipped = piece.len().min(usize::try_from(known).unwrap_or(usize::MAX));
-            known -= skipped as u64;
-            let piece = piece.split_off(skipped);
-            *sent += piece.len() as u64;
-            self.progress.receive(piece.len() as u64);
-            if !piece.is_empty() && sink.send(piece).await.is_err() {
+        while let Some(mut chunk) = self.next_chunk(&mut stream).await? {
+            let skipped = chunk.len().min(usize::try_from(to_skip).unwrap_or(usize::MAX));
+            to_skip -= skipped as u64;
+            let chunk = chunk.split_off(skipped);
+            *sent += chunk.len() as u64;
+            self.progress.receive(chunk.len() as u64);
+            if !chunk.is_empty() && sink.send(chunk).await.is_err() {
                 break;
             }
         }
@@ -77,21 +76,21 @@ impl Pull<'_> {
     }
 }
 
-/// What was sent, to be read by a thread that may wait.
-struct Received {
-    pieces: mpsc::Receiver<Bytes>,
-    piece: Bytes,
+/// A blocking reader over the downloaded chunks.
+struct ChunkReader {
+    chunks: mpsc::Receiver<Bytes>,
+    chunk: Bytes,
 }
 
-impl Read for Received {
+impl Read for ChunkReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            match self.pieces.blocking_recv() {
-                Some(piece) => self.piece = piece,
+        while self.chunk.is_empty() {
+            match self.chunks.blocking_recv() {
+                Some(chunk) => self.chunk = chunk,
                 None => return Ok(0),
             }
         }
-        let part = self.piece.split_to(self.piece.len().min(buffer.len()));
+        let part = self.chunk.split_to(self.chunk.len().min(buffer.len()));
         buffer[..part.len()].copy_from_slice(&part);
         Ok(part.len())
     }

@@ -1,4 +1,4 @@
-//! How far a pull has come, for people who wait for it.
+//! Download progress of running pulls.
 
 use std::sync::{
     Arc,
@@ -7,7 +7,7 @@ use std::sync::{
 
 use crate::{Store, reference};
 
-/// Bytes of layers as they are sent.
+/// Counts compressed layer bytes.
 #[derive(Debug, Default)]
 pub struct Progress {
     received: AtomicU64,
@@ -15,39 +15,40 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// So many bytes are to come.
+    /// Adds `bytes` to the expected total.
     pub fn expect(&self, bytes: u64) {
         self.expected.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// So many more have come.
+    /// Adds `bytes` to the received total.
     pub fn receive(&self, bytes: u64) {
         self.received.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
-/// A pull that is shown as long as this lives.
-pub struct Shown<'a> {
+/// Publishes a pull's progress until dropped.
+pub struct ProgressGuard<'a> {
     store: &'a Store,
     name: String,
     progress: Arc<Progress>,
 }
 
-impl Shown<'_> {
-    /// Where it is counted.
+impl ProgressGuard<'_> {
+    /// Returns the pull's counters.
     pub fn progress(&self) -> Arc<Progress> {
         self.progress.clone()
     }
 }
 
-impl Drop for Shown<'_> {
+impl Drop for ProgressGuard<'_> {
     fn drop(&mut self) {
         self.store.pulling.lock().remove(&self.name);
     }
 }
 
 impl Store {
-    /// How many bytes of an image's layers have come, and of how many, while it is being pulled and that is known.
+    /// Returns the received and total layer bytes of a running pull, or `None` if there is none or its size is not
+    /// known yet.
     pub fn progress(&self, reference: &str) -> Option<(u64, u64)> {
         let name = reference::parse(reference).ok()?.whole();
         let progress = self.pulling.lock().get(&name)?.clone();
@@ -55,10 +56,10 @@ impl Store {
         Some((received.load(Ordering::Relaxed), expected.load(Ordering::Relaxed))).filter(|(_, expected)| *expected > 0)
     }
 
-    /// Begins to show the pull of that name; there is one at a time.
-    pub(super) fn show_progress(&self, name: &str) -> Shown<'_> {
+    /// Starts tracking the pull of `name`. Pulls of one name are serialized.
+    pub(super) fn track_progress(&self, name: &str) -> ProgressGuard<'_> {
         let progress = Arc::<Progress>::default();
         self.pulling.lock().insert(name.to_owned(), progress.clone());
-        Shown { store: self, name: name.to_owned(), progress }
+        ProgressGuard { store: self, name: name.to_owned(), progress }
     }
 }

@@ -1,4 +1,4 @@
-//! Which images there are, and by what names. Pure, but for reading and writing it.
+//! The index of images and their names, stored in `images.json`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,24 +11,24 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ImageError, ImageRecord, blobs::Digest, reference};
 
-/// All images, by their manifest's digest.
+/// All images, by manifest digest.
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Index {
     pub images: BTreeMap<Digest, ImageRecord>,
 }
 
-/// The names an image comes by.
+/// The references under which an image is added.
 #[derive(Debug, Default)]
 pub struct Names {
     pub tags: BTreeSet<String>,
     pub digests: BTreeSet<String>,
-    /// Whether the image comes from a file.
+    /// Whether the image is imported from a file.
     pub imported: bool,
 }
 
 impl Names {
-    /// By the reference that was asked for, and the digest that answered.
-    pub fn of(reference: &Reference, digest: &Digest) -> Self {
+    /// Derives the references from the requested `reference` and the `digest` it resolved to.
+    pub fn new(reference: &Reference, digest: &Digest) -> Self {
         let repository = format!("{}/{}", reference.registry(), reference.repository());
         let digests = BTreeSet::from([format!("{repository}@{digest}")]);
         let tags = match (reference.tag(), reference.digest()) {
@@ -40,19 +40,19 @@ impl Names {
 }
 
 impl Index {
-    /// The index at `path`; an empty one where there is none.
+    /// Reads the index at `path`. A missing file is an empty index.
     pub fn read(path: &Path) -> Result<Self, ImageError> {
         match fs::read(path) {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| ImageError::Layout {
                 image: path.display().to_string(),
-                problem: format!("the index of images is damaged: {error}"),
+                problem: format!("the image index is corrupt: {error}"),
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
             Err(error) => Err(ImageError::io("read", path)(error)),
         }
     }
 
-    /// The image of that name, digest or id.
+    /// Looks up an image by tag, digest or ID.
     pub fn find(&self, reference: &str) -> Option<&ImageRecord> {
         if let Some(record) =
             self.images.values().find(|image| image.id.as_str() == reference || image.id.hex() == reference)
@@ -63,13 +63,13 @@ impl Index {
         self.images.values().find(|image| image.tags.contains(&name) || image.digests.contains(&name))
     }
 
-    /// All content that images need.
+    /// Returns all content that images reference.
     pub fn needed(&self) -> BTreeSet<&Digest> {
         self.images.values().flat_map(ImageRecord::content).collect()
     }
 
-    /// Enters the record, moves the names to it, and drops images that thereby lost their last.
-    pub fn name(&mut self, record: ImageRecord, names: Names) -> ImageRecord {
+    /// Inserts `record`, moves `names` to it, and drops images that are left without a reference.
+    pub fn insert(&mut self, record: ImageRecord, names: Names) -> ImageRecord {
         let id = record.id.clone();
         for other in self.images.values_mut() {
             other.tags.retain(|tag| !names.tags.contains(tag));
@@ -77,17 +77,17 @@ impl Index {
                 other.digests.retain(|digest| !names.digests.contains(digest));
             }
         }
-        let kept = self.images.entry(id).or_insert(record);
-        kept.tags.extend(names.tags);
-        kept.digests.extend(names.digests);
-        kept.imported |= names.imported;
-        let kept = kept.clone();
+        let entry = self.images.entry(id).or_insert(record);
+        entry.tags.extend(names.tags);
+        entry.digests.extend(names.digests);
+        entry.imported |= names.imported;
+        let entry = entry.clone();
         self.images.retain(|_, image| !image.tags.is_empty() || !image.digests.is_empty());
-        kept
+        entry
     }
 
-    /// Takes names away: a tag or digest its own, an id all. An image without a name goes.
-    pub fn unname(&mut self, reference: &str) {
+    /// Removes a tag or digest reference, or all references if given an ID. An image without references is dropped.
+    pub fn remove_reference(&mut self, reference: &str) {
         let Some(id) = self.find(reference).map(|record| record.id.clone()) else { return };
         let record = self.images.get_mut(&id).expect("found above");
         let by_id = reference == id.as_str() || reference == id.hex();
@@ -97,7 +97,7 @@ impl Index {
         } else if let Ok(name) = normalize(reference) {
             record.tags.remove(&name);
             record.digests.remove(&name);
-            // A digest is a by-product of the pull by tag; the last tag takes it along.
+            // Pulling by tag also adds a digest reference, so it is removed with the last tag.
             if record.tags.is_empty() {
                 record.digests.clear();
             }
@@ -108,7 +108,7 @@ impl Index {
     }
 }
 
-/// A name as the index has it: with registry, and with either a tag or a digest.
+/// Normalizes a reference to the index's form: with a registry, and with either a tag or a digest.
 pub fn normalize(reference: &str) -> Result<String, ImageError> {
     let parsed = reference::parse(reference)?;
     let repository = format!("{}/{}", parsed.registry(), parsed.repository());

@@ -1,4 +1,4 @@
-//! Linux images: their layers are fetched and unpacked beside each other, and put into their places from the lowest up.
+//! Adds Linux images to the store. Layers are fetched and unpacked concurrently, then committed lowest first.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -13,35 +13,35 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-use super::{Hold, Incoming, Store};
+use super::{Lease, NewImage, Store};
 use crate::{
     ImageError, ImageRecord, Layout,
     blobs::{Blobs, Digest},
-    layers::{Expected, LayerError, Layers, Unpacked, unpack},
+    layers::{LayerDigests, LayerError, Layers, UnpackedLayer, unpack},
     linux::{LayerRecord, LinuxPlan, LinuxRecord, PlannedLayer},
     manifest::Descriptor,
     platform,
 };
 
-/// As many as containerd fetches at once.
-const LAYERS_AT_ONCE: usize = 3;
+/// containerd's default for concurrent downloads.
+const CONCURRENT_LAYERS: usize = 3;
 
-/// A layer's bytes: something to read them from, and what has to go on meanwhile so that there are any. The second ends
-/// without an error when nobody reads any more.
-pub(crate) type Supply<'a> = (Box<dyn Read + Send>, BoxFuture<'a, Result<(), ImageError>>);
+/// A reader of a layer's bytes, and a future that must be polled to feed it. The future succeeds if the reader is
+/// dropped.
+pub(crate) type LayerFeed<'a> = (Box<dyn Read + Send>, BoxFuture<'a, Result<(), ImageError>>);
 
-/// Where layers come from.
-pub(crate) trait Supplier: Sync {
-    /// Begins to supply one.
-    fn supply<'a>(&'a self, layer: &'a Descriptor) -> Result<Supply<'a>, ImageError>;
+/// A source of layer blobs: a registry or the local blob store.
+pub(crate) trait LayerSource: Sync {
+    /// Starts reading a layer.
+    fn open_layer<'a>(&'a self, layer: &'a Descriptor) -> Result<LayerFeed<'a>, ImageError>;
 
-    /// Is told how many bytes it will be asked for.
+    /// Reports the total bytes that will be requested, for progress tracking.
     fn expect(&self, _bytes: u64) {}
 }
 
-/// From the store itself, as far as it has them.
-impl Supplier for Blobs {
-    fn supply<'a>(&'a self, layer: &'a Descriptor) -> Result<Supply<'a>, ImageError> {
+/// Reads layers that an import has copied into the blob store.
+impl LayerSource for Blobs {
+    fn open_layer<'a>(&'a self, layer: &'a Descriptor) -> Result<LayerFeed<'a>, ImageError> {
         let path = self.path(&Digest::parse(&layer.digest)?);
         let file = File::open(&path).map_err(ImageError::io("open layer", path))?;
         Ok((Box::new(file), Box::pin(std::future::ready(Ok(())))))
@@ -49,39 +49,39 @@ impl Supplier for Blobs {
 }
 
 impl Store {
-    /// Makes an image of the layers that `supplier` has; those that are unpacked already are not asked for.
-    pub(crate) async fn admit_linux(
+    /// Adds a Linux image, fetching from `source` only the layers that are not unpacked yet.
+    pub(crate) async fn add_linux(
         &self,
-        incoming: Incoming<'_>,
+        new_image: NewImage<'_>,
         plan: LinuxPlan,
-        supplier: &dyn Supplier,
-        hold: &mut Hold<'_>,
+        source: &dyn LayerSource,
+        lease: &mut Lease<'_>,
     ) -> Result<ImageRecord, ImageError> {
-        let Incoming { image, manifest, bytes, names } = incoming;
+        let NewImage { image, manifest, bytes, names } = new_image;
         if !self.config.linux {
-            return Err(ImageError::NeedsLinux { image: image.to_owned(), platform: platform::here() });
+            return Err(ImageError::NeedsLinux { image: image.to_owned(), platform: platform::host() });
         }
         let id = Digest::of(bytes);
         let config = manifest.config.iter().map(|config| Digest::parse(&config.digest));
         let blobs: BTreeSet<Digest> = config.chain(iter::once(Ok(id.clone()))).collect::<Result<_, _>>()?;
         let chains: Vec<Digest> = plan.layers.iter().map(|layer| layer.chain.clone()).collect();
-        chains.iter().chain(&blobs).for_each(|content| hold.keep(content));
+        chains.iter().chain(&blobs).for_each(|content| lease.add(content));
         self.blobs.put(bytes)?;
 
-        // Whoever else makes one of these layers is waited for; since all go from the lowest up, nobody waits in a
-        // circle.
-        let (mut making, mut missing) = (HashMap::new(), Vec::new());
+        // Wait for other pulls that are unpacking the same layers. Locks are taken lowest layer first, which prevents
+        // deadlock.
+        let (mut locks, mut missing) = (HashMap::new(), Vec::new());
         for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
-            let lock = self.lock_of(layer.chain.as_str()).lock_owned().await;
+            let lock = self.lock_for(layer.chain.as_str()).lock_owned().await;
             if !self.layers.has(&layer.chain) {
-                making.insert(layer.chain.clone(), lock);
+                locks.insert(layer.chain.clone(), lock);
                 missing.push(layer);
             }
         }
-        supplier.expect(missing.iter().map(|layer| layer.packed.size).sum());
-        let landing = Landing { chains: &chains, making: making.into(), ..Landing::default() };
-        self.fetch_all(image, &missing, supplier, &landing).await?;
-        let usages = landing.usages.into_inner();
+        source.expect(missing.iter().map(|layer| layer.packed.size).sum());
+        let queue = CommitQueue { chains: &chains, locks: locks.into(), ..CommitQueue::default() };
+        self.fetch_all(image, &missing, source, &queue).await?;
+        let usages = queue.usages.into_inner();
         let usage = |chain: &Digest| usages.get(chain).copied().unwrap_or_else(|| self.layer_usage(chain));
         let layers = chains.iter().map(|chain| LayerRecord { chain: chain.clone(), usage: usage(chain) });
         let layers: Vec<LayerRecord> = layers.collect();
@@ -106,10 +106,10 @@ impl Store {
             since: self.config.clock.now().as_second(),
             imported: names.imported,
         };
-        self.change(|index| index.name(record, names))
+        self.change(|index| index.insert(record, names))
     }
 
-    /// What a layer takes that another image has brought.
+    /// Returns the disk usage of a layer that another pull unpacked.
     fn layer_usage(&self, chain: &Digest) -> DiskUsage {
         let index = self.index.lock();
         let mut known = index.images.values().filter_map(|image| image.linux.as_ref()).flat_map(|linux| &linux.layers);
@@ -118,39 +118,39 @@ impl Store {
         known.unwrap_or_else(|| DiskUsage::below(&self.layers.path(chain)))
     }
 
-    /// Fetches and unpacks layers, some at once, and has them in their places. When one fails the others are given up, and when
-    /// this returns nobody works on them any more.
+    /// Fetches, unpacks and commits layers concurrently. The first failure cancels the rest, and no work continues
+    /// after this returns.
     async fn fetch_all(
         &self,
         image: &str,
         missing: &[&PlannedLayer],
-        supplier: &dyn Supplier,
-        landing: &Landing<'_>,
+        source: &dyn LayerSource,
+        queue: &CommitQueue<'_>,
     ) -> Result<(), ImageError> {
-        let (permits, stop, failed) = (Semaphore::new(LAYERS_AT_ONCE), CancellationToken::new(), Mutex::new(None));
+        let (permits, stop, failed) = (Semaphore::new(CONCURRENT_LAYERS), CancellationToken::new(), Mutex::new(None));
         let (permits, stop, failure) = (&permits, &stop, &failed);
         let fetches = missing.iter().map(|layer| async move {
             let permit = permits.acquire().await;
             if stop.is_cancelled() {
                 return;
             }
-            let fetched = self.fetch(image, layer, supplier, stop).await;
+            let fetched = self.fetch(image, layer, source, stop).await;
             drop(permit);
-            let landed = match fetched {
-                Ok(unpacked) => landing.land(&self.layers, layer.chain.clone(), unpacked).await,
+            let committed = match fetched {
+                Ok(unpacked) => queue.commit(&self.layers, layer.chain.clone(), unpacked).await,
                 Err(error) => Err(error),
             };
-            if let Err(error) = landed {
-                // The first is told; what comes after it comes of it.
+            if let Err(error) = committed {
+                // Report the first error. Later ones result from the cancellation.
                 failure.lock().get_or_insert(error);
                 stop.cancel();
             }
         });
         join_all(fetches).await;
         let Some(error) = failed.into_inner() else { return Ok(()) };
-        let stranded = std::mem::take(&mut *landing.fetched.lock());
+        let uncommitted = std::mem::take(&mut *queue.fetched.lock());
         blocking(move || {
-            drop(stranded);
+            drop(uncommitted);
             Ok(())
         })
         .await?;
@@ -161,25 +161,25 @@ impl Store {
         &self,
         image: &str,
         layer: &PlannedLayer,
-        supplier: &dyn Supplier,
+        source: &dyn LayerSource,
         stop: &CancellationToken,
-    ) -> Result<Unpacked, ImageError> {
+    ) -> Result<UnpackedLayer, ImageError> {
         let packed = Digest::parse(&layer.packed.digest)?;
-        let expected = Expected { packed, size: layer.packed.size, diff: layer.diff.clone() };
-        let folder = self.blobs.scratch_folder()?;
-        let (source, feeding) = supplier.supply(&layer.packed)?;
-        let unpacking = blocking(move || Ok(unpack(source, expected, folder)));
+        let expected = LayerDigests { packed, size: layer.packed.size, diff: layer.diff.clone() };
+        let dir = self.blobs.scratch_dir()?;
+        let (reader, feeding) = source.open_layer(&layer.packed)?;
+        let unpacking = blocking(move || Ok(unpack(reader, expected, dir)));
         let feeding = async {
             tokio::select! {
                 fed = feeding => fed,
-                // What was not sent is missed by who unpacks, and ends that too.
+                // Dropping the feed truncates the input, which also stops the unpacker.
                 () = stop.cancelled() => Ok(()),
             }
         };
         let (fed, unpacked) = tokio::join!(feeding, unpacking);
         fed?;
         unpacked?.map_err(|error| match error {
-            LayerError::Broken(problem) => ImageError::Layout {
+            LayerError::Invalid(problem) => ImageError::Layout {
                 image: image.to_owned(),
                 problem: format!("layer {}: {problem}", layer.packed.digest),
             },
@@ -193,50 +193,50 @@ impl Store {
     }
 }
 
-/// Layers of one image on the way to their places. Each goes there as soon as all below it are there: another image that has it
-/// too need not wait for the rest of this one.
+/// Commits an image's layers in order. Each layer is committed as soon as all lower ones are, so another image that
+/// shares it does not wait for the rest of this pull.
 #[derive(Default)]
-struct Landing<'a> {
-    /// All layers of the image, from the lowest on.
+struct CommitQueue<'a> {
+    /// The image's chain IDs, lowest first.
     chains: &'a [Digest],
-    /// Who wants to make one of them as well waits for its lock.
-    making: Mutex<HashMap<Digest, OwnedMutexGuard<()>>>,
-    fetched: Mutex<BTreeMap<Digest, Unpacked>>,
+    /// The locks of uncommitted layers. Other pulls of the same layer wait on them.
+    locks: Mutex<HashMap<Digest, OwnedMutexGuard<()>>>,
+    fetched: Mutex<BTreeMap<Digest, UnpackedLayer>>,
     usages: Mutex<HashMap<Digest, DiskUsage>>,
-    /// One at a time: what is fetched meanwhile is flushed together by the next.
-    placing: tokio::sync::Mutex<()>,
+    /// Serializes commits. Layers that arrive during one commit share the next one's sync.
+    committing: tokio::sync::Mutex<()>,
 }
 
-impl Landing<'_> {
-    async fn land(&self, layers: &Layers, chain: Digest, unpacked: Unpacked) -> Result<(), ImageError> {
+impl CommitQueue<'_> {
+    async fn commit(&self, layers: &Layers, chain: Digest, unpacked: UnpackedLayer) -> Result<(), ImageError> {
         self.usages.lock().insert(chain.clone(), unpacked.usage);
         self.fetched.lock().insert(chain, unpacked);
-        let _placing = self.placing.lock().await;
+        let _committing = self.committing.lock().await;
         let (below, ready) = self.ready(layers);
-        let made: Vec<Digest> = ready.iter().map(|(chain, _)| chain.clone()).collect();
+        let committed: Vec<Digest> = ready.iter().map(|(chain, _)| chain.clone()).collect();
         let layers = layers.clone();
-        blocking(move || layers.place(&below, ready)).await?;
-        let mut making = self.making.lock();
-        made.iter().for_each(|chain| drop(making.remove(chain)));
+        blocking(move || layers.commit(&below, ready)).await?;
+        let mut locks = self.locks.lock();
+        committed.iter().for_each(|chain| drop(locks.remove(chain)));
         Ok(())
     }
 
-    /// The layers below the lowest that is still missing, and those among them that are not in their places yet.
-    fn ready(&self, layers: &Layers) -> (Vec<Digest>, Vec<(Digest, Unpacked)>) {
+    /// Returns the layers below the lowest missing one, and those among them that are not committed yet.
+    fn ready(&self, layers: &Layers) -> (Vec<Digest>, Vec<(Digest, UnpackedLayer)>) {
         let mut fetched = self.fetched.lock();
-        let there = |chain: &&Digest| fetched.contains_key(*chain) || layers.has(chain);
-        let below: Vec<Digest> = self.chains.iter().take_while(there).cloned().collect();
+        let available = |chain: &&Digest| fetched.contains_key(*chain) || layers.has(chain);
+        let below: Vec<Digest> = self.chains.iter().take_while(available).cloned().collect();
         let ready = below.iter().filter_map(|chain| fetched.remove_entry(chain)).collect();
         (below, ready)
     }
 }
 
-/// Does `work` where it may wait for the disk.
+/// Runs `work` on the blocking thread pool.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ImageError> + Send + 'static,
 ) -> Result<T, ImageError> {
     let done = tokio::task::spawn_blocking(work).await;
-    done.unwrap_or_else(|error| Err(ImageError::io("work in", "a thread")(io::Error::other(error))))
+    done.unwrap_or_else(|error| Err(ImageError::io("run", "blocking task")(io::Error::other(error))))
 }
 
 #[cfg(test)]

@@ -3,29 +3,29 @@ use component_base::SystemClock;
 use super::*;
 use crate::layout;
 
-/// An empty module, and a component without anything in it.
+/// An empty module and an empty component.
 const MODULE: &[u8] = b"\0asm\x01\0\0\0";
 const COMPONENT: &[u8] = b"\0asm\x0d\0\x01\0";
 
-fn config(folder: &Path) -> Config {
-    Config::new(folder.join("images"), Compiler::InProcess, Arc::new(SystemClock))
+fn config(dir: &Path) -> Config {
+    Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock))
 }
 
-fn open(folder: &Path) -> Store {
-    Store::open(config(folder)).expect("a store")
+fn open(dir: &Path) -> Store {
+    Store::open(config(dir)).expect("a store")
 }
 
-fn file(folder: &Path, content: &[u8]) -> PathBuf {
-    let path = folder.join("program");
+fn file(dir: &Path, content: &[u8]) -> PathBuf {
+    let path = dir.join("program");
     fs::write(&path, content).expect("written");
     path
 }
 
-fn folder() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary folder")
+fn dir() -> tempfile::TempDir {
+    tempfile::tempdir().expect("a temporary directory")
 }
 
-/// An image that is a program.
+/// Resolves a Wasm image.
 async fn program(store: &Store, name: &str) -> (ImageRecord, Program, Option<PathBuf>) {
     match store.resolve(name).await.expect("resolved") {
         ResolvedImage::Wasm { record, program, files } => (record, program, files),
@@ -34,8 +34,8 @@ async fn program(store: &Store, name: &str) -> (ImageRecord, Program, Option<Pat
 }
 
 /// An OCI archive whose only image has `layers` under `config`.
-fn archive(folder: &Path, config_type: &str, config: &[u8], layers: &[(&str, Vec<u8>)], corrupt: bool) -> PathBuf {
-    let path = folder.join("archive.tar");
+fn archive(dir: &Path, config_type: &str, config: &[u8], layers: &[(&str, Vec<u8>)], corrupt: bool) -> PathBuf {
+    let path = dir.join("archive.tar");
     let mut builder = tar::Builder::new(fs::File::create(&path).expect("a file"));
     let mut add = |name: &str, content: &[u8]| {
         let mut header = tar::Header::new_gnu();
@@ -63,10 +63,10 @@ fn archive(folder: &Path, config_type: &str, config: &[u8], layers: &[(&str, Vec
 }
 
 #[tokio::test]
-async fn a_program_is_imported_found_by_every_name_and_removed() {
-    let folder = folder();
-    let store = open(folder.path());
-    let records = store.import(&file(folder.path(), MODULE), Some("hello:v1")).await.expect("imported");
+async fn wasm_binary_is_imported_found_and_removed() {
+    let dir = dir();
+    let store = open(dir.path());
+    let records = store.import(&file(dir.path(), MODULE), Some("hello:v1")).await.expect("imported");
     let record = &records[0];
     assert!(record.tags.contains("docker.io/library/hello:v1"));
     for name in ["hello:v1", "docker.io/library/hello:v1", record.id.as_str(), record.digests.first().expect("one")] {
@@ -77,23 +77,23 @@ async fn a_program_is_imported_found_by_every_name_and_removed() {
     assert_eq!(record.program_name, "hello");
     store.remove("hello:v1", |_| None).expect("removed");
     assert!(store.list().is_empty());
-    assert_eq!(fs::read_dir(folder.path().join("images/blobs/sha256")).expect("a folder").count(), 0);
+    assert_eq!(fs::read_dir(dir.path().join("images/blobs/sha256")).expect("a directory").count(), 0);
 }
 
 #[tokio::test]
-async fn what_an_image_took_is_free_again_unless_somebody_needs_it() {
-    let folder = folder();
-    let store = open(folder.path());
+async fn removal_frees_only_unshared_content() {
+    let dir = dir();
+    let store = open(dir.path());
     let before = store.usage();
-    store.import(&file(folder.path(), MODULE), Some("one:v1")).await.expect("imported");
+    store.import(&file(dir.path(), MODULE), Some("one:v1")).await.expect("imported");
     let (record, Program::Module(code), _) = program(&store, "one:v1").await else { panic!("a module") };
     assert!(record.is_pinned() && store.usage().bytes > before.bytes);
-    let refused = store.remove("one:v1", |used| Some(format!("c of {}", used.id))).expect_err("it is used");
-    assert_eq!(refused.to_string(), format!("image one:v1 is used by container c of {}", record.id));
+    let error = store.remove("one:v1", |used| Some(format!("c of {}", used.id))).expect_err("it is used");
+    assert_eq!(error.to_string(), format!("image one:v1 is used by container c of {}", record.id));
     assert!(code.is_file());
-    // The same program under a manifest of its own.
+    // The same binary under a different manifest.
     let layers = [(layout::WASM_LAYER, MODULE.to_vec())];
-    let other = archive(folder.path(), layout::WASM_CONFIG, b"{}", &layers, false);
+    let other = archive(dir.path(), layout::WASM_CONFIG, b"{}", &layers, false);
     store.import(&other, Some("x.y/two:v1")).await.expect("imported");
     store.remove(record.id.as_str(), |_| None).expect("removed");
     assert!(code.is_file(), "the other image needs it");
@@ -103,23 +103,23 @@ async fn what_an_image_took_is_free_again_unless_somebody_needs_it() {
 }
 
 #[tokio::test]
-async fn a_name_moves_to_the_newer_image_and_a_restart_knows_it() {
-    let folder = folder();
-    let store = open(folder.path());
-    store.import(&file(folder.path(), MODULE), Some("a.b/app:v1")).await.expect("imported");
-    store.import(&file(folder.path(), COMPONENT), Some("a.b/app:v1")).await.expect("imported");
+async fn tag_moves_to_newer_image_and_persists() {
+    let dir = dir();
+    let store = open(dir.path());
+    store.import(&file(dir.path(), MODULE), Some("a.b/app:v1")).await.expect("imported");
+    store.import(&file(dir.path(), COMPONENT), Some("a.b/app:v1")).await.expect("imported");
     let older = store.list().into_iter().find(|image| image.tags.is_empty()).expect("the older image");
-    assert!(store.status(older.digests.first().expect("one")).is_some(), "it is still had by its digest");
+    assert!(store.status(older.digests.first().expect("one")).is_some(), "the older image is still found by digest");
     drop(store);
-    let store = open(folder.path());
+    let store = open(dir.path());
     assert!(matches!(program(&store, "a.b/app:v1").await.1, Program::Component(_)));
 }
 
 #[tokio::test]
-async fn code_that_is_gone_is_compiled_again() {
-    let folder = folder();
-    let store = open(folder.path());
-    store.import(&file(folder.path(), MODULE), Some("app:v1")).await.expect("imported");
+async fn missing_code_is_recompiled() {
+    let dir = dir();
+    let store = open(dir.path());
+    store.import(&file(dir.path(), MODULE), Some("app:v1")).await.expect("imported");
     let Program::Module(code) = program(&store, "app:v1").await.1 else { panic!("a module") };
     fs::remove_file(&code).expect("removed");
     store.resolve("app:v1").await.expect("resolved");
@@ -127,37 +127,37 @@ async fn code_that_is_gone_is_compiled_again() {
 }
 
 #[tokio::test]
-async fn broken_programs_are_refused_and_leave_no_image() {
-    let folder = folder();
-    let store = open(folder.path());
+async fn invalid_binaries_are_rejected() {
+    let dir = dir();
+    let store = open(dir.path());
     for broken in [&b"\0asm\x01\0\0\0\xff\xff\xff"[..], b"\0asm\x02\0\0\0", b"\0asm"] {
-        let error = store.import(&file(folder.path(), broken), Some("app:v1")).await.expect_err("refused");
-        assert!(matches!(error, ImageError::BrokenWasm { .. }), "{error}");
+        let error = store.import(&file(dir.path(), broken), Some("app:v1")).await.expect_err("must be rejected");
+        assert!(matches!(error, ImageError::InvalidWasm { .. }), "{error}");
     }
-    let error = store.import(&file(folder.path(), b"#!/bin/sh"), Some("app:v1")).await.expect_err("refused");
+    let error = store.import(&file(dir.path(), b"#!/bin/sh"), Some("app:v1")).await.expect_err("must be rejected");
     assert!(matches!(error, ImageError::Archive { .. }), "{error}");
     assert!(store.list().is_empty());
 }
 
 #[tokio::test]
-async fn an_archive_is_imported_with_its_digests_checked() {
-    let folder = folder();
-    let store = open(folder.path());
+async fn archive_import_verifies_digests() {
+    let dir = dir();
+    let store = open(dir.path());
     let layers = [(layout::WASM_LAYER, COMPONENT.to_vec())];
-    let good = archive(folder.path(), layout::WASM_CONFIG, b"{}", &layers, false);
+    let good = archive(dir.path(), layout::WASM_CONFIG, b"{}", &layers, false);
     store.import(&good, Some("x.y/app:v2")).await.expect("imported");
     assert!(store.status("x.y/app:v2").is_some());
-    let error = store.import(&good, None).await.expect_err("refused");
+    let error = store.import(&good, None).await.expect_err("must be rejected");
     assert!(error.to_string().contains("--name"), "{error}");
-    let bad = archive(folder.path(), layout::WASM_CONFIG, b"{}", &[(layout::WASM_LAYER, b"other".to_vec())], true);
-    let error = store.import(&bad, Some("x.y/bad:v1")).await.expect_err("refused");
+    let bad = archive(dir.path(), layout::WASM_CONFIG, b"{}", &[(layout::WASM_LAYER, b"other".to_vec())], true);
+    let error = store.import(&bad, Some("x.y/bad:v1")).await.expect_err("must be rejected");
     assert!(matches!(error, ImageError::WrongDigest { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn an_image_of_files_is_run_from_its_program_file() {
-    let folder = folder();
-    let store = open(folder.path());
+async fn compat_image_provides_binary_and_files() {
+    let dir = dir();
+    let store = open(dir.path());
     let mut layer = tar::Builder::new(Vec::new());
     for (name, content) in [("app.wasm", MODULE), ("etc/motd", b"hi".as_slice())] {
         let mut header = tar::Header::new_gnu();
@@ -168,7 +168,7 @@ async fn an_image_of_files_is_run_from_its_program_file() {
     }
     let layers = [("application/vnd.oci.image.layer.v1.tar", layer.into_inner().expect("an archive"))];
     let config = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"],"Cmd":["x"]}}"#;
-    let path = archive(folder.path(), crate::manifest::OCI_CONFIG, config, &layers, false);
+    let path = archive(dir.path(), crate::manifest::OCI_CONFIG, config, &layers, false);
     store.import(&path, Some("files:v1")).await.expect("imported");
     let (record, _, files) = program(&store, "files:v1").await;
     assert_eq!(record.cmd, ["x"]);
@@ -177,9 +177,9 @@ async fn an_image_of_files_is_run_from_its_program_file() {
 }
 
 #[tokio::test]
-async fn an_index_that_is_damaged_is_named() {
-    let folder = folder();
-    drop(open(folder.path()));
-    fs::write(folder.path().join("images/images.json"), "{\"images\":").expect("written");
-    assert!(Store::open(config(folder.path())).expect_err("refused").to_string().contains("images.json"));
+async fn corrupt_index_is_reported() {
+    let dir = dir();
+    drop(open(dir.path()));
+    fs::write(dir.path().join("images/images.json"), "{\"images\":").expect("written");
+    assert!(Store::open(config(dir.path())).expect_err("must be rejected").to_string().contains("images.json"));
 }

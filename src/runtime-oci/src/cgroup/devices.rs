@@ -1,8 +1,8 @@
-//! Which devices a group may use, in the second version of control groups.
+//! Device access control for cgroup v2.
 //!
-//! There it is a program of the kernel's own machine (BPF) that is asked at every opening of a device. libcontainer
-//! could only do it with a C library that parses object files; a dozen instructions a rule need none. Without it a
-//! container that may make device files, as all may by default, could read the node's disks.
+//! On cgroup v2, a BPF program attached to the cgroup decides every device access. libcontainer supports this only
+//! through libbpf, so the program is assembled here, at about a dozen instructions per rule. Without it, any container
+//! with `CAP_MKNOD` (a default capability) could read the node's disks.
 
 use std::{
     fs::File,
@@ -21,23 +21,24 @@ const ALL: i32 = MKNOD | READ | WRITE;
 const BLOCK: i32 = 1;
 const CHARACTER: i32 = 2;
 
-/// Lets the group at `folder` use only what the rules allow.
+/// Restricts the cgroup at `dir` to the devices that `rules` allow.
 ///
 /// # Errors
-/// When the kernel does not take the program.
-pub fn restrict(folder: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
+/// Fails if the kernel rejects the BPF program.
+pub fn restrict(dir: &Path, rules: &[LinuxDeviceCgroup]) -> io::Result<()> {
     let Some(code) = program(rules) else { return Ok(()) };
     let program = load(&code)?;
-    attach(&program, &File::open(folder)?)
+    attach(&program, &File::open(dir)?)
 }
 
-/// The program, or `None` where everything is allowed. The rules that allow are tried in turn; what none allows is not.
+/// Assembles the BPF program, or returns `None` if everything is allowed. Access is denied unless an allow rule
+/// matches.
 fn program(rules: &[LinuxDeviceCgroup]) -> Option<Vec<u64>> {
     let allowed = || rules.iter().filter(|rule| rule.allow());
     if allowed().any(|rule| kind(rule).is_none() && rule.major().is_none() && access(rule) == ALL) {
         return None;
     }
-    // r2: block or character; r3: what is to be done; r4, r5: major and minor number.
+    // r2: device type; r3: access mask; r4, r5: major and minor number.
     let mut code = vec![
         op(0x61, 2, 1, 0, 0),
         op(0xbc, 3, 2, 0, 0),
@@ -47,22 +48,23 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Option<Vec<u64>> {
         op(0x61, 5, 1, 8, 0),
     ];
     for rule in allowed() {
-        // Each as (instructions before, register, value): the rule does not apply where the register is another.
+        // Each test is (setup instructions, register, value). The rule is skipped if the register differs from the
+        // value.
         let mut tests: Vec<(Vec<u64>, u8, i32)> = Vec::new();
         tests.extend(kind(rule).map(|kind| (Vec::new(), 2, kind)));
-        let refused = ALL & !access(rule);
-        if refused != 0 {
-            tests.push((vec![op(0xbc, 1, 3, 0, 0), op(0x54, 1, 0, 0, refused)], 1, 0));
+        let denied = ALL & !access(rule);
+        if denied != 0 {
+            tests.push((vec![op(0xbc, 1, 3, 0, 0), op(0x54, 1, 0, 0, denied)], 1, 0));
         }
         let number = |number: Option<i64>| number.and_then(|number| i32::try_from(number).ok());
         tests.extend(number(rule.major()).map(|major| (Vec::new(), 4, major)));
         tests.extend(number(rule.minor()).map(|minor| (Vec::new(), 5, minor)));
-        // Behind the tests are the two instructions that allow.
-        let mut left: usize = tests.iter().map(|(before, ..)| before.len() + 1).sum::<usize>() + 2;
+        // The tests are followed by two instructions that return "allow".
+        let mut remaining: usize = tests.iter().map(|(before, ..)| before.len() + 1).sum::<usize>() + 2;
         for (before, register, value) in tests {
-            left -= before.len() + 1;
+            remaining -= before.len() + 1;
             code.extend(before);
-            code.push(op(0x55, register, 0, i16::try_from(left).expect("a rule is short"), value));
+            code.push(op(0x55, register, 0, i16::try_from(remaining).expect("a rule is short"), value));
         }
         code.extend([op(0xb7, 0, 0, 0, 1), op(0x95, 0, 0, 0, 0)]);
     }
@@ -87,7 +89,7 @@ fn access(rule: &LinuxDeviceCgroup) -> i32 {
         .sum()
 }
 
-/// One instruction, as the kernel's `struct bpf_insn`.
+/// Encodes one instruction as a `struct bpf_insn`.
 fn op(code: u8, to: u8, from: u8, offset: i16, value: i32) -> u64 {
     let [offset_low, offset_high] = offset.to_le_bytes();
     let [a, b, c, d] = value.to_le_bytes();
@@ -121,14 +123,14 @@ fn load(code: &[u64]) -> io::Result<OwnedFd> {
         kernel_version: 0,
         flags: 0,
     };
-    // SAFETY: the attributes are laid out as the kernel wants them and point to what lives longer than the call.
+    // SAFETY: the attributes match the layout of `bpf_attr`, and their pointers outlive the call.
     let program =
         unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &raw const attributes, size_of_val(&attributes)) };
     let program = i32::try_from(program).map_err(io::Error::other)?;
     if program < 0 {
         return Err(io::Error::last_os_error());
     }
-    // SAFETY: the kernel has just opened it for us.
+    // SAFETY: the kernel just returned this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(program) })
 }
 
@@ -143,7 +145,7 @@ struct AttachAttributes {
 fn attach(program: &OwnedFd, group: &File) -> io::Result<()> {
     const BPF_PROG_ATTACH: libc::c_int = 8;
     const BPF_CGROUP_DEVICE: u32 = 6;
-    // Groups above may have programs too; a device has to be allowed by all of them.
+    // Ancestor cgroups may have programs too. All of them must allow a device.
     const BPF_F_ALLOW_MULTI: u32 = 2;
     let attributes = AttachAttributes {
         target: group.as_raw_fd().cast_unsigned(),
@@ -151,7 +153,7 @@ fn attach(program: &OwnedFd, group: &File) -> io::Result<()> {
         kind: BPF_CGROUP_DEVICE,
         flags: BPF_F_ALLOW_MULTI,
     };
-    // SAFETY: as above.
+    // SAFETY: the attributes match the layout of `bpf_attr`, and both descriptors are open.
     let outcome =
         unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_ATTACH, &raw const attributes, size_of_val(&attributes)) };
     if outcome < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -169,16 +171,18 @@ mod tests {
     }
 
     #[test]
-    fn where_everything_is_allowed_there_is_no_program() {
+    fn allow_all_needs_no_program() {
         assert!(program(&parsed(rules(&[], true))).is_none());
         assert!(program(&parsed(rules(&[], false))).is_some());
     }
 
     #[test]
-    fn the_kernel_takes_it_and_refuses_what_no_rule_allows() {
-        // Also on a hybrid machine, whose second version asks all the same.
-        let group = Cgroup::root().ok().map(|root| root.child(format!("coracle-devices-{}", std::process::id())));
-        let Some(group) = group.filter(|_| rustix::process::geteuid().is_root()) else { return };
+    fn kernel_loads_program_and_denies_unlisted_devices() {
+        test_support::require_root!();
+        // This also works on a hybrid host, where the v2 hierarchy still runs device programs.
+        let root = Cgroup::root().expect("cgroups are mounted");
+        test_support::skip_unless!(root.unified_dir().is_some(), "requires a cgroup v2 hierarchy");
+        let group = root.child(format!("coracle-devices-{}", std::process::id()));
         let mut shell = Command::new("sh")
             .args(["-c", "read go; cat /dev/null && ! head -c 1 /dev/kmsg && ! head -c 1 /dev/loop-control"])
             .stdin(std::process::Stdio::piped())
@@ -186,13 +190,10 @@ mod tests {
             .spawn()
             .expect("a shell");
         group.enter(i32::try_from(shell.id()).expect("a process id")).expect("entered");
-        if let Some(folder) = group.unified_folder() {
-            restrict(&folder, &parsed(rules(&[], false))).expect("the program is taken");
-            drop(shell.stdin.take());
-            assert!(shell.wait().expect("ended").success());
-        }
-        let _ = shell.kill();
-        let _ = shell.wait();
+        let dir = group.unified_dir().expect("a v2 directory");
+        restrict(&dir, &parsed(rules(&[], false))).expect("the kernel accepts the program");
+        drop(shell.stdin.take());
+        assert!(shell.wait().expect("terminated").success());
         group.remove().expect("removed");
     }
 }

@@ -1,11 +1,11 @@
-//! Control groups: where they are on this machine, who is in them, and how they are taken away.
+//! Cgroup discovery, membership and removal.
 //!
-//! Linux has two versions, and machines with both (hybrid: the first limits, the second is there for systemd). A group
-//! here is the folders that it has in all of them, so that no process is left in a group of whoever started it: a
-//! service manager that ends the runtime's service would end the pods with it.
+//! A host has cgroup v1, v2, or both (hybrid: v1 enforces limits and v2 exists for systemd). A [`Cgroup`] covers its
+//! directory in every mounted hierarchy, so that no process stays in a cgroup of whatever started it. Otherwise,
+//! stopping the runtime's systemd service would kill the Pods too.
 //!
-//! Limits are set by libcontainer when a container is made; [`limits`] has those of a pod, and changes both. Which devices may
-//! be used is told by [`devices`] where the second version leaves that to us.
+//! libcontainer sets a container's initial limits. [`limits`] sets Pod limits and updates both. [`devices`] restricts
+//! device access on cgroup v2.
 
 pub mod devices;
 mod limits;
@@ -27,28 +27,28 @@ use crate::{mounts::mounted, spec::resources::Swap};
 pub use usage::Usage;
 
 const ROOT: &str = "/sys/fs/cgroup";
-/// Who forks faster than it is killed is met again so often.
+/// Maximum passes over a cgroup whose processes fork faster than they are killed.
 const KILL_ROUNDS_MAX: usize = 64;
-/// A group that was just left is busy for some moments; together half a second.
+/// A cgroup stays busy briefly after its last process exits. These retries add up to half a second.
 const REMOVE_ATTEMPTS_MAX: u32 = 9;
 
-/// Why there are no groups.
+/// A failed cgroup operation.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    /// None are mounted.
-    #[error("no control groups are mounted at {ROOT}")]
+    /// No cgroup hierarchy is mounted.
+    #[error("no cgroups are mounted at {ROOT}")]
     NotMounted,
-    /// It cannot be limited so.
-    #[error("the control groups mounted at {ROOT} have no {0}")]
+    /// No mounted controller provides this file.
+    #[error("the cgroups mounted at {ROOT} have no {0}")]
     NoLimit(String),
-    /// The system refuses.
-    #[error("{action} control group {path}: {source}")]
+    /// A file system operation failed.
+    #[error("failed to {action} cgroup {path}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation, as a verb.
         action: &'static str,
-        /// Which folder.
+        /// The cgroup directory or file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
@@ -58,110 +58,111 @@ fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Cgroup
     move |source| CgroupError::Io { action, path, source }
 }
 
-/// One group, in every hierarchy.
+/// A cgroup, across all mounted hierarchies.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cgroup {
-    /// Its name in each of them.
+    /// The cgroup's path, the same in each hierarchy.
     name: PathBuf,
-    /// Where they are mounted: one of the second version, or several of which the last may be.
+    /// The hierarchies' mount points: a single v2 mount, or the v1 mounts followed by the v2 mount on a hybrid host.
     mounts: Vec<PathBuf>,
 }
 
 impl Cgroup {
-    /// The group of all groups.
+    /// Returns the root cgroup.
     ///
     /// # Errors
-    /// When this machine has none.
+    /// Fails if no cgroup hierarchy is mounted.
     pub fn root() -> Result<Self, CgroupError> {
         let table = mounted().map_err(failed("find", Path::new(ROOT)))?;
-        let is_there = |kind: &'static str| {
+        let mount_points = |kind: &'static str| {
             let of_kind = table.iter().filter(move |mount| mount.kind == kind && mount.place.starts_with(ROOT));
             of_kind.map(|mount| &mount.place)
         };
-        let mounts: Vec<PathBuf> = match is_there("cgroup2").find(|place| *place == Path::new(ROOT)) {
+        let mounts: Vec<PathBuf> = match mount_points("cgroup2").find(|place| *place == Path::new(ROOT)) {
             Some(unified) => vec![unified.clone()],
-            None => is_there("cgroup").chain(is_there("cgroup2")).cloned().collect(),
+            None => mount_points("cgroup").chain(mount_points("cgroup2")).cloned().collect(),
         };
         if mounts.is_empty() { Err(CgroupError::NotMounted) } else { Ok(Self { name: PathBuf::from("/"), mounts }) }
     }
 
-    /// The group `name` in this one.
+    /// Returns the child cgroup `name`, without creating it.
     pub fn child(&self, name: impl AsRef<Path>) -> Self {
         let name = name.as_ref();
         Self { name: self.name.join(name.strip_prefix("/").unwrap_or(name)), mounts: self.mounts.clone() }
     }
 
-    /// Its name, as libcontainer wants it.
+    /// Returns the path in the form of the OCI `cgroupsPath`.
     pub fn name(&self) -> &Path {
         &self.name
     }
 
-    /// Whether there is only the second version.
+    /// Returns whether the host has only cgroup v2.
     pub fn is_unified(&self) -> bool {
         self.mounts == [PathBuf::from(ROOT)]
     }
 
-    /// How memory on disks is limited.
+    /// Returns how swap is limited on this host.
     pub fn swap(&self) -> Swap {
-        // A line each, below a heading.
-        let is_there = fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);
-        match (is_there, self.is_unified()) {
+        // `/proc/swaps` has a header and one line per swap device.
+        let has_swap = fs::read_to_string("/proc/swaps").is_ok_and(|list| list.lines().count() > 1);
+        match (has_swap, self.is_unified()) {
             (false, _) => Swap::Absent,
             (true, false) => Swap::WithMemory,
-            (true, true) => Swap::Apart,
+            (true, true) => Swap::Separate,
         }
     }
 
-    /// The hierarchies of the first version, by the controllers that they are for.
+    /// Returns the controller list and directory of each hierarchy. Empty on a v2-only host.
     pub fn hierarchies(&self) -> impl Iterator<Item = (&str, PathBuf)> {
-        let own = if self.is_unified() { &[] } else { self.mounts.as_slice() };
-        own.iter().filter_map(|mount| Some((mount.file_name()?.to_str()?, self.folder(mount))))
+        let current = if self.is_unified() { &[] } else { self.mounts.as_slice() };
+        current.iter().filter_map(|mount| Some((mount.file_name()?.to_str()?, self.dir(mount))))
     }
 
-    fn folder(&self, mount: &Path) -> PathBuf {
+    fn dir(&self, mount: &Path) -> PathBuf {
         mount.join(self.name.strip_prefix("/").unwrap_or(&self.name))
     }
 
-    fn folders(&self) -> impl DoubleEndedIterator<Item = PathBuf> {
-        self.mounts.iter().map(|mount| self.folder(mount))
+    fn dirs(&self) -> impl DoubleEndedIterator<Item = PathBuf> {
+        self.mounts.iter().map(|mount| self.dir(mount))
     }
 
-    /// The file of that name, in whichever hierarchy it is.
+    /// Finds the control file `name` in any hierarchy.
     fn file(&self, name: &str) -> Option<PathBuf> {
-        self.folders().map(|folder| folder.join(name)).find(|path| path.exists())
+        self.dirs().map(|dir| dir.join(name)).find(|path| path.exists())
     }
 
-    /// The folder of the second version, if the machine has it.
-    pub fn unified_folder(&self) -> Option<PathBuf> {
-        self.folders().find(|folder| folder.join("cgroup.controllers").exists())
+    /// Returns the cgroup's v2 directory, if the host mounts v2.
+    pub fn unified_dir(&self) -> Option<PathBuf> {
+        self.dirs().find(|dir| dir.join("cgroup.controllers").exists())
     }
 
-    /// Makes the group, if it is not there.
+    /// Creates the cgroup if it does not exist.
     ///
     /// # Errors
-    /// When the system refuses.
-    pub fn make(&self) -> Result<(), CgroupError> {
-        self.folders().try_for_each(|folder| fs::create_dir_all(&folder).map_err(failed("make", &folder)))
+    /// Fails if a directory cannot be created.
+    pub fn create(&self) -> Result<(), CgroupError> {
+        self.dirs().try_for_each(|dir| fs::create_dir_all(&dir).map_err(failed("create", &dir)))
     }
 
-    /// Whether it is there.
-    pub fn is_made(&self) -> bool {
-        self.folders().any(|folder| folder.exists())
+    /// Returns whether the cgroup exists.
+    pub fn exists(&self) -> bool {
+        self.dirs().any(|dir| dir.exists())
     }
 
-    /// Makes the group, so that it can be limited as a whole: in the second version the groups around it have to say so.
+    /// Creates the cgroup and, on v2, enables the CPU, memory and PID controllers in its ancestors so that it can be
+    /// limited.
     ///
     /// # Errors
-    /// When the system refuses.
-    pub fn make_limited(&self) -> Result<(), CgroupError> {
-        self.make()?;
+    /// Fails if a directory cannot be created.
+    pub fn create_with_controllers(&self) -> Result<(), CgroupError> {
+        self.create()?;
         if self.is_unified() {
-            // From the outermost on.
+            // Controllers must be enabled from the root down.
             let names: Vec<&Path> = self.name.ancestors().skip(1).collect();
             for name in names.into_iter().rev() {
                 let outer = Path::new(ROOT).join(name.strip_prefix("/").unwrap_or(name));
                 for controller in ["+cpu", "+memory", "+pids"] {
-                    // Who needs one that is not there is told by its limit.
+                    // A missing controller is reported later, when a limit needs it.
                     let _ = fs::write(outer.join("cgroup.subtree_control"), controller);
                 }
             }
@@ -169,46 +170,46 @@ impl Cgroup {
         Ok(())
     }
 
-    /// Puts a process into the group, which is made if it is not there.
+    /// Moves a process into the cgroup, creating the cgroup if needed.
     ///
     /// # Errors
-    /// When the system refuses.
+    /// Fails if the cgroup cannot be created or joined.
     pub fn enter(&self, process: i32) -> Result<(), CgroupError> {
-        self.make()?;
-        for (mount, folder) in self.mounts.iter().zip(self.folders()) {
+        self.create()?;
+        for (mount, dir) in self.mounts.iter().zip(self.dirs()) {
             if mount.ends_with("cpuset") {
-                self.inherit_cpus(mount).map_err(failed("choose processors of", &folder))?;
+                self.inherit_cpus(mount).map_err(failed("set the cpuset of", &dir))?;
             }
-            fs::write(folder.join("cgroup.procs"), process.to_string()).map_err(failed("enter", &folder))?;
+            fs::write(dir.join("cgroup.procs"), process.to_string()).map_err(failed("enter", &dir))?;
         }
         Ok(())
     }
 
-    /// In the first version a new group has no processors, and nobody can be in it.
+    /// Copies the parents' cpuset down. A new v1 cpuset is empty and accepts no processes.
     fn inherit_cpus(&self, mount: &Path) -> io::Result<()> {
         for file in ["cpuset.cpus", "cpuset.mems"] {
-            let mut folder = mount.to_owned();
-            let mut given = fs::read_to_string(folder.join(file))?;
+            let mut dir = mount.to_owned();
+            let mut inherited = fs::read_to_string(dir.join(file))?;
             for part in self.name.strip_prefix("/").unwrap_or(&self.name) {
-                folder.push(part);
-                let own = fs::read_to_string(folder.join(file))?;
-                if own.trim().is_empty() {
-                    fs::write(folder.join(file), given.trim())?;
+                dir.push(part);
+                let current = fs::read_to_string(dir.join(file))?;
+                if current.trim().is_empty() {
+                    fs::write(dir.join(file), inherited.trim())?;
                 } else {
-                    given = own;
+                    inherited = current;
                 }
             }
         }
         Ok(())
     }
 
-    /// How often the kernel killed one of its processes because the group had used up its memory.
-    pub fn out_of_memory_kills(&self) -> u64 {
+    /// Returns the number of OOM kills in the cgroup.
+    pub fn oom_kills(&self) -> u64 {
         let counts = ["memory.events", "memory.oom_control"].iter().filter_map(|name| self.file(name));
-        counts.filter_map(|path| usage::keyed(&path, "oom_kill")).max().unwrap_or(0)
+        counts.filter_map(|path| usage::read_keyed(&path, "oom_kill")).max().unwrap_or(0)
     }
 
-    /// Kills all that are in it. They may take a moment to be gone.
+    /// Sends SIGKILL to every process in the cgroup. Does not wait for them to exit.
     pub fn kill(&self) {
         if let Some(kill) = self.file("cgroup.kill").filter(|_| self.is_unified())
             && fs::write(kill, "1").is_ok()
@@ -222,75 +223,75 @@ impl Cgroup {
                 return;
             }
             for process in fresh.into_iter().filter_map(Pid::from_raw) {
-                // It may have ended by itself.
+                // The process may have exited already.
                 let _ = kill_process(process, Signal::KILL);
             }
         }
     }
 
-    /// Who is in it and in the groups in it.
+    /// Returns the PIDs in the cgroup and its descendants.
     pub fn processes(&self) -> BTreeSet<i32> {
-        let mut found = BTreeSet::new();
-        for folder in self.folders() {
-            visit(&folder, &mut |folder| {
-                let list = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
-                found.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()));
+        let mut pids = BTreeSet::new();
+        for dir in self.dirs() {
+            visit(&dir, &mut |dir| {
+                let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
+                pids.extend(list.lines().filter_map(|line| line.parse::<i32>().ok()));
             });
         }
-        found
+        pids
     }
 
-    /// Kills all that are in it and removes it, with the groups in it. May take half a second.
+    /// Kills every process in the cgroup and removes it with its descendants. May block for half a second.
     ///
     /// # Errors
-    /// When one does not go.
+    /// Fails if a cgroup is still busy after all retries.
     pub fn remove(&self) -> Result<(), CgroupError> {
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Duration::from_millis(1);
         for attempt in 0.. {
             self.kill();
-            let mut refused = None;
-            for folder in self.folders() {
-                visit(&folder, &mut |folder| {
-                    if let Err(error) = fs::remove_dir(folder)
+            let mut last_error = None;
+            for dir in self.dirs() {
+                visit(&dir, &mut |dir| {
+                    if let Err(error) = fs::remove_dir(dir)
                         && error.kind() != io::ErrorKind::NotFound
                     {
-                        refused = Some(failed("remove", folder)(error));
+                        last_error = Some(failed("remove", dir)(error));
                     }
                 });
             }
-            match refused {
-                Some(refused) if attempt == REMOVE_ATTEMPTS_MAX => return Err(refused),
-                Some(_busy) => thread::sleep(pause),
+            match last_error {
+                Some(last_error) if attempt == REMOVE_ATTEMPTS_MAX => return Err(last_error),
+                Some(_busy) => thread::sleep(backoff),
                 None => break,
             }
-            pause *= 2;
+            backoff *= 2;
         }
         Ok(())
     }
 
-    /// Removes it unless somebody or something is in it.
+    /// Removes the cgroup unless it has processes or children.
     pub fn remove_if_empty(&self) {
-        for folder in self.folders() {
-            // Whatever keeps it is a reason.
-            let _ = fs::remove_dir(folder);
+        for dir in self.dirs() {
+            // Failure means that it is still in use.
+            let _ = fs::remove_dir(dir);
         }
     }
 
-    /// The groups right in it.
+    /// Returns the names of the direct child cgroups.
     pub fn children(&self) -> BTreeSet<String> {
-        let entries = self.folders().filter_map(|folder| fs::read_dir(folder).ok()).flatten().flatten();
-        let folders = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-        folders.filter_map(|entry| entry.file_name().into_string().ok()).collect()
+        let entries = self.dirs().filter_map(|dir| fs::read_dir(dir).ok()).flatten().flatten();
+        let dirs = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+        dirs.filter_map(|entry| entry.file_name().into_string().ok()).collect()
     }
 }
 
-/// Calls `with` for the groups in `folder`, innermost first, and then for itself.
-fn visit(folder: &Path, with: &mut dyn FnMut(&Path)) {
-    let Ok(entries) = fs::read_dir(folder) else { return };
+/// Calls `with` on `dir` and its descendants, children first.
+fn visit(dir: &Path, with: &mut dyn FnMut(&Path)) {
+    let Ok(entries) = fs::read_dir(dir) else { return };
     for entry in entries.flatten().filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())) {
         visit(&entry.path(), with);
     }
-    with(folder);
+    with(dir);
 }
 
 #[cfg(test)]
@@ -303,12 +304,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_group_is_entered_counted_killed_and_removed() {
-        // Only root has groups to give.
-        if !rustix::process::geteuid().is_root() {
-            return;
-        }
-        let root = Cgroup::root().expect("control groups");
+    fn cgroup_is_entered_measured_killed_and_removed() {
+        test_support::require_root!();
+        let root = Cgroup::root().expect("cgroups are mounted");
         let outer = root.child(format!("coracle-test-{}", std::process::id()));
         let group = outer.child("inner");
         let mut child = Command::new("sh")
@@ -321,16 +319,16 @@ mod tests {
         group.enter(pid).expect("entered");
         assert_eq!(outer.processes(), BTreeSet::from([pid]));
         assert_eq!(outer.children(), BTreeSet::from(["inner".to_owned()]));
-        assert_eq!(group.out_of_memory_kills(), 0);
-        // What it had before is not counted here.
+        assert_eq!(group.oom_kills(), 0);
+        // Memory allocated before the move is not charged to the cgroup.
         child.stdin.as_mut().expect("piped").write_all(b"go\n").expect("written");
-        let mut said = [0; 4];
-        child.stdout.as_mut().expect("piped").read_exact(&mut said).expect("it speaks");
+        let mut output = [0; 4];
+        child.stdout.as_mut().expect("piped").read_exact(&mut output).expect("output");
         assert!(group.usage().memory_bytes > 0);
         group.kill();
-        assert!(!child.wait().expect("ended").success());
+        assert!(!child.wait().expect("terminated").success());
         outer.remove().expect("removed");
-        assert!(outer.folders().all(|folder| !folder.exists()));
-        outer.remove().expect("it is gone already");
+        assert!(outer.dirs().all(|dir| !dir.exists()));
+        outer.remove().expect("removal is idempotent");
     }
 }

@@ -1,36 +1,36 @@
-//! What the processes of a group use.
+//! Cgroup resource usage.
 
 use std::{fs, path::Path};
 
 use super::Cgroup;
 
-/// What a group uses.
+/// The CPU and memory usage of a cgroup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Nanoseconds of a core since it was made.
+    /// Cumulative CPU time in nanoseconds.
     pub cpu_ns: u64,
-    /// Bytes of memory, with files that are cached.
+    /// Memory usage in bytes, including the page cache.
     pub memory_bytes: u64,
-    /// Bytes of memory that cannot be taken back at once: what counts against the limit when it matters.
+    /// Memory usage minus inactive file pages, in bytes. These cannot be reclaimed immediately.
     pub working_set_bytes: u64,
-    /// Bytes of memory that are no file's.
+    /// Anonymous memory (RSS) in bytes.
     pub anonymous_bytes: u64,
-    /// Page faults.
+    /// Cumulative page faults.
     pub page_faults: u64,
-    /// Page faults that had to wait for a disk.
+    /// Cumulative major page faults.
     pub major_page_faults: u64,
 }
 
 impl Cgroup {
-    /// What it uses now; zeros for what cannot be read.
+    /// Reads the current usage. Values that cannot be read are zero.
     pub fn usage(&self) -> Usage {
         let number = |name: &str| self.file(name).and_then(|path| fs::read_to_string(path).ok()?.trim().parse().ok());
         let memory = self.file("memory.stat").and_then(|path| fs::read_to_string(path).ok()).unwrap_or_default();
-        // The first version counts groups in groups under names of their own.
-        let part = |names: [&str; 2]| names.iter().find_map(|name| keyed_in(&memory, name)).unwrap_or(0);
+        // Cgroup v1 reports hierarchical totals under `total_` keys.
+        let part = |names: [&str; 2]| names.iter().find_map(|name| parse_keyed(&memory, name)).unwrap_or(0);
         let memory_bytes = number("memory.current").or_else(|| number("memory.usage_in_bytes")).unwrap_or(0);
         let cpu_ns = number("cpuacct.usage").unwrap_or_else(|| {
-            let microseconds = self.file("cpu.stat").and_then(|path| keyed(&path, "usage_usec"));
+            let microseconds = self.file("cpu.stat").and_then(|path| read_keyed(&path, "usage_usec"));
             microseconds.unwrap_or(0).saturating_mul(1_000)
         });
         Usage {
@@ -44,12 +44,12 @@ impl Cgroup {
     }
 }
 
-/// The number behind `name` in a file of `name number` lines.
-pub(super) fn keyed(path: &Path, name: &str) -> Option<u64> {
-    keyed_in(&fs::read_to_string(path).ok()?, name)
+/// Reads the value of `name` from a flat-keyed file (`name number` lines).
+pub(super) fn read_keyed(path: &Path, name: &str) -> Option<u64> {
+    parse_keyed(&fs::read_to_string(path).ok()?, name)
 }
 
-fn keyed_in(text: &str, name: &str) -> Option<u64> {
+fn parse_keyed(text: &str, name: &str) -> Option<u64> {
     let pairs = text.lines().filter_map(|line| line.split_once(' '));
     pairs.filter(|(known, _)| *known == name).find_map(|(_, number)| number.trim().parse().ok())
 }
@@ -59,9 +59,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_met_whole() {
+    fn keys_must_match_exactly() {
         let text = "oom 3\noom_kill 2\noom_group_kill 1\n";
-        assert_eq!(keyed_in(text, "oom_kill"), Some(2));
-        assert_eq!(keyed_in(text, "kill"), None);
+        assert_eq!(parse_keyed(text, "oom_kill"), Some(2));
+        assert_eq!(parse_keyed(text, "kill"), None);
     }
 }

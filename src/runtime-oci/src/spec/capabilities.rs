@@ -1,8 +1,8 @@
-//! What a container's processes may do besides what anybody may. Pure.
+//! Computes a container's capability sets.
 
 use cri::v1::Capability;
 
-/// By their numbers in the kernel.
+/// Capability names, indexed by kernel number.
 const NAMES: [&str; 41] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -47,7 +47,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// What every container has without asking, as with other runtimes.
+/// The default capabilities, the same as containerd's.
 const DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -65,52 +65,52 @@ const DEFAULT: [&str; 14] = [
     "AUDIT_WRITE",
 ];
 
-/// The sets of a container's first process.
+/// The capability sets of a container's init process.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Capabilities {
-    /// What it may, and may give itself.
-    pub held: Vec<String>,
-    /// What of it is kept when a program is started by somebody else than root.
+    /// The bounding, effective and permitted sets.
+    pub granted: Vec<String>,
+    /// The ambient set, which a non-root process keeps across exec.
     pub ambient: Vec<String>,
 }
 
-/// The sets for what is asked, out of `available`: those that this process itself could give away, as a bit each.
+/// Computes the requested sets, restricted to the runtime's bounding set `available`.
 ///
 /// # Errors
-/// With the name that no capability has.
-pub fn capabilities(asked: Option<&Capability>, privileged: bool, available: u64) -> Result<Capabilities, String> {
+/// Fails on an unknown capability name.
+pub fn capabilities(requested: Option<&Capability>, privileged: bool, available: u64) -> Result<Capabilities, String> {
     let all = (1 << NAMES.len()) - 1;
     let default = set(DEFAULT)?;
-    let Some(asked) = asked.filter(|_| !privileged) else {
+    let Some(requested) = requested.filter(|_| !privileged) else {
         return Ok(Capabilities {
-            held: names(available & if privileged { all } else { default }),
+            granted: names(available & if privileged { all } else { default }),
             ambient: Vec::new(),
         });
     };
-    let is_all = |name: &&String| plain(name) == "ALL";
-    let ambient = set(asked.add_ambient_capabilities.iter().filter(|name| !is_all(name)))?;
-    let added = set(asked.add_capabilities.iter().filter(|name| !is_all(name)))? | ambient;
-    let dropped = set(asked.drop_capabilities.iter().filter(|name| !is_all(name)))?;
-    // "All but one" and "none but one" can be said both.
-    let begin = if asked.drop_capabilities.iter().any(|name| is_all(&name)) {
+    let is_all = |name: &&String| normalize(name) == "ALL";
+    let ambient = set(requested.add_ambient_capabilities.iter().filter(|name| !is_all(name)))?;
+    let added = set(requested.add_capabilities.iter().filter(|name| !is_all(name)))? | ambient;
+    let dropped = set(requested.drop_capabilities.iter().filter(|name| !is_all(name)))?;
+    // `ALL` selects the starting set, so both "all except X" and "only X" can be expressed.
+    let base = if requested.drop_capabilities.iter().any(|name| is_all(&name)) {
         0
-    } else if asked.add_capabilities.iter().any(|name| is_all(&name)) {
+    } else if requested.add_capabilities.iter().any(|name| is_all(&name)) {
         all
     } else {
         default
     };
-    let held = (begin | added) & !dropped & available;
-    Ok(Capabilities { held: names(held), ambient: names(held & ambient) })
+    let granted = (base | added) & !dropped & available;
+    Ok(Capabilities { granted: names(granted), ambient: names(granted & ambient) })
 }
 
-/// Which capabilities this process could give away.
+/// Returns this process's capability bounding set as a bit mask.
 pub fn available() -> u64 {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("CapBnd:"));
     line.and_then(|text| u64::from_str_radix(text.trim(), 16).ok()).unwrap_or(0)
 }
 
-fn plain(name: &str) -> String {
+fn normalize(name: &str) -> String {
     let name = name.to_ascii_uppercase();
     name.strip_prefix("CAP_").unwrap_or(&name).to_owned()
 }
@@ -118,8 +118,8 @@ fn plain(name: &str) -> String {
 fn set(list: impl IntoIterator<Item = impl AsRef<str>>) -> Result<u64, String> {
     list.into_iter().try_fold(0, |set, name| {
         let name = name.as_ref();
-        let number = NAMES.iter().position(|known| *known == plain(name));
-        number.map(|number| set | 1 << number).ok_or_else(|| format!("there is no capability {name:?}"))
+        let number = NAMES.iter().position(|known| *known == normalize(name));
+        number.map(|number| set | 1 << number).ok_or_else(|| format!("unknown capability {name:?}"))
     })
 }
 
@@ -137,28 +137,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_added_and_dropped_as_kubernetes_says() {
+    fn add_and_drop_follow_kubernetes_semantics() {
         let given = |add: &[&str], drop: &[&str]| {
             let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-            let asked = Capability { add_capabilities: list(add), drop_capabilities: list(drop), ..Default::default() };
-            capabilities(Some(&asked), false, u64::MAX).map(|found| found.held)
+            let requested =
+                Capability { add_capabilities: list(add), drop_capabilities: list(drop), ..Default::default() };
+            capabilities(Some(&requested), false, u64::MAX).map(|found| found.granted)
         };
-        assert_eq!(capabilities(None, false, u64::MAX).expect("known").held.len(), DEFAULT.len());
-        assert_eq!(capabilities(None, true, u64::MAX).expect("known").held.len(), NAMES.len());
+        assert_eq!(capabilities(None, false, u64::MAX).expect("known").granted.len(), DEFAULT.len());
+        assert_eq!(capabilities(None, true, u64::MAX).expect("known").granted.len(), NAMES.len());
         assert_eq!(given(&["NET_ADMIN"], &["all"]), Ok(vec!["CAP_NET_ADMIN".to_owned()]));
         let most = given(&["ALL"], &["CAP_CHOWN"]).expect("known");
         assert!(most.len() == NAMES.len() - 1 && !most.contains(&"CAP_CHOWN".to_owned()));
         assert!(!given(&[], &["mknod"]).expect("known").contains(&"CAP_MKNOD".to_owned()));
         assert!(given(&["FLY"], &[]).expect_err("unknown").contains("FLY"));
-        let few = capabilities(None, true, 0b11).expect("known").held;
-        assert_eq!(few, ["CAP_CHOWN", "CAP_DAC_OVERRIDE"], "nobody gives what they have not");
+        let few = capabilities(None, true, 0b11).expect("known").granted;
+        assert_eq!(few, ["CAP_CHOWN", "CAP_DAC_OVERRIDE"], "the runtime's bounding set is the limit");
     }
 
     #[test]
-    fn ambient_ones_are_held_too() {
-        let asked = Capability { add_ambient_capabilities: vec!["SYS_TIME".to_owned()], ..Default::default() };
-        let found = capabilities(Some(&asked), false, u64::MAX).expect("known");
+    fn ambient_capabilities_are_also_permitted() {
+        let requested = Capability { add_ambient_capabilities: vec!["SYS_TIME".to_owned()], ..Default::default() };
+        let found = capabilities(Some(&requested), false, u64::MAX).expect("known");
         assert_eq!(found.ambient, ["CAP_SYS_TIME"]);
-        assert!(found.held.contains(&found.ambient[0]));
+        assert!(found.granted.contains(&found.ambient[0]));
     }
 }

@@ -1,4 +1,4 @@
-//! The devices of a container, and which may be used.
+//! A container's device nodes and device cgroup rules.
 
 use std::{
     fs, io,
@@ -10,17 +10,17 @@ use cri::v1;
 use rustix::fs::{major, minor};
 use serde_json::{Value, json};
 
-/// What below `/dev` is no device of the node, but a place of its own in every container.
-const NOT_SHOWN: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
+/// Entries of `/dev` that are per-container and never taken from the host.
+const PER_CONTAINER: [&str; 7] = ["pts", "shm", "fd", "mqueue", "console", "ptmx", ".udev"];
 
-/// What libcontainer puts into every container by itself.
-const GIVEN: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/tty", "/dev/urandom", "/dev/random"];
+/// The devices that libcontainer creates in every container.
+const DEFAULT_DEVICES: [&str; 6] = ["/dev/null", "/dev/zero", "/dev/full", "/dev/tty", "/dev/urandom", "/dev/random"];
 
-/// A device of this node in a container.
+/// A host device exposed to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Device {
     host: PathBuf,
-    place: PathBuf,
+    destination: PathBuf,
     kind: &'static str,
     major: u32,
     minor: u32,
@@ -30,47 +30,48 @@ pub struct Device {
     access: String,
 }
 
-/// The devices that are asked for. A folder stands for all in it.
+/// Resolves the requested devices. A directory stands for all devices in it.
 ///
 /// # Errors
-/// When one is not there or is none.
-pub fn asked(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
+/// Fails if a path does not exist or contains no device.
+pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
     let mut found = Vec::new();
     for device in devices {
         let access = if device.permissions.is_empty() { "rwm" } else { &device.permissions };
-        let (host, place) = (Path::new(&device.host_path), Path::new(&device.container_path));
-        let place = if device.container_path.is_empty() { host } else { place };
+        let (host, destination) = (Path::new(&device.host_path), Path::new(&device.container_path));
+        let destination = if device.container_path.is_empty() { host } else { destination };
         let before = found.len();
-        collect(host, place, access, &mut found).map_err(|error| format!("device {}: {error}", host.display()))?;
+        collect(host, destination, access, &mut found)
+            .map_err(|error| format!("device {}: {error}", host.display()))?;
         if found.len() == before {
-            return Err(format!("device {}: it is none", host.display()));
+            return Err(format!("device {}: not a device", host.display()));
         }
     }
     Ok(found)
 }
 
-/// All devices of this node.
+/// Lists all host devices, for a privileged container.
 ///
 /// # Errors
-/// When `/dev` cannot be read.
+/// Fails if `/dev` cannot be read.
 pub fn all() -> Result<Vec<Device>, String> {
     let mut found = Vec::new();
     collect(Path::new("/dev"), Path::new("/dev"), "rwm", &mut found).map_err(|error| format!("/dev: {error}"))?;
     Ok(found)
 }
 
-fn collect(host: &Path, place: &Path, access: &str, found: &mut Vec<Device>) -> io::Result<()> {
+fn collect(host: &Path, destination: &Path, access: &str, found: &mut Vec<Device>) -> io::Result<()> {
     let data = fs::metadata(host)?;
     let kind = data.file_type();
     if kind.is_dir() {
         for entry in fs::read_dir(host)? {
             let entry = entry?;
             let name = entry.file_name();
-            let is_own = host == Path::new("/dev") && NOT_SHOWN.iter().any(|hidden| name == *hidden);
-            // Links are for people, and what they point to is met by itself.
-            if !is_own && !entry.file_type()?.is_symlink() {
-                match collect(&entry.path(), &place.join(&name), access, found) {
-                    // A device that was taken out just now.
+            let is_per_container = host == Path::new("/dev") && PER_CONTAINER.iter().any(|hidden| name == *hidden);
+            // Symlinks are aliases, and the walk finds their targets anyway.
+            if !is_per_container && !entry.file_type()?.is_symlink() {
+                match collect(&entry.path(), &destination.join(&name), access, found) {
+                    // The device may have been unplugged meanwhile.
                     Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                     _ => {}
                 }
@@ -79,7 +80,7 @@ fn collect(host: &Path, place: &Path, access: &str, found: &mut Vec<Device>) -> 
     } else if kind.is_char_device() || kind.is_block_device() {
         found.push(Device {
             host: host.to_owned(),
-            place: place.to_owned(),
+            destination: destination.to_owned(),
             kind: if kind.is_char_device() { "c" } else { "b" },
             major: major(data.rdev()),
             minor: minor(data.rdev()),
@@ -92,25 +93,26 @@ fn collect(host: &Path, place: &Path, access: &str, found: &mut Vec<Device>) -> 
     Ok(())
 }
 
-/// As the runtime specification has them.
+/// Formats the devices as the OCI spec's `linux.devices`.
 pub fn nodes(devices: &[Device]) -> Value {
     let node = |device: &Device| {
         json!({
-            "path": device.place, "type": device.kind, "major": device.major, "minor": device.minor,
+            "path": device.destination, "type": device.kind, "major": device.major, "minor": device.minor,
             "fileMode": device.mode, "uid": device.uid, "gid": device.gid,
         })
     };
     devices.iter().map(node).collect()
 }
 
-/// Where each is to be seen, and is, but for those that every container has.
-pub fn places(devices: &[Device]) -> Vec<(String, PathBuf)> {
-    let asked = devices.iter().filter(|device| !GIVEN.iter().any(|given| device.place == Path::new(given)));
-    asked.map(|device| (device.place.to_string_lossy().into_owned(), device.host.clone())).collect()
+/// Returns (container path, host path) pairs for bind-mounting the devices, omitting the default ones.
+pub fn bind_mounts(devices: &[Device]) -> Vec<(String, PathBuf)> {
+    let requested =
+        devices.iter().filter(|device| !DEFAULT_DEVICES.iter().any(|default| device.destination == Path::new(default)));
+    requested.map(|device| (device.destination.to_string_lossy().into_owned(), device.host.clone())).collect()
 }
 
-/// Who may use what: everything when privileged, else what every container has, terminals, and `devices`. Files for any
-/// device may be made, not opened.
+/// Builds the device cgroup rules. A privileged container may use everything. Others may use the default devices,
+/// terminals and `devices`, and may `mknod` but not open any other device.
 pub fn rules(devices: &[Device], privileged: bool) -> Value {
     if privileged {
         return json!([{"allow": true, "access": "rwm"}]);
@@ -144,20 +146,20 @@ mod tests {
     }
 
     #[test]
-    fn a_device_is_shown_where_asked_and_may_be_used_so() {
-        let found = asked(&[device("/dev/null", "/dev/nothing", "r")]).expect("a device");
+    fn requested_device_gets_node_and_cgroup_rule() {
+        let found = requested(&[device("/dev/null", "/dev/nothing", "r")]).expect("a device");
         assert_eq!(nodes(&found)[0]["path"], "/dev/nothing");
         let rules = rules(&found, false);
         let last = rules.as_array().and_then(|rules| rules.last()).expect("a rule");
         assert_eq!(last, &json!({"allow": true, "type": "c", "major": 1, "minor": 3, "access": "r"}));
-        assert!(asked(&[device("/dev/none", "", "")]).is_err());
-        assert!(asked(&[device("/etc/passwd", "", "")]).expect_err("a file").contains("it is none"));
+        assert!(requested(&[device("/dev/none", "", "")]).is_err());
+        assert!(requested(&[device("/etc/passwd", "", "")]).expect_err("a file").contains("not a device"));
     }
 
     #[test]
-    fn a_nodes_terminals_are_not_its_devices() {
+    fn host_ptys_are_not_listed_as_devices() {
         let all = all().expect("devices");
-        assert!(all.iter().any(|device| device.place == Path::new("/dev/null")));
-        assert!(!all.iter().any(|device| device.place.starts_with("/dev/pts")));
+        assert!(all.iter().any(|device| device.destination == Path::new("/dev/null")));
+        assert!(!all.iter().any(|device| device.destination.starts_with("/dev/pts")));
     }
 }

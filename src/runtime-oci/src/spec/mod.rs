@@ -1,5 +1,4 @@
-//! From a container in CRI's words and its image to the document that a container runtime runs (`config.json` of the OCI
-//! runtime specification), with the defaults that users know from containerd.
+//! Builds the OCI runtime spec (`config.json`) from a CRI container config and its image, with containerd's defaults.
 
 mod app_armor;
 pub mod capabilities;
@@ -21,71 +20,71 @@ use serde_json::{Value, json};
 use crate::{cgroup::Cgroup, terminal::TERM};
 use process::{Bounds, Process};
 
-/// What an image says of how it is run.
+/// The container defaults from an image's config.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Image {
-    /// The program.
+    /// The image's `ENTRYPOINT`.
     pub entrypoint: Vec<String>,
-    /// Its usual arguments, or the program too.
+    /// The image's `CMD`: the entrypoint's arguments, or the command if there is no entrypoint.
     pub cmd: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     pub env: Vec<String>,
-    /// Empty for `/`.
+    /// The working directory. Empty means `/`.
     pub working_dir: String,
-    /// `USER` or `USER:GROUP`, each a name or a number; empty for root.
+    /// `USER` or `USER:GROUP`, by name or ID. Empty means root.
     pub user: String,
-    /// How it is told to end; empty for SIGTERM.
+    /// The signal that stops the container. Empty means SIGTERM.
     pub stop_signal: String,
 }
 
-/// What a container's document is made of.
+/// The inputs for building a container's OCI spec.
 #[derive(Debug)]
-pub struct Parts<'a> {
-    /// What is asked for.
+pub struct SpecInputs<'a> {
+    /// The CRI container config.
     pub config: &'a v1::ContainerConfig,
-    /// What its image says.
+    /// The image's defaults.
     pub image: &'a Image,
-    /// Its file system.
+    /// The mounted root file system.
     pub root: &'a Path,
-    /// Its control group.
+    /// The container's cgroup.
     pub cgroup: &'a Cgroup,
-    /// Files of the pod, by their place in a container.
+    /// The Pod's shared files, as (container path, host path) pairs.
     pub pod_files: &'a [(&'static str, PathBuf)],
-    /// Leads to the processes that the pod's containers share.
+    /// The symlink to the Pod's shared PID namespace.
     pub processes: &'a Path,
-    /// What this machine calls itself.
+    /// The value of `HOSTNAME`.
     pub host_name: &'a str,
-    /// Which capabilities may be given.
+    /// The runtime's capability bounding set.
     pub capabilities: u64,
-    /// What else may be given.
+    /// The rlimit and OOM score that the runtime can grant.
     pub bounds: Bounds,
-    /// The users that its pod has to itself, if it has.
+    /// The host ID range of the Pod's user namespace, if it has one.
     pub users: Option<&'a Range<u32>>,
 }
 
-/// The document.
+/// Builds the OCI runtime spec.
 ///
 /// # Errors
-/// With what of the container's wishes cannot be.
-pub fn document(parts: &Parts<'_>) -> Result<Value, String> {
-    let Parts { config, image, root, cgroup, pod_files, host_name, .. } = parts;
+/// Fails if the user, command, a capability, a device or a security profile cannot be resolved.
+pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
+    let SpecInputs { config, image, root, cgroup, pod_files, host_name, .. } = inputs;
     let linux = config.linux.clone().unwrap_or_default();
     let security = linux.security_context.unwrap_or_default();
-    let asked = linux.resources.unwrap_or_default();
+    let requested_resources = linux.resources.unwrap_or_default();
     let privileged = security.privileged;
     let user = user::user(root, &security, &image.user).map_err(|error| error.to_string())?;
-    if let Some(users) = parts.users {
+    if let Some(users) = inputs.users {
         let known = |id: &&u32| usize::try_from(**id).is_ok_and(|id| id < users.len());
         if let Some(id) = [user.uid].iter().chain(&user.groups).find(|id| !known(id)) {
             return Err(format!(
-                "user or group {id} is not among the {} that the pod has (hostUsers: false)",
+                "user or group {id} is outside the {} IDs of the Pod's user namespace (hostUsers: false)",
                 users.len()
             ));
         }
     }
-    let capabilities = capabilities::capabilities(security.capabilities.as_ref(), privileged, parts.capabilities)?;
+    let capabilities = capabilities::capabilities(security.capabilities.as_ref(), privileged, inputs.capabilities)?;
     let working_dir = if config.working_dir.is_empty() { &image.working_dir } else { &config.working_dir };
-    // What is said of the container counts for more.
+    // The container's own variables override these.
     let known: Vec<_> = config.tty.then(|| TERM.to_owned()).into_iter().chain(image.env.clone()).collect();
     let process = Process {
         arguments: process::arguments(&config.command, &config.args, image)?,
@@ -94,30 +93,30 @@ pub fn document(parts: &Parts<'_>) -> Result<Value, String> {
         user: &user,
         capabilities: &capabilities,
         no_new_privileges: security.no_new_privs,
-        oom_score_adj: asked.oom_score_adj,
-        bounds: parts.bounds,
+        oom_score_adj: requested_resources.oom_score_adj,
+        bounds: inputs.bounds,
     };
-    let devices = if privileged { devices::all()? } else { devices::asked(&config.devices)? };
-    let mut resources = resources::limits(&asked, cgroup.swap());
+    let devices = if privileged { devices::all()? } else { devices::requested(&config.devices)? };
+    let mut resources = resources::limits(&requested_resources, cgroup.swap());
     resources["devices"] = devices::rules(&devices, privileged);
     let root_read_only = security.readonly_rootfs;
-    // Only the node's root makes devices. The pod's is shown those that are there.
-    let (nodes, shown) = match parts.users {
+    // `mknod` is not permitted in a user namespace, so devices are bind-mounted there.
+    let (nodes, device_mounts) = match inputs.users {
         None => (devices::nodes(&devices), Vec::new()),
-        Some(_) => (json!([]), devices::places(&devices)),
+        Some(_) => (json!([]), devices::bind_mounts(&devices)),
     };
-    let around = mounts::Surroundings { pod_files, devices: &shown, cgroup, privileged, root_read_only };
-    let hidden = |paths: &[String]| if privileged { Vec::new() } else { paths.to_vec() };
+    let context = mounts::MountContext { pod_files, devices: &device_mounts, cgroup, privileged, root_read_only };
+    let unless_privileged = |paths: &[String]| if privileged { Vec::new() } else { paths.to_vec() };
     let mut linux = json!({
         "cgroupsPath": cgroup.name(),
-        "namespaces": namespaces(&security, parts),
+        "namespaces": namespaces(&security, inputs),
         "resources": resources,
         "devices": nodes,
         "rootfsPropagation": mounts::root_propagation(&config.mounts),
-        "maskedPaths": hidden(&security.masked_paths),
-        "readonlyPaths": hidden(&security.readonly_paths),
+        "maskedPaths": unless_privileged(&security.masked_paths),
+        "readonlyPaths": unless_privileged(&security.readonly_paths),
     });
-    if !privileged && let Some(filter) = seccomp::filter(security.seccomp.as_ref(), &capabilities.held)? {
+    if !privileged && let Some(filter) = seccomp::filter(security.seccomp.as_ref(), &capabilities.granted)? {
         linux["seccomp"] = filter;
     }
     let mut process = process.to_json();
@@ -128,14 +127,14 @@ pub fn document(parts: &Parts<'_>) -> Result<Value, String> {
         "ociVersion": "1.0.2",
         "root": {"path": root, "readonly": root_read_only},
         "process": process,
-        "mounts": mounts::mounts(&config.mounts, &around),
+        "mounts": mounts::mounts(&config.mounts, &context),
         "linux": linux,
     }))
 }
 
-/// The namespaces that a container has for itself. Those of its pod it has from the helper that starts it.
-fn namespaces(security: &v1::LinuxContainerSecurityContext, parts: &Parts<'_>) -> Vec<Value> {
-    let (has_users, processes) = (parts.users.is_some(), parts.processes);
+/// Lists the namespaces that the container creates or joins. It inherits the Pod's other namespaces from the shim.
+fn namespaces(security: &v1::LinuxContainerSecurityContext, inputs: &SpecInputs<'_>) -> Vec<Value> {
+    let (has_users, processes) = (inputs.users.is_some(), inputs.processes);
     let mut own = vec![json!({"type": "mount"})];
     if has_users {
         own.push(json!({"type": "user"}));
@@ -145,8 +144,8 @@ fn namespaces(security: &v1::LinuxContainerSecurityContext, parts: &Parts<'_>) -
         Some(NamespaceMode::Pod) => own.push(json!({"type": "pid", "path": processes})),
         _ => own.push(json!({"type": "pid"})),
     }
-    // The first version of control groups has the container's own mounted instead.
-    if parts.cgroup.is_unified() && (!security.privileged || has_users) {
+    // On cgroup v1 the container's cgroups are bind-mounted instead.
+    if inputs.cgroup.is_unified() && (!security.privileged || has_users) {
         own.push(json!({"type": "cgroup"}));
     }
     own
@@ -158,11 +157,11 @@ mod tests {
 
     use super::*;
 
-    fn made(config: &v1::ContainerConfig, image: &Image) -> Result<Value, String> {
-        let root = tempfile::tempdir().expect("a temporary folder");
+    fn build(config: &v1::ContainerConfig, image: &Image) -> Result<Value, String> {
+        let root = tempfile::tempdir().expect("a temporary directory");
         let cgroup = serde_json::from_value(json!({"name": "/p/c", "mounts": ["/sys/fs/cgroup"]})).expect("a group");
         let pod_files = [("/etc/hosts", PathBuf::from("/run/hosts"))];
-        document(&Parts {
+        oci_spec(&SpecInputs {
             config,
             image,
             root: root.path(),
@@ -182,17 +181,17 @@ mod tests {
     }
 
     #[test]
-    fn libcontainer_understands_every_word_of_it() {
+    fn spec_round_trips_through_libcontainer() {
         let security = v1::LinuxContainerSecurityContext {
             masked_paths: vec!["/proc/kcore".to_owned()],
             no_new_privs: true,
             ..Default::default()
         };
         for security in [security, v1::LinuxContainerSecurityContext { privileged: true, ..Default::default() }] {
-            let document = made(&with(security), &Image::default()).expect("a document");
-            let understood: Spec = serde_json::from_value(document.clone()).expect("it is one");
-            let back = serde_json::to_value(&understood).expect("it encodes");
-            // Sets have no order, and a word that is not known would be missing.
+            let oci_spec = build(&with(security), &Image::default()).expect("a document");
+            let parsed: Spec = serde_json::from_value(oci_spec.clone()).expect("a valid spec");
+            let back = serde_json::to_value(&parsed).expect("it encodes");
+            // Capability sets are unordered and not compared. A key that libcontainer does not know would be missing.
             for part in [
                 "/process/args",
                 "/process/user",
@@ -205,20 +204,20 @@ mod tests {
                 "/linux/devices",
                 "/root",
             ] {
-                assert_eq!(back.pointer(part), document.pointer(part), "{part}");
+                assert_eq!(back.pointer(part), oci_spec.pointer(part), "{part}");
             }
             let keys = |value: &Value, part: &str| {
                 value.pointer(part).and_then(Value::as_object).map(|object| object.keys().cloned().collect::<Vec<_>>())
             };
             for part in ["", "/process", "/linux"] {
-                assert_eq!(keys(&back, part), keys(&document, part), "{part}");
+                assert_eq!(keys(&back, part), keys(&oci_spec, part), "{part}");
             }
         }
     }
 
     #[test]
-    fn a_container_is_confined_unless_it_is_privileged() {
-        let plain = made(&with(Default::default()), &Image::default()).expect("a document");
+    fn container_is_confined_unless_privileged() {
+        let plain = build(&with(Default::default()), &Image::default()).expect("a document");
         assert!(plain["linux"]["seccomp"].is_object() && plain["process"].get("noNewPrivileges").is_none());
         assert_eq!(plain["process"]["capabilities"]["inheritable"], json!([]));
         let security = v1::LinuxContainerSecurityContext {
@@ -226,16 +225,16 @@ mod tests {
             masked_paths: vec!["/proc/kcore".to_owned()],
             ..Default::default()
         };
-        let privileged = made(&with(security), &Image::default()).expect("a document");
+        let privileged = build(&with(security), &Image::default()).expect("a document");
         assert!(privileged["linux"].get("seccomp").is_none());
         assert_eq!(privileged["linux"]["maskedPaths"], json!([]));
     }
 
     #[test]
-    fn what_cannot_be_is_said() {
+    fn missing_command_or_user_is_an_error() {
         let nothing = v1::ContainerConfig { command: Vec::new(), ..with(Default::default()) };
-        assert!(made(&nothing, &Image::default()).expect_err("nothing to run").contains("no command"));
+        assert!(build(&nothing, &Image::default()).expect_err("nothing to run").contains("no command"));
         let image = Image { user: "nobody-knows".to_owned(), ..Image::default() };
-        assert!(made(&with(Default::default()), &image).expect_err("no such user").contains("nobody-knows"));
+        assert!(build(&with(Default::default()), &image).expect_err("no such user").contains("nobody-knows"));
     }
 }

@@ -1,4 +1,4 @@
-//! What a container sees in its file system besides its image. Pure.
+//! Builds the mount list of a container's OCI spec.
 
 use std::path::Path;
 
@@ -7,69 +7,70 @@ use serde_json::{Value, json};
 
 use crate::cgroup::Cgroup;
 
-/// What the mounts depend on.
+/// The inputs for the mount list, besides the volumes.
 #[derive(Debug)]
-pub struct Surroundings<'a> {
-    /// Files of the pod, by their place in a container.
+pub struct MountContext<'a> {
+    /// The Pod's shared files, as (container path, host path) pairs.
     pub pod_files: &'a [(&'static str, std::path::PathBuf)],
-    /// Devices that are mounted, by their place in the container.
+    /// Bind-mounted devices, as (container path, host path) pairs.
     pub devices: &'a [(String, std::path::PathBuf)],
-    /// The container's control group.
+    /// The container's cgroup.
     pub cgroup: &'a Cgroup,
-    /// Whether it is to see the machine as it is.
+    /// Whether `/sys` and the cgroups are mounted writable.
     pub privileged: bool,
-    /// Whether it may write to its own file system.
+    /// Whether the root file system is read-only.
     pub root_read_only: bool,
 }
 
-/// The mounts in the order in which they are made: outer places first.
-pub fn mounts(asked: &[v1::Mount], around: &Surroundings<'_>) -> Value {
-    let mut all = own(around);
-    all.extend(around.pod_files.iter().map(|(place, file)| {
-        // Shared memory is none without writing to it.
-        let read_only = around.root_read_only && place.starts_with("/etc/");
-        (place.to_string(), bind(place, file, &[if read_only { "ro" } else { "rw" }]))
+/// Returns the mounts in mount order, parents before children.
+pub fn mounts(requested: &[v1::Mount], context: &MountContext<'_>) -> Value {
+    let mut all = default_mounts(context);
+    all.extend(context.pod_files.iter().map(|(destination, file)| {
+        // `/dev/shm` stays writable even with a read-only root.
+        let read_only = context.root_read_only && destination.starts_with("/etc/");
+        (destination.to_string(), bind(destination, file, &[if read_only { "ro" } else { "rw" }]))
     }));
-    all.extend(around.devices.iter().map(|(place, device)| (place.clone(), bind(place, device, &["rw"]))));
-    // A volume takes the place of what would be there.
-    all.retain(|(place, _)| !asked.iter().any(|mount| same_place(&mount.container_path, place)));
-    let late = late(asked);
-    let volumes = asked.iter().filter(|mount| !late.contains(mount));
+    all.extend(
+        context.devices.iter().map(|(destination, device)| (destination.clone(), bind(destination, device, &["rw"]))),
+    );
+    // A volume replaces a default mount at the same path.
+    all.retain(|(destination, _)| !requested.iter().any(|mount| same_path(&mount.container_path, destination)));
+    let late = late(requested);
+    let volumes = requested.iter().filter(|mount| !late.contains(mount));
     all.extend(volumes.map(|mount| (mount.container_path.clone(), volume(mount))));
-    all.sort_by_key(|(place, _)| depth(place));
+    all.sort_by_key(|(destination, _)| depth(destination));
     all.into_iter().map(|(_, mount)| mount).collect()
 }
 
-/// Those that libcontainer cannot make, outer places first: it puts devices into `/dev` afterwards, which must not be the
-/// node's own. They are made when it is done.
-pub fn late(asked: &[v1::Mount]) -> Vec<&v1::Mount> {
-    if !asked.iter().any(|mount| same_place(&mount.container_path, "/dev")) {
+/// Returns the volumes to mount after libcontainer has finished, parents first. If a volume replaces `/dev`,
+/// libcontainer would otherwise create its devices in the host's directory.
+pub fn late(requested: &[v1::Mount]) -> Vec<&v1::Mount> {
+    if !requested.iter().any(|mount| same_path(&mount.container_path, "/dev")) {
         return Vec::new();
     }
     let mut late: Vec<&v1::Mount> =
-        asked.iter().filter(|mount| Path::new(&mount.container_path).starts_with("/dev")).collect();
+        requested.iter().filter(|mount| Path::new(&mount.container_path).starts_with("/dev")).collect();
     late.sort_by_key(|mount| depth(&mount.container_path));
     late
 }
 
-fn depth(place: &str) -> usize {
-    Path::new(place).components().count()
+fn depth(destination: &str) -> usize {
+    Path::new(destination).components().count()
 }
 
-/// How a container's mounts are seen by the node and the other way around, before each volume's own wish: nothing, as
-/// long as nobody wishes more.
-pub fn root_propagation(asked: &[v1::Mount]) -> &'static str {
-    let wished = |propagation| asked.iter().any(|mount| mount.propagation() == propagation);
-    if wished(MountPropagation::PropagationBidirectional) {
+/// Returns the propagation of the container's root: the widest that any volume requests.
+pub fn root_propagation(requested: &[v1::Mount]) -> &'static str {
+    let is_requested = |propagation| requested.iter().any(|mount| mount.propagation() == propagation);
+    if is_requested(MountPropagation::PropagationBidirectional) {
         "shared"
-    } else if wished(MountPropagation::PropagationHostToContainer) {
+    } else if is_requested(MountPropagation::PropagationHostToContainer) {
         "slave"
     } else {
         "private"
     }
 }
 
-fn same_place(one: &str, other: &str) -> bool {
+fn same_path(one: &str, other: &str) -> bool {
     Path::new(one).components().eq(Path::new(other).components())
 }
 
@@ -86,36 +87,36 @@ fn volume(mount: &v1::Mount) -> Value {
     json!({"destination": mount.container_path, "type": "bind", "source": mount.host_path, "options": options})
 }
 
-fn bind(place: &str, source: &Path, options: &[&str]) -> Value {
+fn bind(destination: &str, source: &Path, options: &[&str]) -> Value {
     let options: Vec<&str> = ["bind"].iter().chain(options).copied().collect();
-    json!({"destination": place, "type": "bind", "source": source, "options": options})
+    json!({"destination": destination, "type": "bind", "source": source, "options": options})
 }
 
-fn own(around: &Surroundings<'_>) -> Vec<(String, Value)> {
-    let system = if around.privileged { "rw" } else { "ro" };
-    let mount = |place: &str, kind: &str, options: &[&str]| {
-        (place.to_owned(), json!({"destination": place, "type": kind, "source": kind, "options": options}))
+fn default_mounts(context: &MountContext<'_>) -> Vec<(String, Value)> {
+    let sys_access = if context.privileged { "rw" } else { "ro" };
+    let mount = |destination: &str, kind: &str, options: &[&str]| {
+        (destination.to_owned(), json!({"destination": destination, "type": kind, "source": kind, "options": options}))
     };
     let mut all = vec![
         mount("/proc", "proc", &["nosuid", "noexec", "nodev"]),
         mount("/dev", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
         mount("/dev/pts", "devpts", &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"]),
         mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        mount("/sys", "sysfs", &["nosuid", "noexec", "nodev", system]),
+        mount("/sys", "sysfs", &["nosuid", "noexec", "nodev", sys_access]),
     ];
-    if around.cgroup.is_unified() {
-        all.push(mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", system]));
+    if context.cgroup.is_unified() {
+        all.push(mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", sys_access]));
         return all;
     }
-    // Its own group in every hierarchy, where programs look for their limits. Not by libcontainer's word for it, which
-    // would let a container write to its limits, and which fails where two controllers share a hierarchy.
+    // Bind-mount the container's cgroup of each hierarchy, where programs read their limits. libcontainer's `cgroup`
+    // mount type would make the limits writable, and fails for co-mounted controllers.
     all.push(mount("/sys/fs/cgroup", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755", "size=64k"]));
-    for (controllers, folder) in around.cgroup.hierarchies() {
+    for (controllers, dir) in context.cgroup.hierarchies() {
         let shared = controllers.split(',').filter(|one| *one != controllers);
         for name in std::iter::once(controllers).chain(shared) {
-            let place = format!("/sys/fs/cgroup/{name}");
-            let mount = bind(&place, &folder, &["nosuid", "noexec", "nodev", system]);
-            all.push((place, mount));
+            let destination = format!("/sys/fs/cgroup/{name}");
+            let mount = bind(&destination, &dir, &["nosuid", "noexec", "nodev", sys_access]);
+            all.push((destination, mount));
         }
     }
     all
@@ -129,11 +130,11 @@ mod tests {
         serde_json::from_value(json!({"name": "/pod/c", "mounts": mounts})).expect("a group")
     }
 
-    fn places(asked: &[v1::Mount], cgroup: &Cgroup) -> Vec<String> {
+    fn destinations(requested: &[v1::Mount], cgroup: &Cgroup) -> Vec<String> {
         let pod_files = [("/etc/hosts", "/run/hosts".into())];
-        let around =
-            Surroundings { pod_files: &pod_files, devices: &[], cgroup, privileged: false, root_read_only: false };
-        let all = mounts(asked, &around);
+        let context =
+            MountContext { pod_files: &pod_files, devices: &[], cgroup, privileged: false, root_read_only: false };
+        let all = mounts(requested, &context);
         all.as_array()
             .expect("a list")
             .iter()
@@ -147,44 +148,44 @@ mod tests {
     }
 
     #[test]
-    fn volumes_take_the_place_of_what_would_be_there_and_outer_places_come_first() {
+    fn volumes_replace_defaults_and_parents_mount_first() {
         let plain = MountPropagation::PropagationPrivate;
-        let asked = [mount("/etc/hosts/", plain), mount("/dev/shm/a/b", plain), mount("/data", plain)];
-        let found = places(&asked, &group(&["/sys/fs/cgroup"]));
+        let requested = [mount("/etc/hosts/", plain), mount("/dev/shm/a/b", plain), mount("/data", plain)];
+        let found = destinations(&requested, &group(&["/sys/fs/cgroup"]));
         assert!(found.contains(&"/etc/hosts/=/v".to_owned()) && !found.contains(&"/etc/hosts=/run/hosts".to_owned()));
-        let at = |place: &str| found.iter().position(|found| found.starts_with(place)).expect("it is there");
+        let at = |destination: &str| found.iter().position(|found| found.starts_with(destination)).expect("it exists");
         assert!(at("/data=") < at("/dev/pts=") && at("/dev/pts=") < at("/dev/shm/a/b="));
     }
 
     #[test]
-    fn what_is_in_the_nodes_own_dev_is_made_later() {
+    fn volumes_under_host_dev_are_mounted_late() {
         let plain = MountPropagation::PropagationPrivate;
-        let asked = [mount("/dev/message", plain), mount("/devices", plain), mount("/dev/", plain)];
-        let late: Vec<&str> = late(&asked).iter().map(|mount| mount.container_path.as_str()).collect();
+        let requested = [mount("/dev/message", plain), mount("/devices", plain), mount("/dev/", plain)];
+        let late: Vec<&str> = late(&requested).iter().map(|mount| mount.container_path.as_str()).collect();
         assert_eq!(late, ["/dev/", "/dev/message"]);
-        let found = places(&asked, &group(&["/sys/fs/cgroup"]));
+        let found = destinations(&requested, &group(&["/sys/fs/cgroup"]));
         assert!(found.contains(&"/devices=/v".to_owned()) && !found.contains(&"/dev/message=/v".to_owned()));
-        assert!(super::late(&asked[..2]).is_empty());
+        assert!(super::late(&requested[..2]).is_empty());
     }
 
     #[test]
-    fn a_container_sees_its_own_groups_by_all_their_names() {
+    fn v1_cgroups_are_mounted_under_every_controller_name() {
         let first = group(&["/sys/fs/cgroup/cpu,cpuacct", "/sys/fs/cgroup/memory"]);
-        let found = places(&[], &first);
+        let found = destinations(&[], &first);
         for name in ["cpu,cpuacct", "cpu", "cpuacct"] {
-            let place = format!("/sys/fs/cgroup/{name}=/sys/fs/cgroup/cpu,cpuacct/pod/c");
-            assert!(found.contains(&place), "{place}: {found:?}");
+            let destination = format!("/sys/fs/cgroup/{name}=/sys/fs/cgroup/cpu,cpuacct/pod/c");
+            assert!(found.contains(&destination), "{destination}: {found:?}");
         }
         assert!(found.contains(&"/sys/fs/cgroup/memory=/sys/fs/cgroup/memory/pod/c".to_owned()));
     }
 
     #[test]
-    fn the_widest_wish_decides_for_the_root() {
+    fn root_propagation_is_widest_requested() {
         use MountPropagation::{
             PropagationBidirectional as Both, PropagationHostToContainer as In, PropagationPrivate as None,
         };
-        let of = |wishes: &[MountPropagation]| {
-            root_propagation(&wishes.iter().map(|wish| mount("/x", *wish)).collect::<Vec<_>>())
+        let of = |modes: &[MountPropagation]| {
+            root_propagation(&modes.iter().map(|mode| mount("/x", *mode)).collect::<Vec<_>>())
         };
         assert_eq!(
             [of(&[]), of(&[None]), of(&[None, In]), of(&[In, Both, None])],

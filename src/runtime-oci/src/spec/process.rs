@@ -1,4 +1,4 @@
-//! The program of a container and what it finds.
+//! Builds the `process` section of a container's OCI spec.
 
 use std::collections::HashMap;
 
@@ -7,16 +7,16 @@ use serde_json::{Value, json};
 
 use super::{Image, capabilities::Capabilities, user::User};
 
-/// Where programs are looked for when nobody says.
+/// The default `PATH`.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// What old programs bear, and what new ones may raise it to.
+/// Soft and hard `RLIMIT_NOFILE`. The soft limit is safe for programs that use `select`.
 const OPEN_FILES: [u64; 2] = [1024, 524_288];
 
-/// As Kubernetes has it: `command` stands for the image's entrypoint, `args` for its arguments, and an own command takes
-/// the image's arguments away too.
+/// Computes `argv` by the Kubernetes rules: `command` replaces the image's entrypoint and discards its `CMD`, and
+/// `args` replaces the `CMD`.
 ///
 /// # Errors
-/// When there is nothing to run.
+/// Fails if there is no command.
 pub fn arguments(command: &[String], args: &[String], image: &Image) -> Result<Vec<String>, String> {
     let own_args = if args.is_empty() && command.is_empty() { image.cmd.as_slice() } else { args };
     let all = [if command.is_empty() { image.entrypoint.as_slice() } else { command }, own_args].concat();
@@ -26,23 +26,23 @@ pub fn arguments(command: &[String], args: &[String], image: &Image) -> Result<V
     }
 }
 
-/// The image's variables, then the container's: the last of a name counts, at the place of the first.
+/// Merges the image's and the container's variables. The last value of a name wins and keeps the position of the first.
 pub fn environment(image: &[String], own: &[v1::KeyValue], host_name: &str, home: &str) -> Vec<String> {
     let own = own.iter().map(|pair| format!("{}={}", pair.key, pair.value));
-    let given = [format!("PATH={PATH}"), format!("HOSTNAME={host_name}")];
-    let mut places: HashMap<String, usize> = HashMap::new();
+    let defaults = [format!("PATH={PATH}"), format!("HOSTNAME={host_name}")];
+    let mut positions: HashMap<String, usize> = HashMap::new();
     let mut all: Vec<String> = Vec::new();
-    for pair in given.into_iter().chain(image.iter().cloned()).chain(own).filter(|pair| !pair.contains('\0')) {
+    for pair in defaults.into_iter().chain(image.iter().cloned()).chain(own).filter(|pair| !pair.contains('\0')) {
         let name = pair.split('=').next().unwrap_or_default();
-        match places.get(name) {
-            Some(place) => all[*place] = pair,
+        match positions.get(name) {
+            Some(position) => all[*position] = pair,
             None => {
-                places.insert(name.to_owned(), all.len());
+                positions.insert(name.to_owned(), all.len());
                 all.push(pair);
             }
         }
     }
-    // Said here, so that nobody has to ask the image's own libraries for it.
+    // Set `HOME` here, so that nothing has to load the image's NSS libraries to look it up.
     if all.iter().all(|pair| !pair.starts_with("HOME=") || pair == "HOME=") {
         all.retain(|pair| pair != "HOME=");
         all.push(format!("HOME={home}"));
@@ -50,18 +50,18 @@ pub fn environment(image: &[String], own: &[v1::KeyValue], host_name: &str, home
     all
 }
 
-/// How far this process can go in what it gives to others.
+/// The limits on what the runtime can grant to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
-    /// The most open files.
+    /// The highest `RLIMIT_NOFILE`.
     pub open_files: u64,
-    /// The lowest score by which the kernel chooses whom to end when memory is used up.
+    /// The lowest `oom_score_adj`.
     pub oom_score_adj: i64,
 }
 
 impl Bounds {
-    /// Of this process, which may have `capabilities`: only one of them goes beyond what it has itself.
-    pub fn of(capabilities: u64) -> Self {
+    /// Detects this process's bounds. Only with `CAP_SYS_RESOURCE` in `capabilities` can it exceed its own limits.
+    pub fn detect(capabilities: u64) -> Self {
         const SYS_RESOURCE: u64 = 1 << 24;
         if capabilities & SYS_RESOURCE != 0 {
             return Self { open_files: u64::MAX, oom_score_adj: -1000 };
@@ -72,45 +72,45 @@ impl Bounds {
     }
 }
 
-/// What a process is, besides its arguments.
+/// The settings of a container's init process.
 #[derive(Debug)]
 pub struct Process<'a> {
-    /// With the program.
+    /// `argv`, including the command.
     pub arguments: Vec<String>,
-    /// `NAME=value`.
+    /// Environment variables, as `NAME=value`.
     pub environment: Vec<String>,
-    /// Where it begins.
+    /// The working directory. Empty means `/`.
     pub working_dir: &'a str,
-    /// As whom.
+    /// The resolved user and groups.
     pub user: &'a User,
-    /// What it may.
+    /// The capability sets.
     pub capabilities: &'a Capabilities,
-    /// Whether programs with rights of their own lose them.
+    /// Whether to set `no_new_privs`, which disables setuid binaries and file capabilities.
     pub no_new_privileges: bool,
-    /// Who ends first when the node's memory is used up.
+    /// The requested `oom_score_adj`.
     pub oom_score_adj: i64,
-    /// What can be given at all.
+    /// The limits on what the runtime can grant.
     pub bounds: Bounds,
 }
 
 impl Process<'_> {
-    /// As the runtime specification has it.
+    /// Formats the process as the OCI spec's `process`.
     pub fn to_json(&self) -> Value {
-        let Capabilities { held, ambient } = self.capabilities;
+        let Capabilities { granted, ambient } = self.capabilities;
         let [soft, hard] = OPEN_FILES.map(|count| count.min(self.bounds.open_files));
         let mut process = json!({
             "user": {"uid": self.user.uid, "gid": self.user.gid, "additionalGids": self.user.groups},
             "args": self.arguments,
             "env": self.environment,
             "cwd": if self.working_dir.is_empty() { "/" } else { self.working_dir },
-            // Inheritable ones would let a program with rights of its own have them back.
+            // Only ambient capabilities are inheritable. Others could be regained through file capabilities.
             "capabilities": {
-                "bounding": held, "effective": held, "permitted": held, "inheritable": ambient, "ambient": ambient,
+                "bounding": granted, "effective": granted, "permitted": granted, "inheritable": ambient, "ambient": ambient,
             },
             "rlimits": [{"type": "RLIMIT_NOFILE", "soft": soft, "hard": hard}],
             "oomScoreAdj": self.oom_score_adj.max(self.bounds.oom_score_adj).min(1000),
         });
-        // To libcontainer `false` is as good as `true`.
+        // libcontainer treats `false` like `true`, so omit the key instead.
         if self.no_new_privileges {
             process["noNewPrivileges"] = true.into();
         }
@@ -118,7 +118,7 @@ impl Process<'_> {
     }
 }
 
-/// The number of a signal that an image names: `SIGQUIT`, `QUIT`, `3`, `SIGRTMIN+3`; SIGTERM for what is none.
+/// Parses an image's stop signal (`SIGQUIT`, `QUIT`, `3`, `SIGRTMIN+3`). Falls back to SIGTERM.
 pub fn stop_signal(name: &str) -> i32 {
     let plain = name.trim().to_ascii_uppercase();
     let plain = plain.strip_prefix("SIG").unwrap_or(&plain);
@@ -140,9 +140,9 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_as_kubernetes_says() {
+    fn command_and_args_follow_kubernetes_rules() {
         let cases = [
-            // (entrypoint, cmd of the image; command, args of the container; what runs)
+            // (image entrypoint, image cmd, container command, container args, expected argv)
             ("/e", "c", "", "", "/e c"),
             ("/e", "c", "", "a b", "/e a b"),
             ("/e", "c", "x", "", "x"),
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_variables_win_over_the_images() {
+    fn container_env_overrides_image_env() {
         let own = [("A", "2"), ("HOSTNAME", "mine")];
         let own = own.map(|(key, value)| v1::KeyValue { key: key.to_owned(), value: value.to_owned() });
         let found = environment(&words("A=1 PATH=/bin B=x=y HOME="), &own, "node", "/root");
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn signals_are_known_by_all_their_names() {
+    fn stop_signal_accepts_names_and_numbers() {
         let found = ["", "SIGTERM", "quit", "9", "SIGRTMIN+3", "nonsense", "99"].map(stop_signal);
         assert_eq!(found, [15, 15, 3, 9, nix::libc::SIGRTMIN() + 3, 15, 15]);
     }

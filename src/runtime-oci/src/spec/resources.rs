@@ -1,34 +1,33 @@
-//! Requests and limits, as the runtime specification has them. Pure.
+//! Converts CRI resources to the OCI spec's `linux.resources`.
 
 use cri::v1;
 use serde_json::{Map, Value, json};
 
-/// How memory that went to a disk is limited on this machine.
+/// How swap is limited on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Swap {
-    /// There is none.
+    /// The host has no swap.
     Absent,
-    /// Together with memory.
+    /// Cgroup v1: one limit covers memory plus swap.
     WithMemory,
-    /// By itself.
-    Apart,
+    /// Cgroup v2: swap has its own limit.
+    Separate,
 }
 
-/// How much memory may be used wherever it is: also on disks.
+/// Returns the limit on memory plus swap. It defaults to the memory limit.
 pub fn memory_and_swap(resources: &v1::LinuxContainerResources) -> i64 {
-    let both = resources.memory_swap_limit_in_bytes;
-    if both > 0 { both } else { resources.memory_limit_in_bytes }
+    let memsw = resources.memory_swap_limit_in_bytes;
+    if memsw > 0 { memsw } else { resources.memory_limit_in_bytes }
 }
 
-/// What a container may use; CRI's zero is "as it is". Without devices. As in Kubernetes, what has a memory limit has no
-/// more than that, wherever it is.
+/// Converts `resources`, without device rules. Zero means unset. As in Kubernetes, a memory limit also caps swap.
 pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
     let mut all = Map::new();
-    let given = |pairs: &[(&str, i64)]| -> Map<String, Value> {
+    let non_zero = |pairs: &[(&str, i64)]| -> Map<String, Value> {
         let pairs = pairs.iter().filter(|(_, number)| *number != 0);
         pairs.map(|(name, number)| ((*name).to_owned(), (*number).into())).collect()
     };
-    let mut cpu = given(&[
+    let mut cpu = non_zero(&[
         ("shares", resources.cpu_shares.max(0)),
         ("quota", resources.cpu_quota),
         ("period", resources.cpu_period.max(0)),
@@ -40,13 +39,13 @@ pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
     }
     let mut unified = resources.unified.clone();
     let limit = resources.memory_limit_in_bytes;
-    let both = memory_and_swap(resources);
+    let memsw = memory_and_swap(resources);
     let memory = match swap {
-        Swap::WithMemory => given(&[("limit", limit), ("swap", both)]),
-        Swap::Absent | Swap::Apart => given(&[("limit", limit)]),
+        Swap::WithMemory => non_zero(&[("limit", limit), ("swap", memsw)]),
+        Swap::Absent | Swap::Separate => non_zero(&[("limit", limit)]),
     };
-    if swap == Swap::Apart && limit > 0 {
-        unified.entry("memory.swap.max".to_owned()).or_insert_with(|| both.saturating_sub(limit).max(0).to_string());
+    if swap == Swap::Separate && limit > 0 {
+        unified.entry("memory.swap.max".to_owned()).or_insert_with(|| memsw.saturating_sub(limit).max(0).to_string());
     }
     for (name, part) in [("cpu", cpu), ("memory", memory)] {
         if !part.is_empty() {
@@ -54,15 +53,15 @@ pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
         }
     }
     let pages = resources.hugepage_limits.iter();
-    let most = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
+    let clamp = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let pages: Vec<Value> =
-        pages.map(|pages| json!({"pageSize": pages.page_size, "limit": most(pages.limit)})).collect();
+        pages.map(|pages| json!({"pageSize": pages.page_size, "limit": clamp(pages.limit)})).collect();
     if !pages.is_empty() {
         all.insert("hugepageLimits".into(), pages.into());
     }
-    // The one limit that Kubernetes has no other word for is understood by both versions of control groups.
-    if let Some(most) = unified.remove("pids.max") {
-        all.insert("pids".into(), json!({"limit": most.trim().parse().unwrap_or(-1)}));
+    // CRI has no PID limit field, so it arrives in `unified`. The `pids` section works on both cgroup versions.
+    if let Some(pids_max) = unified.remove("pids.max") {
+        all.insert("pids".into(), json!({"limit": pids_max.trim().parse().unwrap_or(-1)}));
     }
     if !unified.is_empty() {
         all.insert("unified".into(), json!(unified));
@@ -75,8 +74,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn zero_is_not_said() {
-        assert_eq!(limits(&v1::LinuxContainerResources::default(), Swap::Apart), json!({}));
+    fn zero_values_are_omitted() {
+        assert_eq!(limits(&v1::LinuxContainerResources::default(), Swap::Separate), json!({}));
         let resources = v1::LinuxContainerResources {
             cpu_shares: 102,
             cpu_quota: 10_000,
@@ -92,6 +91,6 @@ mod tests {
         });
         assert_eq!(limits(&resources, Swap::Absent), expected);
         assert_eq!(limits(&resources, Swap::WithMemory)["memory"], json!({"limit": 1 << 20, "swap": 1 << 20}));
-        assert_eq!(limits(&resources, Swap::Apart)["unified"], json!({"memory.swap.max": "0"}));
+        assert_eq!(limits(&resources, Swap::Separate)["unified"], json!({"memory.swap.max": "0"}));
     }
 }

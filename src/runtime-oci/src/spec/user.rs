@@ -1,7 +1,6 @@
-//! As whom a container runs: what is asked for, looked up in the image's own `/etc/passwd` and `/etc/group`.
+//! Resolves a container's user and groups against the image's `/etc/passwd` and `/etc/group`.
 //!
-//! The image is not to be trusted: its files are opened as seen from its root, so that no link leads out of it, and of
-//! each only so much is read.
+//! The image is untrusted: its files are opened with symlinks confined to its root, and reads are size-limited.
 
 use std::{
     fs::File,
@@ -13,55 +12,55 @@ use component_base::inside::{Folder, Links};
 use cri::v1::{LinuxContainerSecurityContext, SupplementalGroupsPolicy};
 use rustix::fs::OFlags;
 
-/// The largest list that is read; the rest of a larger one is not there.
+/// Maximum bytes read from each file. The rest is ignored.
 const LIST_BYTES_MAX: u64 = 16 << 20;
-/// As other runtimes have it; the kernel's -1 means "nobody in particular".
+/// The same limit as runc's. It excludes -1, which the kernel treats as "leave unchanged".
 const ID_MAX: u32 = i32::MAX.cast_unsigned();
 
 /// A container's user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct User {
-    /// Its number.
+    /// The user ID.
     pub uid: u32,
-    /// Its group's.
+    /// The primary group ID.
     pub gid: u32,
-    /// All its groups.
+    /// All group IDs, starting with the primary one.
     pub groups: Vec<u32>,
-    /// Its home.
+    /// The home directory.
     pub home: String,
 }
 
-/// Why there is no such user.
+/// A user or group that cannot be resolved.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UserError {
-    /// No number.
-    #[error("{what} {number} is not between 0 and {ID_MAX}")]
+    /// The ID is out of range.
+    #[error("{kind} {number} is not between 0 and {ID_MAX}")]
     Number {
-        /// User or group.
-        what: &'static str,
-        /// What was asked for.
+        /// `user` or `group`.
+        kind: &'static str,
+        /// The requested ID.
         number: i64,
     },
-    /// No name.
-    #[error("unable to find {what} {name}: no matching entries in {list} of the image")]
+    /// The name is not in the image.
+    #[error("unable to find {kind} {name}: no matching entries in {list} of the image")]
     Name {
-        /// User or group.
-        what: &'static str,
-        /// What was asked for.
+        /// `user` or `group`.
+        kind: &'static str,
+        /// The requested name.
         name: String,
-        /// Where it was looked for.
+        /// The file that was searched.
         list: &'static str,
     },
 }
 
-/// The user for what is asked, else the image's own, in the file system at `root`.
+/// Resolves the user from the security context, or else from the image's `USER`, in the file system at `root`.
 ///
 /// # Errors
-/// When there is none of that name or number.
-pub fn user(root: &Path, asked: &LinuxContainerSecurityContext, image: &str) -> Result<User, UserError> {
+/// Fails if a name is unknown or an ID is out of range.
+pub fn user(root: &Path, requested: &LinuxContainerSecurityContext, image: &str) -> Result<User, UserError> {
     let (image_user, image_group) = image.split_once(':').unwrap_or((image, ""));
-    let by_number = asked.run_as_user.as_ref().map(|user| user.value);
-    let text = if asked.run_as_username.is_empty() { image_user } else { &asked.run_as_username };
+    let by_number = requested.run_as_user.as_ref().map(|user| user.value);
+    let text = if requested.run_as_username.is_empty() { image_user } else { &requested.run_as_username };
     let entry = match by_number {
         Some(number) => by_id(root, id("user", number)?),
         None if text.is_empty() => by_id(root, 0),
@@ -70,21 +69,22 @@ pub fn user(root: &Path, asked: &LinuxContainerSecurityContext, image: &str) -> 
             Err(_name) => by_name(root, text)?,
         },
     };
-    let gid = match asked.run_as_group.as_ref() {
+    let gid = match requested.run_as_group.as_ref() {
         Some(group) => id("group", group.value)?,
-        // The image's group goes with the image's user.
-        None if by_number.is_none() && asked.run_as_username.is_empty() && !image_group.is_empty() => {
+        // The image's group applies only together with the image's user.
+        None if by_number.is_none() && requested.run_as_username.is_empty() && !image_group.is_empty() => {
             group(root, image_group)?
         }
         None => entry.gid,
     };
     let mut groups = vec![gid];
-    let own = if asked.supplemental_groups_policy() == SupplementalGroupsPolicy::Strict {
+    let own = if requested.supplemental_groups_policy() == SupplementalGroupsPolicy::Strict {
         Vec::new()
     } else {
         groups_of(root, &entry.name)
     };
-    let given = asked.supplemental_groups.iter().map(|number| id("group", *number)).collect::<Result<Vec<_>, _>>()?;
+    let given =
+        requested.supplemental_groups.iter().map(|number| id("group", *number)).collect::<Result<Vec<_>, _>>()?;
     for group in given.into_iter().chain(own) {
         if !groups.contains(&group) {
             groups.push(group);
@@ -100,18 +100,18 @@ struct Entry {
     home: String,
 }
 
-fn id(what: &'static str, number: i64) -> Result<u32, UserError> {
-    u32::try_from(number).ok().filter(|id| *id <= ID_MAX).ok_or(UserError::Number { what, number })
+fn id(kind: &'static str, number: i64) -> Result<u32, UserError> {
+    u32::try_from(number).ok().filter(|id| *id <= ID_MAX).ok_or(UserError::Number { kind, number })
 }
 
-/// One that the image does not know has no group and no home.
+/// Looks up a UID. An unknown one gets group 0 and the home directory `/`.
 fn by_id(root: &Path, uid: u32) -> Entry {
     let unknown = || Entry { name: String::new(), uid, gid: 0, home: "/".to_owned() };
     passwd(root).find(|entry| entry.uid == uid).unwrap_or_else(unknown)
 }
 
 fn by_name(root: &Path, name: &str) -> Result<Entry, UserError> {
-    let unknown = || UserError::Name { what: "user", name: name.to_owned(), list: "/etc/passwd" };
+    let unknown = || UserError::Name { kind: "user", name: name.to_owned(), list: "/etc/passwd" };
     passwd(root).find(|entry| entry.name == name).ok_or_else(unknown)
 }
 
@@ -119,7 +119,7 @@ fn group(root: &Path, name: &str) -> Result<u32, UserError> {
     if let Ok(number) = name.parse() {
         return id("group", number);
     }
-    let unknown = || UserError::Name { what: "group", name: name.to_owned(), list: "/etc/group" };
+    let unknown = || UserError::Name { kind: "group", name: name.to_owned(), list: "/etc/group" };
     let found = lines(root, "etc/group").find_map(|line| {
         let mut fields = line.split(':');
         (fields.next() == Some(name)).then(|| number(fields.nth(1)?))?
@@ -151,7 +151,7 @@ fn passwd(root: &Path) -> impl Iterator<Item = Entry> {
     })
 }
 
-/// In the image's lists too a number that the kernel takes for "as it is" would leave a container root.
+/// Parses an ID from the image's files. -1 must be rejected here too, or the container would stay root.
 fn number(text: &str) -> Option<u32> {
     text.parse().ok().filter(|id| *id <= ID_MAX)
 }
@@ -173,8 +173,8 @@ mod tests {
     use super::*;
 
     fn root() -> tempfile::TempDir {
-        let root = tempfile::tempdir().expect("a temporary folder");
-        fs::create_dir(root.path().join("etc")).expect("a folder");
+        let root = tempfile::tempdir().expect("a temporary directory");
+        fs::create_dir(root.path().join("etc")).expect("a directory");
         let passwd = "root:x:0:0:root:/root:/bin/sh\nweb:x:33:34::/srv:/bin/false\nbroken\nnone:x:4294967295:0::/:/\n";
         fs::write(root.path().join("etc/passwd"), passwd).expect("written");
         fs::write(root.path().join("etc/group"), "root:x:0:\nlogs:x:4:syslog,web\nstaff:x:50:web\n").expect("written");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn the_images_user_is_found_by_name_and_number() {
+    fn image_user_is_resolved_by_name_or_id() {
         let root = root();
         let found = |image: &str| {
             let user = user(root.path(), &Default::default(), image).map_err(|error| error.to_string())?;
@@ -200,40 +200,40 @@ mod tests {
         assert!(found("nobody").expect_err("unknown").contains("unable to find user nobody"));
         assert!(found("web:none").expect_err("unknown").contains("group none"));
         assert!(found("none").is_err());
-        // What would be root, or nobody in particular, when it is cut to the kernel's size.
+        // These would truncate to root or to -1.
         for wrong in ["4294967296", "4294967295", "-1", "0x0"] {
             assert!(found(wrong).is_err(), "{wrong}");
         }
     }
 
     #[test]
-    fn what_is_asked_for_wins_over_the_image() {
+    fn security_context_overrides_image_user() {
         let root = root();
-        let asked = LinuxContainerSecurityContext {
+        let requested = LinuxContainerSecurityContext {
             run_as_user: number(33),
             run_as_group: number(99),
             supplemental_groups: vec![99, 2000],
             ..Default::default()
         };
-        let found = user(root.path(), &asked, "root:staff").expect("a user");
+        let found = user(root.path(), &requested, "root:staff").expect("a user");
         assert_eq!((found.uid, found.gid, found.groups), (33, 99, vec![99, 2000, 4, 50]));
         let strict = LinuxContainerSecurityContext {
             supplemental_groups_policy: SupplementalGroupsPolicy::Strict as i32,
-            ..asked
+            ..requested
         };
         assert_eq!(user(root.path(), &strict, "").expect("a user").groups, [99, 2000]);
         let too_large = LinuxContainerSecurityContext { run_as_user: number(1 << 32), ..Default::default() };
         assert!(user(root.path(), &too_large, "").is_err());
     }
 
-    /// CVE-2026-47262: such a list was read whole.
+    /// CVE-2026-47262: a huge group file was read into memory.
     #[test]
-    fn of_a_list_without_end_so_much_is_read_and_no_more() {
+    fn huge_or_blocking_group_file_is_bounded() {
         let root = root();
         let path = root.path().join("etc/group");
         let far = |at: u64| {
             let file = fs::File::options().write(true).open(&path).expect("a file");
-            // A hole, which takes no room on the disk.
+            // A sparse file takes no disk space.
             std::os::unix::fs::FileExt::write_all_at(&file, b"\nlate:x:60:web\n", at).expect("written");
             user(root.path(), &Default::default(), "web").expect("a user").groups
         };
@@ -241,17 +241,17 @@ mod tests {
         fs::write(&path, "logs:x:4:web\n").expect("written");
         assert_eq!(far(1 << 40), [34, 4]);
         fs::remove_file(&path).expect("removed");
-        // Whoever opens it waits for somebody who writes.
+        // A blocking open of a FIFO would wait for a writer forever.
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::from_raw_mode(0o644)).expect("a pipe");
         assert_eq!(user(root.path(), &Default::default(), "web").expect("a user").groups, [34]);
     }
 
     #[test]
-    fn links_do_not_lead_out_of_the_image() {
+    fn symlinks_cannot_escape_image() {
         let root = root();
         fs::remove_file(root.path().join("etc/passwd")).expect("removed");
         std::os::unix::fs::symlink("/../../../../etc/passwd", root.path().join("etc/passwd")).expect("a link");
-        // Its target is the link itself, as seen from inside.
+        // Inside the image's root, the link points to itself.
         assert!(user(root.path(), &Default::default(), "root").is_err());
         assert_eq!(user(root.path(), &Default::default(), "").expect("a user").home, "/");
     }

@@ -1,5 +1,5 @@
-//! Ways out of a container that others have had. Each is also tried where nothing stands in the way: an attack that does
-//! not work there would show nothing here.
+//! Regression tests for container escapes known from other runtimes. Each also runs a control without the protection,
+//! to show that the test would detect the flaw.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -7,16 +7,16 @@ use cri::volumes::name_of_part;
 
 use super::*;
 
-/// More than all other tests of this process take.
+/// More memory than all other tests in this process use together.
 const FLOOD: u64 = 300 << 20;
 
-/// Exchanges two files as fast as it can, as long as `work` takes.
+/// Swaps two paths in a tight loop while `work` runs.
 async fn while_exchanged<T>([one, other]: [&Path; 2], work: impl Future<Output = T>) -> T {
-    let over = Arc::new(AtomicBool::new(false));
+    let done = Arc::new(AtomicBool::new(false));
     let exchange = {
-        let (over, one, other) = (over.clone(), one.to_owned(), other.to_owned());
+        let (done, one, other) = (done.clone(), one.to_owned(), other.to_owned());
         move || {
-            while !over.load(Ordering::Relaxed) {
+            while !done.load(Ordering::Relaxed) {
                 use rustix::fs::{CWD, RenameFlags, renameat_with};
                 renameat_with(CWD, &one, CWD, &other, RenameFlags::EXCHANGE).expect("exchanged");
             }
@@ -24,20 +24,22 @@ async fn while_exchanged<T>([one, other]: [&Path; 2], work: impl Future<Output =
     };
     let exchanging = std::thread::spawn(exchange);
     let outcome = work.await;
-    over.store(true, Ordering::Relaxed);
+    done.store(true, Ordering::Relaxed);
     exchanging.join().expect("no panic");
     outcome
 }
 
-/// CVE-2021-25741, CVE-2021-30465: who shares a volume puts a link in the place of another's `subPath` while it is mounted.
+/// CVE-2021-25741, CVE-2021-30465: a container that shares a volume swaps another's `subPath` for a symlink during the
+/// mount.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_link_that_is_put_in_the_place_of_a_sub_path_does_not_lead_to_the_node() {
-    let Some(node) = Node::new() else { return };
+async fn subpath_symlink_race_cannot_reach_host() {
+    test_support::require_root!();
+    let node = Node::new();
     let volume = node.path("volume");
     let [part, link, secret] = [volume.join("part"), volume.join("link"), node.path("secret")];
-    for folder in [&part, &secret] {
-        fs::create_dir_all(folder).expect("a folder");
-        fs::write(folder.join("key"), if *folder == secret { "the node's" } else { "the volume's" }).expect("a file");
+    for dir in [&part, &secret] {
+        fs::create_dir_all(dir).expect("a directory");
+        fs::write(dir.join("key"), if *dir == secret { "the node's" } else { "the volume's" }).expect("a file");
     }
     symlink("../secret", &link).expect("a link");
     let attack = async |kind: &str, host: &Path| {
@@ -46,14 +48,14 @@ async fn a_link_that_is_put_in_the_place_of_a_sub_path_does_not_lead_to_the_node
             let name = format!("{kind}-{attempt}");
             let (container_path, host_path) = ("/data".to_owned(), host.to_string_lossy().into_owned());
             let mounts = vec![v1::Mount { container_path, host_path, ..Default::default() }];
-            // It may be refused, since there is a link half of the time.
+            // Creation may be rejected, because the path is a symlink half of the time.
             if let Ok(container) = node.create(&name, &v1::ContainerConfig { mounts, ..command(&["cat", "/data/key"]) })
                 && container.start().await.is_ok()
             {
-                ended(&container).await;
+                wait_for_exit(&container).await;
                 seen.push(node.log(&name));
             }
-            if seen.iter().any(|said| said == "the node's") {
+            if seen.iter().any(|output| output == "the node's") {
                 break;
             }
         }
@@ -63,154 +65,160 @@ async fn a_link_that_is_put_in_the_place_of_a_sub_path_does_not_lead_to_the_node
     let [by_name, as_part] =
         while_exchanged([&part, &link], async { [attack("by-name", &part).await, attack("as-part", &as_part).await] })
             .await;
-    assert!(by_name.contains(&"the node's".to_owned()), "the attack works: {by_name:?}");
-    assert!(!as_part.is_empty() && as_part.iter().all(|said| said == "the volume's"), "{as_part:?}");
-    node.end().await;
+    assert!(by_name.contains(&"the node's".to_owned()), "the control must reach the host file: {by_name:?}");
+    assert!(!as_part.is_empty() && as_part.iter().all(|output| output == "the volume's"), "{as_part:?}");
+    node.shut_down().await;
 }
 
-/// CVE-2024-21626: a folder that the runtime has open is a container's working directory, by way of `/proc/self/fd`.
+/// CVE-2024-21626: a directory that the runtime has open becomes the container's working directory through
+/// `/proc/self/fd`.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_descriptor_of_the_helper_is_a_way_to_the_node() {
-    let Some(node) = Node::new() else { return };
+async fn leaked_fd_as_working_dir_cannot_reach_host() {
+    test_support::require_root!();
+    let node = Node::new();
     fs::write(node.path("canary"), "").expect("a file");
     let namespace_options = Some(v1::NamespaceOption { pid: v1::NamespaceMode::Node as i32, ..namespaces() });
     let security = v1::LinuxContainerSecurityContext { namespace_options, ..Default::default() };
     let config = v1::ContainerConfig { working_dir: "/work".to_owned(), ..command(&["sleep", "1000"]) };
-    let container = node.start("web", &secured(config, security)).await;
+    let container = node.start("web", &with_security(config, security)).await;
     let work = node.path("pod/web/rootfs/work");
     fs::remove_dir(&work).expect("removed");
     for number in 0..64 {
-        let folder = format!("/proc/self/fd/{number}");
-        let config = v1::ContainerConfig { working_dir: folder.clone(), ..shell("ls; ls ..; ls ../..") };
+        let dir = format!("/proc/self/fd/{number}");
+        let config = v1::ContainerConfig { working_dir: dir.clone(), ..shell("ls; ls ..; ls ../..") };
         let name = format!("at-{number}");
         if let Ok(container) = node.create(&name, &config)
             && container.start().await.is_ok()
         {
-            ended(&container).await;
+            wait_for_exit(&container).await;
             assert!(!node.log(&name).contains("canary"), "{number}: {}", node.log(&name));
         }
-        symlink(folder, &work).expect("a link");
-        if let Ok(said) = container.exec(["ls"].map(str::to_owned).to_vec(), None).await {
-            let said = String::from_utf8_lossy(&said.stdout).into_owned();
-            assert!(!said.contains("canary"), "{number}: {said}");
+        symlink(dir, &work).expect("a link");
+        if let Ok(output) = container.exec(["ls"].map(str::to_owned).to_vec(), None).await {
+            let output = String::from_utf8_lossy(&output.stdout).into_owned();
+            assert!(!output.contains("canary"), "{number}: {output}");
         }
         fs::remove_file(&work).expect("removed");
     }
     let first = *node.group().child("pod").child("web").processes().first().expect("it runs");
-    let seen = entered_carelessly(first, node.folder.path());
-    assert!(seen.contains("canary"), "whoever enters with a folder open and does not look where it is sees it: {seen}");
-    node.end().await;
+    let seen = ls_with_leaked_fd(first, node.dir.path());
+    assert!(seen.contains("canary"), "the control must see the host directory: {seen}");
+    node.shut_down().await;
 }
 
-/// What `ls` says in the container of that process when it is run there with a folder of the node open.
-fn entered_carelessly(process: i32, folder: &Path) -> String {
+/// The control: runs `ls` in the container's mount namespace with a leaked host directory as its working directory.
+fn ls_with_leaked_fd(process: i32, dir: &Path) -> String {
     use std::os::{fd::AsRawFd, unix::process::CommandExt};
-    let folder = fs::File::open(folder).expect("a folder");
+    let dir = fs::File::open(dir).expect("a directory");
     let inside = fs::File::open(format!("/proc/{process}/ns/mnt")).expect("its mounts");
-    let link = format!("/proc/self/fd/{}", folder.as_raw_fd());
+    let link = format!("/proc/self/fd/{}", dir.as_raw_fd());
     let mut command = std::process::Command::new("/bin/ls");
     let enter = move || -> std::io::Result<()> {
         nix::sched::setns(&inside, nix::sched::CloneFlags::CLONE_NEWNS)?;
         Ok(nix::unistd::chdir(link.as_str())?)
     };
-    // SAFETY: it makes two system calls, and takes no lock.
+    // SAFETY: the closure makes two syscalls and takes no lock.
     let output = unsafe { command.pre_exec(enter) }.output().expect("it runs");
-    drop(folder);
+    drop(dir);
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
 }
 
-/// CVE-2019-19921, CVE-2025-52881, CVE-2025-62161: an image has links where the runtime mounts, makes files and writes.
+/// CVE-2019-19921, CVE-2025-52881, CVE-2025-62161: an image has symlinks where the runtime mounts, creates or writes
+/// files.
 #[tokio::test(flavor = "multi_thread")]
-async fn links_of_an_image_do_not_have_the_runtime_write_to_the_node() {
-    let Some(node) = Node::new() else { return };
+async fn image_symlinks_cannot_redirect_writes_to_host() {
+    test_support::require_root!();
+    let node = Node::new();
     let canary = node.path("canary");
-    fs::create_dir(&canary).expect("a folder");
+    fs::create_dir(&canary).expect("a directory");
     let target = canary.to_str().expect("text");
-    let made = || fs::read_dir(&canary).expect("a folder").count();
-    // The link leads somewhere in the image too, or it would be no use to the attacker.
-    let link = |name: &str, place: &str| {
+    let files_created = || fs::read_dir(&canary).expect("a directory").count();
+    // The target also exists in the image, as it would in a real exploit.
+    let link = |name: &str, path: &str| {
         let root = node.path("pod").join(name).join("rootfs");
-        fs::create_dir_all(root.join(&target[1..])).expect("a folder");
-        let place = root.join(place);
-        let _ = fs::remove_dir_all(&place);
-        let _ = fs::remove_file(&place);
-        symlink(target, place).expect("a link");
+        fs::create_dir_all(root.join(&target[1..])).expect("a directory");
+        let path = root.join(path);
+        let _ = fs::remove_dir_all(&path);
+        let _ = fs::remove_file(&path);
+        symlink(target, path).expect("a link");
         root
     };
     let config = command(&["/bin/echo", "it runs"]);
-    for place in ["dev", "proc", "sys", "etc", "etc/hosts", "run"] {
-        let name = place.replace('/', "-");
+    for path in ["dev", "proc", "sys", "etc", "etc/hosts", "run"] {
+        let name = path.replace('/', "-");
         busybox(&node.path("pod").join(&name).join("rootfs"));
-        let root = link(&name, place);
+        let root = link(&name, path);
         let log_path = Some(node.path("logs").join(&name));
-        let wanted = ContainerSpec { id: &name, root: &root, image: &Image::default(), config: &config, log_path };
-        match node.pod.create(&wanted) {
+        let spec = ContainerSpec { id: &name, root: &root, image: &Image::default(), config: &config, log_path };
+        match node.pod.create(&spec) {
             Ok(container) => {
-                // Whether a container comes of it is the image's own affair.
+                // Whether such a container starts does not matter here.
                 if container.start().await.is_ok() {
-                    ended(&container).await;
+                    wait_for_exit(&container).await;
                 }
-                assert!(!["dev", "proc", "sys"].contains(&place), "{place}");
+                assert!(!["dev", "proc", "sys"].contains(&path), "{path}");
             }
-            Err(error) => assert_eq!(error.to_string(), format!("the image has a link in the place of /{place}")),
+            Err(error) => assert_eq!(error.to_string(), format!("/{path} in the image must not be a symlink")),
         }
-        assert_eq!(made(), 0, "{place}");
+        assert_eq!(files_created(), 0, "{path}");
     }
     let late = node.create("late", &config).expect("created");
     link("late", "dev");
     let _ = late.start().await;
-    assert!(made() > 0, "a link that nobody looked for is followed");
-    node.end().await;
+    assert!(files_created() > 0, "the control must follow a symlink added after the check");
+    node.shut_down().await;
 }
 
-/// CVE-2025-31133: what is hidden of the kernel's files is seen.
+/// CVE-2025-31133: masked kernel files are visible.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_masked_is_not_seen_and_what_is_read_only_not_written() {
-    let Some(node) = Node::new() else { return };
+async fn masked_paths_are_hidden_and_readonly_paths_unwritable() {
+    test_support::require_root!();
+    let node = Node::new();
     let security = v1::LinuxContainerSecurityContext {
         masked_paths: vec!["/proc/version".to_owned()],
         readonly_paths: vec!["/proc/sys".to_owned()],
         ..Default::default()
     };
-    // The setting stays as it is, also where it can be written.
+    // Write back the current value, so that the setting is unchanged even where it is writable.
     let script = "cat /proc/version; x=$(cat /proc/sys/kernel/sysrq); echo $x > /proc/sys/kernel/sysrq && echo written";
-    let (_, said) = node.run("masked", &secured(shell(script), security)).await;
-    assert!(!said.contains("Linux version") && !said.contains("written"), "{said}");
-    let (_, said) = node.script("plain", script).await;
-    assert!(said.contains("Linux version"), "without being told to hide it, it is seen: {said}");
-    node.end().await;
+    let (_, output) = node.run("masked", &with_security(shell(script), security)).await;
+    assert!(!output.contains("Linux version") && !output.contains("written"), "{output}");
+    let (_, output) = node.script("plain", script).await;
+    assert!(output.contains("Linux version"), "the control must see the unmasked file: {output}");
+    node.shut_down().await;
 }
 
-/// CVE-2022-23471, CVE-2025-64329: what clients leave behind stays.
+/// CVE-2022-23471, CVE-2025-64329: exec and attach clients leak memory.
 #[tokio::test(flavor = "multi_thread")]
-async fn much_output_and_clients_that_go_away_leave_nothing_in_memory() {
+async fn large_output_and_disconnecting_clients_leak_no_memory() {
     use cri::streaming::Streams;
     use tokio::io::AsyncReadExt;
 
-    let Some(node) = Node::new() else { return };
+    test_support::require_root!();
+    let node = Node::new();
     let container = node.start("web", &command(&["sleep", "1000"])).await;
     let own = std::process::id();
-    let before = memory(own);
+    let before = rss(own);
     let (client, mut output) = tokio::io::duplex(1 << 20);
     let streams = Streams { stdin: None, stdout: Some(Box::new(client)), stderr: None, sizes: None };
     let flood = ["dd", "if=/dev/zero", "bs=1M", "count=1024"].map(str::to_owned).to_vec();
-    let (mut heard, mut most, mut buffer) = (0, 0, vec![0; 1 << 20]);
+    let (mut received, mut peak, mut buffer) = (0, 0, vec![0; 1 << 20]);
     let read = async {
         while let length @ 1.. = output.read(&mut buffer).await.expect("read") {
-            heard += length;
-            most = most.max(memory(own));
+            received += length;
+            peak = peak.max(rss(own));
         }
     };
-    let (code, ()) = tokio::join!(container.converse(flood, false, streams), read);
-    assert_eq!((code.expect("it ran"), heard), (0, 1 << 30));
-    assert!(most < before + FLOOD, "{before} {most}");
-    let kept = vec![1_u8; FLOOD as usize + (100 << 20)];
-    assert!(memory(own) > before + FLOOD, "had it been kept, it would have been seen: {}", kept[7]);
-    drop(kept);
+    let (code, ()) = tokio::join!(container.exec_streaming(flood, false, streams), read);
+    assert_eq!((code.expect("it ran"), received), (0, 1 << 30));
+    assert!(peak < before + FLOOD, "{before} {peak}");
+    let retained = vec![1_u8; FLOOD as usize + (100 << 20)];
+    assert!(rss(own) > before + FLOOD, "the control must detect retained memory: {}", retained[7]);
+    drop(retained);
 
-    let helper = *node.group().child("pod").child("helper").processes().first().expect("a helper");
-    let open = || fs::read_dir(format!("/proc/{helper}/fd")).expect("readable").count();
-    let (idle, small) = (open(), memory(helper.cast_unsigned()));
+    let shim = *node.group().child("pod").child("helper").processes().first().expect("a shim");
+    let open = || fs::read_dir(format!("/proc/{shim}/fd")).expect("readable").count();
+    let (idle, small) = (open(), rss(shim.cast_unsigned()));
     let container = Arc::new(container);
     let attach = || {
         let container = container.clone();
@@ -221,17 +229,17 @@ async fn much_output_and_clients_that_go_away_leave_nothing_in_memory() {
     };
     for _ in 0..100 {
         let clients: Vec<_> = (0..30).map(|_| attach()).collect();
-        until("all are there", || (open() >= idle + 2 * clients.len()).then_some(())).await;
+        until("all clients are attached", || (open() >= idle + 2 * clients.len()).then_some(())).await;
         clients.iter().for_each(tokio::task::JoinHandle::abort);
-        until("all are gone", || (open() <= idle).then_some(())).await;
+        until("all clients are detached", || (open() <= idle).then_some(())).await;
     }
-    assert!(memory(helper.cast_unsigned()) < small + (1 << 20), "a helper stays small");
-    node.end().await;
+    assert!(rss(shim.cast_unsigned()) < small + (1 << 20), "the shim must not grow");
+    node.shut_down().await;
 }
 
-/// What a process has of the machine's memory, in bytes.
-fn memory(process: u32) -> u64 {
+/// Returns a process's RSS in bytes.
+fn rss(process: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{process}/status")).expect("it runs");
-    let kilobytes = facts(&status)["VmRSS"].split(' ').next().and_then(|number| number.parse::<u64>().ok());
+    let kilobytes = parse_status(&status)["VmRSS"].split(' ').next().and_then(|number| number.parse::<u64>().ok());
     kilobytes.expect("a number") << 10
 }

@@ -1,18 +1,17 @@
-//! Real containers of a real program (busybox), through real helpers. They need root, and do nothing without it.
+//! Integration tests that run busybox containers under real shims. They require root.
 
-mod confined;
-mod deaths;
+mod confinement;
+mod crashes;
 mod escapes;
 mod networks;
 mod running;
 mod shared;
 mod streams;
-mod users;
+mod user_namespaces;
 
 use std::{
     collections::BTreeMap,
     fs,
-    io::Write,
     os::{fd::BorrowedFd, unix::fs::symlink},
     path::{Path, PathBuf},
     sync::Arc,
@@ -27,70 +26,69 @@ use crate::{
     Config, Container, ContainerSpec, Exit, Image, LinuxError, LinuxRuntime, Pod, cgroup::Cgroup, mounts::mounted,
 };
 
-/// Nothing that is waited for here takes so long on a working machine.
+/// The timeout for every wait. Nothing takes this long on a healthy host.
 const DEADLINE: Duration = Duration::from_secs(60);
-const HELPERS: &str = "is-pods-helpers";
+const ZYGOTE_ARG: &str = "run-shim-zygote";
 
-/// This program is the pods' helpers too. It is that before it is a test program, since that has several threads.
+/// The test binary doubles as the zygote. This runs before `main`, because the test harness is multi-threaded.
 #[used]
 #[unsafe(link_section = ".init_array")]
-static BE_HELPERS: extern "C" fn() = be_helpers;
+static MAYBE_RUN_ZYGOTE: extern "C" fn() = maybe_run_zygote;
 
-extern "C" fn be_helpers() {
-    if std::env::args_os().nth(1).is_some_and(|word| word == HELPERS) {
-        let outcome = crate::run_helpers(Arc::new(SystemClock));
+extern "C" fn maybe_run_zygote() {
+    if std::env::args_os().nth(1).is_some_and(|arg| arg == ZYGOTE_ARG) {
+        let outcome = crate::run_zygote(Arc::new(SystemClock));
         assert!(outcome.is_ok(), "{outcome:?}");
         std::process::exit(0);
     }
 }
 
-/// A runtime with one pod.
+/// A runtime with one Pod.
 struct Node {
-    folder: Arc<tempfile::TempDir>,
+    dir: Arc<tempfile::TempDir>,
     linux: LinuxRuntime,
     pod: Arc<Pod>,
     sandbox: v1::PodSandboxConfig,
 }
 
 impl Node {
-    /// `None` where there can be no containers.
-    fn new() -> Option<Self> {
-        Self::with(on_nodes_network())
+    /// Creates a runtime whose Pod uses the host network.
+    fn new() -> Self {
+        Self::with(host_network_sandbox())
     }
 
-    fn with(sandbox: v1::PodSandboxConfig) -> Option<Self> {
-        if !rustix::process::geteuid().is_root() {
-            // Past whoever collects what tests say.
-            let test = std::thread::current().name().unwrap_or_default().to_owned();
-            let _ = writeln!(std::io::stderr(), "SKIPPED, since it needs root: {test}");
-            return None;
-        }
-        let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
-        fs::create_dir(folder.path().join("pod")).expect("a folder");
-        Some(Self::open(folder, sandbox))
+    fn with(sandbox: v1::PodSandboxConfig) -> Self {
+        let dir = Arc::new(tempfile::tempdir().expect("a temporary directory"));
+        fs::create_dir(dir.path().join("pod")).expect("a directory");
+        Self::open(dir, sandbox)
     }
 
-    /// As the next runtime on the same folder.
-    fn open(folder: Arc<tempfile::TempDir>, sandbox: v1::PodSandboxConfig) -> Self {
+    /// Opens a runtime on an existing directory, as after a restart.
+    fn open(dir: Arc<tempfile::TempDir>, sandbox: v1::PodSandboxConfig) -> Self {
         let linux = LinuxRuntime::new(Config {
-            root: folder.path().to_owned(),
-            helper: std::env::current_exe().expect("this program"),
-            arguments: vec![HELPERS.into()],
+            root: dir.path().to_owned(),
+            shim: std::env::current_exe().expect("the test binary"),
+            arguments: vec![ZYGOTE_ARG.into()],
             clock: Arc::new(SystemClock),
         });
-        let pod = linux.pod("pod", folder.path().join("pod"), &sandbox);
-        Self { folder, linux, pod, sandbox }
+        let pod = linux.pod("pod", dir.path().join("pod"), &sandbox);
+        Self { dir, linux, pod, sandbox }
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn create(&self, name: &str, config: &v1::ContainerConfig) -> Result<Container, LinuxError> {
-        self.create_of(name, config, &Image::default())
+        self.create_with_image(name, config, &Image::default())
     }
 
-    fn create_of(&self, name: &str, config: &v1::ContainerConfig, image: &Image) -> Result<Container, LinuxError> {
+    fn create_with_image(
+        &self,
+        name: &str,
+        config: &v1::ContainerConfig,
+        image: &Image,
+    ) -> Result<Container, LinuxError> {
         let root = self.path("pod").join(name).join("rootfs");
         busybox(&root);
         let log_path = Some(self.path("logs").join(name));
@@ -103,57 +101,57 @@ impl Node {
         container
     }
 
-    /// Runs to its end; returns how it ended and what it wrote.
+    /// Runs a container to completion and returns its exit status and log.
     async fn run(&self, name: &str, config: &v1::ContainerConfig) -> (Exit, String) {
-        let exit = ended(&self.start(name, config).await).await;
+        let exit = wait_for_exit(&self.start(name, config).await).await;
         (exit, self.log(name))
     }
 
-    /// A shell's script, run to its end.
+    /// Runs a shell script to completion.
     async fn script(&self, name: &str, script: &str) -> (Exit, String) {
         self.run(name, &shell(script)).await
     }
 
-    /// What the container wrote, without what the log adds.
+    /// Returns a container's log without the CRI line prefixes.
     fn log(&self, name: &str) -> String {
         let text = fs::read_to_string(self.path("logs").join(name)).expect("a log");
         let line = |line: &str| line.splitn(4, ' ').nth(3).unwrap_or_default().to_owned();
         text.lines().map(line).collect::<Vec<_>>().join("\n")
     }
 
-    /// What there is of the pod besides files: processes, and mounts.
-    fn left(&self) -> (usize, Vec<PathBuf>) {
+    /// Returns the Pod's remaining process count and mounts.
+    fn leftovers(&self) -> (usize, Vec<PathBuf>) {
         let group = self.group();
         let mounts = mounted().expect("a table").into_iter().map(|mount| mount.place);
-        (group.processes().len(), mounts.filter(|place| place.starts_with(self.folder.path())).collect())
+        (group.processes().len(), mounts.filter(|place| place.starts_with(self.dir.path())).collect())
     }
 
     fn group(&self) -> Cgroup {
         use std::os::unix::fs::MetadataExt;
-        let data = fs::metadata(self.folder.path()).expect("a folder");
+        let data = fs::metadata(self.dir.path()).expect("a directory");
         let name = format!("{}-{}", data.dev(), data.ino());
-        Cgroup::root().expect("control groups").child("coracle").child(name)
+        Cgroup::root().expect("cgroups are mounted").child("coracle").child(name)
     }
 
-    async fn end(self) {
-        self.pod.end().await.expect("ended");
-        assert_eq!(self.left(), (0, Vec::new()));
-        assert!(self.group().children().is_empty(), "no group is left");
+    async fn shut_down(self) {
+        self.pod.shut_down().await.expect("terminated");
+        assert_eq!(self.leftovers(), (0, Vec::new()));
+        assert!(self.group().children().is_empty(), "no cgroup is left");
     }
 }
 
 impl Drop for Node {
     fn drop(&mut self) {
-        // Also after a test that failed, unless the next runtime has it.
-        if Arc::strong_count(&self.folder) == 1 {
+        // Clean up even after a failed test, unless another runtime still uses the directory.
+        if Arc::strong_count(&self.dir) == 1 {
             let _ = self.group().remove();
-            let _ = crate::mounts::detach_below(self.folder.path());
+            let _ = crate::mounts::detach_below(self.dir.path());
         }
     }
 }
 
-/// A pod that shares the node's network, and nothing else.
-fn on_nodes_network() -> v1::PodSandboxConfig {
+/// Returns a sandbox config that shares only the host network.
+fn host_network_sandbox() -> v1::PodSandboxConfig {
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(namespaces()), ..Default::default() };
     let linux = v1::LinuxPodSandboxConfig { security_context: Some(security), ..Default::default() };
     v1::PodSandboxConfig { linux: Some(linux), ..Default::default() }
@@ -164,41 +162,41 @@ fn namespaces() -> v1::NamespaceOption {
     v1::NamespaceOption { network, pid, ..Default::default() }
 }
 
-fn command(words: &[&str]) -> v1::ContainerConfig {
-    v1::ContainerConfig { command: words.iter().map(|word| (*word).to_owned()).collect(), ..Default::default() }
+fn command(args: &[&str]) -> v1::ContainerConfig {
+    v1::ContainerConfig { command: args.iter().map(|arg| (*arg).to_owned()).collect(), ..Default::default() }
 }
 
 fn shell(script: &str) -> v1::ContainerConfig {
     command(&["/bin/sh", "-c", script])
 }
 
-fn secured(config: v1::ContainerConfig, security: v1::LinuxContainerSecurityContext) -> v1::ContainerConfig {
+fn with_security(config: v1::ContainerConfig, security: v1::LinuxContainerSecurityContext) -> v1::ContainerConfig {
     let linux = v1::LinuxContainerConfig { security_context: Some(security), ..config.linux.unwrap_or_default() };
     v1::ContainerConfig { linux: Some(linux), ..config }
 }
 
-fn limited(config: v1::ContainerConfig, resources: v1::LinuxContainerResources) -> v1::ContainerConfig {
+fn with_resources(config: v1::ContainerConfig, resources: v1::LinuxContainerResources) -> v1::ContainerConfig {
     let linux = v1::LinuxContainerConfig { resources: Some(resources), ..config.linux.unwrap_or_default() };
     v1::ContainerConfig { linux: Some(linux), ..config }
 }
 
-async fn ended(container: &Container) -> Exit {
+async fn wait_for_exit(container: &Container) -> Exit {
     let mut exited = container.exited();
     let exit = tokio::time::timeout(DEADLINE, exited.wait_for(Option::is_some)).await.expect("in time");
-    exit.expect("a container").clone().expect("it has ended")
+    exit.expect("a container").clone().expect("it has exited")
 }
 
-/// Waits until the other end of a pipe is closed everywhere: a child that another test is starting has a copy of it.
-pub(crate) fn hung_up(pipe: BorrowedFd<'_>) {
+/// Waits until every copy of a pipe's other end is closed. A child forked by another test may briefly hold one.
+pub(crate) fn wait_for_hangup(pipe: BorrowedFd<'_>) {
     let timeout = PollTimeout::try_from(DEADLINE).expect("it is short enough");
     assert_eq!(poll(&mut [PollFd::new(pipe, PollFlags::empty())], timeout), Ok(1), "the other end stays open");
 }
 
-/// A file system with one program under many names.
+/// Populates `root` with busybox and its applet symlinks.
 fn busybox(root: &Path) {
-    fs::create_dir_all(root.join("bin")).expect("a folder");
-    fs::create_dir_all(root.join("etc")).expect("a folder");
-    // By another process: a file is not run while another test's child has the descriptor that wrote it.
+    fs::create_dir_all(root.join("bin")).expect("a directory");
+    fs::create_dir_all(root.join("etc")).expect("a directory");
+    // Copy in another process. A write descriptor inherited by another test's child would cause ETXTBSY.
     let copied = std::process::Command::new("cp").arg("/bin/busybox").arg(root.join("bin")).status();
     assert!(copied.expect("cp runs").success(), "busybox-static is installed");
     let names = "sh cat echo env grep head id ls mount pwd readlink seq sleep tail touch true unshare wc yes hostname dd \
@@ -210,19 +208,19 @@ fn busybox(root: &Path) {
     fs::write(root.join("etc/group"), "root:x:0:\nlogs:x:4:web\n").expect("a file");
 }
 
-/// `Name: value` lines, as in `/proc/PID/status`.
-fn facts(text: &str) -> BTreeMap<&str, &str> {
+/// Parses `Name: value` lines, as in `/proc/PID/status`.
+fn parse_status(text: &str) -> BTreeMap<&str, &str> {
     text.lines().filter_map(|line| line.split_once(':')).map(|(name, value)| (name, value.trim())).collect()
 }
 
-/// Tries until `attempt` has a result. For what another process does, which tells nobody of it.
+/// Polls `attempt` until it returns a value. For changes in other processes that cannot be awaited.
 async fn until<T>(what: &str, attempt: impl Fn() -> Option<T>) -> T {
-    let begun = Instant::now();
+    let start_time = Instant::now();
     loop {
         if let Some(found) = attempt() {
             return found;
         }
-        assert!(begun.elapsed() < DEADLINE, "{what}: not in {DEADLINE:?}");
+        assert!(start_time.elapsed() < DEADLINE, "{what}: not in {DEADLINE:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,10 +1,11 @@
-//! Containers run as a user expects.
+//! The container lifecycle: start, logs, limits, stop, volumes and exec.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_runs_as_told_and_is_heard() {
-    let Some(node) = Node::new() else { return };
+async fn container_runs_with_image_config_and_logs_output() {
+    test_support::require_root!();
+    let node = Node::new();
     let image = Image {
         entrypoint: vec!["sh".to_owned(), "-c".to_owned()],
         cmd: vec!["echo $WHO at $(pwd) as $(id -u):$(id -g) $HOME; echo oops >&2; exit 3".to_owned()],
@@ -14,47 +15,50 @@ async fn a_program_runs_as_told_and_is_heard() {
         ..Image::default()
     };
     let envs = vec![v1::KeyValue { key: "WHO".to_owned(), value: "me".to_owned() }];
-    let container = node.create_of("told", &v1::ContainerConfig { envs, ..Default::default() }, &image);
+    let container = node.create_with_image("configured", &v1::ContainerConfig { envs, ..Default::default() }, &image);
     let container = container.expect("created");
     container.start().await.expect("started");
-    let exit = ended(&container).await;
+    let exit = wait_for_exit(&container).await;
     assert_eq!((exit.code, exit.reason), (3, "Error"), "{}", exit.message);
-    let mut said: Vec<String> = node.log("told").lines().map(str::to_owned).collect();
-    said.sort();
-    assert_eq!(said, ["me at /srv/deep as 33:34 /srv", "oops"]);
-    let text = fs::read_to_string(node.path("logs/told")).expect("a log");
+    let mut output: Vec<String> = node.log("configured").lines().map(str::to_owned).collect();
+    output.sort();
+    assert_eq!(output, ["me at /srv/deep as 33:34 /srv", "oops"]);
+    let text = fs::read_to_string(node.path("logs/configured")).expect("a log");
     assert!(text.contains(" stdout F me at") && text.contains(" stderr F oops"), "{text}");
     let (exit, _) = node.run("done", &command(&["true"])).await;
     assert_eq!((exit.code, exit.reason), (0, "Completed"));
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_that_is_written_is_in_the_log_however_fast_and_long() {
-    let Some(node) = Node::new() else { return };
-    let (exit, said) = node.script("fast", "seq 1 200000").await;
+async fn fast_and_long_output_is_fully_logged() {
+    test_support::require_root!();
+    let node = Node::new();
+    let (exit, output) = node.script("fast", "seq 1 200000").await;
     assert_eq!(exit.code, 0);
-    assert_eq!(said, (1..=200_000).map(|number| number.to_string()).collect::<Vec<_>>().join("\n"));
+    assert_eq!(output, (1..=200_000).map(|number| number.to_string()).collect::<Vec<_>>().join("\n"));
     node.script("long", "head -c 100000 /dev/zero").await;
     let text = fs::read(node.path("logs/long")).expect("a log");
     assert_eq!(text.iter().filter(|byte| **byte == 0).count(), 100_000);
     let lines = text.split(|byte| *byte == b'\n').filter(|line| !line.is_empty());
     assert!(lines.clone().count() == 7 && lines.clone().all(|line| line.windows(10).any(|part| part == b" stdout P ")));
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn memory_beyond_the_limit_ends_the_container_that_took_it() {
-    let Some(node) = Node::new() else { return };
+async fn exceeding_memory_limit_is_oom_killed() {
+    test_support::require_root!();
+    let node = Node::new();
     let resources = v1::LinuxContainerResources { memory_limit_in_bytes: 24 << 20, ..Default::default() };
-    let (exit, _) = node.run("greedy", &limited(command(&["tail", "/dev/zero"]), resources)).await;
+    let (exit, _) = node.run("greedy", &with_resources(command(&["tail", "/dev/zero"]), resources)).await;
     assert_eq!((exit.code, exit.reason), (137, "OOMKilled"));
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn limits_are_set_seen_changed_and_measured() {
-    let Some(node) = Node::new() else { return };
+async fn limits_are_applied_visible_updatable_and_measured() {
+    test_support::require_root!();
+    let node = Node::new();
     let resources = v1::LinuxContainerResources {
         cpu_quota: 20_000,
         cpu_period: 100_000,
@@ -63,7 +67,7 @@ async fn limits_are_set_seen_changed_and_measured() {
         unified: [("pids.max".to_owned(), "30".to_owned())].into(),
         ..Default::default()
     };
-    let container = node.start("limited", &limited(shell("while true; do :; done"), resources)).await;
+    let container = node.start("limited", &with_resources(shell("while true; do :; done"), resources)).await;
     let read = |script: &str| {
         let command = ["sh", "-c", script].map(str::to_owned).to_vec();
         let container = &container;
@@ -80,37 +84,39 @@ async fn limits_are_set_seen_changed_and_measured() {
     let used = until("it has used some", || Some(container.usage()).filter(|usage| usage.cpu_ns > 50_000_000)).await;
     assert!(used.memory_bytes > 0, "{used:?}");
     container.stop(Duration::ZERO).await.expect("stopped");
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_container_is_told_to_end_and_has_its_time() {
-    let Some(node) = Node::new() else { return };
+async fn stop_sends_stop_signal_and_kills_after_grace_period() {
+    test_support::require_root!();
+    let node = Node::new();
     let image = Image { stop_signal: "SIGUSR1".to_owned(), ..Image::default() };
     let script = "trap 'echo bye; exit 5' USR1; trap '' TERM; echo ready; while true; do sleep 0.05; done";
-    let polite = node.create_of("polite", &shell(script), &image).expect("created");
-    polite.start().await.expect("started");
-    until("it is ready", || Some(node.log("polite")).filter(|said| said == "ready")).await;
-    polite.stop(DEADLINE).await.expect("stopped");
-    assert_eq!((ended(&polite).await.code, node.log("polite").as_str()), (5, "ready\nbye"));
-    let deaf = node.start("deaf", &shell("trap '' TERM; echo ready; while true; do sleep 0.05; done")).await;
-    until("it is ready", || Some(node.log("deaf")).filter(|said| said == "ready")).await;
-    deaf.stop(Duration::from_millis(200)).await.expect("stopped");
-    assert_eq!(ended(&deaf).await.code, 137);
-    deaf.stop(DEADLINE).await.expect("it has ended");
-    node.end().await;
+    let handles_signal = node.create_with_image("polite", &shell(script), &image).expect("created");
+    handles_signal.start().await.expect("started");
+    until("it is ready", || Some(node.log("polite")).filter(|output| output == "ready")).await;
+    handles_signal.stop(DEADLINE).await.expect("stopped");
+    assert_eq!((wait_for_exit(&handles_signal).await.code, node.log("polite").as_str()), (5, "ready\nbye"));
+    let ignores_term = node.start("deaf", &shell("trap '' TERM; echo ready; while true; do sleep 0.05; done")).await;
+    until("it is ready", || Some(node.log("deaf")).filter(|output| output == "ready")).await;
+    ignores_term.stop(Duration::from_millis(200)).await.expect("stopped");
+    assert_eq!(wait_for_exit(&ignores_term).await.code, 137);
+    ignores_term.stop(DEADLINE).await.expect("it has exited");
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn volumes_are_seen_as_mounted_and_containers_share_memory() {
-    let Some(node) = Node::new() else { return };
+async fn volumes_are_mounted_and_dev_shm_is_shared() {
+    test_support::require_root!();
+    let node = Node::new();
     let data = node.path("data");
-    fs::create_dir(&data).expect("a folder");
+    fs::create_dir(&data).expect("a directory");
     fs::write(data.join("file"), "hello").expect("a file");
     let message = node.path("message");
     fs::write(&message, "").expect("a file");
-    let mount = |place: &str, host: &Path, readonly: bool| v1::Mount {
-        container_path: place.to_owned(),
+    let mount = |destination: &str, host: &Path, readonly: bool| v1::Mount {
+        container_path: destination.to_owned(),
         host_path: host.to_string_lossy().into_owned(),
         readonly,
         ..Default::default()
@@ -119,80 +125,83 @@ async fn volumes_are_seen_as_mounted_and_containers_share_memory() {
                   echo reason > /dev/termination-log; echo shared > /dev/shm/note";
     let mounts =
         vec![mount("/free", &data, false), mount("/data", &data, true), mount("/dev/termination-log", &message, false)];
-    let (exit, said) = node.run("one", &v1::ContainerConfig { mounts, ..shell(script) }).await;
-    assert_eq!((exit.code, said.as_str()), (0, "helloread-only"));
+    let (exit, output) = node.run("one", &v1::ContainerConfig { mounts, ..shell(script) }).await;
+    assert_eq!((exit.code, output.as_str()), (0, "helloread-only"));
     assert!(data.join("y").exists() && !data.join("x").exists());
     assert_eq!(fs::read_to_string(&message).expect("readable"), "reason\n");
     assert_eq!(
         node.script("other", "cat /dev/shm/note; hostname").await.1,
         format!("shared\n{}", crate::pod_files::host_name())
     );
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_goes_on_in_a_new_file() {
-    let Some(node) = Node::new() else { return };
+async fn log_is_reopened_after_rotation() {
+    test_support::require_root!();
+    let node = Node::new();
     let container = node.start("talks", &shell("echo one; while [ ! -e /go ]; do sleep 0.02; done; echo two")).await;
-    until("it has spoken", || Some(node.log("talks")).filter(|said| said == "one")).await;
+    until("the container has written its output", || Some(node.log("talks")).filter(|output| output == "one")).await;
     fs::rename(node.path("logs/talks"), node.path("logs/old")).expect("rotated");
     container.reopen_log().await.expect("reopened");
     fs::write(node.path("pod/talks/rootfs/go"), "").expect("written");
-    ended(&container).await;
+    wait_for_exit(&container).await;
     assert_eq!((node.log("old").as_str(), node.log("talks").as_str()), ("one", "two"));
     assert!(matches!(container.reopen_log().await, Err(LinuxError::NotRunning | LinuxError::Invalid(_))));
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_cannot_run_says_why_and_leaves_nothing() {
-    let Some(node) = Node::new() else { return };
-    let why = async |name: &str, config: v1::ContainerConfig| {
+async fn failed_start_reports_cause_and_leaves_nothing() {
+    test_support::require_root!();
+    let node = Node::new();
+    let start_error = async |name: &str, config: v1::ContainerConfig| {
         let container = node.create(name, &config).expect("created");
         container.start().await.expect_err("it cannot run").to_string()
     };
-    assert_eq!(why("absent", command(&["fly"])).await, r#"exec: "fly": executable file not found in $PATH"#);
-    assert!(why("no-file", command(&["/bin/fly"])).await.contains("no such file or directory"));
-    assert!(why("no-program", command(&["/etc/passwd"])).await.contains("permission denied"));
+    assert_eq!(start_error("absent", command(&["fly"])).await, r#"exec: "fly": executable file not found in $PATH"#);
+    assert!(start_error("no-file", command(&["/bin/fly"])).await.contains("no such file or directory"));
+    assert!(start_error("no-program", command(&["/etc/passwd"])).await.contains("permission denied"));
     let missing = v1::Mount { container_path: "/x".into(), host_path: "/no/such".into(), ..Default::default() };
-    let said = why("no-source", v1::ContainerConfig { mounts: vec![missing], ..command(&["true"]) }).await;
-    assert!(said.contains("No such file"), "{said}");
+    let output = start_error("no-source", v1::ContainerConfig { mounts: vec![missing], ..command(&["true"]) }).await;
+    assert!(output.contains("No such file"), "{output}");
     let claimed = vec![v1::CdiDevice { name: "gpu".into() }];
-    let refused = node.create("claims", &v1::ContainerConfig { cdi_devices: claimed, ..command(&["true"]) });
-    assert!(refused.expect_err("refused").to_string().starts_with("resources.claims is not available"));
-    until("all groups are gone but the helper's", || {
+    let error = node.create("claims", &v1::ContainerConfig { cdi_devices: claimed, ..command(&["true"]) });
+    assert!(error.expect_err("must be rejected").to_string().starts_with("resources.claims is not available"));
+    until("only the shim's cgroup is left", || {
         Some(node.group().child("pod").children()).filter(|groups| groups.len() <= 1)
     })
     .await;
-    node.end().await;
+    node.shut_down().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_run_beside_the_program() {
-    let Some(node) = Node::new() else { return };
+async fn exec_runs_commands_in_container() {
+    test_support::require_root!();
+    let node = Node::new();
     let container = node.start("web", &shell("echo $$ > /pid; echo ready; sleep 1000")).await;
-    until("it has written", || Some(node.log("web")).filter(|said| said == "ready")).await;
-    let exec = |words: &[&str], limit: Option<Duration>| {
-        let words = words.iter().map(|word| (*word).to_owned()).collect();
-        container.exec(words, limit)
+    until("it has written", || Some(node.log("web")).filter(|output| output == "ready")).await;
+    let exec = |args: &[&str], limit: Option<Duration>| {
+        let args = args.iter().map(|arg| (*arg).to_owned()).collect();
+        container.exec(args, limit)
     };
     let output = exec(&["sh", "-c", "cat /pid; echo err >&2; exit 7"], None).await.expect("run");
     assert_eq!((output.stdout.as_slice(), output.stderr.as_slice(), output.code), (&b"1\n"[..], &b"err\n"[..], 7));
     let much = exec(&["head", "-c", "3000000", "/dev/zero"], None).await.expect("run");
     assert_eq!(much.stdout.len(), 3_000_000);
-    // What goes on in the background keeps nobody waiting.
+    // A background process does not delay the result.
     assert_eq!(exec(&["sh", "-c", "sleep 1000 & echo on"], None).await.expect("run").stdout, b"on\n");
     let late = exec(&["sleep", "1000"], Some(Duration::from_millis(200))).await.expect_err("too long");
     assert!(matches!(late, LinuxError::Timeout { .. }));
-    let absent = exec(&["fly"], None).await.expect_err("there is none").to_string();
+    let absent = exec(&["fly"], None).await.expect_err("it does not exist").to_string();
     assert_eq!(absent, r#"exec: "fly": executable file not found in $PATH"#);
-    until("the late one is gone", || {
+    until("the timed-out command is killed", || {
         let all = node.group().processes();
-        let words = all.iter().filter_map(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
-        (words.filter(|words| words.starts_with(b"sleep\x001000")).count() <= 2).then_some(())
+        let args = all.iter().filter_map(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
+        (args.filter(|args| args.starts_with(b"sleep\x001000")).count() <= 2).then_some(())
     })
     .await;
     container.stop(Duration::ZERO).await.expect("stopped");
     assert!(matches!(exec(&["true"], None).await, Err(LinuxError::NotRunning)));
-    node.end().await;
+    node.shut_down().await;
 }

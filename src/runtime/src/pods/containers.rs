@@ -1,4 +1,4 @@
-//! The life of a container: started, stopped, removed.
+//! The container lifecycle: start, stop and remove.
 
 use std::{sync::Arc, time::Duration};
 
@@ -7,98 +7,99 @@ use futures::FutureExt;
 use images::Store;
 use tonic::Status;
 
-use super::{Container, EXIT_KILLED, Life, Pods, Sandbox};
+use super::{Container, EXIT_KILLED, Lifecycle, Pods, Sandbox};
 use crate::{
-    guest::{Guest, linux_failed},
     records::ExitRecord,
+    workload::{Workload, linux_status},
 };
 
-/// As other runtimes have it for a container whose program never ran.
+/// The exit code that other runtimes report for a container that failed to start.
 const EXIT_NOT_STARTED: i32 = 128;
 
 impl Pods {
-    /// Starts a container. Resolves when its program runs.
+    /// Starts a container. Resolves once it is running.
     ///
     /// # Errors
-    /// When it was started before, its address is taken, its program cannot run, or this node has no room.
+    /// Fails if the container was started before, its port is in use, its command cannot run, or the node is at
+    /// capacity.
     pub async fn start_container(self: &Arc<Self>, id: &str) -> Result<(), Status> {
         self.check_serving()?;
         let container = self.container(id)?;
         let pods = self.clone();
-        self.to_its_end(async move { pods.start(container).await }).await
+        self.run_detached(async move { pods.start(container).await }).await
     }
 
     async fn start(self: &Arc<Self>, container: Arc<Container>) -> Result<(), Status> {
         let starting = container.starting.lock().await;
         let (sandbox, id) = (&container.sandbox, container.id());
-        let guest = match &*container.life.lock() {
-            Life::Created(guest) => guest.clone(),
-            begun => {
-                let why = format!("failed to set starting state for container {id:?}: {}", begun.refusal());
-                return Err(Status::failed_precondition(why));
+        let workload = match &*container.state.lock() {
+            Lifecycle::Created(workload) => workload.clone(),
+            other => {
+                let message = format!("failed to set starting state for container {id:?}: {}", other.state_error());
+                return Err(Status::failed_precondition(message));
             }
         };
         if !sandbox.is_ready() {
             return Err(Status::failed_precondition(format!("sandbox {} is stopped", sandbox.id())));
         }
-        let since = self.now();
-        // First, so that a guest of which nobody hears again is known to have run.
-        self.records.container_starts(sandbox.id(), id, since).map_err(failed)?;
-        if let Err(error) = guest.start().await {
-            if matches!(*guest, Guest::Linux(_)) {
-                // As with other runtimes it is over, and its status says why.
+        let started_at = self.now();
+        // Record the start first, so that after a crash the container is known to have run.
+        self.records.mark_started(sandbox.id(), id, started_at).map_err(failed)?;
+        if let Err(error) = workload.start().await {
+            if matches!(*workload, Workload::Linux(_)) {
+                // As in other runtimes, the container is now exited and its status has the reason.
                 let (code, reason) = (EXIT_NOT_STARTED, "StartError".to_owned());
                 let exit = ExitRecord { code, reason, message: error.message().to_owned(), at: self.now() };
-                self.note_exit(&container, exit, |life| matches!(life, Life::Created(_)));
+                self.record_exit(&container, exit, |state| matches!(state, Lifecycle::Created(_)));
             } else {
-                // Otherwise the next process takes it for one that ran, which is wrong but harmless.
-                let _ = self.records.container_did_not_start(sandbox.id(), id);
+                // If this fails, the next runtime assumes that the container ran, which is harmless.
+                let _ = self.records.unmark_started(sandbox.id(), id);
             }
             return Err(error);
         }
-        *container.life.lock() = Life::Running { guest: guest.clone(), since };
+        *container.state.lock() = Lifecycle::Running { workload: workload.clone(), started_at };
         drop(starting);
-        if let Some(address) = guest.http_address() {
+        if let Some(address) = workload.http_address() {
             self.table.lock().serving.insert(address, container.clone());
         }
-        self.tell(container.id(), &container.sandbox, Event::ContainerStartedEvent);
-        self.follow(container, &guest);
+        self.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
+        self.watch_exit(container, &workload);
         Ok(())
     }
 
-    /// Waits for the end of a container that runs, and notes it.
-    pub(super) fn follow(self: &Arc<Self>, container: Arc<Container>, guest: &Guest) {
-        // It does not keep the guest, which the container holds until it exited.
-        let (pods, ended) = (self.clone(), guest.ended());
+    /// Spawns a task that records the exit of a running container.
+    pub(super) fn watch_exit(self: &Arc<Self>, container: Arc<Container>, workload: &Workload) {
+        // The task does not keep the workload alive. The container holds it until it exits.
+        let (pods, exited) = (self.clone(), workload.wait_for_exit());
         self.tasks.spawn(async move {
-            let told_to_end = pods.ending.clone();
+            let shutdown = pods.shutdown.clone();
             let exit = tokio::select! {
-                exit = ended => exit,
-                // Whoever ends with this process is ended by it, and the others go on without.
-                () = told_to_end.cancelled() => None,
+                exit = exited => exit,
+                // Shutdown itself stops the Wasm containers, and Linux containers keep running.
+                () = shutdown.cancelled() => None,
             };
             if let Some(exit) = exit {
-                pods.note_exit(&container, exit, |life| matches!(life, Life::Running { .. }));
+                pods.record_exit(&container, exit, |state| matches!(state, Lifecycle::Running { .. }));
             }
         });
     }
 
-    /// Ends a container within `grace`. One that has ended or is gone is no error.
+    /// Stops a container, killing it after `grace`. Succeeds if it has exited or does not exist.
     ///
     /// # Errors
-    /// When ending it fails, which would be a fault of this program.
+    /// Fails only if the stop task panics.
     pub async fn stop_container(self: &Arc<Self>, id: &str, grace: Duration) -> Result<(), Status> {
         let Ok(container) = self.container(id) else { return Ok(()) };
         let pods = self.clone();
-        let end = async move {
-            pods.end(&container, grace).await;
+        let stop_task = async move {
+            pods.terminate(&container, grace).await;
             Ok(())
         };
-        self.to_its_end(end).await
+        self.run_detached(stop_task).await
     }
 
-    /// Does `work` in a task of its own: whoever asked for it may go away, and it is done all the same.
-    pub(super) async fn to_its_end(
+    /// Runs `work` in its own task, so that it completes even if the request is cancelled.
+    pub(super) async fn run_detached(
         &self,
         work: impl Future<Output = Result<(), Status>> + Send + 'static,
     ) -> Result<(), Status> {
@@ -106,31 +107,32 @@ impl Pods {
         outcome.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
     }
 
-    /// Ends what runs in a sandbox, at once.
-    pub(super) async fn end_all_in(&self, sandbox: &Arc<Sandbox>) {
+    /// Kills all containers of a sandbox.
+    pub(super) async fn kill_containers_in(&self, sandbox: &Arc<Sandbox>) {
         let containers = self.containers_in(sandbox);
-        futures::future::join_all(containers.iter().map(|container| self.end(container, Duration::ZERO))).await;
+        futures::future::join_all(containers.iter().map(|container| self.terminate(container, Duration::ZERO))).await;
     }
 
-    /// Ends everything that cannot go on without this process, within `grace`; the process is about to end.
-    pub async fn stop_everything(&self, grace: Duration) {
+    /// Stops, within `grace`, the containers that cannot outlive the runtime. Called at shutdown.
+    pub async fn stop_for_shutdown(&self, grace: Duration) {
         let running: Vec<_> = self.table.lock().containers.values().cloned().collect();
-        let ends = |container: &&Arc<Container>| match &*container.life.lock() {
-            Life::Running { guest, .. } => self.end_containers || !guest.outlives_us(),
-            Life::Created(_) | Life::Exited { .. } => false,
+        let must_stop = |container: &&Arc<Container>| match &*container.state.lock() {
+            Lifecycle::Running { workload, .. } => self.end_containers || !workload.outlives_runtime(),
+            Lifecycle::Created(_) | Lifecycle::Exited { .. } => false,
         };
-        futures::future::join_all(running.iter().filter(ends).map(|container| self.end(container, grace))).await;
+        futures::future::join_all(running.iter().filter(must_stop).map(|container| self.terminate(container, grace)))
+            .await;
         if self.end_containers {
             let sandboxes: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
-            futures::future::join_all(sandboxes.iter().map(|sandbox| self.end_linux(sandbox))).await;
+            futures::future::join_all(sandboxes.iter().map(|sandbox| self.shut_down_linux_pod(sandbox))).await;
         }
         self.tasks.close();
         self.tasks.wait().await;
     }
 
-    async fn end(&self, container: &Arc<Container>, grace: Duration) {
+    async fn terminate(&self, container: &Arc<Container>, grace: Duration) {
         let starting = container.starting.lock().await;
-        let is_created = matches!(&*container.life.lock(), Life::Created(_));
+        let is_created = matches!(&*container.state.lock(), Lifecycle::Created(_));
         if is_created {
             let exit = ExitRecord {
                 code: EXIT_KILLED,
@@ -138,89 +140,89 @@ impl Pods {
                 message: "stopped before it was started".to_owned(),
                 at: self.now(),
             };
-            if self.note_exit(container, exit, |life| matches!(life, Life::Created(_))) {
+            if self.record_exit(container, exit, |state| matches!(state, Lifecycle::Created(_))) {
                 return;
             }
         }
         drop(starting);
-        let Ok(guest) = running(container) else { return };
-        guest.stop(grace).await;
-        let exit = guest.ended().now_or_never().flatten();
-        drop(guest);
+        let Ok(workload) = running(container) else { return };
+        workload.stop(grace).await;
+        let exit = workload.wait_for_exit().now_or_never().flatten();
+        drop(workload);
         if let Some(exit) = exit {
-            self.note_exit(container, exit, |life| matches!(life, Life::Running { .. }));
+            self.record_exit(container, exit, |state| matches!(state, Lifecycle::Running { .. }));
         }
     }
 
-    /// Notes how a container ended whose life is as `expected`; the first to say so counts.
-    fn note_exit(&self, container: &Arc<Container>, exit: ExitRecord, expected: fn(&Life) -> bool) -> bool {
-        let guest = {
-            let mut life = container.life.lock();
-            if !expected(&life) {
+    /// Records a container's exit if its state matches `expected`. Only the first caller succeeds.
+    fn record_exit(&self, container: &Arc<Container>, exit: ExitRecord, expected: fn(&Lifecycle) -> bool) -> bool {
+        let workload = {
+            let mut state = container.state.lock();
+            if !expected(&state) {
                 return false;
             }
-            let (since, guest) = match &*life {
-                Life::Created(guest) => (0, guest.clone()),
-                Life::Running { guest, since } => (*since, guest.clone()),
-                Life::Exited { .. } => return false,
+            let (started_at, workload) = match &*state {
+                Lifecycle::Created(workload) => (0, workload.clone()),
+                Lifecycle::Running { workload, started_at } => (*started_at, workload.clone()),
+                Lifecycle::Exited { .. } => return false,
             };
-            if let Err(error) = self.records.container_ended(container.sandbox.id(), container.id(), &exit) {
-                tracing::warn!(%error, container = container.id(), "how a container ended is not on disk");
+            if let Err(error) = self.records.mark_exited(container.sandbox.id(), container.id(), &exit) {
+                tracing::warn!(%error, container = container.id(), "failed to persist container exit status");
             }
-            *life = Life::Exited { since, exit };
-            guest
+            *state = Lifecycle::Exited { started_at, exit };
+            workload
         };
-        if let Some(address) = guest.http_address() {
+        if let Some(address) = workload.http_address() {
             let mut table = self.table.lock();
-            // By now the next container may serve there.
+            // Another container may already be serving this address.
             if table.serving.get(&address).is_some_and(|serving| serving.id() == container.id()) {
                 table.serving.remove(&address);
             }
         }
-        if guest.outlives_us() {
-            // What it wrote is kept until it is removed; nobody looks at it as a whole any more.
-            let folder = self.records.container_folder(container.sandbox.id(), container.id());
+        if workload.outlives_runtime() {
+            // The writable layer stays until the container is removed, but the overlay is no longer needed.
+            let dir = self.records.container_dir(container.sandbox.id(), container.id());
             self.tasks.spawn_blocking(move || {
-                if let Err(error) = Store::unmount_root(&folder) {
-                    tracing::warn!(%error, "a container's files stay mounted until it is removed");
+                if let Err(error) = Store::unmount_root(&dir) {
+                    tracing::warn!(%error, "failed to unmount container root; retrying when it is removed");
                 }
             });
         }
-        self.tell(container.id(), &container.sandbox, Event::ContainerStoppedEvent);
+        self.publish(container.id(), &container.sandbox, Event::ContainerStoppedEvent);
         true
     }
 
-    /// Removes a container, which is ended first if it runs. One that is gone is no error.
+    /// Removes a container, killing it first if it is running. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// When its files cannot be removed.
+    /// Fails if its files cannot be removed.
     pub async fn remove_container(self: &Arc<Self>, id: &str) -> Result<(), Status> {
         let Ok(container) = self.container(id) else { return Ok(()) };
         let pods = self.clone();
-        self.to_its_end(async move { pods.remove(&container).await }).await
+        self.run_detached(async move { pods.remove(&container).await }).await
     }
 
     pub(super) async fn remove(&self, container: &Arc<Container>) -> Result<(), Status> {
-        self.end(container, Duration::ZERO).await;
-        self.records.container_removed(container.sandbox.id(), container.id()).map_err(failed)?;
+        self.terminate(container, Duration::ZERO).await;
+        self.records.remove_container(container.sandbox.id(), container.id()).map_err(failed)?;
         self.table.lock().remove_container(container);
-        self.tell(container.id(), &container.sandbox, Event::ContainerDeletedEvent);
+        self.publish(container.id(), &container.sandbox, Event::ContainerDeletedEvent);
         Ok(())
     }
 
-    /// Goes on in a new log file.
+    /// Reopens a container's log file after rotation.
     ///
     /// # Errors
-    /// When the container does not run, or the file cannot be made.
+    /// Fails if the container is not running or the file cannot be opened.
     pub async fn reopen_log(&self, id: &str) -> Result<(), Status> {
         let container = self.container(id)?;
         running(&container)?.reopen_log(&container.record.log_path).await
     }
 
-    /// Runs a command in a container, to its end or for `limit`.
+    /// Runs a command in a container until it exits or `limit` expires.
     ///
     /// # Errors
-    /// When the container does not run, or the command cannot or takes too long.
+    /// Fails if the container is not running, or the command cannot be executed or times out.
     pub async fn exec(
         &self,
         id: &str,
@@ -230,23 +232,25 @@ impl Pods {
         running(&*self.container(id)?)?.exec(command, limit).await
     }
 
-    /// Changes what a container may use, or what all Linux containers of a sandbox may together, if it is one's id: newer
-    /// versions of CRI have a call of its own for that. A part that is zero stays as it is.
+    /// Updates a container's resources. Zero fields are left unchanged.
+    ///
+    /// Given a sandbox ID, this updates the Pod-level limits of its Linux containers. Newer CRI versions have
+    /// `UpdatePodSandboxResources` for that.
     ///
     /// # Errors
-    /// When the container has exited, or a part cannot be had.
-    pub fn update_resources(&self, id: &str, news: v1::LinuxContainerResources) -> Result<(), Status> {
+    /// Fails if the container has exited or a limit is unsupported.
+    pub fn update_resources(&self, id: &str, changes: v1::LinuxContainerResources) -> Result<(), Status> {
         let container = match (self.container(id), self.sandbox(id)) {
-            (Err(_), Ok(sandbox)) => return self.linux_pod(&sandbox).update(&news).map_err(linux_failed),
+            (Err(_), Ok(sandbox)) => return self.linux_pod(&sandbox).update(&changes).map_err(linux_status),
             (container, _) => container?,
         };
-        let guest = match &*container.life.lock() {
-            Life::Created(guest) | Life::Running { guest, .. } => guest.clone(),
-            Life::Exited { .. } => return Err(Status::failed_precondition(format!("container {id} has exited"))),
+        let workload = match &*container.state.lock() {
+            Lifecycle::Created(workload) | Lifecycle::Running { workload, .. } => workload.clone(),
+            Lifecycle::Exited { .. } => return Err(Status::failed_precondition(format!("container {id} has exited"))),
         };
         let mut resources = container.resources.lock();
-        let merged = merge(resources.clone().unwrap_or_default(), news.clone());
-        guest.update(&merged, &news)?;
+        let merged = merge(resources.clone().unwrap_or_default(), changes.clone());
+        workload.update(&merged, &changes)?;
         *resources = Some(merged);
         Ok(())
     }
@@ -256,11 +260,11 @@ impl Pods {
     }
 }
 
-/// The guest of a container that runs.
-pub(super) fn running(container: &Container) -> Result<Arc<Guest>, Status> {
-    match &*container.life.lock() {
-        Life::Running { guest, .. } => Ok(guest.clone()),
-        other => Err(Status::failed_precondition(other.refusal())),
+/// Returns the workload of a running container.
+pub(super) fn running(container: &Container) -> Result<Arc<Workload>, Status> {
+    match &*container.state.lock() {
+        Lifecycle::Running { workload, .. } => Ok(workload.clone()),
+        other => Err(Status::failed_precondition(other.state_error())),
     }
 }
 
@@ -276,7 +280,7 @@ fn merge(old: v1::LinuxContainerResources, new: v1::LinuxContainerResources) -> 
     }
 }
 
-/// What the system did not let us do.
+/// Converts a system error to an `Internal` status.
 pub(super) fn failed(error: impl std::fmt::Display) -> Status {
     Status::internal(error.to_string())
 }

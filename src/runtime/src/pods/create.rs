@@ -1,4 +1,4 @@
-//! A container comes to be: its image decides what runs it.
+//! Container creation. The image decides which runtime runs the container.
 
 use std::{
     os::fd::{AsFd, OwnedFd},
@@ -11,28 +11,28 @@ use cri::{
     namespaces::target,
     v1::{self, ContainerEventType as Event},
 };
-use images::{ImageError, LinuxImage, Owners, ResolvedImage};
+use images::{IdMapping, ImageError, LinuxImage, ResolvedImage};
 use runtime_oci::ContainerSpec;
 use tonic::Status;
 
 use super::{
-    Container, Life, Pods, Sandbox,
+    Container, Lifecycle, Pods, Sandbox,
     containers::{failed, running},
-    network::own_users,
+    network::user_range,
     reserved,
 };
 use crate::{
-    guest::{Guest, linux_failed, wasm_failed},
     records::ContainerRecord,
-    refuse::check_container,
-    spec::{Surroundings, WasmImage, guest_spec, linux_image},
+    spec::{SandboxContext, WasmImage, linux_image, wasm_spec},
+    validation::check_container,
+    workload::{Workload, linux_status, wasm_status},
 };
 
 impl Pods {
-    /// Makes a container: its program is loaded, its files prepared, its log opened.
+    /// Creates a container: loads or mounts its image, prepares its files and records it. Returns its ID.
     ///
     /// # Errors
-    /// When the sandbox or the image is not there, or the container cannot be so.
+    /// Fails if the sandbox or image does not exist, or the config is unsupported.
     pub async fn create_container(
         self: &Arc<Self>,
         sandbox_id: &str,
@@ -46,24 +46,29 @@ impl Pods {
         let Some(metadata) = config.metadata.clone() else {
             return Err(Status::invalid_argument("the container has no metadata"));
         };
-        let asked = config.image.clone().unwrap_or_default();
-        if let Some(known) = self.containers_in(&sandbox).iter().find(|known| known.record.metadata == metadata) {
+        let requested = config.image.clone().unwrap_or_default();
+        if let Some(existing) =
+            self.containers_in(&sandbox).iter().find(|existing| existing.record.metadata == metadata)
+        {
             let v1::ContainerMetadata { name, attempt } = metadata;
             let pod = sandbox.record.config.metadata.clone().unwrap_or_default();
             let name = format!("{name}_{}_{}_{}_{attempt}", pod.name, pod.namespace, pod.uid);
-            return Err(reserved("container", &name, known.id()));
+            return Err(reserved("container", &name, existing.id()));
         }
-        let id = self.fresh_id();
-        let beginning = self.begin(&id, &config);
-        let image = self.images.resolve(&asked.image).await.map_err(image_failed)?;
+        let id = self.generate_id();
+        let image_guard = self.protect_images(&id, &config);
+        let image = self.images.resolve(&requested.image).await.map_err(image_status_error)?;
         let log_path = log_path(&sandbox, &config.log_path);
-        let known = image.record();
+        let image_record = image.record();
         let record = ContainerRecord {
             id: id.clone(),
             metadata,
-            image: v1::ImageSpec { image: known.tags.first().cloned().unwrap_or_else(|| asked.image.clone()), ..asked },
-            image_ref: known.digests.first().cloned().unwrap_or_else(|| known.id.to_string()),
-            image_id: known.id.to_string(),
+            image: v1::ImageSpec {
+                image: image_record.tags.first().cloned().unwrap_or_else(|| requested.image.clone()),
+                ..requested
+            },
+            image_ref: image_record.digests.first().cloned().unwrap_or_else(|| image_record.id.to_string()),
+            image_id: image_record.id.to_string(),
             labels: config.labels.clone(),
             annotations: config.annotations.clone(),
             mounts: config.mounts.clone(),
@@ -74,36 +79,37 @@ impl Pods {
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
         let pods = self.clone();
         let create = move || {
-            let _beginning = beginning;
+            let _image_guard = image_guard;
             let mut config = config;
-            let folder = pods.records.container_folder(sandbox.id(), &id);
-            let owners = owners(&sandbox.record.config, network.as_deref());
-            let images =
-                owners.and_then(|own| pods.mount_images(&folder, &mut config, own.as_ref().map(Own::as_owners)));
-            let guest = images.and_then(|()| match image {
-                ResolvedImage::Linux(image) => pods.linux_guest(&sandbox, &id, &config, &image, network, log_path),
+            let dir = pods.records.container_dir(sandbox.id(), &id);
+            let userns = open_user_namespace(&sandbox.record.config, network.as_deref());
+            let images = userns.and_then(|userns| {
+                pods.mount_images(&dir, &mut config, userns.as_ref().map(PodUserNamespace::id_mapping))
+            });
+            let workload = images.and_then(|()| match image {
+                ResolvedImage::Linux(image) => pods.create_linux(&sandbox, &id, &config, &image, network, log_path),
                 ResolvedImage::Wasm { record, program, files } => {
-                    pods.wasm_guest(&sandbox, &id, config, WasmImage { record, program, files }, network, log_path)
+                    pods.create_wasm(&sandbox, &id, config, WasmImage { record, program, files }, network, log_path)
                 }
             });
-            let made = guest.and_then(|guest| {
-                pods.records.container_made(sandbox.id(), &record).map_err(failed)?;
-                Ok(Container::new(record, sandbox.clone(), Life::Created(Arc::new(guest))))
+            let container_result = workload.and_then(|workload| {
+                pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
+                Ok(Container::new(record, sandbox.clone(), Lifecycle::Created(Arc::new(workload))))
             });
-            match made {
-                Ok(container) => pods.admit(container),
+            match container_result {
+                Ok(container) => pods.register(container),
                 Err(status) => {
                     pods.discard(sandbox.id(), &id);
                     Err(status)
                 }
             }
         };
-        // Copying an image's files may take a while.
+        // Copying an image's files can be slow.
         let created = tokio::task::spawn_blocking(create).await;
         created.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
     }
 
-    fn wasm_guest(
+    fn create_wasm(
         &self,
         sandbox: &Sandbox,
         id: &str,
@@ -111,21 +117,21 @@ impl Pods {
         image: WasmImage,
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
-    ) -> Result<Guest, Status> {
+    ) -> Result<Workload, Status> {
         check_container(&config, &sandbox.record.config)
-            .map_err(|refused| Status::failed_precondition(refused.to_string()))?;
-        let around = Surroundings {
+            .map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let context = SandboxContext {
             sandbox: &sandbox.record.config,
             pod_ip: sandbox.record.ip,
             network,
-            folder: self.records.container_folder(sandbox.id(), id),
+            dir: self.records.container_dir(sandbox.id(), id),
             log_path,
         };
-        let spec = guest_spec(id, config, image, around).map_err(Status::invalid_argument)?;
-        self.wasm.create(spec).map(Guest::Wasm).map_err(wasm_failed)
+        let spec = wasm_spec(id, config, image, context).map_err(Status::invalid_argument)?;
+        self.wasm.create(spec).map(Workload::Wasm).map_err(wasm_status)
     }
 
-    fn linux_guest(
+    fn create_linux(
         &self,
         sandbox: &Sandbox,
         id: &str,
@@ -133,90 +139,95 @@ impl Pods {
         image: &LinuxImage,
         network: Option<Arc<Namespace>>,
         log_path: Option<PathBuf>,
-    ) -> Result<Guest, Status> {
+    ) -> Result<Workload, Status> {
         self.check_target(sandbox, config)?;
         let pod = self.linux_pod(sandbox);
         if let Some(network) = &network {
-            pod.join(network.clone(), sandbox.record.ip);
+            pod.set_network(network.clone(), sandbox.record.ip);
         }
-        // Before anything is mounted for it.
-        pod.check(config).map_err(linux_failed)?;
-        let folder = self.records.container_folder(sandbox.id(), id);
-        let own = owners(&sandbox.record.config, network.as_deref())?;
-        let owners = own.as_ref().map(Own::as_owners);
-        let root = self.images.mount_root(image, &folder, owners).map_err(image_failed)?;
-        let wanted = ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, log_path };
-        pod.create(&wanted).map(Guest::Linux).map_err(linux_failed)
+        // Validate before mounting anything.
+        pod.check(config).map_err(linux_status)?;
+        let dir = self.records.container_dir(sandbox.id(), id);
+        let user_namespace = open_user_namespace(&sandbox.record.config, network.as_deref())?;
+        let owners = user_namespace.as_ref().map(PodUserNamespace::id_mapping);
+        let root = self.images.mount_root(image, &dir, owners).map_err(image_status_error)?;
+        let spec = ContainerSpec { id, root: &root, image: &linux_image(&image.config), config, log_path };
+        pod.create(&spec).map(Workload::Linux).map_err(linux_status)
     }
 
-    /// Whether the container has processes whose processes this one is to see.
+    /// Checks that the target of an ephemeral container is a running Linux container of the same Pod.
     fn check_target(&self, sandbox: &Sandbox, config: &v1::ContainerConfig) -> Result<(), Status> {
         let Some(target) = target(config) else { return Ok(()) };
         let target = self.container(target).ok().filter(|target| target.sandbox.id() == sandbox.id());
         let target = target.ok_or_else(|| Status::not_found("the target container is not in this pod"))?;
         match &*running(&target)? {
-            Guest::Linux(_) => Ok(()),
-            Guest::Wasm(_) => Err(Status::failed_precondition(format!(
-                "ephemeralContainers[].targetContainerName is not available here: {} is a WebAssembly program, which has no \
-                 processes to look at",
+            Workload::Linux(_) => Ok(()),
+            Workload::Wasm(_) => Err(Status::failed_precondition(format!(
+                "ephemeralContainers[].targetContainerName is not available here: {} is a WebAssembly container, which has no \
+                 PID namespace to join",
                 target.record.metadata.name
             ))),
         }
     }
 
-    /// Enters a container that is made, unless its sandbox was stopped meanwhile.
-    fn admit(&self, container: Arc<Container>) -> Result<String, Status> {
+    /// Adds a created container to the table, unless its sandbox was stopped meanwhile.
+    fn register(&self, container: Arc<Container>) -> Result<String, Status> {
         let id = container.id().to_owned();
-        let entered = {
+        let registered = {
             let mut table = self.table.lock();
-            let there = container.sandbox.is_ready() && table.pods.contains_key(container.sandbox.id());
-            if there {
+            let is_live = container.sandbox.is_ready() && table.pods.contains_key(container.sandbox.id());
+            if is_live {
                 table.insert_container(container.clone());
             }
-            there
+            is_live
         };
-        if !entered {
+        if !registered {
             self.discard(container.sandbox.id(), &id);
             return Err(Status::failed_precondition(format!("sandbox {} was stopped", container.sandbox.id())));
         }
-        self.tell(&id, &container.sandbox, Event::ContainerCreatedEvent);
+        self.publish(&id, &container.sandbox, Event::ContainerCreatedEvent);
         Ok(id)
     }
 
     fn discard(&self, sandbox: &str, id: &str) {
-        if let Err(error) = self.records.container_removed(sandbox, id) {
-            tracing::warn!(%error, container = id, "leftovers of a container are removed at the next start only");
+        if let Err(error) = self.records.remove_container(sandbox, id) {
+            tracing::warn!(%error, container = id, "failed to remove container files; retrying at next startup");
         }
     }
 }
 
-/// The users that a pod has to itself, as whoever shows them files needs them.
-struct Own {
+/// A Pod's user namespace and the host UID of its root.
+struct PodUserNamespace {
     users: OwnedFd,
     root: u32,
 }
 
-impl Own {
-    fn as_owners(&self) -> Owners<'_> {
-        Owners { users: self.users.as_fd(), root: self.root }
+impl PodUserNamespace {
+    fn id_mapping(&self) -> IdMapping<'_> {
+        IdMapping { users: self.users.as_fd(), root: self.root }
     }
 }
 
-/// To whom files belong in the pod in that network, if it has users of its own. Guests in the node's network have none, and
-/// what they write belongs to the node's root.
-fn owners(config: &v1::PodSandboxConfig, network: Option<&Namespace>) -> Result<Option<Own>, Status> {
-    let (Some(range), Some(network)) = (own_users(config)?, network) else { return Ok(None) };
-    let users = network.users().map_err(|error| Status::internal(format!("find the pod's users: {error}")))?;
-    Ok(Some(Own { users, root: range.start }))
+/// Opens the Pod's user namespace through its network namespace, if it has both. Wasm guests in the node's network
+/// namespace have none, and their files are owned by host root.
+fn open_user_namespace(
+    config: &v1::PodSandboxConfig,
+    network: Option<&Namespace>,
+) -> Result<Option<PodUserNamespace>, Status> {
+    let (Some(range), Some(network)) = (user_range(config)?, network) else { return Ok(None) };
+    let users = network
+        .users()
+        .map_err(|error| Status::internal(format!("failed to open the Pod's user namespace: {error}")))?;
+    Ok(Some(PodUserNamespace { users, root: range.start }))
 }
 
 fn log_path(sandbox: &Sandbox, path: &str) -> Option<PathBuf> {
-    let folder = &sandbox.record.config.log_directory;
-    (!folder.is_empty() && !path.is_empty()).then(|| PathBuf::from(folder).join(path))
+    let dir = &sandbox.record.config.log_directory;
+    (!dir.is_empty() && !path.is_empty()).then(|| PathBuf::from(dir).join(path))
 }
 
-/// An image's failure in gRPC's words.
-pub(crate) fn image_failed(error: ImageError) -> Status {
+/// Converts an image error to a gRPC status.
+pub(crate) fn image_status_error(error: ImageError) -> Status {
     let message = error.to_string();
     match error {
         ImageError::InvalidReference { .. } | ImageError::UnsupportedDigest { .. } => Status::invalid_argument(message),
@@ -227,9 +238,9 @@ pub(crate) fn image_failed(error: ImageError) -> Status {
         ImageError::Layout { .. }
         | ImageError::NeedsLinux { .. }
         | ImageError::Used { .. }
-        | ImageError::BrokenWasm { .. }
+        | ImageError::InvalidWasm { .. }
         | ImageError::Archive { .. } => Status::failed_precondition(message),
-        ImageError::Registry { .. } | ImageError::Broken { .. } => Status::unknown(message),
+        ImageError::Registry { .. } | ImageError::Connection { .. } => Status::unknown(message),
         ImageError::Compile { .. } | ImageError::Io { .. } => Status::internal(message),
     }
 }

@@ -1,20 +1,20 @@
-//! Which sandboxes and containers a list is asked for. Pure.
+//! Filters for the CRI list calls.
 
 use std::collections::HashMap;
 
 use cri::v1;
 
-/// Whether `id` is what was asked for: nothing, all of it or its beginning.
-pub fn id_matches(asked: &str, id: &str) -> bool {
-    id.starts_with(asked)
+/// Returns whether `id` starts with `prefix`. An empty prefix matches everything.
+pub fn id_matches(prefix: &str, id: &str) -> bool {
+    id.starts_with(prefix)
 }
 
-/// Whether all of the selector's labels are there.
+/// Returns whether `labels` contains every pair of `selector`.
 pub fn labels_match(selector: &HashMap<String, String>, labels: &HashMap<String, String>) -> bool {
     selector.iter().all(|(name, value)| labels.get(name) == Some(value))
 }
 
-/// Whether a sandbox is asked for.
+/// Returns whether a sandbox matches `filter`.
 pub fn sandbox(
     filter: &v1::PodSandboxFilter,
     id: &str,
@@ -26,7 +26,7 @@ pub fn sandbox(
         && labels_match(&filter.label_selector, labels)
 }
 
-/// Whether a container is asked for.
+/// Returns whether a container matches `filter`.
 pub fn container(
     filter: &v1::ContainerFilter,
     id: &str,
@@ -45,27 +45,27 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_given_part_of_a_filter_must_match() {
-        let words = |pairs: &[(&str, &str)]| -> HashMap<String, String> {
+    fn all_filter_fields_must_match() {
+        let label_map = |pairs: &[(&str, &str)]| -> HashMap<String, String> {
             pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
         };
-        let labels = words(&[("app", "web"), ("tier", "front")]);
+        let labels = label_map(&[("app", "web"), ("tier", "front")]);
         let running = v1::ContainerState::ContainerRunning;
-        let given = |id: &str, sandbox: &str, state: Option<v1::ContainerState>, selector: &[(&str, &str)]| {
+        let matches_filter = |id: &str, sandbox: &str, state: Option<v1::ContainerState>, selector: &[(&str, &str)]| {
             let filter = v1::ContainerFilter {
                 id: id.to_owned(),
                 pod_sandbox_id: sandbox.to_owned(),
                 state: state.map(|state| v1::ContainerStateValue { state: state as i32 }),
-                label_selector: words(selector),
+                label_selector: label_map(selector),
             };
             container(&filter, "c1", "s1", running, &labels)
         };
-        assert!(given("", "", None, &[]));
-        assert!(given("c", "s1", Some(running), &[("app", "web")]));
-        assert!(!given("c2", "", None, &[]));
-        assert!(!given("", "s2", None, &[]));
-        assert!(!given("", "", Some(v1::ContainerState::ContainerExited), &[]));
-        assert!(!given("", "", None, &[("app", "db")]));
-        assert!(!given("", "", None, &[("zone", "")]));
+        assert!(matches_filter("", "", None, &[]));
+        assert!(matches_filter("c", "s1", Some(running), &[("app", "web")]));
+        assert!(!matches_filter("c2", "", None, &[]));
+        assert!(!matches_filter("", "s2", None, &[]));
+        assert!(!matches_filter("", "", Some(v1::ContainerState::ContainerExited), &[]));
+        assert!(!matches_filter("", "", None, &[("app", "db")]));
+        assert!(!matches_filter("", "", None, &[("zone", "")]));
     }
 }

@@ -1,7 +1,8 @@
-//! Ports of the node that lead to a pod (`hostPort`).
+//! `hostPort` forwarding.
 //!
-//! This process listens there and passes on what comes, as the service proxy does for a NodePort: it needs no privileges
-//! beyond those for the port, serves pods of all kinds, and leaves nothing behind. The pod sees the node as its client.
+//! The runtime listens on the port and relays traffic in user space, as the service proxy does for a NodePort. This
+//! needs no privilege beyond binding the port, works for every kind of Pod, and leaves no rules behind. The Pod sees
+//! the node as the client.
 
 use std::{
     io,
@@ -14,35 +15,36 @@ use nix::ifaddrs::getifaddrs;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::records::on_node_network;
+use crate::records::uses_host_network;
 
 const BACKLOG: u32 = 1024;
 
-/// What listens for one sandbox. Dropping it closes the ports; connections that are open stay.
+/// The host port listeners of one sandbox. Dropping this closes the ports but not established connections.
 #[derive(Debug, Default)]
 pub struct HostPorts {
     _listening: Vec<AbortOnDropHandle<()>>,
 }
 
 impl HostPorts {
-    /// Opens those that `config` asks for, for a pod at `address`.
+    /// Opens the host ports in `config` for the Pod with the IP `address`.
     ///
     /// # Errors
-    /// With the port that cannot be opened, and why.
+    /// Fails if a port is invalid or cannot be bound.
     pub fn open(config: &v1::PodSandboxConfig, address: IpAddr) -> Result<Self, String> {
         let mut listening = Vec::new();
-        let asked = config.port_mappings.iter().filter(|port| port.host_port > 0 && !on_node_network(config));
-        for port in asked {
-            let number = |port: i32| u16::try_from(port).map_err(|_| format!("{port} is no port"));
-            let (here, there) = (number(port.host_port)?, number(port.container_port)?);
-            let pod = cni::dial_address(SocketAddr::new(address, there));
-            let places = places(&port.host_ip).map_err(|why| format!("hostPort {here}: {why}"))?;
-            for place in places.into_iter().map(|place| SocketAddr::new(place, here)) {
+        let requested = config.port_mappings.iter().filter(|port| port.host_port > 0 && !uses_host_network(config));
+        for port in requested {
+            let number = |port: i32| u16::try_from(port).map_err(|_| format!("invalid port {port}"));
+            let (host_port, container_port) = (number(port.host_port)?, number(port.container_port)?);
+            let pod = cni::dial_address(SocketAddr::new(address, container_port));
+            let bind_ips = bind_ips(&port.host_ip).map_err(|error| format!("hostPort {host_port}: {error}"))?;
+            for bind_address in bind_ips.into_iter().map(|bind_address| SocketAddr::new(bind_address, host_port)) {
                 let opened = match port.protocol() {
-                    v1::Protocol::Udp => datagrams(place, pod),
-                    v1::Protocol::Tcp | v1::Protocol::Sctp => connections(place, pod),
+                    v1::Protocol::Udp => listen_udp(bind_address, pod),
+                    v1::Protocol::Tcp | v1::Protocol::Sctp => listen_tcp(bind_address, pod),
                 };
-                let opened = opened.map_err(|error| format!("hostPort {here} cannot be opened at {place}: {error}"))?;
+                let opened = opened
+                    .map_err(|error| format!("failed to open hostPort {host_port} at {bind_address}: {error}"))?;
                 listening.push(opened);
             }
         }
@@ -50,48 +52,48 @@ impl HostPorts {
     }
 }
 
-/// Where a port is opened: at one address of the node, or at all it has now. Not at the unspecified one, which would take
-/// the port away from all pods whose addresses are in the node's network.
-fn places(host_ip: &str) -> Result<Vec<IpAddr>, String> {
-    let asked: IpAddr = if host_ip.is_empty() {
+/// Returns the IPs to bind: `host_ip`, or else all current IPv4 addresses of the node. Binding the wildcard address
+/// would take the port from Pods whose IPs are in the node's network namespace.
+fn bind_ips(host_ip: &str) -> Result<Vec<IpAddr>, String> {
+    let requested: IpAddr = if host_ip.is_empty() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
-        host_ip.parse().map_err(|_| format!("{host_ip:?} is no address"))?
+        host_ip.parse().map_err(|_| format!("invalid hostIP {host_ip:?}"))?
     };
-    if !asked.is_unspecified() {
-        return Ok(vec![asked]);
+    if !requested.is_unspecified() {
+        return Ok(vec![requested]);
     }
-    let links = getifaddrs().map_err(|errno| format!("find the node's addresses: {errno}"))?;
-    let own = links.filter_map(|link| Some(IpAddr::from(link.address?.as_sockaddr_in()?.ip())));
-    let mut own: Vec<IpAddr> = own.filter(|address| !cni::is_cluster_address(*address)).collect();
-    own.sort_unstable();
-    own.dedup();
-    Ok(own)
+    let links = getifaddrs().map_err(|errno| format!("failed to list the node's addresses: {errno}"))?;
+    let node_ips = links.filter_map(|link| Some(IpAddr::from(link.address?.as_sockaddr_in()?.ip())));
+    let mut node_ips: Vec<IpAddr> = node_ips.filter(|address| !cni::is_cluster_address(*address)).collect();
+    node_ips.sort_unstable();
+    node_ips.dedup();
+    Ok(node_ips)
 }
 
-fn connections(place: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDropHandle<()>> {
-    let socket = if place.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
+fn listen_tcp(bind_address: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDropHandle<()>> {
+    let socket = if bind_address.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
     socket.set_reuseaddr(true)?;
-    socket.bind(place)?;
+    socket.bind(bind_address)?;
     let listener = socket.listen(BACKLOG)?;
-    let accepting = accept(listener, move |client, _| drop(tokio::spawn(pass_on(client, pod))));
+    let accepting = accept(listener, move |client, _| drop(tokio::spawn(forward(client, pod))));
     Ok(AbortOnDropHandle::new(tokio::spawn(accepting)))
 }
 
-async fn pass_on(client: TcpStream, pod: SocketAddr) {
+async fn forward(client: TcpStream, pod: SocketAddr) {
     match TcpStream::connect(pod).await {
         Ok(server) => {
             let _ = client.set_nodelay(true).and_then(|()| server.set_nodelay(true));
-            // However the two ends part, the connection is over.
+            // Either side may close or reset the connection.
             let _ = relay(client, server).await;
         }
-        // As if nobody listened here.
+        // Reset the client's connection, as a closed port would.
         Err(_) => drop(client.set_zero_linger()),
     }
 }
 
-fn datagrams(place: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDropHandle<()>> {
-    let socket = std::net::UdpSocket::bind(place)?;
+fn listen_udp(bind_address: SocketAddr, pod: SocketAddr) -> io::Result<AbortOnDropHandle<()>> {
+    let socket = std::net::UdpSocket::bind(bind_address)?;
     socket.set_nonblocking(true)?;
     let socket = UdpSocket::from_std(socket)?;
     Ok(AbortOnDropHandle::new(tokio::spawn(relay_datagrams(socket, move |_client| Some(pod)))))

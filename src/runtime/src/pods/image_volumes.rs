@@ -1,43 +1,45 @@
-//! Volumes that are images: their files are put where everybody else's volumes are, on this host, in the container's folder.
+//! Image volumes. Each image is mounted below the container's directory and then treated like any other host path
+//! volume.
 
 use std::path::Path;
 
 use cri::{labels, v1, volumes::name_of_part};
-use images::Owners;
+use images::IdMapping;
 use tonic::Status;
 
-use super::{Pods, image_failed};
+use super::{Pods, image_status_error};
 
-/// In a container's folder.
-const FOLDER: &str = "volumes";
+/// The subdirectory of the container's directory for these mounts.
+const VOLUMES_DIR: &str = "volumes";
 
 impl Pods {
-    /// Has the images that are to be mounted in the container's own `folder`, and says in `config` where. They go with it,
-    /// and belong to `owners` if the pod has users of its own.
+    /// Mounts the image volumes of `config` below the container's `dir` and rewrites their host paths. They are
+    /// unmounted with the container, and ID-mapped if `owners` is given.
     ///
     /// # Errors
-    /// When one is not there or cannot be mounted here.
+    /// Fails if an image is missing or cannot be mounted.
     pub(super) fn mount_images(
         &self,
-        folder: &Path,
+        dir: &Path,
         config: &mut v1::ContainerConfig,
-        owners: Option<Owners<'_>>,
+        owners: Option<IdMapping<'_>>,
     ) -> Result<(), Status> {
         for (number, mount) in config.mounts.iter_mut().enumerate() {
             let Some(image) = mount.image.as_ref().filter(|image| !image.image.is_empty()) else { continue };
-            let place = folder.join(FOLDER).join(number.to_string());
-            let files = self.images.mount_files(&image.image, &place, owners).map_err(|error| {
-                let status = image_failed(error);
-                // By this word a kubelet knows what went wrong.
+            let mount_dir = dir.join(VOLUMES_DIR).join(number.to_string());
+            let files = self.images.mount_files(&image.image, &mount_dir, owners).map_err(|error| {
+                let status = image_status_error(error);
+                // The kubelet recognizes the failure by this prefix.
                 Status::new(status.code(), format!("ImageVolumeMountFailed: {}", status.message()))
             })?;
-            if files.starts_with(&place) {
-                // They are shown as theirs already.
+            if files.starts_with(&mount_dir) {
+                // The mount is ID-mapped already.
                 (mount.uid_mappings, mount.gid_mappings) = Default::default();
             }
-            // What an image has in the place of a part may be a link to the node's files.
-            let part = image.annotations.get(labels::IMAGE_PART).map(|part| name_of_part(&files, Path::new(part)));
-            mount.host_path = part.unwrap_or(files).to_string_lossy().into_owned();
+            // The subpath may be a symlink to a host file, so it must be resolved within the image.
+            let subpath =
+                image.annotations.get(labels::IMAGE_PART).map(|subpath| name_of_part(&files, Path::new(subpath)));
+            mount.host_path = subpath.unwrap_or(files).to_string_lossy().into_owned();
             mount.readonly = true;
         }
         Ok(())

@@ -1,25 +1,25 @@
-//! The sandboxes and containers of this node: the one table that all calls work on.
+//! The node's sandboxes and containers: the state behind all CRI calls.
 //!
-//! A container goes from created to running to exited and never back, whatever runs it ([`Guest`]). Each step is recorded
-//! before it is told, so what a caller was told holds after a restart too. The table is locked for lookups only; a step
-//! locks its container.
+//! A container moves from created to running to exited and never back, whichever [`Workload`] it has. Each transition is
+//! written to disk before it is reported, so responses stay true across a restart. The table lock is held only for
+//! lookups, and a transition locks just its container.
 
+mod cni_networks;
 mod containers;
 mod create;
 mod filter;
-mod found;
 mod host_ports;
-mod image_users;
+mod image_usage;
 mod image_volumes;
 mod metrics;
 mod network;
-mod plugged;
+mod recovery;
 mod sandboxes;
 mod stats;
 mod streams;
 mod views;
 
-pub(crate) use create::image_failed;
+pub(crate) use create::image_status_error;
 pub(crate) use metrics::metric_descriptors;
 
 use std::{
@@ -33,12 +33,12 @@ use std::{
 };
 
 use cni::{Ipam, plugins::Plugins};
+use cni_networks::CniNetworks;
 use component_base::{SharedClock, SharedEntropy, rate::Counts};
 use cri::{labels, v1};
 use host_ports::HostPorts;
-use network::Place;
+use network::NetworkMode;
 use parking_lot::Mutex;
-use plugged::Plugged;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -46,55 +46,55 @@ use tonic::Status;
 
 use crate::{
     events::Events,
-    format::{FolderError, io_error},
-    guest::Guest,
     records::{ContainerRecord, ExitRecord, Records, SandboxRecord},
+    state_dir::{StateDirError, io_error},
+    workload::Workload,
 };
 
-/// As of a killed process.
+/// The exit code of a process killed by SIGKILL.
 const EXIT_KILLED: i32 = 137;
 
-/// What the table needs of the world.
+/// The configuration and dependencies of [`Pods`].
 #[derive(Debug)]
-pub struct Parts {
-    /// The runtime's folder.
+pub struct PodsConfig {
+    /// The runtime's root directory.
     pub root: PathBuf,
-    /// The pods' addresses until the kubelet tells another range.
+    /// The Pod CIDR to use until the kubelet sends one.
     pub pod_cidr: Option<String>,
-    /// Images.
+    /// The image store.
     pub images: Arc<images::Store>,
-    /// WebAssembly guests.
+    /// The WebAssembly runtime.
     pub wasm: WasmRuntime,
-    /// Linux containers.
+    /// The Linux container runtime.
     pub linux: LinuxRuntime,
-    /// Who makes the networks of pods, if others do.
+    /// The CNI plugins that set up Pod networks. `None` selects the built-in networking.
     pub network_plugins: Option<Plugins>,
-    /// Whether Linux containers end with this process when it is told to.
+    /// Whether to stop Linux containers when the runtime shuts down.
     pub end_containers: bool,
-    /// What time it is.
+    /// The clock for timestamps.
     pub clock: SharedClock,
-    /// For ids.
+    /// The source of sandbox and container IDs.
     pub entropy: SharedEntropy,
 }
 
-/// All sandboxes and containers; see the module's head.
+/// All sandboxes and containers of the node.
 pub struct Pods {
     root: PathBuf,
     pub(crate) images: Arc<images::Store>,
     wasm: WasmRuntime,
     linux: LinuxRuntime,
-    plugged: Option<Plugged>,
+    cni_networks: Option<CniNetworks>,
     end_containers: bool,
     clock: SharedClock,
     entropy: SharedEntropy,
     records: Records,
     ipam: Mutex<Option<Ipam>>,
     table: Mutex<Table>,
-    /// The images of containers that are being made and are not in the table yet.
-    beginning: Mutex<HashMap<String, Vec<String>>>,
+    /// The image IDs of containers that are being created and are not in the table yet.
+    creating: Mutex<HashMap<String, Vec<String>>>,
     pub(crate) events: Events,
-    /// Cancelled when the process is told to end: nothing new is begun.
-    pub(crate) ending: CancellationToken,
+    /// Cancelled at shutdown, after which nothing new is started.
+    pub(crate) shutdown: CancellationToken,
     tasks: TaskTracker,
 }
 
@@ -102,13 +102,13 @@ pub struct Pods {
 struct Table {
     pods: BTreeMap<String, Pod>,
     containers: HashMap<String, Arc<Container>>,
-    /// Sandboxes by their pod's uid: there are few of one pod, and many pods.
+    /// Sandbox IDs by Pod UID, so that the kubelet's per-Pod queries need no full scan.
     by_uid: HashMap<String, Vec<String>>,
     /// Containers that serve HTTP, by address.
     serving: HashMap<SocketAddr, Arc<Container>>,
 }
 
-/// A sandbox and what is in it.
+/// A sandbox and its containers.
 struct Pod {
     sandbox: Arc<Sandbox>,
     containers: Vec<Arc<Container>>,
@@ -117,41 +117,41 @@ struct Pod {
 struct Sandbox {
     record: SandboxRecord,
     stopped: AtomicBool,
-    /// What its Linux containers have in common, once there is one.
+    /// The Linux Pod handle, created on first use.
     linux: OnceLock<Arc<runtime_oci::Pod>>,
-    network: tokio::sync::Mutex<Place>,
-    /// Ports of the node that lead here, as long as it is not stopped.
+    network: tokio::sync::Mutex<NetworkMode>,
+    /// The host port listeners, closed when the sandbox stops.
     host_ports: Mutex<HostPorts>,
 }
 
 struct Container {
     record: ContainerRecord,
     sandbox: Arc<Sandbox>,
-    life: Mutex<Life>,
-    /// Held while it is being started, which may take a while.
+    state: Mutex<Lifecycle>,
+    /// Held while the container is starting, which can be slow.
     starting: tokio::sync::Mutex<()>,
     resources: Mutex<Option<v1::LinuxContainerResources>>,
-    /// What it had used of processors; nothing before it is counted, of one that an earlier process started.
-    used: Mutex<Option<Counts>>,
+    /// CPU usage samples. For an adopted container, sampling starts at the first reading.
+    cpu_samples: Mutex<Option<Counts>>,
 }
 
 #[derive(Clone)]
-enum Life {
-    Created(Arc<Guest>),
+enum Lifecycle {
+    Created(Arc<Workload>),
     Running {
-        guest: Arc<Guest>,
-        since: i64,
+        workload: Arc<Workload>,
+        started_at: i64,
     },
-    /// `since` is 0 when it never ran.
+    /// `started_at` is 0 when it never ran.
     Exited {
-        since: i64,
+        started_at: i64,
         exit: ExitRecord,
     },
 }
 
-impl Life {
-    /// Why nothing comes of a call for which a container would have to be further, or not as far: as containerd says it.
-    fn refusal(&self) -> String {
+impl Lifecycle {
+    /// Returns containerd's message for a call that is invalid in this state.
+    fn state_error(&self) -> String {
         let state = match self {
             Self::Created(_) => v1::ContainerState::ContainerCreated,
             Self::Running { .. } => v1::ContainerState::ContainerRunning,
@@ -186,12 +186,12 @@ impl Sandbox {
 }
 
 impl Container {
-    fn new(record: ContainerRecord, sandbox: Arc<Sandbox>, life: Life) -> Arc<Self> {
+    fn new(record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
         let resources = Mutex::new(record.resources);
         let record = ContainerRecord { resources: None, ..record };
-        let used = matches!(life, Life::Created(_)).then(|| Counts::new(record.created_at, 0));
-        let (life, used) = (Mutex::new(life), Mutex::new(used));
-        Arc::new(Self { record, sandbox, life, starting: Default::default(), resources, used })
+        let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| Counts::new(record.created_at, 0));
+        let (state, cpu_samples) = (Mutex::new(state), Mutex::new(cpu_samples));
+        Arc::new(Self { record, sandbox, state, starting: Default::default(), resources, cpu_samples })
     }
 
     fn id(&self) -> &str {
@@ -229,7 +229,7 @@ impl Table {
         }
     }
 
-    /// The sandboxes that a selector can mean: of one pod where it names one, else all.
+    /// Returns the sandboxes that can match `selector`: those of one Pod if it has a Pod UID, otherwise all.
     fn candidates<'a>(&'a self, selector: Option<&HashMap<String, String>>) -> Box<dyn Iterator<Item = &'a Pod> + 'a> {
         match selector.and_then(|selector| selector.get(labels::POD_UID)) {
             Some(uid) => Box::new(self.by_uid.get(uid).into_iter().flatten().filter_map(|id| self.pods.get(id))),
@@ -239,96 +239,96 @@ impl Table {
 }
 
 impl Pods {
-    /// The table as an earlier process left it: sandboxes with their addresses; WebAssembly containers that ran have
-    /// exited, Linux containers go on.
+    /// Recovers the state that an earlier runtime left. Sandboxes keep their IPs, Linux containers keep running, and
+    /// Wasm containers that were running are marked as exited.
     ///
     /// # Errors
-    /// When the folder cannot be read or written, or the addresses' record is damaged.
-    pub fn open(parts: Parts) -> Result<Arc<Self>, PodsError> {
-        let Parts { root, pod_cidr, images, wasm, linux, network_plugins, end_containers, clock, entropy } = parts;
+    /// Fails if the root directory cannot be read or written, or the IPAM state is corrupt.
+    pub fn open(parts: PodsConfig) -> Result<Arc<Self>, PodsError> {
+        let PodsConfig { root, pod_cidr, images, wasm, linux, network_plugins, end_containers, clock, entropy } = parts;
         let records = Records::open(&root)?;
         let pods = Self {
             images,
             wasm,
             linux,
-            plugged: network_plugins.map(|plugins| Plugged::new(plugins, &root)),
+            cni_networks: network_plugins.map(|plugins| CniNetworks::new(plugins, &root)),
             end_containers,
             clock,
             entropy,
             records,
             ipam: Mutex::default(),
             table: Mutex::default(),
-            beginning: Mutex::default(),
+            creating: Mutex::default(),
             events: Events::default(),
-            ending: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
             tasks: TaskTracker::new(),
             root,
         };
-        let found = pods.records.read()?;
-        if let Some(cidr) = told_cidr(&pods.root)?.or(pod_cidr) {
-            let mut ipam = Ipam::open(&cidr, &pods.address_record())?;
-            own(&ipam);
-            ipam.retain(|id| found.iter().any(|found| found.sandbox.id == id && !found.stopped))?;
+        let recovered = pods.records.read()?;
+        if let Some(cidr) = read_cidr(&pods.root)?.or(pod_cidr) {
+            let mut ipam = Ipam::open(&cidr, &pods.ipam_path())?;
+            route_locally(&ipam);
+            ipam.retain(|id| recovered.iter().any(|recovered| recovered.sandbox.id == id && !recovered.stopped))?;
             *pods.ipam.lock() = Some(ipam);
         }
-        pods.linux.clear(&|id| found.iter().any(|found| found.sandbox.id == id));
+        pods.linux.remove_orphans(&|id| recovered.iter().any(|recovered| recovered.sandbox.id == id));
         let pods = Arc::new(pods);
-        found.into_iter().try_for_each(|found| pods.adopt(found))?;
-        pods.clear_plugged();
+        recovered.into_iter().try_for_each(|recovered| pods.adopt(recovered))?;
+        pods.remove_orphaned_cni_networks();
         if let Err(error) = cni::network::clear() {
-            // Who may not take rules away had none.
-            tracing::debug!(%error, "no rules for pods with a network of their own");
+            // Without the privilege to remove rules, none can have been installed.
+            tracing::debug!(%error, "failed to clear the rules of Pod network namespaces");
         }
         Ok(pods)
     }
 
-    /// Takes the pods' range from the kubelet, and remembers it for the next process. What was given out stays.
+    /// Sets the Pod CIDR received from the kubelet and persists it. Existing sandboxes keep their IPs.
     ///
     /// # Errors
-    /// When it is no range, or cannot be remembered.
+    /// Fails if `cidr` is invalid or cannot be persisted.
     pub fn set_pod_cidr(&self, cidr: &str) -> Result<(), PodsError> {
         let mut ipam = self.ipam.lock();
         if ipam.as_ref().is_some_and(|ipam| ipam.cidr() == cidr) {
             return Ok(());
         }
-        let mut fresh = Ipam::open(cidr, &self.address_record())?;
-        own(&fresh);
+        let mut fresh = Ipam::open(cidr, &self.ipam_path())?;
+        route_locally(&fresh);
         let ready: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
-        let has_address = |sandbox: &&Arc<Sandbox>| sandbox.is_ready() && !sandbox.record.is_on_node_network();
+        let has_address = |sandbox: &&Arc<Sandbox>| sandbox.is_ready() && !sandbox.record.uses_host_network();
         for sandbox in ready.iter().filter(has_address) {
             fresh.claim(sandbox.id(), sandbox.record.ip)?;
         }
-        let path = cidr_record(&self.root);
+        let path = cidr_path(&self.root);
         std::fs::write(&path, cidr).map_err(io_error("write", &path))?;
-        tracing::info!(cidr, "the kubelet told the range of pod addresses");
+        tracing::info!(cidr, "received the Pod CIDR from the kubelet");
         *ipam = Some(fresh);
         Ok(())
     }
 
-    /// The pods' range.
+    /// Returns the Pod CIDR, if it is known.
     pub fn pod_cidr(&self) -> Option<String> {
         self.ipam.lock().as_ref().map(|ipam| ipam.cidr().to_owned())
     }
 
-    /// The folder of sandboxes, which holds all that guests write outside of volumes.
-    pub fn folder(&self) -> &Path {
-        self.records.folder()
+    /// Returns the sandboxes directory, which holds everything that containers write outside of volumes.
+    pub fn dir(&self) -> &Path {
+        self.records.dir()
     }
 
     /// Serves a connection that the service proxy accepted for `address`.
     ///
     /// # Errors
-    /// With the reason when no container serves there.
+    /// Fails if no HTTP component is serving `address`.
     pub fn serve_connection(&self, address: SocketAddr, connection: std::net::TcpStream) -> Result<(), String> {
         let container = self.table.lock().serving.get(&address).cloned();
-        let guest = container.and_then(|container| match &*container.life.lock() {
-            Life::Running { guest, .. } => Some(guest.clone()),
-            Life::Created(_) | Life::Exited { .. } => None,
+        let workload = container.and_then(|container| match &*container.state.lock() {
+            Lifecycle::Running { workload, .. } => Some(workload.clone()),
+            Lifecycle::Created(_) | Lifecycle::Exited { .. } => None,
         });
-        guest.ok_or_else(|| format!("no HTTP component serves at {address}"))?.serve_connection(connection)
+        workload.ok_or_else(|| format!("no HTTP component serves at {address}"))?.serve_connection(connection)
     }
 
-    fn address_record(&self) -> PathBuf {
+    fn ipam_path(&self) -> PathBuf {
         self.root.join("addresses")
     }
 
@@ -336,8 +336,8 @@ impl Pods {
         i64::try_from(self.clock.now().as_nanosecond()).unwrap_or(i64::MAX)
     }
 
-    /// An id as other runtimes make them.
-    fn fresh_id(&self) -> String {
+    /// Generates an ID of 64 hex digits, like other runtimes.
+    fn generate_id(&self) -> String {
         let mut bytes = [0; 32];
         self.entropy.fill(&mut bytes);
         bytes.iter().map(|byte| format!("{byte:02x}")).collect()
@@ -346,63 +346,63 @@ impl Pods {
     fn sandbox(&self, id: &str) -> Result<Arc<Sandbox>, Status> {
         let table = self.table.lock();
         let found = table.pods.get(id).or_else(|| {
-            // As other runtimes do it: the beginning of an id will do when there is no other like it.
-            let mut alike = table.pods.range(id.to_owned()..).take_while(|(known, _)| known.starts_with(id));
-            alike.next().filter(|_| !id.is_empty() && alike.next().is_none()).map(|(_, pod)| pod)
+            // Like other runtimes, accept a unique ID prefix.
+            let mut matching = table.pods.range(id.to_owned()..).take_while(|(known, _)| known.starts_with(id));
+            matching.next().filter(|_| !id.is_empty() && matching.next().is_none()).map(|(_, pod)| pod)
         });
-        found.map(|pod| pod.sandbox.clone()).ok_or_else(|| Status::not_found(absent("sandbox", id)))
+        found.map(|pod| pod.sandbox.clone()).ok_or_else(|| Status::not_found(not_found_message("sandbox", id)))
     }
 
     fn container(&self, id: &str) -> Result<Arc<Container>, Status> {
         let table = self.table.lock();
         let found = table.containers.get(id).or_else(|| {
-            let mut alike = table.containers.iter().filter(|(known, _)| known.starts_with(id));
-            alike.next().filter(|_| !id.is_empty() && alike.next().is_none()).map(|(_, container)| container)
+            let mut matching = table.containers.iter().filter(|(known, _)| known.starts_with(id));
+            matching.next().filter(|_| !id.is_empty() && matching.next().is_none()).map(|(_, container)| container)
         });
-        found.cloned().ok_or_else(|| Status::not_found(absent("container", id)))
+        found.cloned().ok_or_else(|| Status::not_found(not_found_message("container", id)))
     }
 
-    /// Refuses what would begin something while the process ends.
+    /// Rejects calls that would start something during shutdown.
     fn check_serving(&self) -> Result<(), Status> {
-        if self.ending.is_cancelled() { Err(Status::unavailable("the runtime is ending")) } else { Ok(()) }
+        if self.shutdown.is_cancelled() { Err(Status::unavailable("the runtime is shutting down")) } else { Ok(()) }
     }
 }
 
-/// Why the table cannot be had.
+/// A failure to recover or update the runtime's state.
 #[derive(Debug, thiserror::Error)]
 pub enum PodsError {
-    /// Its records.
+    /// The root directory is unusable.
     #[error(transparent)]
-    Folder(#[from] FolderError),
-    /// The pods' addresses.
+    StateDir(#[from] StateDirError),
+    /// IPAM failed.
     #[error(transparent)]
     Addresses(#[from] cni::IpamError),
 }
 
-/// As containerd says it, word for word.
-fn absent(kind: &str, id: &str) -> String {
+/// Formats containerd's not-found message verbatim.
+fn not_found_message(kind: &str, id: &str) -> String {
     format!("an error occurred when try to find {kind} {id:?}: not found")
 }
 
-/// Two of the same name, as containerd says it.
+/// Builds containerd's error for a duplicate name.
 fn reserved(kind: &str, name: &str, id: &str) -> Status {
     Status::already_exists(format!("failed to reserve {kind} name {name:?}: name {name:?} is reserved for {id:?}"))
 }
 
-/// Guests listen at their pods' addresses in the node's network.
-fn own(addresses: &Ipam) {
+/// Makes the Pod CIDR local to the node's network namespace, so that Wasm guests can bind their Pod IPs.
+fn route_locally(addresses: &Ipam) {
     if let Err(error) = cni::network::own(addresses.range()) {
-        tracing::error!(%error, "guests have no addresses: it needs root, or a range of pods in 127.64.0.0/10");
+        tracing::error!(%error, "failed to make the Pod CIDR local: run as root, or use a Pod CIDR within 127.64.0.0/10");
     }
 }
 
-fn cidr_record(root: &Path) -> PathBuf {
+fn cidr_path(root: &Path) -> PathBuf {
     root.join("pod-cidr")
 }
 
-/// The range that the kubelet told an earlier process.
-fn told_cidr(root: &Path) -> Result<Option<String>, FolderError> {
-    let path = cidr_record(root);
+/// Reads the Pod CIDR that an earlier runtime received from the kubelet.
+fn read_cidr(root: &Path) -> Result<Option<String>, StateDirError> {
+    let path = cidr_path(root);
     match std::fs::read_to_string(&path) {
         Ok(text) => Ok(Some(text.trim().to_owned()).filter(|cidr| !cidr.is_empty())),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -410,7 +410,7 @@ fn told_cidr(root: &Path) -> Result<Option<String>, FolderError> {
     }
 }
 
-/// Where an address is of use to others. The node's own is not ours to tell.
-fn shown(ip: IpAddr) -> String {
+/// Formats a sandbox IP for its status. A host-network sandbox reports none, and the kubelet uses the node's IP.
+fn status_ip(ip: IpAddr) -> String {
     if ip.is_unspecified() { String::new() } else { ip.to_string() }
 }

@@ -1,9 +1,9 @@
-//! Which network a sandbox is in.
+//! Chooses and creates a sandbox's network namespace.
 //!
-//! Guests are given their sandbox's address in the node's own network, which costs nothing. Processes need a network of
-//! their own, which the guests beside them share then. So whoever comes first has to know who else will come: a kubelet
-//! says what images the pod has ([`labels::POD_IMAGES`]), and what is not known to be a WebAssembly image may turn out to
-//! be another.
+//! Wasm guests bind their Pod IP in the node's network namespace, which costs nothing. Linux containers need a network
+//! namespace, which the Pod's Wasm guests then share. The choice is made for the first container, so it depends on the
+//! Pod's other images. The kubelet lists them in [`labels::POD_IMAGES`], and any image not known to be Wasm is assumed
+//! to be Linux.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -18,168 +18,176 @@ use cni::{
 use cri::{labels, v1};
 use tonic::Status;
 
-use super::{Life, Plugged, Pods, Sandbox, containers::failed};
-use crate::{guest::Guest, records::on_node_network};
+use super::{CniNetworks, Lifecycle, Pods, Sandbox, containers::failed};
+use crate::{records::uses_host_network, workload::Workload};
 
-const NO_RANGE: &str = "the range of pod addresses is not known yet";
+const NO_POD_CIDR: &str = "the Pod CIDR is not known yet";
 
-/// Where a sandbox's sockets are.
+/// The network namespace of a sandbox.
 #[derive(Debug, Default)]
-pub enum Place {
-    /// Nobody needed to know yet.
+pub enum NetworkMode {
+    /// No container has needed one yet.
     #[default]
-    Open,
-    /// In the node's network.
+    Undecided,
+    /// The node's network namespace.
     Node,
-    /// In one of its own.
-    Own(Arc<Namespace>),
+    /// A dedicated network namespace.
+    Namespace(Arc<Namespace>),
 }
 
 impl Pods {
-    /// The network that a container of this sandbox has besides the node's. It is made for the first that needs it.
+    /// Returns the sandbox's network namespace, creating it for the first container that needs it. `None` means the
+    /// node's.
     ///
     /// # Errors
-    /// When there has to be one for processes, and there cannot.
+    /// Fails if a Linux container needs a namespace and none can be created.
     pub(super) async fn network_for(
         &self,
         sandbox: &Sandbox,
-        has_processes: bool,
+        is_linux: bool,
     ) -> Result<Option<Arc<Namespace>>, Status> {
         let IpAddr::V4(address) = sandbox.record.ip else { return Ok(None) };
-        if sandbox.record.is_on_node_network() {
+        if sandbox.record.uses_host_network() {
             return Ok(None);
         }
-        let mut place = sandbox.network.lock().await;
-        match &*place {
-            Place::Own(network) => return Ok(Some(network.clone())),
-            Place::Node if !has_processes => return Ok(None),
-            Place::Node => self.check_no_guests(sandbox)?,
-            Place::Open if !has_processes && !self.may_get_processes(sandbox) => {
-                *place = Place::Node;
+        let mut state = sandbox.network.lock().await;
+        match &*state {
+            NetworkMode::Namespace(network) => return Ok(Some(network.clone())),
+            NetworkMode::Node if !is_linux => return Ok(None),
+            NetworkMode::Node => self.check_no_wasm_containers(sandbox)?,
+            NetworkMode::Undecided if !is_linux && !self.may_have_linux_containers(sandbox) => {
+                *state = NetworkMode::Node;
                 return Ok(None);
             }
-            Place::Open => {}
+            NetworkMode::Undecided => {}
         }
         let range = self.ipam.lock().as_ref().map(Ipam::range);
-        let range = range.ok_or_else(|| Status::unavailable(NO_RANGE))?;
-        let users = own_users(&sandbox.record.config)?;
-        let made = tokio::task::spawn_blocking(move || link(address, range, users.as_ref())).await.map_err(failed)?;
-        match made {
+        let range = range.ok_or_else(|| Status::unavailable(NO_POD_CIDR))?;
+        let users = user_range(&sandbox.record.config)?;
+        let created =
+            tokio::task::spawn_blocking(move || link(address, range, users.as_ref())).await.map_err(failed)?;
+        match created {
             Ok(network) => {
                 let network = Arc::new(network);
-                *place = Place::Own(network.clone());
+                *state = NetworkMode::Namespace(network.clone());
                 Ok(Some(network))
             }
-            Err(error) if has_processes => {
-                let why = format!(
-                    "this node cannot give the pod a network of its own: {error}; hostNetwork: true needs none"
+            Err(error) if is_linux => {
+                let message = format!(
+                    "failed to create the Pod's network namespace: {error}; hostNetwork: true does not need one"
                 );
-                Err(Status::failed_precondition(why))
+                Err(Status::failed_precondition(message))
             }
             Err(error) => {
-                // Then there will be no processes either.
-                tracing::debug!(%error, sandbox = sandbox.id(), "guests stay in the node's network");
-                *place = Place::Node;
+                // Linux containers will fail for the same reason, so Wasm guests need no namespace.
+                tracing::debug!(%error, sandbox = sandbox.id(), "running Wasm containers in the node's network namespace");
+                *state = NetworkMode::Node;
                 Ok(None)
             }
         }
     }
 
-    /// An address for a sandbox that is to be made. Plug-ins make the network along with it.
+    /// Allocates the IP of a new sandbox. With CNI plugins, this also creates its network namespace.
     ///
     /// # Errors
-    /// When there is none.
-    pub(super) async fn address_for(&self, id: &str, config: &v1::PodSandboxConfig) -> Result<(IpAddr, Place), Status> {
-        if on_node_network(config) {
-            return Ok((Ipv4Addr::UNSPECIFIED.into(), Place::Node));
+    /// Fails if no IP is available or a plugin fails.
+    pub(super) async fn allocate_ip(
+        &self,
+        id: &str,
+        config: &v1::PodSandboxConfig,
+    ) -> Result<(IpAddr, NetworkMode), Status> {
+        if uses_host_network(config) {
+            return Ok((Ipv4Addr::UNSPECIFIED.into(), NetworkMode::Node));
         }
-        if let Some(plugged) = &self.plugged {
+        if let Some(cni_networks) = &self.cni_networks {
             let range = self.ipam.lock().as_ref().map(Ipam::range);
-            let made = plugged.add(id, config, own_users(config)?, range).await;
-            let (network, address) = made.map_err(|error| Status::failed_precondition(error.to_string()))?;
-            return Ok((address, Place::Own(Arc::new(network))));
+            let created = cni_networks.add(id, config, user_range(config)?, range).await;
+            let (network, address) = created.map_err(|error| Status::failed_precondition(error.to_string()))?;
+            return Ok((address, NetworkMode::Namespace(Arc::new(network))));
         }
         let mut ipam = self.ipam.lock();
-        let ipam = ipam.as_mut().ok_or_else(|| Status::unavailable(NO_RANGE))?;
+        let ipam = ipam.as_mut().ok_or_else(|| Status::unavailable(NO_POD_CIDR))?;
         let address = ipam.allocate(id).map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        Ok((address, Place::Open))
+        Ok((address, NetworkMode::Undecided))
     }
 
-    /// Gives back what [`Self::address_for`] gave.
+    /// Releases what [`Self::allocate_ip`] allocated.
     ///
     /// # Errors
-    /// When a plug-in refuses; it is then to be tried again.
-    pub(super) async fn give_back(&self, id: &str) -> Result<(), Status> {
-        if let Some(plugged) = &self.plugged {
-            plugged.remove(id).await.map_err(failed)?;
+    /// Fails if a CNI plugin fails. The caller should retry.
+    pub(super) async fn release_network(&self, id: &str) -> Result<(), Status> {
+        if let Some(cni_networks) = &self.cni_networks {
+            cni_networks.remove(id).await.map_err(failed)?;
         }
         self.release(id);
         Ok(())
     }
 
-    /// Undoes networks that plug-ins made for sandboxes which are no more.
-    pub(super) fn clear_plugged(self: &Arc<Self>) {
-        for id in self.plugged.iter().flat_map(Plugged::left) {
+    /// Tears down the CNI networks of sandboxes that are stopped or no longer exist.
+    pub(super) fn remove_orphaned_cni_networks(self: &Arc<Self>) {
+        for id in self.cni_networks.iter().flat_map(CniNetworks::sandbox_ids) {
             if !self.sandbox(&id).is_ok_and(|sandbox| sandbox.is_ready()) {
                 let pods = self.clone();
                 self.tasks.spawn(async move {
-                    if let Err(error) = pods.give_back(&id).await {
-                        tracing::warn!(%error, sandbox = id, "leftovers of a network stay until the next start");
+                    if let Err(error) = pods.release_network(&id).await {
+                        tracing::warn!(%error, sandbox = id, "failed to remove CNI network; retrying at next startup");
                     }
                 });
             }
         }
     }
 
-    /// Takes over the network that an earlier process made.
-    pub(super) fn found_network(&self, sandbox: &Sandbox, network: Namespace) {
-        if let Ok(mut place) = sandbox.network.try_lock() {
-            *place = Place::Own(Arc::new(network));
+    /// Adopts the network namespace that an earlier runtime created.
+    pub(super) fn adopt_network(&self, sandbox: &Sandbox, network: Namespace) {
+        if let Ok(mut state) = sandbox.network.try_lock() {
+            *state = NetworkMode::Namespace(Arc::new(network));
         }
     }
 
-    /// Takes the sandbox's own network away, if it has one.
-    pub(super) async fn leave_network(&self, sandbox: &Sandbox) -> Result<(), Status> {
+    /// Removes the sandbox's built-in network namespace, if it has one.
+    pub(super) async fn remove_network_namespace(&self, sandbox: &Sandbox) -> Result<(), Status> {
         let IpAddr::V4(address) = sandbox.record.ip else { return Ok(()) };
-        let mut place = sandbox.network.lock().await;
-        if self.plugged.is_none() && matches!(&*place, Place::Own(_)) {
+        let mut state = sandbox.network.lock().await;
+        if self.cni_networks.is_none() && matches!(&*state, NetworkMode::Namespace(_)) {
             tokio::task::spawn_blocking(move || unlink(address)).await.map_err(failed)?.map_err(failed)?;
-            *place = Place::Open;
+            *state = NetworkMode::Undecided;
         }
         Ok(())
     }
 
-    /// Whether the pod has an image that is not known to be a WebAssembly one.
-    fn may_get_processes(&self, sandbox: &Sandbox) -> bool {
+    /// Returns whether the Pod has an image that is not known to be Wasm.
+    fn may_have_linux_containers(&self, sandbox: &Sandbox) -> bool {
         let is_wasm = |name: &String| self.images.status(name).is_some_and(|image| image.linux.is_none());
-        let told = sandbox.record.config.annotations.get(labels::POD_IMAGES);
-        let images = told.and_then(|text| serde_json::from_str::<Vec<String>>(text).ok());
-        // Other kubelets do not say it.
+        let annotation = sandbox.record.config.annotations.get(labels::POD_IMAGES);
+        let images = annotation.and_then(|text| serde_json::from_str::<Vec<String>>(text).ok());
+        // Other kubelets do not set the annotation.
         images.is_none_or(|images| !images.iter().all(is_wasm))
     }
 
-    /// Refuses a network of its own to a sandbox whose guests are at its address already.
-    fn check_no_guests(&self, sandbox: &Sandbox) -> Result<(), Status> {
-        let is_guest = |life: &Life| match life {
-            Life::Created(guest) | Life::Running { guest, .. } => matches!(**guest, Guest::Wasm(_)),
-            Life::Exited { .. } => false,
+    /// Fails if Wasm containers already use the sandbox's IP in the node's network namespace.
+    fn check_no_wasm_containers(&self, sandbox: &Sandbox) -> Result<(), Status> {
+        let is_wasm = |state: &Lifecycle| match state {
+            Lifecycle::Created(workload) | Lifecycle::Running { workload, .. } => {
+                matches!(**workload, Workload::Wasm(_))
+            }
+            Lifecycle::Exited { .. } => false,
         };
-        match self.containers_in(sandbox).iter().find(|container| is_guest(&container.life.lock())) {
-            Some(guest) => Err(Status::failed_precondition(format!(
-                "a Linux image cannot join the pod any more: its container {} was started when all its images were \
-                 WebAssembly programs; a Pod that has it from its beginning can have it, and kubectl debug --copy-to makes \
-                 one",
-                guest.record.metadata.name
+        match self.containers_in(sandbox).iter().find(|container| is_wasm(&container.state.lock())) {
+            Some(wasm_container) => Err(Status::failed_precondition(format!(
+                "cannot add a Linux container to the Pod: its container {} was started when all its images were \
+                WebAssembly; create a Pod that includes the Linux image from the start, for example with kubectl debug \
+                --copy-to",
+                wasm_container.record.metadata.name
             ))),
             None => Ok(()),
         }
     }
 }
 
-/// The users to whom the pod's network belongs, if they are not the node's.
+/// Returns the host ID range of the Pod's user namespace, if it has one.
 ///
 /// # Errors
-/// When there cannot be such.
-pub(super) fn own_users(config: &v1::PodSandboxConfig) -> Result<Option<Range<u32>>, Status> {
-    runtime_oci::users(config).map_err(|refused| Status::failed_precondition(refused.to_string()))
+/// Fails if the ID mappings are unsupported.
+pub(super) fn user_range(config: &v1::PodSandboxConfig) -> Result<Option<Range<u32>>, Status> {
+    runtime_oci::user_range(config).map_err(|error| Status::failed_precondition(error.to_string()))
 }

@@ -1,4 +1,4 @@
-//! The life of a sandbox: an address given, kept and taken back.
+//! The sandbox lifecycle: run, stop and remove.
 
 use std::sync::Arc;
 
@@ -7,72 +7,72 @@ use tonic::Status;
 
 use super::{HostPorts, Pods, Sandbox, containers::failed, reserved};
 use crate::{
-    guest::linux_failed,
     records::SandboxRecord,
-    refuse::{RUNTIME_HANDLERS, check_sandbox},
+    validation::{RUNTIME_HANDLERS, check_sandbox},
+    workload::linux_status,
 };
 
 impl Pods {
-    /// Makes a sandbox and gives it an address, unless it shares the node's.
+    /// Creates a sandbox and allocates its IP, unless it uses the host network. Returns its ID.
     ///
     /// # Errors
-    /// When it cannot be had, its pod has it already, or no address is free.
+    /// Fails if the config is unsupported, the name is taken, or no IP is available.
     pub async fn run_sandbox(&self, config: v1::PodSandboxConfig, runtime_handler: String) -> Result<String, Status> {
         self.check_serving()?;
         let Some(metadata) = &config.metadata else {
             return Err(Status::invalid_argument("the sandbox has no metadata"));
         };
         if !RUNTIME_HANDLERS.contains(&runtime_handler.as_str()) {
-            let why = format!("failed to get sandbox runtime: no runtime for {runtime_handler:?} is configured");
-            return Err(Status::invalid_argument(why));
+            let message = format!("failed to get sandbox runtime: no runtime for {runtime_handler:?} is configured");
+            return Err(Status::invalid_argument(message));
         }
-        check_sandbox(&config).map_err(|refused| Status::failed_precondition(refused.to_string()))?;
-        if let Some(known) = self.sandbox_of(metadata) {
-            // A kubelet that did not hear the first answer asks again.
-            return if known.is_ready() && known.record.config == config {
-                Ok(known.id().to_owned())
+        check_sandbox(&config).map_err(|error| Status::failed_precondition(error.to_string()))?;
+        if let Some(existing) = self.find_sandbox(metadata) {
+            // The kubelet retries if it missed the first response.
+            return if existing.is_ready() && existing.record.config == config {
+                Ok(existing.id().to_owned())
             } else {
                 let v1::PodSandboxMetadata { name, namespace, uid, attempt } = metadata;
-                Err(reserved("sandbox", &format!("{name}_{namespace}_{uid}_{attempt}"), known.id()))
+                Err(reserved("sandbox", &format!("{name}_{namespace}_{uid}_{attempt}"), existing.id()))
             };
         }
-        let id = self.fresh_id();
-        let (ip, place) = self.address_for(&id, &config).await?;
+        let id = self.generate_id();
+        let (ip, network) = self.allocate_ip(&id, &config).await?;
         let record = SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip };
-        let made = HostPorts::open(&record.config, ip)
+        let recorded = HostPorts::open(&record.config, ip)
             .map_err(Status::failed_precondition)
-            .and_then(|ports| self.records.sandbox_made(&record).map(|()| ports).map_err(failed));
-        let host_ports = match made {
+            .and_then(|ports| self.records.create_sandbox(&record).map(|()| ports).map_err(failed));
+        let host_ports = match recorded {
             Ok(ports) => ports,
             Err(status) => {
-                // It is the first error that is told; what is left is removed at the next start.
-                let _ = self.give_back(&id).await;
+                // Report the original error. Leftovers are removed at the next startup.
+                let _ = self.release_network(&id).await;
                 return Err(status);
             }
         };
         let sandbox = Sandbox::new(record, false);
-        *sandbox.network.lock().await = place;
+        *sandbox.network.lock().await = network;
         *sandbox.host_ports.lock() = host_ports;
         self.table.lock().insert_sandbox(sandbox.clone());
-        self.tell(&id, &sandbox, Event::ContainerCreatedEvent);
-        self.tell(&id, &sandbox, Event::ContainerStartedEvent);
+        self.publish(&id, &sandbox, Event::ContainerCreatedEvent);
+        self.publish(&id, &sandbox, Event::ContainerStartedEvent);
         Ok(id)
     }
 
-    /// Ends all that runs in a sandbox and takes its address back. One that is stopped or gone is no error.
+    /// Kills a sandbox's containers and releases its IP. Succeeds if it is already stopped or does not exist.
     ///
     /// # Errors
-    /// When that cannot be recorded; it is then to be tried again.
+    /// Fails if the teardown or its record fails. The caller should retry.
     pub async fn stop_sandbox(self: &Arc<Self>, id: &str) -> Result<(), Status> {
         let Ok(sandbox) = self.sandbox(id) else { return Ok(()) };
         let pods = self.clone();
-        self.to_its_end(async move { pods.stop(&sandbox).await }).await
+        self.run_detached(async move { pods.stop(&sandbox).await }).await
     }
 
-    /// Removes a sandbox and all that is in it. One that is gone is no error.
+    /// Removes a sandbox and its containers. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// When its files cannot be removed.
+    /// Fails if its files cannot be removed.
     pub async fn remove_sandbox(self: &Arc<Self>, id: &str) -> Result<(), Status> {
         let Ok(sandbox) = self.sandbox(id) else { return Ok(()) };
         let pods = self.clone();
@@ -81,37 +81,37 @@ impl Pods {
             for container in pods.containers_in(&sandbox) {
                 pods.remove(&container).await?;
             }
-            pods.records.sandbox_removed(sandbox.id()).map_err(failed)?;
+            pods.records.remove_sandbox(sandbox.id()).map_err(failed)?;
             pods.table.lock().remove_sandbox(&sandbox);
-            pods.tell(sandbox.id(), &sandbox, Event::ContainerDeletedEvent);
+            pods.publish(sandbox.id(), &sandbox, Event::ContainerDeletedEvent);
             Ok(())
         };
-        self.to_its_end(remove).await
+        self.run_detached(remove).await
     }
 
     pub(super) async fn stop(&self, sandbox: &Arc<Sandbox>) -> Result<(), Status> {
-        // No container is begun in it from here on.
+        // No container can start from here on.
         let first = self.close(sandbox);
         *sandbox.host_ports.lock() = HostPorts::default();
-        self.end_all_in(sandbox).await;
-        self.end_linux(sandbox).await?;
-        self.records.sandbox_stopped(sandbox.id()).map_err(failed)?;
-        self.give_back(sandbox.id()).await?;
+        self.kill_containers_in(sandbox).await;
+        self.shut_down_linux_pod(sandbox).await?;
+        self.records.mark_stopped(sandbox.id()).map_err(failed)?;
+        self.release_network(sandbox.id()).await?;
         if first {
-            self.tell(sandbox.id(), sandbox, Event::ContainerStoppedEvent);
+            self.publish(sandbox.id(), sandbox, Event::ContainerStoppedEvent);
         }
         Ok(())
     }
 
-    /// Ends what the sandbox's Linux containers have in common.
-    pub(super) async fn end_linux(&self, sandbox: &Sandbox) -> Result<(), Status> {
+    /// Shuts down the sandbox's shim and removes its network namespace.
+    pub(super) async fn shut_down_linux_pod(&self, sandbox: &Sandbox) -> Result<(), Status> {
         if let Some(pod) = sandbox.linux.get() {
-            pod.end().await.map_err(linux_failed)?;
+            pod.shut_down().await.map_err(linux_status)?;
         }
-        self.leave_network(sandbox).await
+        self.remove_network_namespace(sandbox).await
     }
 
-    fn sandbox_of(&self, metadata: &v1::PodSandboxMetadata) -> Option<Arc<Sandbox>> {
+    fn find_sandbox(&self, metadata: &v1::PodSandboxMetadata) -> Option<Arc<Sandbox>> {
         let table = self.table.lock();
         let ids = table.by_uid.get(&metadata.uid)?;
         let sandboxes = ids.iter().filter_map(|id| table.pods.get(id));
@@ -121,12 +121,12 @@ impl Pods {
             .cloned()
     }
 
-    /// Gives an address back. Where that cannot be recorded the next start does it.
+    /// Releases a sandbox's IP. If that cannot be persisted, the next startup releases it.
     pub(super) fn release(&self, id: &str) {
         if let Some(ipam) = self.ipam.lock().as_mut()
             && let Err(error) = ipam.release(id)
         {
-            tracing::warn!(%error, sandbox = id, "an address is given back at the next start only");
+            tracing::warn!(%error, sandbox = id, "failed to release Pod IP; retrying at next startup");
         }
     }
 }

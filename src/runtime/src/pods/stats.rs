@@ -1,4 +1,4 @@
-//! What running containers use, in CRI's words.
+//! CRI stats of containers and sandboxes.
 
 use std::{convert::Infallible, sync::Arc};
 
@@ -10,51 +10,51 @@ use cri::v1;
 use tonic::Status;
 
 use super::{Container, Pods, Sandbox, containers::running, filter};
-use crate::{cri_images::filesystem, guest::Usage};
+use crate::{cri_images::filesystem, workload::Usage};
 
 impl Pods {
-    /// Counts for ever what containers have used of processors, so that whoever asks is told how fast they use it.
-    pub async fn count_usage(&self) -> Infallible {
+    /// Samples the CPU usage of all containers periodically, so that stats calls can report a rate.
+    pub async fn sample_cpu_usage(&self) -> Infallible {
         loop {
             tokio::time::sleep(COUNT_EVERY).await;
             let containers: Vec<_> = self.table.lock().containers.values().cloned().collect();
             for container in containers {
-                if let Ok(guest) = running(&container) {
-                    let (now, used) = (self.now(), guest.usage().cpu_ns);
-                    container.used.lock().get_or_insert(Counts::new(now, used)).add(now, used);
+                if let Ok(workload) = running(&container) {
+                    let (now, cpu_samples) = (self.now(), workload.usage().cpu_ns);
+                    container.cpu_samples.lock().get_or_insert(Counts::new(now, cpu_samples)).add(now, cpu_samples);
                 }
             }
         }
     }
 
-    /// What one container uses.
+    /// Returns the CPU and memory stats of a container.
     ///
     /// # Errors
-    /// When there is none of that id, or it does not run.
+    /// Fails if the container does not exist or is not running.
     pub fn container_stats(&self, id: &str) -> Result<v1::ContainerStats, Status> {
         let container = self.container(id)?;
         let usage = running(&container)?.usage();
-        Ok(self.describe(&container, usage))
+        Ok(self.to_cri_stats(&container, usage))
     }
 
-    /// What a container has written beside its volumes. That takes a walk through its files, so it is not told of all at once.
+    /// Measures a container's writable layer. This walks its files, so the list calls omit it.
     ///
     /// # Errors
-    /// When there is none of that id.
-    pub async fn written(self: Arc<Self>, id: &str) -> Result<Option<v1::FilesystemUsage>, Status> {
+    /// Fails if the container does not exist.
+    pub async fn writable_layer_usage(self: Arc<Self>, id: &str) -> Result<Option<v1::FilesystemUsage>, Status> {
         let container = self.container(id)?;
-        let folder = self.records.container_folder(container.sandbox.id(), container.id());
-        let measure = move || filesystem(self.folder(), DiskUsage::below(&folder), self.now());
+        let dir = self.records.container_dir(container.sandbox.id(), container.id());
+        let measure = move || filesystem(self.dir(), DiskUsage::below(&dir), self.now());
         let measured = tokio::task::spawn_blocking(measure).await;
         measured.map(Some).map_err(|error| Status::internal(error.to_string()))
     }
 
-    /// What all running containers use that the filter lets through.
+    /// Returns the stats of all running containers that match `filter`.
     pub fn list_container_stats(&self, filter: &v1::ContainerStatsFilter) -> Vec<v1::ContainerStats> {
         let containers: Vec<_> = {
             let table = self.table.lock();
-            let of_pods = table.candidates(Some(&filter.label_selector)).flat_map(|pod| pod.containers.clone());
-            of_pods
+            let candidates = table.candidates(Some(&filter.label_selector)).flat_map(|pod| pod.containers.clone());
+            candidates
                 .filter(|container| {
                     filter::id_matches(&filter.id, container.id())
                         && filter::id_matches(&filter.pod_sandbox_id, container.sandbox.id())
@@ -65,15 +65,15 @@ impl Pods {
         containers.iter().filter_map(|container| self.stats_if_running(container)).collect()
     }
 
-    /// What the containers of one sandbox use together.
+    /// Returns the summed stats of a sandbox's containers.
     ///
     /// # Errors
-    /// When there is none of that id.
+    /// Fails if the sandbox does not exist.
     pub fn sandbox_stats(&self, id: &str) -> Result<v1::PodSandboxStats, Status> {
         self.sandbox(id).map(|sandbox| self.sum(&sandbox))
     }
 
-    /// The same of all ready sandboxes that the filter lets through.
+    /// Returns the stats of all ready sandboxes that match `filter`.
     pub fn list_sandbox_stats(&self, filter: &v1::PodSandboxStatsFilter) -> Vec<v1::PodSandboxStats> {
         let sandboxes: Vec<_> = {
             let table = self.table.lock();
@@ -90,12 +90,12 @@ impl Pods {
     }
 
     fn stats_if_running(&self, container: &Container) -> Option<v1::ContainerStats> {
-        Some(self.describe(container, running(container).ok()?.usage()))
+        Some(self.to_cri_stats(container, running(container).ok()?.usage()))
     }
 
-    fn describe(&self, container: &Container, usage: Usage) -> v1::ContainerStats {
+    fn to_cri_stats(&self, container: &Container, usage: Usage) -> v1::ContainerStats {
         let now = self.now();
-        let rate = container.used.lock().get_or_insert(Counts::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
+        let rate = container.cpu_samples.lock().get_or_insert(Counts::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
         let limit = container.resources.lock().as_ref().map_or(0, |resources| resources.memory_limit_in_bytes);
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0);
         let record = &container.record;

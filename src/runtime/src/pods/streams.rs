@@ -1,4 +1,4 @@
-//! What clients are connected with: commands, containers and ports of pods.
+//! The targets of exec, attach and port-forward streams.
 
 use std::{
     io,
@@ -14,25 +14,25 @@ use futures::{FutureExt, future::BoxFuture};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::Status;
 
-use super::{Pods, containers::running, network::Place};
-use crate::guest::{Guest, no_programs};
+use super::{Pods, containers::running, network::NetworkMode};
+use crate::workload::{Workload, exec_unsupported};
 
 impl Pods {
-    /// Whether clients can be connected with a container.
+    /// Checks that a container can be attached to or, with `is_command`, exec'd into.
     ///
     /// # Errors
-    /// When it does not run, or a command is to be run and it has none.
+    /// Fails if the container is not running, or on exec into a Wasm container.
     pub fn check_streams(&self, id: &str, is_command: bool) -> Result<(), Status> {
         match &*running(&*self.container(id)?)? {
-            Guest::Wasm(_) if is_command => Err(no_programs()),
+            Workload::Wasm(_) if is_command => Err(exec_unsupported()),
             _ => Ok(()),
         }
     }
 
-    /// Whether clients can be connected with a sandbox's ports.
+    /// Checks that a sandbox can be port-forwarded to.
     ///
     /// # Errors
-    /// When there is none, or it is stopped.
+    /// Fails if the sandbox does not exist or is stopped.
     pub fn check_ports(&self, sandbox_id: &str) -> Result<(), Status> {
         let sandbox = self.sandbox(sandbox_id)?;
         if sandbox.is_ready() {
@@ -42,37 +42,43 @@ impl Pods {
         }
     }
 
-    /// Connects to a port as a pod's own containers would at `localhost`.
+    /// Connects to `port` on the Pod's `localhost`.
     async fn connect(&self, sandbox_id: &str, port: u16) -> io::Result<TcpStream> {
         let sandbox = self.sandbox(sandbox_id).map_err(io::Error::other)?;
-        let own = match &*sandbox.network.lock().await {
-            Place::Own(network) => Some(network.clone()),
-            Place::Node | Place::Open => None,
+        let namespace = match &*sandbox.network.lock().await {
+            NetworkMode::Namespace(network) => Some(network.clone()),
+            NetworkMode::Node | NetworkMode::Undecided => None,
         };
         let localhost = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
-        match (own, sandbox.record.ip) {
-            // A socket stays in the network in which it was made.
+        match (namespace, sandbox.record.ip) {
+            // A socket stays in the network namespace in which it was created.
             (Some(network), _) => network.enter(TcpSocket::new_v4)??.connect(localhost).await,
             (None, IpAddr::V4(Ipv4Addr::UNSPECIFIED)) => TcpStream::connect(localhost).await,
-            // Where guests listen at their localhost, it is their pod's address.
+            // A Wasm guest's `localhost` is mapped to its Pod IP.
             (None, address) => TcpStream::connect(cni::dial_address(SocketAddr::new(address, port))).await,
         }
     }
 }
 
 impl Host for Pods {
-    fn exec(self: Arc<Self>, asked: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>> {
+    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>> {
         async move {
-            let guest = self.container(&asked.container_id).and_then(|container| running(&container)).map_err(said)?;
-            guest.converse(asked.cmd, asked.tty, streams).await.map_err(said)
+            let workload = self
+                .container(&request.container_id)
+                .and_then(|container| running(&container))
+                .map_err(status_message)?;
+            workload.exec_streaming(request.cmd, request.tty, streams).await.map_err(status_message)
         }
         .boxed()
     }
 
-    fn attach(self: Arc<Self>, asked: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), String>> {
+    fn attach(self: Arc<Self>, request: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), String>> {
         async move {
-            let guest = self.container(&asked.container_id).and_then(|container| running(&container)).map_err(said)?;
-            guest.attach(streams).await.map_err(said)
+            let workload = self
+                .container(&request.container_id)
+                .and_then(|container| running(&container))
+                .map_err(status_message)?;
+            workload.attach(streams).await.map_err(status_message)
         }
         .boxed()
     }
@@ -82,6 +88,6 @@ impl Host for Pods {
     }
 }
 
-fn said(status: Status) -> String {
+fn status_message(status: Status) -> String {
     status.message().to_owned()
 }

@@ -1,28 +1,28 @@
-//! Sandboxes and containers in CRI's words, and the events about them.
+//! CRI statuses, lists and events of sandboxes and containers.
 
 use cri::v1::{self, ContainerEventType, ContainerState, PodSandboxState};
 use tonic::Status;
 
-use super::{Container, Life, Pods, Sandbox, filter, shown};
+use super::{Container, Lifecycle, Pods, Sandbox, filter, status_ip};
 
 impl Pods {
-    /// The status of a sandbox.
+    /// Returns the status of a sandbox.
     ///
     /// # Errors
-    /// When there is none of that id.
+    /// Fails if the sandbox does not exist.
     pub fn sandbox_status(&self, id: &str) -> Result<v1::PodSandboxStatus, Status> {
         self.sandbox(id).map(|sandbox| sandbox_status(&sandbox))
     }
 
-    /// The status of a container.
+    /// Returns the status of a container.
     ///
     /// # Errors
-    /// When there is none of that id.
+    /// Fails if the container does not exist.
     pub fn container_status(&self, id: &str) -> Result<v1::ContainerStatus, Status> {
         self.container(id).map(|container| container_status(&container))
     }
 
-    /// All sandboxes that the filter lets through.
+    /// Lists the sandboxes that match `filter`.
     pub fn list_sandboxes(&self, filter: &v1::PodSandboxFilter) -> Vec<v1::PodSandbox> {
         let table = self.table.lock();
         table
@@ -41,14 +41,14 @@ impl Pods {
             .collect()
     }
 
-    /// All containers that the filter lets through.
+    /// Lists the containers that match `filter`.
     pub fn list_containers(&self, filter: &v1::ContainerFilter) -> Vec<v1::Container> {
         let table = self.table.lock();
         table
             .candidates(Some(&filter.label_selector))
             .flat_map(|pod| &pod.containers)
             .filter_map(|container| {
-                let (state, ..) = life(container);
+                let (state, ..) = cri_state(container);
                 let (sandbox, record) = (container.sandbox.id(), &container.record);
                 filter::container(filter, container.id(), sandbox, state, &record.labels).then(|| v1::Container {
                     id: record.id.clone(),
@@ -66,24 +66,24 @@ impl Pods {
             .collect()
     }
 
-    /// What an operator may want to know.
+    /// Returns the verbose `info` of the CRI `Status` call.
     pub fn info(&self) -> Vec<(String, String)> {
         let table = self.table.lock();
         let addresses = self.ipam.lock().as_ref().map_or(0, |ipam| ipam.in_use());
-        let facts = serde_json::json!({
+        let info = serde_json::json!({
             "sandboxes": table.pods.len(),
             "containers": table.containers.len(),
             "addressesInUse": addresses,
             "guestsMax": self.wasm.guests_max(),
         });
-        vec![("runtime".to_owned(), facts.to_string())]
+        vec![("runtime".to_owned(), info.to_string())]
     }
 
-    /// Tells what happened to the container or sandbox `id`, with all of its pod as it is now.
-    pub(super) fn tell(&self, id: &str, sandbox: &Sandbox, what: ContainerEventType) {
-        self.events.tell(|| v1::ContainerEventResponse {
+    /// Publishes an event for the container or sandbox `id`, with the current status of its whole Pod.
+    pub(super) fn publish(&self, id: &str, sandbox: &Sandbox, event_type: ContainerEventType) {
+        self.events.publish(|| v1::ContainerEventResponse {
             container_id: id.to_owned(),
-            container_event_type: what as i32,
+            container_event_type: event_type as i32,
             created_at: self.now(),
             pod_sandbox_status: Some(sandbox_status(sandbox)),
             containers_statuses: self
@@ -112,7 +112,7 @@ fn sandbox_status(sandbox: &Sandbox) -> v1::PodSandboxStatus {
         metadata: record.config.metadata.clone(),
         state: state(sandbox) as i32,
         created_at: record.created_at,
-        network: Some(v1::PodSandboxNetworkStatus { ip: shown(record.ip), ..Default::default() }),
+        network: Some(v1::PodSandboxNetworkStatus { ip: status_ip(record.ip), ..Default::default() }),
         linux: Some(v1::LinuxPodSandboxStatus { namespaces }),
         labels: record.config.labels.clone(),
         annotations: record.config.annotations.clone(),
@@ -121,7 +121,7 @@ fn sandbox_status(sandbox: &Sandbox) -> v1::PodSandboxStatus {
 }
 
 fn container_status(container: &Container) -> v1::ContainerStatus {
-    let (state, started_at, exit) = life(container);
+    let (state, started_at, exit) = cri_state(container);
     let (record, exit) = (&container.record, exit.unwrap_or_default());
     v1::ContainerStatus {
         id: record.id.clone(),
@@ -149,11 +149,11 @@ fn container_status(container: &Container) -> v1::ContainerStatus {
     }
 }
 
-/// State, start and end.
-fn life(container: &Container) -> (ContainerState, i64, Option<crate::records::ExitRecord>) {
-    match &*container.life.lock() {
-        Life::Created(_) => (ContainerState::ContainerCreated, 0, None),
-        Life::Running { since, .. } => (ContainerState::ContainerRunning, *since, None),
-        Life::Exited { since, exit } => (ContainerState::ContainerExited, *since, Some(exit.clone())),
+/// Returns a container's CRI state, start time and exit status.
+fn cri_state(container: &Container) -> (ContainerState, i64, Option<crate::records::ExitRecord>) {
+    match &*container.state.lock() {
+        Lifecycle::Created(_) => (ContainerState::ContainerCreated, 0, None),
+        Lifecycle::Running { started_at, .. } => (ContainerState::ContainerRunning, *started_at, None),
+        Lifecycle::Exited { started_at, exit } => (ContainerState::ContainerExited, *started_at, Some(exit.clone())),
     }
 }

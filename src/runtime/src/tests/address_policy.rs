@@ -46,7 +46,7 @@ impl Node {
     async fn probe_addresses(&self, sandbox: &str, subcommand: &str, addresses: &[String]) -> Vec<String> {
         let image = self.image("probe").await;
         let args: Vec<&str> = [subcommand].into_iter().chain(addresses.iter().map(String::as_str)).collect();
-        let status = self.complete(sandbox, container(subcommand, &image, &args)).await;
+        let status = self.run_to_completion(sandbox, container(subcommand, &image, &args)).await;
 
         let log = self.log(&status);
         assert_eq!((status.exit_code, log.len()), (0, addresses.len()), "{log:?}");
@@ -137,5 +137,5 @@ async fn guest_that_listens_on_the_ipv6_wildcard_is_reachable_only_at_its_pod_ip
     udp.set_read_timeout(Some(DEADLINE)).expect("a timeout");
     udp.send_to(b"udp", (ip, port)).and_then(|_| udp.recv(&mut echo)).expect("a reply to the node");
     assert_eq!(&echo, b"udp");
-    assert_eq!(node.ended(&id).await.exit_code, 0);
+    assert_eq!(node.wait_for_exit(&id).await.exit_code, 0);
 }

@@ -3,12 +3,12 @@
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pod_lives_and_every_step_is_told() {
+async fn pod_lifecycle_emits_all_events() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let mut events = node.events().await;
     let (sandbox, ip) = node.sandbox("web").await;
-    assert!(ip.to_string().starts_with(node.cidr.trim_end_matches(".0/24")), "{ip} is of {}", node.cidr);
+    assert!(ip.to_string().starts_with(node.cidr.trim_end_matches(".0/24")), "{ip} is not in {}", node.cidr);
     let config = v1::ContainerConfig {
         envs: vec![v1::KeyValue { key: "COLOUR".to_owned(), value: "green".to_owned() }],
         ..container("web", &image, &[])
@@ -23,7 +23,7 @@ async fn a_pod_lives_and_every_step_is_told() {
     assert_eq!(get(address, "/").await, Some((200, "probe\n".to_owned())));
     assert_eq!(get(address, "/env/COLOUR").await, Some((200, "green".to_owned())));
     assert_eq!(get(address, "/log/hello").await, Some((200, "logged\n".to_owned())));
-    // No request sees what another left behind.
+    // Each request gets a fresh instance.
     for _ in 0..2 {
         assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));
     }
@@ -60,14 +60,14 @@ async fn a_pod_lives_and_every_step_is_told() {
     assert_eq!(status.state(), v1::PodSandboxState::SandboxNotready);
     node.remove_sandbox(&sandbox).await;
     assert_eq!(node.sandbox_status(&sandbox).await.expect_err("gone").code(), Code::NotFound);
-    let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a folder").count();
+    let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count();
     assert_eq!(left, 0, "nothing is left on disk");
 
     use ContainerEventType::{
         ContainerCreatedEvent as Created, ContainerDeletedEvent as Deleted, ContainerStartedEvent as Started,
         ContainerStoppedEvent as Stopped,
     };
-    let of_both = [
+    let expected_events = [
         (&sandbox, Created),
         (&sandbox, Started),
         (&id, Created),
@@ -77,29 +77,33 @@ async fn a_pod_lives_and_every_step_is_told() {
         (&sandbox, Stopped),
         (&sandbox, Deleted),
     ];
-    for (who, what) in of_both {
+    for (expected_id, expected_type) in expected_events {
         let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("in time");
         let event = event.expect("a stream").expect("an event");
-        assert_eq!((&event.container_id, event.container_event_type()), (who, what));
+        assert_eq!((&event.container_id, event.container_event_type()), (expected_id, expected_type));
         assert_eq!(event.pod_sandbox_status.map(|status| status.id).as_ref(), Some(&sandbox));
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_run_beside_each_other_and_those_under_way_are_finished() {
+async fn requests_run_concurrently_and_drain_on_stop() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let (sandbox, ip) = node.sandbox("web").await;
     let id = node.run(&sandbox, container("web", &image, &[])).await;
     let address = SocketAddr::new(ip, 8080);
-    let begun = Instant::now();
-    let asked: Vec<_> = (0..20).map(|_| tokio::spawn(get(address, "/sleep/300"))).collect();
-    for answer in asked {
-        assert_eq!(answer.await.expect("no panic"), Some((200, "slept\n".to_owned())));
+    let start_time = Instant::now();
+    let requests: Vec<_> = (0..20).map(|_| tokio::spawn(get(address, "/sleep/300"))).collect();
+    for response in requests {
+        assert_eq!(response.await.expect("no panic"), Some((200, "slept\n".to_owned())));
     }
-    assert!(begun.elapsed() < Duration::from_secs(3), "twenty sleep at once: {:?}", begun.elapsed());
+    assert!(
+        start_time.elapsed() < Duration::from_secs(3),
+        "the requests must run concurrently: {:?}",
+        start_time.elapsed()
+    );
 
-    until("the twenty are gone", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
+    until("all instances are dropped", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     let last = tokio::spawn(get(address, "/sleep/3000"));
     let mut runtime = node.cri.runtime.clone();
     until("the request runs", || async { (node.memory_of(&id).await > 0).then_some(()) }).await;
@@ -110,23 +114,23 @@ async fn requests_run_beside_each_other_and_those_under_way_are_finished() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_that_outlasts_the_grace_is_ended() {
+async fn request_exceeding_grace_period_is_killed() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let (sandbox, ip) = node.sandbox("web").await;
     let id = node.run(&sandbox, container("web", &image, &[])).await;
     let last = tokio::spawn(get(SocketAddr::new(ip, 8080), "/spin/60000"));
     until("the request runs", || async { (node.memory_of(&id).await > 0).then_some(()) }).await;
-    let begun = Instant::now();
+    let start_time = Instant::now();
     node.stop(&id, 1).await;
-    assert!((1..5).contains(&begun.elapsed().as_secs()), "{:?}", begun.elapsed());
+    assert!((1..5).contains(&start_time.elapsed().as_secs()), "{:?}", start_time.elapsed());
     let status = node.status(&id).await.expect("a status");
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
     assert_eq!(last.await.expect("no panic").map(|(code, _)| code), Some(500));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn accepted_connections_are_taken_over() {
+async fn handed_off_connections_are_served() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let (sandbox, ip) = node.sandbox("web").await;
@@ -151,16 +155,16 @@ async fn accepted_connections_are_taken_over() {
     };
     hand(80, &theirs).await.expect("taken over");
     drop(theirs);
-    assert_eq!(ask(ours, "/").await, Some((200, "probe\n".to_owned())));
+    assert_eq!(get_on(ours, "/").await, Some((200, "probe\n".to_owned())));
     let (_ours, theirs) = connect();
-    let refused = hand(81, &theirs).await.expect_err("nobody serves there").to_string();
-    assert!(refused.contains("no HTTP component serves"), "{refused}");
+    let error = hand(81, &theirs).await.expect_err("nothing serves that port").to_string();
+    assert!(error.contains("no HTTP component serves"), "{error}");
     node.stop(&id, 5).await;
-    hand(80, &theirs).await.expect_err("it has ended");
+    hand(80, &theirs).await.expect_err("it has exited");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_instance_serves_as_many_requests_as_the_pod_allows_and_then_goes() {
+async fn instance_is_reused_up_to_limit_and_dropped_when_idle() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let with = |name: &str, count: &str| {
@@ -178,12 +182,12 @@ async fn an_instance_serves_as_many_requests_as_the_pod_allows_and_then_goes() {
         until("the instance is idle", || async { (in_flight().await == 0).then_some(()) }).await;
     }
     assert!(node.memory_of(&id).await > 0, "the last instance waits for another request");
-    until("it goes when none comes", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
+    until("the idle instance is dropped", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));
     node.stop(&id, 5).await;
     let sandbox = node.run_sandbox(with("wrong", "many")).await.expect("a sandbox");
-    let refused = node.create(&sandbox, container("web", &image, &[])).await.expect_err("no number");
-    assert!(refused.message().contains("\"many\""), "{refused}");
+    let error = node.create(&sandbox, container("web", &image, &[])).await.expect_err("no number");
+    assert!(error.message().contains("\"many\""), "{error}");
 }
 
 impl Node {

@@ -1,9 +1,9 @@
-//! Memory and CPU.
+//! Memory and CPU limits of Wasm containers.
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_wants_too_much_memory_is_ended_alone() {
+async fn exceeding_memory_limit_kills_only_that_container() {
     let node = Node::start().await;
     let (http, probe, p1) = (node.image("probe-http").await, node.image("probe").await, node.image("probe-p1").await);
     let (sandbox, ip) = node.sandbox("hungry").await;
@@ -12,7 +12,7 @@ async fn who_wants_too_much_memory_is_ended_alone() {
         |name: &str, image: &str, args: &[&str]| with_resources(container(name, image, args), resources.clone());
     let web = node.run(&sandbox, limited("web", &http, &[])).await;
     for (name, image) in [("hog", &probe), ("hog-p1", &p1)] {
-        let status = node.complete(&sandbox, limited(name, image, &["hog", "64"])).await;
+        let status = node.run_to_completion(&sandbox, limited(name, image, &["hog", "64"])).await;
         assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"), "{name}");
         assert!(status.message.contains("limit 33554432"), "{}", status.message);
         assert_eq!(node.log(&status)[0], "stdout holding 16 MiB");
@@ -27,7 +27,7 @@ async fn who_wants_too_much_memory_is_ended_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn busy_loops_use_what_they_may_and_delay_nobody() {
+async fn busy_loops_are_throttled_and_do_not_delay_requests() {
     let node = Node::start().await;
     let (http, probe) = (node.image("probe-http").await, node.image("probe").await);
     let (sandbox, ip) = node.sandbox("busy").await;
@@ -36,23 +36,23 @@ async fn busy_loops_use_what_they_may_and_delay_nobody() {
     node.run(&sandbox, container("web", &http, &[])).await;
     let loops = [node.run(&sandbox, busy("one")).await, node.run(&sandbox, busy("two")).await];
     let mut times = Vec::new();
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_secs(2) {
-        let asked = Instant::now();
+    let start_time = Instant::now();
+    while start_time.elapsed() < Duration::from_secs(2) {
+        let sent_at = Instant::now();
         assert_eq!(get(SocketAddr::new(ip, 8080), "/").await.map(|(code, _)| code), Some(200));
-        times.push(asked.elapsed());
+        times.push(sent_at.elapsed());
     }
     for id in &loops {
         let request = v1::ContainerStatsRequest { container_id: id.clone() };
         let stats = node.cri.runtime.clone().container_stats(request).await.expect("it runs").into_inner().stats;
         let used = stats.and_then(|stats| Some(stats.cpu?.usage_core_nano_seconds?.value)).expect("measured");
-        let cores = used as f64 / begun.elapsed().as_nanos() as f64;
-        assert!((0.02..0.14).contains(&cores), "{cores} cores where 0.1 are allowed");
+        let cores = used as f64 / start_time.elapsed().as_nanos() as f64;
+        assert!((0.02..0.14).contains(&cores), "{cores} cores used with a limit of 0.1");
     }
-    // The slowest one may have met a machine that stalled.
+    // Ignore the slowest request, which may have hit a host stall.
     times.sort_unstable();
     assert!(times.iter().rev().nth(1).is_some_and(|time| *time < Duration::from_millis(500)), "{times:?}");
-    // More is allowed from now on.
+    // Raise the limit in place.
     let request = v1::UpdateContainerResourcesRequest {
         container_id: loops[0].clone(),
         linux: Some(v1::LinuxContainerResources { cpu_quota: 20_000, ..Default::default() }),

@@ -1,5 +1,5 @@
-//! The whole service, driven over its sockets as a kubelet and a service proxy drive it. The guests are those of
-//! `wasm-examples`, built by `scripts/guests.sh`; Linux containers are made of busybox, and need root.
+//! Integration tests that drive the runtime over its sockets, like a kubelet and a service proxy. The Wasm guests come
+//! from `wasm-examples` and are built by `scripts/guests.sh`. Linux containers use busybox and require root.
 
 mod address_policy;
 mod bad_input;
@@ -37,17 +37,20 @@ use tonic::{Code, Status};
 
 use crate::{Config, Runtime};
 
-/// Nothing that is waited for here takes so long on a working machine.
+/// The timeout for every wait. Nothing takes this long on a healthy host.
 const DEADLINE: Duration = Duration::from_secs(30);
 
-/// A runtime that serves, and a kubelet's connection to it.
+/// Adjusts the default config, on every start of a node's runtime.
+type Configure = Arc<dyn Fn(Config) -> Config + Send + Sync>;
+
+/// A running runtime and a CRI client for it.
 struct Node {
-    folder: Arc<tempfile::TempDir>,
+    dir: Arc<tempfile::TempDir>,
     cidr: String,
-    config: fn(Config) -> Config,
+    config: Configure,
     cri: Clients,
     stop: CancellationToken,
-    /// The process that it would be.
+    /// The tokio runtime that stands in for the runtime's process.
     process: Option<tokio::runtime::Runtime>,
     serving: tokio::task::JoinHandle<Result<(), crate::Error>>,
 }
@@ -57,17 +60,17 @@ impl Node {
         Self::start_with(|config| config).await
     }
 
-    async fn start_with(config: fn(Config) -> Config) -> Self {
+    async fn start_with(config: impl Fn(Config) -> Config + Send + Sync + 'static) -> Self {
         static NODES: AtomicU32 = AtomicU32::new(0);
-        // Tests run beside each other, in one process or many, and share the machine's loopback network.
+        // Tests run concurrently, in one process or several, and share the host's loopback network.
         let number = (std::process::id().wrapping_mul(7) + NODES.fetch_add(1, Ordering::Relaxed)) % 0x1000;
         let cidr = format!("127.{}.{}.0/24", 112 + (number >> 8) % 15, number & 0xff);
-        let folder = Arc::new(tempfile::tempdir().expect("a temporary folder"));
-        Self::open(folder, cidr, config).await
+        let dir = Arc::new(tempfile::tempdir().expect("a temporary directory"));
+        Self::open(dir, cidr, Arc::new(config)).await
     }
 
-    async fn open(folder: Arc<tempfile::TempDir>, cidr: String, adapt: fn(Config) -> Config) -> Self {
-        let root = folder.path().join("runtime");
+    async fn open(dir: Arc<tempfile::TempDir>, cidr: String, adapt: Configure) -> Self {
+        let root = dir.path().join("runtime");
         let config = adapt(Config {
             root: root.clone(),
             socket: root.join("cri.sock"),
@@ -75,10 +78,10 @@ impl Node {
             pod_cidr: Some(cidr.clone()),
             registries: Registries::default(),
             compiler: Compiler::InProcess,
-            pod_helpers: linux::pod_helpers(),
+            shim_command: linux::shim_command(),
             network_plugins: None,
             end_containers: false,
-            registry_silence_max: Some(Duration::from_millis(300)),
+            registry_idle_timeout: Some(Duration::from_millis(300)),
             guests_max: Some(400),
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
@@ -99,18 +102,18 @@ impl Node {
             panic!("the runtime does not start: {:?}", serving.await);
         }
         let cri = cri::connect(root.join("cri.sock"));
-        Self { folder, cidr, config: adapt, cri, stop, process: Some(process), serving }
+        Self { dir, cidr, config: adapt, cri, stop, process: Some(process), serving }
     }
 
-    /// Told to end, and started anew.
+    /// Shuts the runtime down gracefully and starts it again.
     async fn restart(mut self) -> Self {
         self.stop.cancel();
         let served = tokio::time::timeout(DEADLINE, &mut self.serving).await.expect("in time");
-        served.expect("no panic").expect("it ends well");
+        served.expect("no panic").expect("a clean shutdown");
         self.reopen().await
     }
 
-    /// Ended without being told, as far as that can be had without a process, and started anew.
+    /// Simulates a crash, as far as that is possible in-process, and starts the runtime again.
     async fn crash(self) -> Self {
         self.serving.abort();
         self.reopen().await
@@ -118,24 +121,25 @@ impl Node {
 
     async fn reopen(mut self) -> Self {
         let process = self.process.take().expect("taken here only");
-        let ended = tokio::task::spawn_blocking(move || process.shutdown_timeout(DEADLINE));
-        ended.await.expect("no panic");
-        // A child that another test is starting has copies of the sockets, which the end of a real process leaves to nobody.
+        let shutdown = tokio::task::spawn_blocking(move || process.shutdown_timeout(DEADLINE));
+        shutdown.await.expect("no panic");
+        // A child forked by another test may briefly hold copies of the sockets, which a real exit would not leave
+        // behind.
         for socket in ["runtime/cri.sock", "runtime/handoff.sock"].map(|name| self.path(name)) {
-            until("nobody listens", || async {
-                let refused = tokio::net::UnixStream::connect(&socket).await.err()?;
-                matches!(refused.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound).then_some(())
+            until("the socket is closed", || async {
+                let error = tokio::net::UnixStream::connect(&socket).await.err()?;
+                matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound).then_some(())
             })
             .await;
         }
-        Self::open(self.folder.clone(), self.cidr.clone(), self.config).await
+        Self::open(self.dir.clone(), self.cidr.clone(), self.config.clone()).await
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    /// Imports a guest by its name, and returns how it is called here.
+    /// Imports the example guest `guest` and returns its image name.
     async fn image(&self, guest: &str) -> String {
         let file = guest_file(guest);
         let name = format!("test.local/{guest}:v1");
@@ -160,7 +164,7 @@ impl Node {
             }),
             log_directory: self.path("logs").join(name).to_string_lossy().into_owned(),
             labels: HashMap::from([(labels::POD_UID.to_owned(), format!("uid-{name}"))]),
-            // As of a pod of which all images are known.
+            // Declare that the Pod has no Linux images.
             annotations: HashMap::from([(labels::POD_IMAGES.to_owned(), "[]".to_owned())]),
             ..Default::default()
         }
@@ -171,7 +175,7 @@ impl Node {
         Ok(self.cri.runtime.clone().run_pod_sandbox(request).await?.into_inner().pod_sandbox_id)
     }
 
-    /// A sandbox of that pod, and its address.
+    /// Runs a sandbox for the Pod `name` and returns its ID and IP.
     async fn sandbox(&self, name: &str) -> (String, IpAddr) {
         let id = self.run_sandbox(self.sandbox_config(name)).await.expect("a sandbox");
         let status = self.sandbox_status(&id).await.expect("a status");
@@ -182,7 +186,7 @@ impl Node {
     async fn sandbox_status(&self, id: &str) -> Result<v1::PodSandboxStatus, Status> {
         let request = v1::PodSandboxStatusRequest { pod_sandbox_id: id.to_owned(), verbose: false };
         let status = self.cri.runtime.clone().pod_sandbox_status(request).await?.into_inner().status;
-        Ok(status.expect("an answer has a status"))
+        Ok(status.expect("the response has a status"))
     }
 
     async fn create(&self, sandbox: &str, config: v1::ContainerConfig) -> Result<String, Status> {
@@ -199,7 +203,7 @@ impl Node {
         self.cri.runtime.clone().start_container(request).await.map(|_| ())
     }
 
-    /// Creates and starts.
+    /// Creates and starts a container.
     async fn run(&self, sandbox: &str, config: v1::ContainerConfig) -> String {
         let id = self.create(sandbox, config).await.expect("created");
         self.start_container(&id).await.expect("started");
@@ -229,7 +233,7 @@ impl Node {
     async fn status(&self, id: &str) -> Result<v1::ContainerStatus, Status> {
         let request = v1::ContainerStatusRequest { container_id: id.to_owned(), verbose: false };
         let status = self.cri.runtime.clone().container_status(request).await?.into_inner().status;
-        Ok(status.expect("an answer has a status"))
+        Ok(status.expect("the response has a status"))
     }
 
     async fn events(&self) -> tonic::Streaming<v1::ContainerEventResponse> {
@@ -237,8 +241,8 @@ impl Node {
         self.cri.runtime.clone().get_container_events(request).await.expect("a stream").into_inner()
     }
 
-    /// Waits until the container has ended.
-    async fn ended(&self, id: &str) -> v1::ContainerStatus {
+    /// Waits until the container has exited.
+    async fn wait_for_exit(&self, id: &str) -> v1::ContainerStatus {
         let mut events = self.events().await;
         loop {
             let status = self.status(id).await.expect("a status");
@@ -250,18 +254,18 @@ impl Node {
         }
     }
 
-    /// Runs a command to its end.
-    async fn complete(&self, sandbox: &str, config: v1::ContainerConfig) -> v1::ContainerStatus {
+    /// Runs a container to completion.
+    async fn run_to_completion(&self, sandbox: &str, config: v1::ContainerConfig) -> v1::ContainerStatus {
         let id = self.run(sandbox, config).await;
-        self.ended(&id).await
+        self.wait_for_exit(&id).await
     }
 
-    /// What the container wrote, as `STREAM text` lines.
+    /// Returns the container's log as `STREAM text` lines.
     fn log(&self, status: &v1::ContainerStatus) -> Vec<String> {
         let text = std::fs::read_to_string(&status.log_path).expect("a log");
         let line = |line: &str| {
-            let words: Vec<&str> = line.splitn(4, ' ').collect();
-            format!("{} {}", words[1], words[3])
+            let args: Vec<&str> = line.splitn(4, ' ').collect();
+            format!("{} {}", args[1], args[3])
         };
         text.lines().map(line).collect()
     }
@@ -275,20 +279,20 @@ impl Drop for Node {
     }
 }
 
-/// The guest's file; its name is a file of `wasm-examples/target/guests`.
+/// Returns the path of a guest in `wasm-examples/target/guests`.
 fn guest_file(name: &str) -> PathBuf {
     let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../wasm-examples/target/guests");
     let file = guests.join(format!("{name}.wasm"));
-    assert!(file.exists(), "{} is not there: run scripts/guests.sh", file.display());
+    assert!(file.exists(), "{} is missing: run scripts/guests.sh", file.display());
     file
 }
 
-/// A container of `image` with these words as `args`.
+/// Builds a container config for `image` with `args`.
 fn container(name: &str, image: &str, args: &[&str]) -> v1::ContainerConfig {
     v1::ContainerConfig {
         metadata: Some(v1::ContainerMetadata { name: name.to_owned(), attempt: 0 }),
         image: Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() }),
-        args: args.iter().map(|word| (*word).to_owned()).collect(),
+        args: args.iter().map(|arg| (*arg).to_owned()).collect(),
         labels: HashMap::from([(labels::CONTAINER_NAME.to_owned(), name.to_owned())]),
         log_path: format!("{name}/0.log"),
         ..Default::default()
@@ -300,13 +304,13 @@ fn with_resources(config: v1::ContainerConfig, resources: v1::LinuxContainerReso
     v1::ContainerConfig { linux: Some(linux), ..config }
 }
 
-/// Asks a server over HTTP/1.1; `None` when it cannot be reached or says nothing.
+/// Sends an HTTP/1.1 GET. Returns `None` if the server is unreachable or does not respond.
 async fn get(address: SocketAddr, path: &str) -> Option<(u16, String)> {
     let stream = TcpStream::connect_timeout(&cni::dial_address(address), Duration::from_secs(5)).ok()?;
-    ask(stream, path).await
+    get_on(stream, path).await
 }
 
-async fn ask(mut stream: TcpStream, path: &str) -> Option<(u16, String)> {
+async fn get_on(mut stream: TcpStream, path: &str) -> Option<(u16, String)> {
     let request = format!("GET {path} HTTP/1.1\r\nhost: pod\r\nconnection: close\r\n\r\n");
     tokio::task::spawn_blocking(move || {
         stream.set_read_timeout(Some(DEADLINE)).ok()?;
@@ -320,14 +324,14 @@ async fn ask(mut stream: TcpStream, path: &str) -> Option<(u16, String)> {
     .expect("no panic")
 }
 
-/// Tries until `attempt` has a result. For what another process or thread does, which tells nobody of it.
+/// Polls `attempt` until it returns a value. For changes in other processes or threads that cannot be awaited.
 async fn until<T, F: Future<Output = Option<T>>>(what: &str, attempt: impl Fn() -> F) -> T {
-    let begun = Instant::now();
+    let start_time = Instant::now();
     loop {
         if let Some(found) = attempt().await {
             return found;
         }
-        assert!(begun.elapsed() < DEADLINE, "{what}: not in {DEADLINE:?}");
+        assert!(start_time.elapsed() < DEADLINE, "{what}: not in {DEADLINE:?}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -1,11 +1,11 @@
-//! Guests among each other: addresses, ports, names.
+//! Networking between Wasm guests: IPs, ports and DNS.
 
 use std::net::UdpSocket;
 
 use super::*;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_listen_on_one_port_and_each_at_its_own_address() {
+async fn pods_listen_on_same_port_at_own_ips() {
     let node = Node::start().await;
     let image = node.image("tcp-echo").await;
     for name in ["first", "second"] {
@@ -25,7 +25,7 @@ async fn pods_listen_on_one_port_and_each_at_its_own_address() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_guest_finds_another_by_its_service_name() {
+async fn guest_resolves_and_reaches_service_name() {
     let node = Node::start().await;
     let image = node.image("probe-http").await;
     let (sandbox, server) = node.sandbox("server").await;
@@ -33,10 +33,10 @@ async fn a_guest_finds_another_by_its_service_name() {
     config.annotations.insert(labels::CONTAINER_PORTS.to_owned(), r#"[{"containerPort":80}]"#.to_owned());
     node.run(&sandbox, config).await;
 
-    // The cluster's name server, as far as it is asked here.
+    // A minimal cluster DNS server.
     let dns: IpAddr = node.cidr.replace(".0/24", ".250").parse().expect("an address");
-    let socket = UdpSocket::bind(cni::dial_address(SocketAddr::new(dns, 53))).expect("a name server");
-    std::thread::spawn(move || answer_names(&socket, server));
+    let socket = UdpSocket::bind(cni::dial_address(SocketAddr::new(dns, 53))).expect("a DNS socket");
+    std::thread::spawn(move || serve_dns(&socket, server));
 
     let mut config = node.sandbox_config("client");
     config.dns_config = Some(v1::DnsConfig {
@@ -52,12 +52,12 @@ async fn a_guest_finds_another_by_its_service_name() {
     assert_eq!(get(client, "/resolve/web").await, Some((200, format!("{server}\n"))));
     assert_eq!(get(client, "/resolve/none").await.map(|(code, _)| code), Some(502));
     assert_eq!(get(client, "/fetch/http/localhost:8080/").await, Some((200, "probe\n".to_owned())));
-    let (code, said) = get(client, "/fetch/http/web:81/").await.expect("an answer");
-    assert!(code == 502 && said.contains("ConnectionRefused"), "{said}");
+    let (code, output) = get(client, "/fetch/http/web:81/").await.expect("a response");
+    assert!(code == 502 && output.contains("ConnectionRefused"), "{output}");
 }
 
-/// Knows `web.default.svc.cluster.local` and nothing else.
-pub fn answer_names(socket: &UdpSocket, address: IpAddr) {
+/// Serves DNS for `web.default.svc.cluster.local` only.
+pub fn serve_dns(socket: &UdpSocket, address: IpAddr) {
     const NAME: &[u8] = b"\x03web\x07default\x03svc\x07cluster\x05local\0";
     let IpAddr::V4(address) = address else { panic!("pods have IPv4 addresses") };
     let mut buffer = [0; 512];
@@ -65,14 +65,14 @@ pub fn answer_names(socket: &UdpSocket, address: IpAddr) {
         let query = &buffer[..length];
         let known = query.windows(NAME.len()).any(|part| part == NAME);
         let is_a = query[length - 4..] == [0, 1, 0, 1];
-        let mut answer = query.to_vec();
-        // A response, authoritative, and no such name where it is not known.
-        (answer[2], answer[3]) = (0x85, if known { 0 } else { 3 });
+        let mut response = query.to_vec();
+        // An authoritative response, with NXDOMAIN for unknown names.
+        (response[2], response[3]) = (0x85, if known { 0 } else { 3 });
         if known && is_a {
-            answer[7] = 1;
-            answer.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
-            answer.extend_from_slice(&address.octets());
+            response[7] = 1;
+            response.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);
+            response.extend_from_slice(&address.octets());
         }
-        let _ = socket.send_to(&answer, from);
+        let _ = socket.send_to(&response, from);
     }
 }

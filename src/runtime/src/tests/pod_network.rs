@@ -1,15 +1,12 @@
-//! Pods of processes, and of processes and guests: one address, one localhost, reached as any other pod.
+//! Pods with Linux containers, alone or with Wasm containers: they share one IP and one localhost.
 
 use std::net::TcpListener;
 
-use super::{
-    linux::{image, is_root},
-    *,
-};
+use super::{linux::image, *};
 
 const SERVE: &str = "busybox mkdir /www; echo linux > /www/index.html; exec busybox httpd -f -h /www -p 9090";
 
-/// How many pods of this node have a network of their own. Tests run beside each other on one machine.
+/// Counts this node's Pods that have a network namespace. Other tests run concurrently on the same host.
 fn links(cidr: &str) -> usize {
     let range = cni::Range::parse(cidr).expect("a range");
     let link = format!("coracle{:06x}", u32::from(range.first) >> 8);
@@ -20,8 +17,8 @@ fn script(name: &str, image: &str, text: &str) -> v1::ContainerConfig {
     container(name, image, &[text])
 }
 
-/// A sandbox whose kubelet says that these images are to come, and its address.
-async fn sandbox_of(node: &Node, name: &str, images: &[&str]) -> (String, IpAddr) {
+/// Runs a sandbox annotated with the Pod's images, and returns its ID and IP.
+async fn sandbox_with_images(node: &Node, name: &str, images: &[&str]) -> (String, IpAddr) {
     let mut config = node.sandbox_config(name);
     config.hostname = name.to_owned();
     config.annotations.insert(labels::POD_IMAGES.to_owned(), serde_json::json!(images).to_string());
@@ -31,16 +28,14 @@ async fn sandbox_of(node: &Node, name: &str, images: &[&str]) -> (String, IpAddr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn guests_and_processes_of_a_pod_share_its_address_and_localhost() {
-    if !is_root() {
-        return;
-    }
+async fn wasm_and_linux_containers_share_pod_ip_and_localhost() {
+    test_support::require_root!();
     let node = Node::start().await;
     let wasm = node.image("probe-http").await;
     let linux = image(&node, "mixed", SERVE).await;
-    // Each may be first: then the other is known, or could be anything yet.
+    // Either kind of container may start first.
     for (name, wasm_first) in [("guest-first", true), ("process-first", false)] {
-        let (sandbox, ip) = sandbox_of(&node, name, &[&wasm, &linux]).await;
+        let (sandbox, ip) = sandbox_with_images(&node, name, &[&wasm, &linux]).await;
         if wasm_first {
             node.run(&sandbox, container("wasm", &wasm, &[])).await;
         }
@@ -49,35 +44,33 @@ async fn guests_and_processes_of_a_pod_share_its_address_and_localhost() {
             node.run(&sandbox, container("wasm", &wasm, &[])).await;
         }
         let at = |port| SocketAddr::new(ip, port);
-        let linux_answer = until("httpd serves", || get(at(9090), "/")).await;
-        assert_eq!(linux_answer, (200, "linux\n".to_owned()));
+        let linux_response = until("httpd serves", || get(at(9090), "/")).await;
+        assert_eq!(linux_response, (200, "linux\n".to_owned()));
         assert_eq!(get(at(8080), "/").await, Some((200, "probe\n".to_owned())));
         assert_eq!(get(at(8080), "/fetch/http/localhost:9090/").await, Some((200, "linux\n".to_owned())));
-        let ask = format!(
+        let commands = format!(
             "wget -q -O - http://localhost:8080/; wget -q -O - http://{name}:8080/; busybox hostname; cat /etc/hostname"
         );
-        let status = node.complete(&sandbox, script("client", &linux, &ask)).await;
-        let said = ["probe", "probe", name, name].map(|word| format!("stdout {word}"));
-        assert_eq!(node.log(&status), said);
+        let status = node.run_to_completion(&sandbox, script("client", &linux, &commands)).await;
+        let expected_log = ["probe", "probe", name, name].map(|arg| format!("stdout {arg}"));
+        assert_eq!(node.log(&status), expected_log);
         node.remove_sandbox(&sandbox).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pods_of_both_kinds_reach_each_other_by_address_and_name() {
-    if !is_root() {
-        return;
-    }
+async fn wasm_and_linux_pods_reach_each_other_by_ip_and_name() {
+    test_support::require_root!();
     let node = Node::start().await;
     let wasm = node.image("probe-http").await;
     let linux = image(&node, "web", SERVE).await;
     let (guest, guest_ip) = node.sandbox("guest").await;
     node.run(&guest, container("guest", &wasm, &[])).await;
-    assert_eq!(links(&node.cidr), 0, "a guest alone needs no network of its own");
+    assert_eq!(links(&node.cidr), 0, "a Wasm-only Pod needs no network namespace");
 
     let dns: IpAddr = node.cidr.replace(".0/24", ".250").parse().expect("an address");
-    let socket = std::net::UdpSocket::bind(SocketAddr::new(dns, 53)).expect("a name server");
-    std::thread::spawn(move || network::answer_names(&socket, guest_ip));
+    let socket = std::net::UdpSocket::bind(SocketAddr::new(dns, 53)).expect("a DNS socket");
+    std::thread::spawn(move || network::serve_dns(&socket, guest_ip));
     let mut config = node.sandbox_config("process");
     config.annotations.clear();
     config.dns_config = Some(v1::DnsConfig {
@@ -93,15 +86,15 @@ async fn pods_of_both_kinds_reach_each_other_by_address_and_name() {
 
     let path = format!("/fetch/http/{process_ip}:9090/");
     assert_eq!(get(SocketAddr::new(guest_ip, 8080), &path).await, Some((200, "linux\n".to_owned())));
-    let ask = format!("wget -q -O - http://{guest_ip}:8080/; wget -q -O - http://web:8080/");
-    let status = node.complete(&process, script("client", &linux, &ask)).await;
+    let commands = format!("wget -q -O - http://{guest_ip}:8080/; wget -q -O - http://web:8080/");
+    let status = node.run_to_completion(&process, script("client", &linux, &commands)).await;
     assert_eq!(node.log(&status), ["stdout probe", "stdout probe"], "by address, and by name");
     node.remove_sandbox(&guest).await;
     node.remove_sandbox(&process).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_port_of_the_node_leads_to_a_pod_of_any_kind() {
+async fn host_port_forwards_to_wasm_and_linux_pods() {
     let node = Node::start().await;
     let free = || TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its number").port();
     let mapped = |name: &str, host_port: u16, port: i32| {
@@ -121,48 +114,45 @@ async fn a_port_of_the_node_leads_to_a_pod_of_any_kind() {
     node.remove_sandbox(&sandbox).await;
     assert_eq!(get(at(port), "/").await, None);
 
-    if is_root() {
-        let linux = image(&node, "port", SERVE).await;
-        let port = free();
-        let mapping = v1::PortMapping { container_port: 9090, host_port: port.into(), ..Default::default() };
-        let config = v1::PodSandboxConfig { port_mappings: vec![mapping], ..node.sandbox_config("process") };
-        let sandbox = node.run_sandbox(config).await.expect("a sandbox");
-        node.run(&sandbox, container("process", &linux, &[])).await;
-        assert_eq!(until("httpd serves", || get(at(port), "/")).await, (200, "linux\n".to_owned()));
-        node.remove_sandbox(&sandbox).await;
-    }
+    test_support::require_root!();
+    let linux = image(&node, "port", SERVE).await;
+    let port = free();
+    let mapping = v1::PortMapping { container_port: 9090, host_port: port.into(), ..Default::default() };
+    let config = v1::PodSandboxConfig { port_mappings: vec![mapping], ..node.sandbox_config("process") };
+    let sandbox = node.run_sandbox(config).await.expect("a sandbox");
+    node.run(&sandbox, container("process", &linux, &[])).await;
+    assert_eq!(until("httpd serves", || get(at(port), "/")).await, (200, "linux\n".to_owned()));
+    node.remove_sandbox(&sandbox).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pods_network_outlives_the_runtime_and_ends_with_the_pod() {
-    if !is_root() {
-        return;
-    }
+async fn pod_network_survives_runtime_crash_and_is_removed_with_pod() {
+    test_support::require_root!();
     let node = Node::start().await;
     let wasm = node.image("probe-http").await;
     let linux = image(&node, "stays", SERVE).await;
-    let (sandbox, ip) = sandbox_of(&node, "stays", &[&wasm, &linux]).await;
+    let (sandbox, ip) = sandbox_with_images(&node, "stays", &[&wasm, &linux]).await;
     node.run(&sandbox, container("linux", &linux, &[])).await;
     let at = |port| SocketAddr::new(ip, port);
     until("httpd serves", || get(at(9090), "/")).await;
     assert_eq!(links(&node.cidr), 1);
     let node = node.crash().await;
     assert_eq!(get(at(9090), "/").await, Some((200, "linux\n".to_owned())));
-    // A guest that is started now finds the processes where they are.
+    // A Wasm container started now joins the recovered network namespace.
     node.run(&sandbox, container("wasm", &wasm, &[])).await;
     assert_eq!(get(at(8080), "/fetch/http/localhost:9090/").await, Some((200, "linux\n".to_owned())));
     node.remove_sandbox(&sandbox).await;
     assert_eq!(links(&node.cidr), 0);
-    // The address is free for guests again.
-    let listener = TcpListener::bind(at(9090)).expect("it is the node's");
+    // The IP is local to the node again, for Wasm-only Pods.
+    let listener = TcpListener::bind(at(9090)).expect("the IP is local");
     assert!(TcpStream::connect(at(9090)).is_ok());
     drop(listener);
 }
 
-/// Debian's plug-ins, as a node is told of them.
+/// Configures the node to use Debian's CNI plugins.
 fn with_plugins(config: Config) -> Config {
-    let folder = config.root.with_file_name("net.d");
-    std::fs::create_dir_all(&folder).expect("a folder");
+    let dir = config.root.with_file_name("net.d");
+    std::fs::create_dir_all(&dir).expect("a directory");
     let list = serde_json::json!({
         "cniVersion": "1.0.0",
         "name": "test",
@@ -170,35 +160,33 @@ fn with_plugins(config: Config) -> Config {
             {
                 "type": "bridge", "bridge": "cni-test", "isGateway": true,
                 "ipam": {
-                    "type": "host-local", "dataDir": folder, "ranges": [[{"subnet": "10.88.7.0/24"}]],
+                    "type": "host-local", "dataDir": dir, "ranges": [[{"subnet": "10.88.7.0/24"}]],
                     "routes": [{"dst": "0.0.0.0/0"}],
                 },
             },
             {"type": "tuning", "sysctl": {"net.ipv4.ip_default_ttl": "77"}},
         ],
     });
-    std::fs::write(folder.join("10-test.conflist"), list.to_string()).expect("written");
-    Config { network_plugins: Some(crate::Plugins::new("/usr/lib/cni".into(), folder)), ..config }
+    std::fs::write(dir.join("10-test.conflist"), list.to_string()).expect("written");
+    Config { network_plugins: Some(crate::Plugins::new("/usr/lib/cni".into(), dir)), ..config }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plugins_make_the_networks_of_pods_where_they_are_told_to() {
-    if !is_root() {
-        return;
-    }
+async fn cni_plugins_set_up_pod_networks() {
+    test_support::require_root!();
     assert!(Path::new("/usr/lib/cni/bridge").exists(), "containernetworking-plugins is installed");
     let node = Node::start_with(with_plugins).await;
     let wasm = node.image("probe-http").await;
     let linux = image(&node, "plugged", SERVE).await;
     let (sandbox, ip) = node.sandbox("plugged").await;
-    assert!(ip.to_string().starts_with("10.88.7."), "{ip} is the plug-ins'");
+    assert!(ip.to_string().starts_with("10.88.7."), "{ip} is not from the plugin's range");
     node.run(&sandbox, container("wasm", &wasm, &[])).await;
     node.run(&sandbox, container("linux", &linux, &[])).await;
     let at = |port| SocketAddr::new(ip, port);
     assert_eq!(until("httpd serves", || get(at(9090), "/")).await, (200, "linux\n".to_owned()));
     assert_eq!(get(at(8080), "/fetch/http/localhost:9090/").await, Some((200, "linux\n".to_owned())));
-    let status = node.complete(&sandbox, script("ttl", &linux, "cat /proc/sys/net/ipv4/ip_default_ttl")).await;
-    assert_eq!(node.log(&status), ["stdout 77"], "each plug-in had its say");
+    let status = node.run_to_completion(&sandbox, script("ttl", &linux, "cat /proc/sys/net/ipv4/ip_default_ttl")).await;
+    assert_eq!(node.log(&status), ["stdout 77"], "every plugin in the chain ran");
     let node = node.crash().await;
     assert_eq!(get(at(9090), "/").await, Some((200, "linux\n".to_owned())));
     node.run(
@@ -210,9 +198,9 @@ async fn plugins_make_the_networks_of_pods_where_they_are_told_to() {
     )
     .await;
     assert_eq!(get(at(8080), "/").await, Some((200, "probe\n".to_owned())));
-    let given = || node.path("net.d/test").join(ip.to_string());
-    assert!(given().exists());
+    let lease_file = || node.path("net.d/test").join(ip.to_string());
+    assert!(lease_file().exists());
     node.remove_sandbox(&sandbox).await;
-    assert!(!given().exists(), "the address is given back");
-    assert_eq!(std::fs::read_dir(node.path("runtime/networks")).expect("a folder").count(), 0);
+    assert!(!lease_file().exists(), "the IP is released");
+    assert_eq!(std::fs::read_dir(node.path("runtime/networks")).expect("a directory").count(), 0);
 }

@@ -69,7 +69,7 @@ async fn component_that_cannot_be_instantiated_exits() {
 
     assert_eq!(get(address, "/").await.map(|(code, _)| code), Some(500));
 
-    let status = node.ended(&id).await;
+    let status = node.wait_for_exit(&id).await;
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "OOMKilled"));
     node.run(&sandbox, container("next", &image, &[])).await;
     assert_eq!(get(address, "/").await.map(|(code, _)| code), Some(200), "the next container takes over the address");

@@ -1,53 +1,49 @@
-//! Pods with users of their own, whatever runs in them.
+//! Pods with a user namespace, with both Wasm and Linux containers.
 
 use std::os::unix::fs::MetadataExt;
 
 use cri::namespaces::user_namespace;
 
-use super::{
-    linux::{image, is_root},
-    *,
-};
+use super::{linux::image, *};
 
-const FIRST: u32 = 65536;
+const FIRST_ID: u32 = 65536;
 
-fn owned(mount: v1::Mount) -> v1::Mount {
-    let v1::UserNamespace { uids: uid_mappings, gids: gid_mappings, .. } = user_namespace(&(FIRST..2 * FIRST));
+fn id_mapped(mount: v1::Mount) -> v1::Mount {
+    let v1::UserNamespace { uids: uid_mappings, gids: gid_mappings, .. } = user_namespace(&(FIRST_ID..2 * FIRST_ID));
     v1::Mount { uid_mappings, gid_mappings, ..mount }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn guests_and_processes_with_users_of_their_own_agree_whose_files_are() {
-    if !is_root() {
-        return;
-    }
+async fn wasm_and_linux_containers_agree_on_file_ownership() {
+    test_support::require_root!();
     let node = Node::start().await;
     let guest = node.image("probe").await;
     let linux = image(&node, "users", "").await;
     let options =
-        v1::NamespaceOption { userns_options: Some(user_namespace(&(FIRST..2 * FIRST))), ..Default::default() };
+        v1::NamespaceOption { userns_options: Some(user_namespace(&(FIRST_ID..2 * FIRST_ID))), ..Default::default() };
     let security = v1::LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() };
     let pod = v1::LinuxPodSandboxConfig { security_context: Some(security), ..Default::default() };
     let sandbox = v1::PodSandboxConfig { linux: Some(pod), ..node.sandbox_config("users") };
     let sandbox = node.run_sandbox(sandbox).await.expect("a sandbox");
 
     let data = node.path("data");
-    std::fs::create_dir(&data).expect("a folder");
-    let volume = |place: &str, host: &Path| {
-        let [container_path, host_path] = [place.to_owned(), host.to_string_lossy().into_owned()];
-        owned(v1::Mount { container_path, host_path, ..Default::default() })
+    std::fs::create_dir(&data).expect("a directory");
+    let volume = |destination: &str, host: &Path| {
+        let [container_path, host_path] = [destination.to_owned(), host.to_string_lossy().into_owned()];
+        id_mapped(v1::Mount { container_path, host_path, ..Default::default() })
     };
     let spec = v1::ImageSpec { image: linux.clone(), ..Default::default() };
     let files = v1::Mount { image: Some(spec), ..volume("/image", Path::new("")) };
     let with = |config| v1::ContainerConfig { mounts: vec![volume("/data", &data), files.clone()], ..config };
-    let status = node.complete(&sandbox, with(container("guest", &guest, &["write", "/data/guests", "x"]))).await;
+    let status =
+        node.run_to_completion(&sandbox, with(container("guest", &guest, &["write", "/data/guests", "x"]))).await;
     assert_eq!(status.exit_code, 0, "{:?}", node.log(&status));
     let script = "busybox stat -c %u / /bin/busybox /data/guests /image/bin/busybox; echo > /data/own; \
                   busybox rm /bin/cat; busybox mkdir /new; busybox stat -c %u /new";
-    let status = node.complete(&sandbox, with(container("process", &linux, &[script]))).await;
+    let status = node.run_to_completion(&sandbox, with(container("process", &linux, &[script]))).await;
     assert_eq!(node.log(&status), ["stdout 0"; 5]);
     for name in ["guests", "own"] {
-        assert_eq!(std::fs::metadata(data.join(name)).expect("it is there").uid(), 0, "{name}");
+        assert_eq!(std::fs::metadata(data.join(name)).expect("it exists").uid(), 0, "{name}");
     }
     node.remove_sandbox(&sandbox).await;
 }

@@ -1,4 +1,4 @@
-//! Linux images from layouts and archives, good ones and others.
+//! Tests importing valid and invalid Linux images from OCI layouts and Docker archives.
 
 use std::{
     fs,
@@ -13,15 +13,15 @@ use flate2::{Compression, write::GzEncoder};
 use super::*;
 use crate::{
     Compiler, Config, LinuxImage, ResolvedImage,
-    testing::{E, Image, image, is_root, layer, listing, of_config},
+    testing::{Image, TarEntry, image, image_with_config, layer, listing},
 };
 
-fn open(folder: &Path) -> Store {
-    Store::open(Config::new(folder.join("images"), Compiler::InProcess, Arc::new(SystemClock))).expect("a store")
+fn open(dir: &Path) -> Store {
+    Store::open(Config::new(dir.join("images"), Compiler::InProcess, Arc::new(SystemClock))).expect("a store")
 }
 
-fn folder() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary folder")
+fn dir() -> tempfile::TempDir {
+    tempfile::tempdir().expect("a temporary directory")
 }
 
 async fn resolve(store: &Store, name: &str) -> LinuxImage {
@@ -31,14 +31,17 @@ async fn resolve(store: &Store, name: &str) -> LinuxImage {
     }
 }
 
-/// All content that a store has.
-fn left(store: &Store) -> Vec<String> {
+/// Lists all content in the store.
+fn stored_content(store: &Store) -> Vec<String> {
     let content = ["blobs/sha256/", "files/", "layers/", "roots/", "tmp/"];
-    listing(store.root()).into_keys().filter(|path| content.iter().any(|folder| path.starts_with(folder))).collect()
+    listing(store.root()).into_keys().filter(|path| content.iter().any(|dir| path.starts_with(dir))).collect()
 }
 
 fn shop() -> Image {
-    let layers = [layer(&[E::File("bin/sh", "#!"), E::File("etc/motd", "old")]), layer(&[E::File("etc/motd", "hi")])];
+    let layers = [
+        layer(&[TarEntry::File("bin/sh", "#!"), TarEntry::File("etc/motd", "old")]),
+        layer(&[TarEntry::File("etc/motd", "hi")]),
+    ];
     let config = serde_json::json!({
         "Entrypoint": ["/bin/sh"], "Cmd": ["-c", "true"], "Env": ["A=b"], "User": "1000:7", "WorkingDir": "/srv",
         "StopSignal": "SIGINT", "ExposedPorts": {"80/tcp": {}}, "Labels": {"l": "v"}, "Volumes": {"/data": {}},
@@ -48,15 +51,13 @@ fn shop() -> Image {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_is_imported_resolved_and_removed_with_all_that_was_its_alone() {
-    if !is_root() {
-        return;
-    }
-    let folder = folder();
-    let store = open(folder.path());
+async fn import_resolve_and_remove_keep_shared_layers() {
+    test_support::require_root!();
+    let dir = dir();
+    let store = open(dir.path());
     let shop = shop();
-    shop.write_to(&folder.path().join("shop"));
-    let record = store.import(&folder.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported").remove(0);
+    shop.write_to(&dir.path().join("shop"));
+    let record = store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported").remove(0);
     assert_eq!((record.id, record.layout), (Digest::of(&shop.manifest), Layout::Linux));
     let resolved = resolve(&store, "a.b/shop:v1").await;
     let config = &resolved.config;
@@ -67,40 +68,38 @@ async fn an_image_is_imported_resolved_and_removed_with_all_that_was_its_alone()
     assert_eq!(fs::read_to_string(below.join("etc/motd")).expect("a file"), "old");
     assert_eq!(fs::read_to_string(above.join("etc/motd")).expect("a file"), "hi");
 
-    // Another image on the same base shares it, also what it takes.
-    let other = image(&[shop.layers[0].clone(), layer(&[E::File("x", "x")])], serde_json::json!({}));
-    other.write_to(&folder.path().join("other"));
-    store.import(&folder.path().join("other"), Some("a.b/other:v1")).await.expect("imported");
+    // A second image shares the base layer and its disk usage.
+    let other = image(&[shop.layers[0].clone(), layer(&[TarEntry::File("x", "x")])], serde_json::json!({}));
+    other.write_to(&dir.path().join("other"));
+    store.import(&dir.path().join("other"), Some("a.b/other:v1")).await.expect("imported");
     assert_eq!(resolve(&store, "a.b/other:v1").await.layers[0], *below);
     let files: u64 = store.usage().inodes;
     store.remove("a.b/shop:v1", |_| None).expect("removed");
     assert!(below.is_dir() && !above.exists());
     assert!(store.usage().inodes < files);
 
-    // And an earlier process left it.
-    let store = open(folder.path());
+    // The image survives a restart.
+    let store = open(dir.path());
     assert_eq!(resolve(&store, "a.b/other:v1").await.layers.len(), 2);
     store.remove("a.b/other:v1", |_| None).expect("removed");
-    assert_eq!(left(&store), Vec::<String>::new());
+    assert_eq!(stored_content(&store), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn an_image_whose_layer_somebody_removed_is_forgotten() {
-    if !is_root() {
-        return;
-    }
-    let folder = folder();
-    let store = open(folder.path());
-    shop().write_to(&folder.path().join("shop"));
-    store.import(&folder.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported");
+async fn image_with_missing_layer_is_dropped() {
+    test_support::require_root!();
+    let dir = dir();
+    let store = open(dir.path());
+    shop().write_to(&dir.path().join("shop"));
+    store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported");
     fs::remove_dir_all(&resolve(&store, "a.b/shop:v1").await.layers[0]).expect("removed");
-    let store = open(folder.path());
+    let store = open(dir.path());
     assert!(store.status("a.b/shop:v1").is_none());
-    assert_eq!(left(&store), Vec::<String>::new());
+    assert_eq!(stored_content(&store), Vec::<String>::new());
 }
 
-/// An archive of files, as `docker save` or anybody else packs them.
-fn packed(path: &Path, files: &[(String, Vec<u8>)], links: &[(&str, &str)]) -> PathBuf {
+/// Writes a gzipped tar archive, as `docker save | gzip` does.
+fn write_archive(path: &Path, files: &[(String, Vec<u8>)], links: &[(&str, &str)]) -> PathBuf {
     let mut builder = tar::Builder::new(GzEncoder::new(fs::File::create(path).expect("a file"), Compression::fast()));
     for (name, content) in files {
         let mut header = tar::Header::new_ustar();
@@ -119,12 +118,10 @@ fn packed(path: &Path, files: &[(String, Vec<u8>)], links: &[(&str, &str)]) -> P
 }
 
 #[tokio::test]
-async fn docker_archives_are_imported_by_their_own_names_or_another() {
-    if !is_root() {
-        return;
-    }
-    let folder = folder();
-    let store = open(folder.path());
+async fn docker_archive_is_imported_by_embedded_or_given_name() {
+    test_support::require_root!();
+    let dir = dir();
+    let store = open(dir.path());
     let shop = shop();
     let manifest = serde_json::json!([
         {"Config": "shop.json", "RepoTags": ["shop:v1", "a.b/shop:v2"], "Layers": ["0/layer.tar", "1/layer.tar"]},
@@ -139,26 +136,24 @@ async fn docker_archives_are_imported_by_their_own_names_or_another() {
         ("base.json".to_owned(), base.config),
         ("manifest.json".to_owned(), manifest.to_string().into_bytes()),
     ];
-    let archive = packed(&folder.path().join("saved.tar"), &files, &[("2/layer.tar", "../0/layer.tar")]);
+    let archive = write_archive(&dir.path().join("saved.tar"), &files, &[("2/layer.tar", "../0/layer.tar")]);
     assert_eq!(store.import(&archive, None).await.expect("imported").len(), 2);
     let first = resolve(&store, "shop:v1").await;
     assert_eq!((first.layers.len(), first.record.id), (2, resolve(&store, "a.b/shop:v2").await.record.id));
     store.import(&archive, Some("docker.io/library/shop:v1")).await.expect("imported");
-    let unknown = store.import(&archive, Some("x.y/z:v1")).await.expect_err("refused").to_string();
+    let unknown = store.import(&archive, Some("x.y/z:v1")).await.expect_err("must be rejected").to_string();
     assert!(unknown.contains("2 images"), "{unknown}");
     store.remove("shop:v1", |_| None).expect("removed");
     store.remove("a.b/shop:v2", |_| None).expect("removed");
-    assert_eq!(left(&store), Vec::<String>::new());
+    assert_eq!(stored_content(&store), Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn images_that_are_wrong_say_how_and_leave_nothing() {
-    if !is_root() {
-        return;
-    }
-    let folder = folder();
-    let store = open(folder.path());
-    let good = layer(&[E::File("a", "a")]);
+async fn invalid_images_fail_and_leave_nothing() {
+    test_support::require_root!();
+    let dir = dir();
+    let store = open(dir.path());
+    let good = layer(&[TarEntry::File("a", "a")]);
     let config = |architecture: &str, diffs: &[&[u8]]| {
         let diffs: Vec<Digest> = diffs.iter().map(|diff| Digest::of(diff)).collect();
         serde_json::json!({"os": "linux", "architecture": architecture, "rootfs": {"diff_ids": diffs}})
@@ -167,41 +162,45 @@ async fn images_that_are_wrong_say_how_and_leave_nothing() {
     io::Write::write_all(&mut gzip, &good).expect("compressed");
     let gzip = gzip.finish().expect("compressed");
     let cut = gzip[..gzip.len() / 2].to_vec();
-    let escaping = layer(&[E::File("../../a", "")]);
-    let circular = layer(&[E::Symlink("a", "a"), E::File("a/b", "")]);
+    let escaping = layer(&[TarEntry::File("../../a", "")]);
+    let circular = layer(&[TarEntry::Symlink("a", "a"), TarEntry::File("a/b", "")]);
     let other = Digest::of(b"other").to_string();
-    for (name, image, said) in [
-        ("wrong platform", of_config(from_ref(&good), config("vax", &[&good])), "linux/vax"),
-        ("lying config", of_config(from_ref(&good), config("", &[b"other"])), other.as_str()),
-        ("too few layers", of_config(from_ref(&good), config("", &[])), "describes 0 layers"),
-        ("truncated", of_config(&[cut], config("", &[&good])), "layer sha256:"),
+    for (name, image, expected_error) in [
+        ("wrong platform", image_with_config(from_ref(&good), config("vax", &[&good])), "linux/vax"),
+        ("lying config", image_with_config(from_ref(&good), config("", &[b"other"])), other.as_str()),
+        ("too few layers", image_with_config(from_ref(&good), config("", &[])), "describes 0 layers"),
+        ("truncated", image_with_config(&[cut], config("", &[&good])), "layer sha256:"),
         (
             "no archive",
-            of_config(&[b"no archive".repeat(100)], config("", &[&b"no archive".repeat(100)])),
-            "no tar archive",
+            image_with_config(&[b"no archive".repeat(100)], config("", &[&b"no archive".repeat(100)])),
+            "not a tar archive",
         ),
-        ("escaping", of_config(&[good.clone(), escaping.clone()], config("", &[&good, &escaping])), "leads out"),
-        ("circular", of_config(from_ref(&circular), config("", &[&circular])), "symbolic links"),
+        (
+            "escaping",
+            image_with_config(&[good.clone(), escaping.clone()], config("", &[&good, &escaping])),
+            "escapes the layer root",
+        ),
+        ("circular", image_with_config(from_ref(&circular), config("", &[&circular])), "symbolic links"),
     ] {
-        let layout = folder.path().join(name);
+        let layout = dir.path().join(name);
         image.write_to(&layout);
         let error = store.import(&layout, Some("a.b/c:v1")).await.expect_err(name).to_string();
-        assert!(error.contains(said), "{name}: {error}");
+        assert!(error.contains(expected_error), "{name}: {error}");
         assert!(store.list().is_empty());
-        assert_eq!(left(&store), Vec::<String>::new(), "{name}");
+        assert_eq!(stored_content(&store), Vec::<String>::new(), "{name}");
     }
-    // One that is in the way to an image does not stand in the way of another.
-    of_config(&[gzip], config("", &[&good])).write_to(&folder.path().join("good"));
-    store.import(&folder.path().join("good"), Some("a.b/c:v1")).await.expect("imported");
+    // The failed imports do not block a valid one.
+    image_with_config(&[gzip], config("", &[&good])).write_to(&dir.path().join("good"));
+    store.import(&dir.path().join("good"), Some("a.b/c:v1")).await.expect("imported");
 }
 
 #[tokio::test]
-async fn where_there_are_no_containers_their_images_are_refused() {
-    let folder = folder();
-    let config = Config::new(folder.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
+async fn linux_images_are_rejected_without_linux_runtime() {
+    let dir = dir();
+    let config = Config::new(dir.path().join("images"), Compiler::InProcess, Arc::new(SystemClock));
     let store = Store::open(Config { linux: false, ..config }).expect("a store");
-    shop().write_to(&folder.path().join("shop"));
-    let refused = store.import(&folder.path().join("shop"), Some("a.b/shop:v1")).await.expect_err("refused");
-    assert!(matches!(refused, ImageError::NeedsLinux { .. }), "{refused}");
-    assert_eq!(left(&store), Vec::<String>::new());
+    shop().write_to(&dir.path().join("shop"));
+    let error = store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect_err("must be rejected");
+    assert!(matches!(error, ImageError::NeedsLinux { .. }), "{error}");
+    assert_eq!(stored_content(&store), Vec::<String>::new());
 }

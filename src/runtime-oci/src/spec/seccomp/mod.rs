@@ -1,26 +1,27 @@
-//! Which system calls a container may make.
+//! Builds a container's seccomp filter.
 
-mod calls;
+mod syscalls;
 
 use std::{fs::File, io::Read, path::Path};
 
 use cri::v1::{SecurityProfile, security_profile::ProfileType};
 use serde_json::{Value, json};
 
-use calls::{BY_CAPABILITY, FOR_ALL};
+use syscalls::{BY_CAPABILITY, FOR_ALL};
 
-/// The largest profile that is read.
+/// Maximum size of a `Localhost` profile.
 const PROFILE_BYTES_MAX: u64 = 4 << 20;
 const ENOSYS: u32 = 38;
-/// `CLONE_NEW…` of all namespaces.
+/// The `CLONE_NEW*` flags of all namespace types.
 const NEW_NAMESPACES: u64 = 0x7e02_0000;
 
-/// The filter for a container that holds `capabilities`; `None` for none. Nothing asked means the default one.
+/// Returns the filter for a container with `capabilities`, or `None` if it is unconfined. No profile means
+/// `RuntimeDefault`.
 ///
 /// # Errors
-/// When a profile of this node is not there or not readable: such a container must not run without it.
-pub fn filter(asked: Option<&SecurityProfile>, capabilities: &[String]) -> Result<Option<Value>, String> {
-    let mut filter = match asked.map(|profile| (profile.profile_type(), &profile.localhost_ref)) {
+/// Fails if a `Localhost` profile is missing or invalid. The container must not run without it.
+pub fn filter(requested: Option<&SecurityProfile>, capabilities: &[String]) -> Result<Option<Value>, String> {
+    let mut filter = match requested.map(|profile| (profile.profile_type(), &profile.localhost_ref)) {
         Some((ProfileType::Unconfined, _)) => return Ok(None),
         Some((ProfileType::Localhost, path)) => read(path)?,
         Some((ProfileType::RuntimeDefault, _)) | None => default(capabilities),
@@ -31,26 +32,26 @@ pub fn filter(asked: Option<&SecurityProfile>, capabilities: &[String]) -> Resul
 
 fn read(path: &str) -> Result<Value, String> {
     if !Path::new(path).is_absolute() {
-        return Err(format!("seccomp profile {path:?} is not an absolute path of this node"));
+        return Err(format!("seccomp profile {path:?} is not an absolute path"));
     }
     let failed = |error: &dyn std::fmt::Display| format!("seccomp profile {path}: {error}");
     let file = File::open(path).map_err(|error| failed(&error))?;
     let mut text = String::new();
     file.take(PROFILE_BYTES_MAX).read_to_string(&mut text).map_err(|error| failed(&error))?;
     let profile: Value = serde_json::from_str(&text).map_err(|error| failed(&error))?;
-    // What is no filter is said here, with its name, and not by the container's first process.
+    // Validate here, so that the error names the profile instead of surfacing in the init process.
     serde_json::from_value::<libcontainer::oci_spec::runtime::LinuxSeccomp>(profile.clone())
         .map_err(|error| failed(&error))?;
     Ok(profile)
 }
 
-/// What an ordinary program needs, and what its capabilities are for.
+/// Builds the default profile: what ordinary programs need, plus the syscalls that `capabilities` enable.
 fn default(capabilities: &[String]) -> Value {
-    let holds = |name: &str| capabilities.iter().any(|held| held.strip_prefix("CAP_") == Some(name));
+    let has_capability = |name: &str| capabilities.iter().any(|granted| granted.strip_prefix("CAP_") == Some(name));
     let mut names: Vec<&str> = FOR_ALL.iter().flat_map(|(_, names)| names.split_whitespace()).collect();
-    for (capability, calls) in BY_CAPABILITY {
-        if holds(capability) {
-            names.extend(calls.split_whitespace());
+    for (capability, syscalls) in BY_CAPABILITY {
+        if has_capability(capability) {
+            names.extend(syscalls.split_whitespace());
         }
     }
     let allow = |names: Value| json!({"names": names, "action": "SCMP_ACT_ALLOW"});
@@ -58,31 +59,31 @@ fn default(capabilities: &[String]) -> Value {
         let argument = json!({"index": 0, "op": operator, "value": value, "valueTwo": second});
         json!({"names": [name], "action": "SCMP_ACT_ALLOW", "args": [argument]})
     };
-    let mut calls = vec![allow(json!(names))];
-    // Linux proper, and what 32-bit programs and old ones ask for; the last one only asks what it is.
-    calls.extend([0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff].map(|kind| only("personality", "SCMP_CMP_EQ", kind, 0)));
-    // All families but the kernel's cryptography (38) and the way to the machine that this one runs on (40).
+    let mut syscalls = vec![allow(json!(names))];
+    // `PER_LINUX`, `PER_LINUX32`, both with `UNAME26`, and the query value.
+    syscalls.extend([0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff].map(|kind| only("personality", "SCMP_CMP_EQ", kind, 0)));
+    // All address families except `AF_ALG` (38) and `AF_VSOCK` (40).
     let families = [("SCMP_CMP_LT", 38), ("SCMP_CMP_EQ", 39), ("SCMP_CMP_GT", 40)];
-    calls.extend(families.map(|(operator, family)| only("socket", operator, family, 0)));
-    if !holds("SYS_ADMIN") {
-        // Processes and threads, without namespaces of their own. The newer call's arguments cannot be looked at: told
-        // that there is none, libraries take the older one.
-        calls.push(only("clone", "SCMP_CMP_MASKED_EQ", NEW_NAMESPACES, 0));
-        calls.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS}));
+    syscalls.extend(families.map(|(operator, family)| only("socket", operator, family, 0)));
+    if !has_capability("SYS_ADMIN") {
+        // Allow `clone` without namespace flags. Seccomp cannot inspect the arguments of `clone3`, so it returns
+        // ENOSYS, which makes libc fall back to `clone`.
+        syscalls.push(only("clone", "SCMP_CMP_MASKED_EQ", NEW_NAMESPACES, 0));
+        syscalls.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS}));
     }
     let architectures: &[&str] = match std::env::consts::ARCH {
         "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
         "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
         _ => &[],
     };
-    json!({"defaultAction": "SCMP_ACT_ERRNO", "architectures": architectures, "syscalls": calls})
+    json!({"defaultAction": "SCMP_ACT_ERRNO", "architectures": architectures, "syscalls": syscalls})
 }
 
-/// The specification has the mask first and what it is compared with second; libcontainer 0.7.0 reads them the other
-/// way around.
+/// Swaps the operands of masked comparisons. The OCI spec has the mask first, but libcontainer 0.7.0 reads them the
+/// other way around.
 fn swap_masks(filter: &mut Value) {
-    let calls = filter["syscalls"].as_array_mut().into_iter().flatten();
-    let arguments = calls.filter_map(|call| call.get_mut("args")?.as_array_mut()).flatten();
+    let syscalls = filter["syscalls"].as_array_mut().into_iter().flatten();
+    let arguments = syscalls.filter_map(|call| call.get_mut("args")?.as_array_mut()).flatten();
     for argument in arguments.filter(|argument| argument["op"] == "SCMP_CMP_MASKED_EQ") {
         let mask = argument["value"].take();
         argument["value"] = argument.get("valueTwo").filter(|value| !value.is_null()).cloned().unwrap_or(json!(0));
@@ -99,14 +100,14 @@ mod tests {
     use super::*;
 
     fn allows(filter: &Value, name: &str) -> bool {
-        let calls = filter["syscalls"].as_array().expect("calls");
+        let syscalls = filter["syscalls"].as_array().expect("calls");
         let mut of_name =
-            calls.iter().filter(|call| call["names"].as_array().is_some_and(|all| all.contains(&json!(name))));
+            syscalls.iter().filter(|call| call["names"].as_array().is_some_and(|all| all.contains(&json!(name))));
         of_name.any(|call| call["action"] == "SCMP_ACT_ALLOW")
     }
 
     #[test]
-    fn the_default_is_there_without_asking_and_follows_the_capabilities() {
+    fn default_profile_follows_capabilities() {
         let plain = filter(None, &[]).expect("a filter").expect("one");
         assert!(serde_json::from_value::<LinuxSeccomp>(plain.clone()).is_ok());
         for (name, allowed) in [("read", true), ("mount", false), ("bpf", false), ("keyctl", false), ("clone", true)] {
@@ -119,16 +120,16 @@ mod tests {
     }
 
     #[test]
-    fn each_call_is_listed_once() {
+    fn each_syscall_is_listed_once() {
         let mut seen = HashSet::new();
         let all = FOR_ALL.iter().flat_map(|(_, names)| names.split_whitespace());
         assert_eq!(all.filter(|name| !seen.insert(*name)).collect::<Vec<_>>(), [""; 0]);
     }
 
     #[test]
-    fn a_profile_that_is_not_there_is_not_as_good_as_none() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("profile.json");
+    fn missing_or_invalid_localhost_profile_is_an_error() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("profile.json");
         let of = |path: &str| {
             let profile_type = ProfileType::Localhost as i32;
             filter(Some(&SecurityProfile { profile_type, localhost_ref: path.to_owned() }), &[])

@@ -1,0 +1,143 @@
+//! Messages with file descriptors over Unix `SOCK_SEQPACKET` sockets.
+//!
+//! Both the runtime and the shim use these functions from their event loops. The sockets are non-blocking.
+
+use std::{
+    io::{self, IoSlice, IoSliceMut},
+    mem::MaybeUninit,
+    os::fd::{AsFd, BorrowedFd, OwnedFd},
+};
+
+use rustix::{
+    io::Errno,
+    net::{
+        RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags,
+        recvmsg, sendmsg,
+    },
+};
+
+/// Maximum message size, sized for an exec with its arguments. The default socket buffers are slightly larger.
+pub const PACKET_BYTES_MAX: usize = 128 * 1024;
+/// Maximum file descriptors per message.
+const DESCRIPTORS_MAX: usize = 3;
+
+/// Sends a message with the descriptors `fds`.
+///
+/// # Errors
+/// Fails with `WouldBlock` if the socket buffer is full, or with another error if the peer has closed.
+pub fn send(socket: BorrowedFd<'_>, packet: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<()> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if !fds.is_empty() && !control.push(SendAncillaryMessage::ScmRights(fds)) {
+        return Err(io::Error::from(io::ErrorKind::InvalidInput));
+    }
+    // Without NOSIGNAL, a closed peer would raise SIGPIPE.
+    retry(|| sendmsg(socket, &[IoSlice::new(packet)], &mut control, SendFlags::NOSIGNAL)).map(|_| ())
+}
+
+/// Receives a message into `buffer`. A length of 0 means EOF.
+///
+/// # Errors
+/// Fails with `WouldBlock` if no message is queued, or with another error if the connection broke.
+pub fn receive(socket: BorrowedFd<'_>, buffer: &mut [u8]) -> io::Result<(usize, Vec<OwnedFd>)> {
+    // Leave space for more descriptors than are ever sent, so that every received one gets closed.
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let received = retry(|| recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, RecvFlags::CMSG_CLOEXEC))?;
+    let mut fds = Vec::new();
+    for message in control.drain() {
+        if let RecvAncillaryMessage::ScmRights(descriptors) = message {
+            fds.extend(descriptors);
+        }
+    }
+    Ok((received.bytes, fds))
+}
+
+/// Connects to the socket `name` in `dir`.
+///
+/// # Errors
+/// Fails if nothing is listening.
+pub fn connect(dir: &std::path::Path, name: &str) -> io::Result<OwnedFd> {
+    let (_dir_fd, address) = address(dir, name)?;
+    let socket = open()?;
+    rustix::net::connect(&socket, &address)?;
+    Ok(socket)
+}
+
+/// Listens on the socket `name` in `dir`, replacing any existing socket file.
+///
+/// # Errors
+/// Fails if the socket cannot be bound.
+pub fn listen(dir: &std::path::Path, name: &str) -> io::Result<OwnedFd> {
+    match std::fs::remove_file(dir.join(name)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _closed => {}
+    }
+    let (_dir_fd, address) = address(dir, name)?;
+    let socket = open()?;
+    // Only the owner can access the directory, which protects the socket.
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::listen(&socket, 8)?;
+    Ok(socket)
+}
+
+fn open() -> io::Result<OwnedFd> {
+    use rustix::net::{AddressFamily, SocketFlags, SocketType, socket_with};
+    let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
+    Ok(socket_with(AddressFamily::UNIX, SocketType::SEQPACKET, flags, None)?)
+}
+
+/// Builds a socket address through `/proc/self/fd`, because sandbox paths exceed the 108 bytes of `sun_path`. The
+/// returned descriptor must stay open while the address is in use.
+fn address(dir: &std::path::Path, name: &str) -> io::Result<(OwnedFd, rustix::net::SocketAddrUnix)> {
+    use std::os::fd::AsRawFd;
+
+    use rustix::fs::{Mode, OFlags, open};
+    let dir = open(dir, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty())?;
+    let path = format!("/proc/self/fd/{}/{name}", dir.as_fd().as_raw_fd());
+    Ok((dir, rustix::net::SocketAddrUnix::new(path)?))
+}
+
+fn retry<T>(mut call: impl FnMut() -> rustix::io::Result<T>) -> io::Result<T> {
+    loop {
+        match call() {
+            Err(Errno::INTR) => {}
+            other => return other.map_err(io::Error::from),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{Read, Write};
+
+    use super::*;
+
+    #[test]
+    fn messages_keep_boundaries_and_carry_fds_under_long_paths() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let deep = dir.path().join("d".repeat(100)).join("e".repeat(100));
+        std::fs::create_dir_all(&deep).expect("a directory");
+        assert!(connect(&deep, "socket").is_err(), "nothing is listening yet");
+        drop(listen(&deep, "socket").expect("a first listener"));
+        let listener = listen(&deep, "socket").expect("a second listener replaces the first");
+        let client = connect(&deep, "socket").expect("a connection");
+        let server = rustix::net::accept(&listener).expect("accepted");
+
+        let (mut reader, writer) = std::io::pipe().expect("a pipe");
+        send(client.as_fd(), b"one", &[writer.as_fd()]).expect("sent");
+        send(client.as_fd(), &vec![7; PACKET_BYTES_MAX], &[]).expect("sent");
+        drop(writer);
+        let mut buffer = vec![0; PACKET_BYTES_MAX];
+        let (length, fds) = receive(server.as_fd(), &mut buffer).expect("received");
+        assert_eq!((&buffer[..length], fds.len()), (&b"one"[..], 1));
+        let received = fds.into_iter().next().expect("a descriptor");
+        std::fs::File::from(received).write_all(b"through it").expect("written");
+        let mut text = String::new();
+        reader.read_to_string(&mut text).expect("all writers are closed");
+        assert_eq!(text, "through it");
+        assert_eq!(receive(server.as_fd(), &mut buffer).expect("received").0, PACKET_BYTES_MAX);
+        drop(client);
+        assert_eq!(receive(server.as_fd(), &mut buffer).expect("the end").0, 0);
+    }
+}
