@@ -1,4 +1,4 @@
-//! The agent's data directory, which one process uses at a time.
+//! The agent's data directory, locked by one process at a time.
 
 use std::{
     fs, io,
@@ -7,39 +7,41 @@ use std::{
 
 use component_base::pid_file::{Holder, PidFile, PidFileError};
 
-/// Why a data directory cannot be used.
+/// Errors from opening the data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum DataDirError {
-    /// Another agent uses it.
+    /// Another agent holds the lock.
     #[error("data directory {path} is in use by {holder}: stop it first, or choose another with --data-dir")]
     InUse {
         /// The directory.
         path: PathBuf,
-        /// Who uses it.
+        /// The process that holds the lock.
         holder: Holder,
     },
-    /// Sockets have no room in it.
-    #[error("data directory {path} has too long a name for the sockets in it: choose a shorter one with --data-dir")]
-    Long {
+    /// The path is too long for the Unix sockets in the directory.
+    #[error(
+        "data directory {path} is too long a path for the Unix sockets in it: choose a shorter one with --data-dir"
+    )]
+    PathTooLong {
         /// The directory.
         path: PathBuf,
     },
-    /// The file system refused.
-    #[error("{path}: {source}")]
+    /// An I/O error.
+    #[error("failed to open {path}: {source}")]
     File {
-        /// Which file.
+        /// The lock file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// The longest path of a socket that Linux takes, in bytes.
+/// The maximum length of a Unix socket path on Linux, in bytes.
 const SOCKET_PATH_MAX: usize = 107;
-/// The longest that the agent and its runtime have in the directory.
+/// The longest socket path that the agent or its runtime creates in the directory.
 const LONGEST_SOCKET: &str = "runtime/handoff.sock";
 
-/// A data directory that this process has for itself; that ends with the value, or with the process, however it ends.
+/// A locked data directory. The lock is released on drop or when the process exits.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -47,27 +49,27 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Takes the directory, and makes it where there is none.
+    /// Creates the directory if necessary, and locks it.
     ///
     /// # Errors
-    /// When another process has it, its name is too long, or the disk refuses.
-    pub fn open(folder: &Path) -> Result<Self, DataDirError> {
-        let path = folder.join("agent.lock");
+    /// If another process holds the lock, the path is too long, or I/O fails.
+    pub fn open(dir: &Path) -> Result<Self, DataDirError> {
+        let path = dir.join("agent.lock");
         let failed = |source| DataDirError::File { path: path.clone(), source };
-        // Others are told of what is in it, and are elsewhere: the runtime, and the helpers of pods.
-        let folder = std::path::absolute(folder).map_err(failed)?;
-        if folder.join(LONGEST_SOCKET).as_os_str().len() > SOCKET_PATH_MAX {
-            return Err(DataDirError::Long { path: folder });
+        // Paths are passed to the runtime and the Pod shims, which have other working directories.
+        let dir = std::path::absolute(dir).map_err(failed)?;
+        if dir.join(LONGEST_SOCKET).as_os_str().len() > SOCKET_PATH_MAX {
+            return Err(DataDirError::PathTooLong { path: dir });
         }
-        fs::create_dir_all(&folder).map_err(failed)?;
+        fs::create_dir_all(&dir).map_err(failed)?;
         match PidFile::take(&path) {
-            Ok(lock) => Ok(Self { path: folder, _lock: lock }),
-            Err(PidFileError::Held(holder)) => Err(DataDirError::InUse { path: folder, holder }),
+            Ok(lock) => Ok(Self { path: dir, _lock: lock }),
+            Err(PidFileError::Held(holder)) => Err(DataDirError::InUse { path: dir, holder }),
             Err(PidFileError::Io(source)) => Err(failed(source)),
         }
     }
 
-    /// Where it is.
+    /// The absolute path.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -78,17 +80,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn its_name_is_good_wherever_one_is() {
-        let here = std::env::current_dir().expect("a folder");
-        let folder = tempfile::tempdir_in(&here).expect("a temporary folder");
-        let near = folder.path().strip_prefix(&here).expect("it is in here");
-        assert_eq!(DataDir::open(near).expect("it is free").path(), folder.path());
+    fn relative_path_is_made_absolute() {
+        let cwd = std::env::current_dir().expect("a temporary directory");
+        let dir = tempfile::tempdir_in(&cwd).expect("a temporary directory");
+        let relative = dir.path().strip_prefix(&cwd).expect("it is in here");
+        assert_eq!(DataDir::open(relative).expect("it is free").path(), dir.path());
     }
 
     #[test]
-    fn a_name_in_which_no_socket_has_room_is_refused() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let long = folder.path().join("x".repeat(SOCKET_PATH_MAX));
-        assert!(matches!(DataDir::open(&long), Err(DataDirError::Long { path }) if path == long));
+    fn path_too_long_for_a_socket_is_rejected() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let long = dir.path().join("x".repeat(SOCKET_PATH_MAX));
+        assert!(matches!(DataDir::open(&long), Err(DataDirError::PathTooLong { path }) if path == long));
     }
 }

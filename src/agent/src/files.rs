@@ -1,4 +1,4 @@
-//! Files of the agent: whole or not at all, and readable by their owner alone.
+//! The agent's state files, written atomically and readable only by their owner.
 
 use std::{
     fs, io,
@@ -8,63 +8,63 @@ use std::{
 use component_base::files;
 use serde::{Serialize, de::DeserializeOwned};
 
-/// A file that cannot be used.
+/// Errors from reading or writing a state file.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
-    /// The disk refused.
-    #[error("{}: {source}", path.display())]
+    /// An I/O error.
+    #[error("failed to access {}: {source}", path.display())]
     Io {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// It does not hold what it should.
-    #[error("{} does not hold what it should: {reason}: move it away, and the agent makes another", path.display())]
+    /// The content is invalid.
+    #[error("failed to parse {}: {reason}; remove it and the agent creates a new one", path.display())]
     Corrupt {
-        /// Which file.
+        /// The file.
         path: PathBuf,
-        /// Why.
+        /// The parse error.
         reason: String,
     },
 }
 
-fn failed(path: &Path) -> impl FnOnce(io::Error) -> FileError {
+fn io_error(path: &Path) -> impl FnOnce(io::Error) -> FileError {
     move |source| FileError::Io { path: path.to_owned(), source }
 }
 
-/// Makes a folder that only its owner may enter.
+/// Creates a directory with mode 0700.
 ///
 /// # Errors
-/// When the disk refuses.
-pub fn make_folder(path: &Path) -> Result<(), FileError> {
-    files::make_private_folder(path).map_err(failed(path))
+/// If I/O fails.
+pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
+    files::make_private_folder(path).map_err(io_error(path))
 }
 
-/// The text of a file; nothing when there is none.
+/// Reads a file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// When it cannot be read.
+/// If I/O fails.
 pub fn read(path: &Path) -> Result<Option<String>, FileError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text)),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed(path)(error)),
+        Err(error) => Err(io_error(path)(error)),
     }
 }
 
-/// Writes a file of mode 0600, whole or not at all, also when the machine loses power.
+/// Writes a file with mode 0600, atomically even across a power loss.
 ///
 /// # Errors
-/// When the disk refuses.
+/// If I/O fails.
 pub fn write(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
-    files::write_private(path, bytes).map_err(failed(path))
+    files::write_private(path, bytes).map_err(io_error(path))
 }
 
-/// What a file of JSON holds; nothing when there is none.
+/// Reads a JSON file. Returns `None` if it does not exist.
 ///
 /// # Errors
-/// When it cannot be read, or holds something else.
+/// If I/O or parsing fails.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileError> {
     let parse = |text: String| {
         serde_json::from_str(&text)
@@ -76,7 +76,7 @@ pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, FileErro
 /// Writes JSON as [`write()`] does.
 ///
 /// # Errors
-/// When the disk refuses.
+/// If I/O fails.
 pub fn write_json(path: &Path, value: &impl Serialize) -> Result<(), FileError> {
     let bytes = serde_json::to_vec(value);
     write(path, &bytes.map_err(|error| FileError::Corrupt { path: path.to_owned(), reason: error.to_string() })?)

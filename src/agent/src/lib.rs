@@ -1,12 +1,11 @@
-//! The agent: everything a node needs, in the order it needs it: who it is ([`identity`]) and the way to the cluster
-//! ([`pool`]), what the cluster said last (`memory`), the runtime process, then kubelet, service proxy and DNS, and the way to
-//! pods of other machines (`mesh`).
+//! The agent role. It starts, in order: the node's [`identity`] and its connection [`pool`] to the servers, the offline
+//! cache, the mesh to other nodes, the runtime process, DNS, the service proxy and the kubelet.
 
 mod data_dir;
 pub mod files;
 pub mod identity;
-mod memory;
 mod mesh;
+mod offline_cache;
 pub mod pool;
 mod runtime_process;
 
@@ -25,102 +24,102 @@ use tokio::sync::watch;
 
 pub use data_dir::{DataDir, DataDirError};
 pub use identity::{Credentials, Identity, JoinConfig, JoinError};
-use memory::Memory;
 use mesh::Mesh;
+use offline_cache::OfflineCache;
 pub use runtime_process::{RuntimeCommand, RuntimeProcess, RuntimeProcessError};
 
 /// How long the proxy holds a connection for an endpoint that is starting.
-const HOLD: Duration = Duration::from_secs(30);
+const CONNECTION_HOLD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the agent of a node needs to know.
+/// The agent's configuration.
 #[derive(Clone)]
 pub struct Config {
-    /// Where the agent keeps its state.
+    /// The locked data directory.
     pub data_dir: Arc<DataDir>,
-    /// Who the node is, and how it speaks to the cluster.
+    /// The node's credentials and API client.
     pub identity: Arc<Identity>,
-    /// Where the kubelet serves; port 0 takes a free one.
+    /// The kubelet's listen address; port 0 picks a free port.
     pub kubelet_address: SocketAddr,
-    /// The binary that is started as runtime: `coracle` itself.
+    /// The `coracle` binary, which is started again as the runtime.
     pub executable: PathBuf,
-    /// The addresses of this node's pods; what the cluster says (`spec.podCIDR` of the node) unless given.
+    /// Overrides the Node's `spec.podCIDR`.
     pub pod_cidr: Option<String>,
-    /// Where node ports are served.
+    /// The IP on which NodePorts listen.
     pub node_ip: IpAddr,
-    /// The addresses of all Services, where they are known.
+    /// The Service CIDR, if known.
     pub service_cidr: Option<String>,
-    /// The cluster's name server.
+    /// The IP of the cluster DNS.
     pub dns_address: IpAddr,
-    /// The cluster's domain.
+    /// The cluster domain.
     pub cluster_domain: String,
-    /// Who is asked for names outside the cluster.
+    /// Upstream DNS servers for names outside the cluster.
     pub upstream_dns: Vec<SocketAddr>,
-    /// Another runtime's CRI socket, instead of the own.
+    /// The CRI socket of an external runtime, used instead of the built-in one.
     pub runtime_endpoint: Option<PathBuf>,
-    /// Further arguments of the own runtime.
+    /// Additional arguments for the built-in runtime.
     pub runtime_arguments: Vec<String>,
-    /// The most pods of this node.
+    /// The node's Pod capacity.
     pub max_pods: u32,
-    /// How many processes a pod may have.
+    /// The PID limit per Pod.
     pub pod_pids_max: Option<u32>,
-    /// Settings of the kernel that pods may have though they are not safe.
+    /// Unsafe sysctls that Pods may set.
     pub allowed_unsafe_sysctls: Vec<String>,
-    /// The folder, or one file, that says which static pods run.
+    /// The directory or file of static Pod manifests.
     pub static_pod_path: Option<PathBuf>,
-    /// Whether the disk keeps what the pods need of the API, so that they start without it.
+    /// Enables the offline cache, which lets Pods start without an API server.
     pub remember_cluster: bool,
-    /// Whether the node answers for Services of type LoadBalancer.
+    /// Whether the node serves Services of type LoadBalancer.
     pub load_balancer: bool,
-    /// Whether the node makes volumes by itself for claims that have none.
+    /// Whether the node provisions local PersistentVolumes dynamically.
     pub local_volumes: bool,
-    /// When pods have to go so that the node stays usable.
+    /// Node-pressure eviction thresholds.
     pub eviction: kubelet::EvictionSettings,
-    /// Which images are removed.
+    /// Image garbage collection thresholds.
     pub image_gc: kubelet::ImageGcPolicy,
-    /// Whether the runtime, and with it all pods, end with the agent.
+    /// Whether stopping the agent also stops the runtime and all Pods.
     pub end_runtime: bool,
-    /// The node's own `resolv.conf`, as text.
+    /// The content of the host's `resolv.conf`.
     pub resolv_conf: String,
-    /// What time it is.
+    /// The wall clock.
     pub clock: SharedClock,
-    /// Randomness.
+    /// The source of randomness.
     pub entropy: SharedEntropy,
 }
 
-/// Why the agent cannot run.
+/// Errors from starting the agent.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The data directory.
+    /// The data directory cannot be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// It cannot be a node of the cluster.
+    /// The node cannot join the cluster.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// No runtime.
+    /// The runtime does not start.
     #[error(transparent)]
     Runtime(#[from] RuntimeProcessError),
-    /// The kubelet cannot run.
+    /// The kubelet does not start.
     #[error(transparent)]
     Kubelet(#[from] kubelet::KubeletError),
 }
 
-/// A node's agent that runs.
+/// A running agent.
 pub struct Agent {
     tasks: Tasks,
     _data_dir: Arc<DataDir>,
 }
 
 impl Agent {
-    /// Starts all parts; returns when they work. The node registers itself meanwhile.
+    /// Starts all components. The Node registers in the background.
     ///
     /// # Errors
-    /// When a part cannot start. What had started is stopped.
-    // Boxed: an `async fn` is compiled anew in every crate that awaits it.
+    /// If a component fails to start. The others are then stopped.
+    // Boxed, because an `async fn` is recompiled in every crate that awaits it.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, AgentError>> {
         async move {
             let tasks = Tasks::new();
             let data_dir = config.data_dir.clone();
-            match Self::begin(config, &tasks).await {
+            match Self::start_components(config, &tasks).await {
                 Ok(()) => Ok(Self { tasks, _data_dir: data_dir }),
                 Err(error) => {
                     tasks.drain().await;
@@ -131,14 +130,14 @@ impl Agent {
         .boxed()
     }
 
-    async fn begin(config: Config, tasks: &Tasks) -> Result<(), AgentError> {
+    async fn start_components(config: Config, tasks: &Tasks) -> Result<(), AgentError> {
         let node_name = config.identity.node_name().to_owned();
-        let memory = memory(&config, tasks);
-        let client = memory.as_ref().map_or_else(|| config.identity.client(), Memory::client);
+        let cache = open_offline_cache(&config, tasks);
+        let client = cache.as_ref().map_or_else(|| config.identity.client(), OfflineCache::client);
         let serving = config.identity.serving();
         let offer = watch::Sender::new(offer(&config));
         let mesh = Mesh::new(node_name.clone(), config.identity.tls()?);
-        config.identity.keep(tasks);
+        config.identity.spawn_maintenance(tasks);
         let runtime_root = config.data_dir.path().join("runtime");
         mesh.run(client.clone(), runtime_root.join(cri::mesh::SOCKET), tasks);
         let (cri_socket, handoff_socket) = match config.runtime_endpoint.clone() {
@@ -155,15 +154,15 @@ impl Agent {
                 };
                 let (socket, handoff) = (command.socket.clone(), command.handoff_socket.clone());
                 let process = RuntimeProcess::ensure(command).await?;
-                tasks.spawn_graceful("runtime-process", process.keep(tasks.stopping(), config.end_runtime));
+                tasks.spawn_graceful("runtime-process", process.supervise(tasks.stopping(), config.end_runtime));
                 (socket, Some(handoff))
             }
         };
-        // Services are listened for here, the name server among them.
+        // The proxy and DNS listen on Service IPs.
         if let Some(range) = config.service_cidr.as_deref().and_then(cni::Range::parse)
             && let Err(error) = cni::network::own(range)
         {
-            tracing::error!(%error, "Services have no addresses on this node: it needs root, or --service-cidr in 127.64.0.0/10");
+            tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");
         }
         let dns = dns::Config {
             client: client.clone(),
@@ -171,9 +170,9 @@ impl Agent {
             domain: config.cluster_domain.clone(),
             upstream: config.upstream_dns.clone(),
         };
-        // Where several agents share a machine (tests), the first one answers for all.
+        // If several agents share a host, as in tests, the first one serves DNS for all.
         if let Err(error) = dns::run(dns, tasks).await {
-            tracing::warn!(%error, "no name server on this node; another's is used");
+            tracing::warn!(%error, "failed to start DNS; relying on another agent on this host");
         }
         let load_balancer = config.load_balancer.then(|| offer.subscribe());
         let proxy = kube_proxy::Config {
@@ -183,7 +182,7 @@ impl Agent {
             offer,
             handoff_socket,
             mesh: mesh.clone(),
-            hold: HOLD,
+            hold: CONNECTION_HOLD_TIMEOUT,
         };
         kube_proxy::run(proxy, tasks).await;
         let kubelet = kubelet::Config {
@@ -193,7 +192,7 @@ impl Agent {
             volumes_dir: config.data_dir.path().join("volumes"),
             local_volumes: config.local_volumes,
             client,
-            has_listed_pods: Arc::new(move || memory.as_ref().is_none_or(|memory| memory.has_listed_pods())),
+            has_listed_pods: Arc::new(move || cache.as_ref().is_none_or(|cache| cache.has_listed_pods())),
             cri_socket,
             listen: config.kubelet_address,
             tls: serving,
@@ -222,34 +221,35 @@ impl Agent {
         Ok(())
     }
 
-    /// Stops all parts and waits for them.
+    /// Stops all components and waits for them.
     pub async fn stop(self) {
         self.tasks.drain().await;
     }
 }
 
-/// The ports at which the node may answer for a Service. Those of the cluster itself are never tried: while one of its programs is
-/// started again, they are free.
+/// The ports that the node can serve for LoadBalancer Services. The cluster's own ports are excluded, because they are
+/// briefly free while a component restarts.
 fn offer(config: &Config) -> Offer {
-    let is_here = |host: &str| host.parse().map_or(true, |ip: IpAddr| ip == config.node_ip);
+    let is_local = |host: &str| host.parse().map_or(true, |ip: IpAddr| ip == config.node_ip);
     let servers =
-        config.identity.servers().into_iter().filter(|server| is_here(&server.host)).map(|server| server.port);
+        config.identity.servers().into_iter().filter(|server| is_local(&server.host)).map(|server| server.port);
     let own = servers.chain([config.kubelet_address.port()]).filter(|port| *port > 0);
     let refused = own.map(|port| (port_name("TCP", port), "the cluster itself uses it".to_owned())).collect();
     Offer { first_port: if cni::listen_port(1) == 1 { 1 } else { 1024 }, refused }
 }
 
-/// What is remembered of the cluster, where it is to be. Without it the node works all the same, as long as there is a server.
-fn memory(config: &Config, tasks: &Tasks) -> Option<Arc<Memory>> {
-    let folder = config.data_dir.path().join("memory");
+/// Opens the offline cache, or deletes it if it is disabled. Without it the node still works while a server is
+/// reachable.
+fn open_offline_cache(config: &Config, tasks: &Tasks) -> Option<Arc<OfflineCache>> {
+    let dir = config.data_dir.path().join("memory");
     let identity = &config.identity;
     let opened = if config.remember_cluster {
-        Memory::open(&folder, identity.client(), identity.node_name(), config.clock.clone(), tasks).map(Some)
+        OfflineCache::open(&dir, identity.client(), identity.node_name(), config.clock.clone(), tasks).map(Some)
     } else {
-        memory::forget(&folder).map(|()| None)
+        offline_cache::delete(&dir).map(|()| None)
     };
     opened.unwrap_or_else(|error| {
-        tracing::error!(%error, folder = %folder.display(), "what is remembered of the cluster cannot be used");
+        tracing::error!(%error, dir = %dir.display(), "failed to open the offline cache");
         None
     })
 }

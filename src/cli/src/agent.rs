@@ -122,7 +122,7 @@ impl Agent {
         join.servers.clone_from(&self.join);
         join.node_name.clone_from(&self.options.node_name);
         // A node that has joined needs none any more: it may be gone.
-        let gone = |path: &&Path| !path.exists() && Identity::is_kept(&self.data_dir);
+        let gone = |path: &&Path| !path.exists() && Identity::exists(&self.data_dir);
         join.token = self.token_file.as_deref().filter(|path| !gone(path)).map(read_token).transpose()?;
         if let Some(folder) = &self.credentials {
             let credentials = credentials(&::server::NodeCredentials::read(folder)?)?;
@@ -167,7 +167,7 @@ fn credentials(signed: &::server::NodeCredentials) -> Result<Credentials, CliErr
         own.ok_or_else(|| CliError::Usage("the node's kubeconfig is not as a server of Coracle writes it".to_owned()))?;
     Ok(Credentials {
         node_name: signed.node_name.clone(),
-        authority: signed.cluster_ca.clone(),
+        ca: signed.cluster_ca.clone(),
         certificate: own.certificate,
         key: own.key,
         serving_certificate: signed.serving_certificate.clone(),
@@ -215,7 +215,7 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
     let data_dir = Arc::new(DataDir::open(data_dir).map_err(AgentError::from)?);
     let identity = Arc::new(Identity::open(&data_dir, join).await.map_err(AgentError::from)?);
     let node_ip = options.node_ip.unwrap_or_else(|| address_towards(&identity.servers()));
-    let facts = identity.facts().clone();
+    let facts = identity.cluster_info().clone();
     let mut runtime_arguments = Vec::new();
     for registry in &options.insecure_registry {
         runtime_arguments.extend(["--insecure-registry".to_owned(), registry.clone()]);

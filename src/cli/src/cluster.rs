@@ -200,11 +200,11 @@ impl Reached {
         let pool = Pool::new(PoolConfig {
             first: self.servers.first().cloned(),
             servers: Arc::new(Servers::fixed(self.servers)),
-            authority: authority.map_err(|error| format!("certificate-authority-data: {error}"))?,
+            ca: authority.map_err(|error| format!("certificate-authority-data: {error}"))?,
             certificate,
             token: None,
             user_agent: USER_AGENT,
-            patience: PATIENCE,
+            connect_timeout: PATIENCE,
             entropy: Arc::new(OsEntropy),
         });
         Ok(pool.map_err(|error| error.to_string())?.client())

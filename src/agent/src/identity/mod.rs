@@ -1,18 +1,18 @@
-//! Who a node is, and how it came to be: it joins with a token, and from then on lives by certificates that it renews.
+//! The node's identity: TLS bootstrapping with a join token, then certificate rotation.
 //!
 //! ```text
-//! token ─► first contact: TLS to a server whose authority has the token's hash
-//!       ─► certificate request as system:bootstrap:ID ─► client certificate: system:node:NAME   (kept)
-//!       ─► certificate request as the node itself     ─► serving certificate of the kubelet      (kept)
+//! token ─► TLS to a server whose CA matches the token's hash
+//!       ─► CSR as system:bootstrap:ID ─► client certificate for system:node:NAME
+//!       ─► CSR as the node            ─► the kubelet's serving certificate
 //! ```
 //!
-//! All is kept in `identity/` of the data directory. A restart uses what is there and needs neither token nor server, also where
-//! its certificates have ended: the cluster renews those too, as long as it has the node. In place of a token there may be
-//! certificates that a server signed ahead: see [`Credentials`].
+//! Everything is persisted under `identity/` in the data directory, so a restart needs neither the token nor a server.
+//! The cluster also renews expired certificates, as long as the Node object exists. [`Credentials`] can replace the
+//! token.
 
-mod facts;
-mod issued;
-mod pair;
+mod cluster_info;
+mod credentials;
+mod key_pair;
 mod renewal;
 mod request;
 
@@ -29,8 +29,8 @@ use component_base::{
 use kubelet::ServingCertificate;
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-pub use facts::ClusterFacts;
-pub use issued::Credentials;
+pub use cluster_info::ClusterInfo;
+pub use credentials::Credentials;
 pub use request::RequestError;
 
 use crate::{
@@ -38,214 +38,227 @@ use crate::{
     files::{self, FileError},
     pool::{self, Address, ClientCertificate, DialError, IdentityError, Pool, PoolConfig, Servers},
 };
-use pair::Pair;
-use request::Wanted;
+use key_pair::CertifiedKeyPair;
+use request::CertificateKind;
 
-/// How long a server may take on first contact.
-const CONTACT: Duration = Duration::from_secs(5);
-/// The pause before all servers are tried again.
-const FIRST_PAUSE: Duration = Duration::from_millis(100);
-const LONGEST_PAUSE: Duration = Duration::from_secs(2);
+/// The timeout of the TLS handshake that fetches the CA.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The backoff after every server has been tried.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Why a machine cannot be a node of the cluster.
+/// Errors from joining the cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// Its files.
+    /// A state file cannot be used.
     #[error(transparent)]
     File(#[from] FileError),
-    /// It never joined, and has nothing to join with.
-    #[error("this machine is no node yet ({} holds no certificate): give it --join and --token-file", folder.display())]
+    /// The node has never joined, and has no token.
+    #[error("this host has not joined a cluster ({} has no certificate): pass --join and --token-file", dir.display())]
     NotJoined {
-        /// Where one would be.
-        folder: PathBuf,
+        /// The identity directory.
+        dir: PathBuf,
     },
-    /// Its certificate has ended, and the cluster does not renew it.
+    /// The client certificate has expired and the Node was deleted.
     #[error(
-        "the node's certificate has ended, and the cluster has no node {node:?} any more: start the agent with --token-file \
-         and a new token of `coracle token create --role agent`"
+        "the node's certificate has expired and the cluster has no node {node:?}: start the agent with --token-file \
+         and a new token from `coracle token create --role agent`"
     )]
-    Forgotten {
-        /// Its name.
+    NodeDeleted {
+        /// The node's name.
         node: String,
     },
-    /// Nobody said where the cluster is.
-    #[error("no server is known: say where one is with --join https://HOST:PORT")]
+    /// No server address is configured or persisted.
+    #[error("no server address is known: pass --join https://HOST:PORT")]
     NoServer,
-    /// What answers is not the token's cluster.
-    #[error("{address} is no server of the token's cluster: {source}")]
+    /// The server's CA does not match the token.
+    #[error("{address} is not a server of the token's cluster: {source}")]
     OtherCluster {
-        /// Which server.
+        /// The server.
         address: Address,
-        /// The hashes.
+        /// The expected and actual CA hashes.
         source: WrongAuthority,
     },
-    /// The token is of another cluster than the data directory.
+    /// The token and the data directory belong to different clusters.
     #[error(
-        "{} belongs to a node of a cluster with another authority than the token's: choose another with --data-dir, \
-         or leave --token-file away",
-        folder.display()
+        "{} belongs to a node of a cluster whose CA does not match the token: choose another --data-dir, \
+         or omit --token-file",
+        dir.display()
     )]
     OtherDirectory {
         /// The directory.
-        folder: PathBuf,
+        dir: PathBuf,
     },
-    /// The node has another name.
-    #[error("{} belongs to the node {kept:?}, not {given:?}: a node cannot be renamed; choose another --data-dir", folder.display())]
+    /// The data directory belongs to a node with another name.
+    #[error("{} belongs to the node {stored:?}, not {given:?}: a node cannot be renamed; choose another --data-dir", dir.display())]
     OtherName {
         /// The directory.
-        folder: PathBuf,
-        /// Its node.
-        kept: String,
-        /// What was asked.
+        dir: PathBuf,
+        /// The persisted name.
+        stored: String,
+        /// The requested name.
         given: String,
     },
-    /// The token is not let in.
+    /// The token was rejected.
     #[error(
-        "the cluster does not take the token {id:?}: it is wrong, has expired or was deleted (the server's log says \
-         which); `coracle token create --role agent` makes another"
+        "the cluster rejected the token {id:?}: it is wrong, has expired or was deleted (the server's log shows \
+         which); `coracle token create --role agent` creates a new one"
     )]
     Token {
-        /// Its ID.
+        /// The token ID.
         id: String,
     },
-    /// The token is for something else.
-    #[error("the token {id:?} is none for agents: make one with `coracle token create --role agent` ({message})")]
+    /// The token has another role.
+    #[error("the token {id:?} is not an agent token: create one with `coracle token create --role agent` ({message})")]
     Role {
-        /// Its ID.
+        /// The token ID.
         id: String,
-        /// What the cluster says.
+        /// The API server's message.
         message: String,
     },
-    /// What a server signed ahead is broken.
-    #[error("the node's credentials cannot be used: {0}")]
+    /// The pre-signed credentials are invalid.
+    #[error("failed to parse the node's credentials: {0}")]
     Credentials(String),
-    /// What a server signed ahead is too old.
-    #[error("the node's credentials ended at {at}: make others with `coracle node credentials`")]
-    CredentialsEnded {
-        /// When.
+    /// The pre-signed credentials have expired.
+    #[error("the node's credentials expired at {at}: create new ones with `coracle node credentials`")]
+    CredentialsExpired {
+        /// The expiry time.
         at: jiff::Timestamp,
     },
-    /// There is no certificate for another reason.
+    /// The CSR failed for another reason.
     #[error(transparent)]
     Request(RequestError),
-    /// A certificate that is none.
+    /// A certificate is invalid.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The authority that is kept.
-    #[error("the authority that is kept: {0}")]
+    /// The persisted CA certificate is invalid.
+    #[error("failed to parse the stored CA certificate: {0}")]
     Authority(#[from] rustls::pki_types::pem::Error),
 }
 
-/// What a node is to be.
+/// Options for [`Identity::open`].
 pub struct JoinConfig {
-    /// Where servers are; those that are known from before count too.
+    /// Server addresses, in addition to the persisted ones.
     pub servers: Vec<Address>,
-    /// With what it joins, if it has not joined yet, or the cluster has forgotten it.
+    /// The join token. It is used for the first join, and again if the Node has been deleted.
     pub token: Option<JoinToken>,
-    /// Or what a server signed ahead for it.
+    /// Pre-signed credentials, as an alternative to the token.
     pub credentials: Option<Credentials>,
-    /// Its name; the one that it has, or else `host_name`, unless given.
+    /// The node name. Defaults to the persisted name, then to `host_name`.
     pub node_name: Option<String>,
-    /// The machine's name.
+    /// The host name.
     pub host_name: String,
-    /// What time it is.
+    /// The wall clock.
     pub clock: SharedClock,
-    /// Randomness.
+    /// The source of jitter.
     pub entropy: SharedEntropy,
 }
 
-/// A node that has joined.
+/// The credentials and API client of a node that has joined.
 pub struct Identity {
     node_name: String,
-    authority: String,
+    ca: String,
     pool: Pool,
     client: kube::Client,
     servers: Arc<Servers>,
-    own: Arc<ClientCertificate>,
+    client_certificate: Arc<ClientCertificate>,
     serving: Arc<ServingCertificate>,
-    facts: ClusterFacts,
+    cluster_info: ClusterInfo,
     token: Option<JoinToken>,
-    files: Files,
+    files: IdentityFiles,
     clock: SharedClock,
     entropy: SharedEntropy,
 }
 
-/// What is kept.
+/// The paths of the identity files.
 #[derive(Debug, Clone)]
-struct Files {
-    folder: PathBuf,
+struct IdentityFiles {
+    dir: PathBuf,
 }
 
-impl Files {
+impl IdentityFiles {
     fn of(data_dir: &Path) -> Self {
-        Self { folder: data_dir.join("identity") }
+        Self { dir: data_dir.join("identity") }
     }
-    fn authority(&self) -> PathBuf {
-        self.folder.join("ca.crt")
+    fn ca(&self) -> PathBuf {
+        self.dir.join("ca.crt")
     }
     fn name(&self) -> PathBuf {
-        self.folder.join("node-name")
+        self.dir.join("node-name")
     }
     fn client(&self) -> PathBuf {
-        self.folder.join("kubelet-client.pem")
+        self.dir.join("kubelet-client.pem")
     }
     fn serving(&self) -> PathBuf {
-        self.folder.join("kubelet-server.pem")
+        self.dir.join("kubelet-server.pem")
     }
     fn servers(&self) -> PathBuf {
-        self.folder.join("servers.json")
+        self.dir.join("servers.json")
     }
-    fn facts(&self) -> PathBuf {
-        self.folder.join("cluster.json")
+    fn cluster_info(&self) -> PathBuf {
+        self.dir.join("cluster.json")
     }
 }
 
 impl Identity {
     /// Whether a data directory holds the identity of a node that has joined.
-    pub fn is_kept(data_dir: &Path) -> bool {
-        Files::of(data_dir).client().exists()
+    pub fn exists(data_dir: &Path) -> bool {
+        IdentityFiles::of(data_dir).client().exists()
     }
 
-    /// The identity that the data directory holds, or a new one by joining.
+    /// Loads the identity from the data directory, or joins the cluster.
     ///
     /// # Errors
-    /// Why there is none. That no server can be reached is waited out.
+    /// If the node cannot join. Unreachable servers are retried indefinitely.
     pub async fn open(data_dir: &DataDir, config: JoinConfig) -> Result<Self, JoinError> {
-        let files = Files::of(data_dir.path());
-        files::make_folder(&files.folder)?;
-        let kept = match &config.credentials {
-            Some(given) => Some(given.take(&files, &*config.clock)?),
-            None => Kept::read(&files, &config, data_dir.path())?,
+        let files = IdentityFiles::of(data_dir.path());
+        files::create_private_dir(&files.dir)?;
+        let stored = match &config.credentials {
+            Some(given) => Some(given.install(&files, &*config.clock)?),
+            None => StoredIdentity::read(&files, &config, data_dir.path())?,
         };
         let given = config.credentials.as_ref().map_or(&config.servers, |given| &given.servers);
         let servers = Arc::new(Servers::open(&files.servers(), given)?);
         if servers.all().is_empty() {
             return Err(JoinError::NoServer);
         }
-        let Kept { node_name, authority, client } = match kept {
-            Some(kept) => kept,
+        let StoredIdentity { node_name, ca, client } = match stored {
+            Some(stored) => stored,
             None => join(&files, &config, &servers).await?,
         };
-        let own = Arc::new(ClientCertificate::default());
-        own.set(client.pem(), client.pem())?;
+        let client_certificate = Arc::new(ClientCertificate::default());
+        client_certificate.set(client.pem(), client.pem())?;
         let pool = Pool::new(PoolConfig {
             servers: servers.clone(),
-            authority: CertificateDer::from_pem_slice(authority.as_bytes())?,
-            certificate: own.clone(),
+            ca: CertificateDer::from_pem_slice(ca.as_bytes())?,
+            certificate: client_certificate.clone(),
             token: None,
-            user_agent: pool::AGENTS_USER_AGENT,
+            user_agent: pool::AGENT_USER_AGENT,
             first: None,
-            patience: pool::AGENTS_PATIENCE,
+            connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
             entropy: config.entropy.clone(),
         })?;
         let client = pool.client();
-        let facts = match ClusterFacts::kept(&files.facts())? {
-            Some(facts) => facts,
-            None => ClusterFacts::learn(client.clone(), &files.facts()).await?,
+        let cluster_info = match ClusterInfo::load(&files.cluster_info())? {
+            Some(cluster_info) => cluster_info,
+            None => ClusterInfo::fetch(client.clone(), &files.cluster_info()).await?,
         };
         let serving = Arc::new(ServingCertificate::default());
         let JoinConfig { token, clock, entropy, .. } = config;
-        Ok(Self { node_name, authority, pool, client, servers, own, serving, facts, token, files, clock, entropy })
+        Ok(Self {
+            node_name,
+            ca,
+            pool,
+            client,
+            servers,
+            client_certificate,
+            serving,
+            cluster_info,
+            token,
+            files,
+            clock,
+            entropy,
+        })
     }
 
     /// The node's name.
@@ -253,119 +266,119 @@ impl Identity {
         &self.node_name
     }
 
-    /// A client of the cluster, as the node.
+    /// An API client that authenticates as the node.
     pub fn client(&self) -> kube::Client {
         self.client.clone()
     }
 
-    /// The servers that are known.
+    /// The known server addresses.
     pub fn servers(&self) -> Vec<Address> {
         self.servers.all().to_vec()
     }
 
-    /// How the node shows itself to those of its cluster, and knows them.
+    /// The mutual-TLS client configuration for connections within the cluster.
     ///
     /// # Errors
-    /// When the authority that is kept is none.
+    /// If the stored CA certificate is invalid.
     pub fn tls(&self) -> Result<Arc<rustls::ClientConfig>, JoinError> {
-        Ok(pool::tls(CertificateDer::from_pem_slice(self.authority.as_bytes())?, self.own.clone())?)
+        Ok(pool::tls(CertificateDer::from_pem_slice(self.ca.as_bytes())?, self.client_certificate.clone())?)
     }
 
-    /// With what the kubelet serves; it comes when the node is known to the cluster.
+    /// The kubelet's serving configuration. The certificate is filled in once the Node is registered.
     pub fn serving(&self) -> kubelet::TlsFiles {
-        kubelet::TlsFiles { certificate: self.serving.clone(), client_ca: self.authority.clone().into_bytes() }
+        kubelet::TlsFiles { certificate: self.serving.clone(), client_ca: self.ca.clone().into_bytes() }
     }
 
-    /// What the cluster says that all nodes must know alike.
-    pub fn facts(&self) -> &ClusterFacts {
-        &self.facts
+    /// The cluster-wide settings.
+    pub fn cluster_info(&self) -> &ClusterInfo {
+        &self.cluster_info
     }
 
-    /// Keeps certificates and addresses fresh until `tasks` stops.
-    pub fn keep(self: Arc<Self>, tasks: &Tasks) {
+    /// Rotates the certificates and tracks the server addresses until `tasks` stops.
+    pub fn spawn_maintenance(self: Arc<Self>, tasks: &Tasks) {
         tasks.spawn("servers", self.servers.clone().follow(self.client()));
-        let (facts, client, path) = (self.facts.clone(), self.client(), self.files.facts());
+        let (cluster_info, client, path) = (self.cluster_info.clone(), self.client(), self.files.cluster_info());
         let servers = self.servers.clone();
-        tasks.spawn("cluster-facts", async move { facts.follow(client, &path, &servers).await });
+        tasks.spawn("cluster-info", async move { cluster_info.follow(client, &path, &servers).await });
         tasks.spawn("client-certificate", renewal::client(self.clone()));
         tasks.spawn("serving-certificate", renewal::serving(self));
     }
 }
 
-/// What a node has that has joined.
-struct Kept {
+/// The persisted identity of a node.
+struct StoredIdentity {
     node_name: String,
-    authority: String,
-    client: Pair,
+    ca: String,
+    client: CertifiedKeyPair,
 }
 
-impl Kept {
-    fn read(files: &Files, config: &JoinConfig, data_dir: &Path) -> Result<Option<Self>, JoinError> {
-        let (name, authority) = (files::read(&files.name())?, files::read(&files.authority())?);
-        let (Some(name), Some(authority), Some(client)) = (name, authority, Pair::read(&files.client())?) else {
-            let not_joined = || JoinError::NotJoined { folder: files.folder.clone() };
+impl StoredIdentity {
+    fn read(files: &IdentityFiles, config: &JoinConfig, data_dir: &Path) -> Result<Option<Self>, JoinError> {
+        let (name, ca) = (files::read(&files.name())?, files::read(&files.ca())?);
+        let (Some(name), Some(ca), Some(client)) = (name, ca, CertifiedKeyPair::read(&files.client())?) else {
+            let not_joined = || JoinError::NotJoined { dir: files.dir.clone() };
             return if config.token.is_some() { Ok(None) } else { Err(not_joined()) };
         };
         let node_name = name.trim().to_owned();
         if let Some(given) = config.node_name.clone().filter(|given| *given != node_name) {
-            return Err(JoinError::OtherName { folder: data_dir.to_owned(), kept: node_name, given });
+            return Err(JoinError::OtherName { dir: data_dir.to_owned(), stored: node_name, given });
         }
-        let der = CertificateDer::from_pem_slice(authority.as_bytes())?;
+        let der = CertificateDer::from_pem_slice(ca.as_bytes())?;
         if config.token.as_ref().is_some_and(|token| !token.is_of(&der)) {
-            return Err(JoinError::OtherDirectory { folder: data_dir.to_owned() });
+            return Err(JoinError::OtherDirectory { dir: data_dir.to_owned() });
         }
-        Ok(Some(Self { node_name, authority, client }))
+        Ok(Some(Self { node_name, ca, client }))
     }
 }
 
-/// Joins: everything is kept before it is used, the certificate last.
-async fn join(files: &Files, config: &JoinConfig, servers: &Arc<Servers>) -> Result<Kept, JoinError> {
-    let token = config.token.clone().ok_or_else(|| JoinError::NotJoined { folder: files.folder.clone() })?;
-    let kept_name = files::read(&files.name())?.map(|name| name.trim().to_owned());
-    let node_name = config.node_name.clone().or(kept_name).unwrap_or_else(|| config.host_name.clone());
-    let authority = first_contact(servers, &token).await?;
-    let client = first_certificate(servers, &authority, &node_name, &token, &config.entropy).await?;
-    let authority = pem("CERTIFICATE", &authority);
-    files::write(&files.authority(), authority.as_bytes())?;
+/// Joins the cluster. Everything is persisted before it is used, the certificate last.
+async fn join(files: &IdentityFiles, config: &JoinConfig, servers: &Arc<Servers>) -> Result<StoredIdentity, JoinError> {
+    let token = config.token.clone().ok_or_else(|| JoinError::NotJoined { dir: files.dir.clone() })?;
+    let stored_name = files::read(&files.name())?.map(|name| name.trim().to_owned());
+    let node_name = config.node_name.clone().or(stored_name).unwrap_or_else(|| config.host_name.clone());
+    let ca = fetch_ca(servers, &token).await?;
+    let client = bootstrap_certificate(servers, &ca, &node_name, &token, &config.entropy).await?;
+    let ca = pem("CERTIFICATE", &ca);
+    files::write(&files.ca(), ca.as_bytes())?;
     files::write(&files.name(), node_name.as_bytes())?;
     client.write(&files.client())?;
     tracing::info!(node = node_name, "joined the cluster");
-    Ok(Kept { node_name, authority, client })
+    Ok(StoredIdentity { node_name, ca, client })
 }
 
-/// The cluster's authority, from any of its servers.
-async fn first_contact(servers: &Servers, token: &JoinToken) -> Result<CertificateDer<'static>, JoinError> {
-    let mut pause = FIRST_PAUSE;
+/// Fetches the CA certificate from any server, and verifies it against the token's hash.
+async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer<'static>, JoinError> {
+    let mut backoff = INITIAL_BACKOFF;
     let mut list = servers.watch();
     loop {
         let all = list.borrow_and_update().clone();
-        let mut stranger = None;
+        let mut mismatch = None;
         let mut reasons = Vec::new();
         for address in all.iter() {
-            let (tls, met) = pinned(token.authority());
-            let connected = pool::secure(address, Arc::new(tls), false);
-            let error = match tokio::time::timeout(CONTACT, connected).await {
-                Ok(Ok(_)) => match met.authority() {
-                    Some(authority) => return Ok(authority.clone()),
+            let (tls, verifier) = pinned(token.authority());
+            let connected = pool::connect_tls(address, Arc::new(tls), false);
+            let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connected).await {
+                Ok(Ok(_)) => match verifier.authority() {
+                    Some(ca) => return Ok(ca.clone()),
                     None => continue,
                 },
                 Ok(Err(error)) => error,
-                Err(_) => DialError::Silent { address: address.clone(), after: CONTACT },
+                Err(_) => DialError::Timeout { address: address.clone(), after: HANDSHAKE_TIMEOUT },
             };
             match wrong_authority(&error) {
-                Some(source) => stranger = Some(JoinError::OtherCluster { address: address.clone(), source }),
+                Some(source) => mismatch = Some(JoinError::OtherCluster { address: address.clone(), source }),
                 None => reasons.push(error.to_string()),
             }
         }
-        // Waiting does not change whose server it is.
-        if let Some(stranger) = stranger {
-            return Err(stranger);
+        // Retrying does not help if the server belongs to another cluster.
+        if let Some(mismatch) = mismatch {
+            return Err(mismatch);
         }
-        if pause == FIRST_PAUSE {
-            tracing::warn!(reasons = reasons.join("; "), "no server can be reached; it is tried until one can");
+        if backoff == INITIAL_BACKOFF {
+            tracing::warn!(reasons = reasons.join("; "), "failed to reach any server; retrying");
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -374,36 +387,36 @@ fn wrong_authority(error: &DialError) -> Option<WrongAuthority> {
     WrongAuthority::of(source).cloned()
 }
 
-/// The certificate of a node that has none which the cluster takes.
-async fn first_certificate(
+/// Requests a client certificate with the join token.
+async fn bootstrap_certificate(
     servers: &Arc<Servers>,
-    authority: &CertificateDer<'static>,
+    ca: &CertificateDer<'static>,
     node: &str,
     token: &JoinToken,
     entropy: &SharedEntropy,
-) -> Result<Pair, JoinError> {
+) -> Result<CertifiedKeyPair, JoinError> {
     let pool = Pool::new(PoolConfig {
         servers: servers.clone(),
-        authority: authority.clone(),
+        ca: ca.clone(),
         certificate: Arc::default(),
         token: Some(token.clone()),
-        user_agent: pool::AGENTS_USER_AGENT,
+        user_agent: pool::AGENT_USER_AGENT,
         first: None,
-        patience: pool::AGENTS_PATIENCE,
+        connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
         entropy: entropy.clone(),
     })?;
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
         let id = || token.id().to_owned();
-        match request::certificate(pool.client(), node, &Wanted::Client).await {
-            Ok(pair) => return Ok(pair),
+        match request::certificate(pool.client(), node, &CertificateKind::Client).await {
+            Ok(key_pair) => return Ok(key_pair),
             Err(RequestError::Unauthorized) => return Err(JoinError::Token { id: id() }),
             Err(RequestError::Forbidden(message)) => return Err(JoinError::Role { id: id(), message }),
             Err(error) if error.is_final() => return Err(JoinError::Request(error)),
-            Err(error) => tracing::warn!(%error, "no certificate yet; it is asked for again"),
+            Err(error) => tracing::warn!(%error, "failed to get a client certificate; retrying"),
         }
-        tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(LONGEST_PAUSE);
+        tokio::time::sleep(backoff).await;
+        backoff = (backoff * 2).min(MAX_BACKOFF);
     }
 }
 

@@ -1,4 +1,5 @@
-//! Certificates are renewed before they end, without a restart; and after, where a node was off for long or a clock was wrong.
+//! Certificate rotation without a restart. Expired certificates are renewed too, after a long downtime or a wrong
+//! clock.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,89 +14,89 @@ use kube::{
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 use super::{
-    Identity, JoinError, first_certificate,
-    pair::Pair,
-    request::{self, RequestError, Wanted},
+    Identity, JoinError, bootstrap_certificate,
+    key_pair::CertifiedKeyPair,
+    request::{self, CertificateKind, RequestError},
 };
 
-/// The longest sleep. Where nobody tells that the clock was set, it is noticed within it: sooner than a node is taken for lost
-/// whose certificates have ended by that. The kubelet renews its lease as often, so it wakes no machine that would sleep.
-const LOOK_EVERY: Duration = Duration::from_secs(10);
-/// The pause after a failure: the first, and the longest.
-const FIRST_PAUSE: Duration = Duration::from_secs(1);
-const LONGEST_PAUSE: Duration = Duration::from_secs(300);
-/// Names of every machine, which are no node's own.
-const NOBODYS: [&str; 1] = ["localhost"];
+/// The longest sleep. A clock step that expires the certificates is noticed within it, before the node is marked
+/// unreachable. The kubelet renews its Lease as often, so this adds no wake-ups.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The backoff after a failure.
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(300);
+/// Names that every host has, and that no node gets a certificate for.
+const EXCLUDED_HOSTS: [&str; 1] = ["localhost"];
 
-/// Renews the certificate by which the API server knows the node, for ever.
+/// Rotates the client certificate. Never returns.
 pub(super) async fn client(identity: Arc<Identity>) {
     let path = identity.files.client();
-    let mut pair = read(&path);
-    let mut pause = FIRST_PAUSE;
+    let mut key_pair = read(&path);
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let at = pair.as_ref().map_or(Timestamp::MIN, |pair| pair.renew_at(identity.chance()));
-        until(&identity.clock, at).await;
+        let at = key_pair.as_ref().map_or(Timestamp::MIN, |key_pair| key_pair.renew_at(identity.jitter()));
+        sleep_until_wall_time(&identity.clock, at).await;
         match identity.certificate().await {
             Ok(new) => {
-                keep(&new, &path);
-                match identity.own.set(new.pem(), new.pem()) {
+                persist(&new, &path);
+                match identity.client_certificate.set(new.pem(), new.pem()) {
                     Ok(()) => identity.pool.renew(),
-                    Err(error) => tracing::error!(%error, "the renewed certificate cannot be used"),
+                    Err(error) => tracing::error!(%error, "failed to load the renewed client certificate"),
                 }
-                tracing::info!(ends = %new.ends(), "the node's client certificate is renewed");
-                pair = Some(new);
-                pause = FIRST_PAUSE;
+                tracing::info!(expiry = %new.expiry(), "renewed the node's client certificate");
+                key_pair = Some(new);
+                backoff = INITIAL_BACKOFF;
             }
             Err(error) => {
-                tracing::warn!(%error, "the node's client certificate cannot be renewed; it is tried again");
-                tokio::time::sleep(pause).await;
-                // Without one the node can do nothing else.
-                let is_good = pair.as_ref().is_some_and(|pair| pair.ends() > identity.clock.now());
-                pause = (pause * 2).min(if is_good { LONGEST_PAUSE } else { LOOK_EVERY });
+                tracing::warn!(%error, "failed to renew the node's client certificate; retrying");
+                tokio::time::sleep(backoff).await;
+                // The node can do nothing without a valid certificate, so it retries sooner.
+                let is_valid = key_pair.as_ref().is_some_and(|key_pair| key_pair.expiry() > identity.clock.now());
+                backoff = (backoff * 2).min(if is_valid { MAX_BACKOFF } else { RECHECK_INTERVAL });
             }
         }
     }
 }
 
-/// Gets and renews the certificate that the kubelet serves with, for ever: also when the node's addresses change.
+/// Requests and rotates the kubelet's serving certificate, also when the node's addresses change. Never returns.
 pub(super) async fn serving(identity: Arc<Identity>) {
     let path = identity.files.serving();
-    let mut pair = read(&path);
-    if let Some(kept) = &pair {
-        serve(&identity, kept);
+    let mut key_pair = read(&path);
+    if let Some(stored) = &key_pair {
+        install_serving(&identity, stored);
     }
-    let own = watcher::Config::default().fields(&format!("metadata.name={}", identity.node_name));
-    let mut events = api_client::watcher(Api::<Node>::all(identity.client()), own).default_backoff().boxed();
+    let selector = watcher::Config::default().fields(&format!("metadata.name={}", identity.node_name));
+    let mut events = api_client::watcher(Api::<Node>::all(identity.client()), selector).default_backoff().boxed();
     let mut hosts = BTreeSet::new();
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     let mut not_before = Timestamp::MIN;
     loop {
-        let fits = pair.as_ref().is_some_and(|pair| *pair.hosts() == hosts);
-        let due = match &pair {
-            Some(pair) if fits => pair.renew_at(identity.chance()),
+        let matches_hosts = key_pair.as_ref().is_some_and(|key_pair| *key_pair.hosts() == hosts);
+        let due = match &key_pair {
+            Some(key_pair) if matches_hosts => key_pair.renew_at(identity.jitter()),
             _ => not_before,
         };
         tokio::select! {
             Some(event) = events.next() => match event {
-                Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => hosts = hosts_of(&node),
+                Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => hosts = node_hosts(&node),
                 Ok(_) => {}
-                Err(error) => tracing::debug!(%error, "the own node cannot be watched; it is tried again"),
+                Err(error) => tracing::debug!(%error, "failed to watch the Node; retrying"),
             },
-            () = until(&identity.clock, due.max(not_before)), if !hosts.is_empty() => {
-                let wanted = Wanted::Serving(hosts.iter().cloned().collect());
+            () = sleep_until_wall_time(&identity.clock, due.max(not_before)), if !hosts.is_empty() => {
+                let wanted = CertificateKind::Serving(hosts.iter().cloned().collect());
                 match request::certificate(identity.client(), &identity.node_name, &wanted).await {
                     Ok(new) => {
-                        keep(&new, &path);
-                        serve(&identity, &new);
-                        tracing::info!(ends = %new.ends(), ?hosts, "the kubelet has a serving certificate");
-                        pair = Some(new);
-                        pause = FIRST_PAUSE;
+                        persist(&new, &path);
+                        install_serving(&identity, &new);
+                        tracing::info!(expiry = %new.expiry(), ?hosts, "received a kubelet serving certificate");
+                        key_pair = Some(new);
+                        backoff = INITIAL_BACKOFF;
                         not_before = Timestamp::MIN;
                     }
                     Err(error) => {
-                        tracing::warn!(%error, "no serving certificate; it is asked for again");
-                        not_before = identity.clock.now().checked_add(pause).unwrap_or(Timestamp::MAX);
-                        pause = (pause * 2).min(LONGEST_PAUSE);
+                        tracing::warn!(%error, "failed to get a kubelet serving certificate; retrying");
+                        not_before = identity.clock.now().checked_add(backoff).unwrap_or(Timestamp::MAX);
+                        backoff = (backoff * 2).min(MAX_BACKOFF);
                     }
                 }
             }
@@ -104,52 +105,54 @@ pub(super) async fn serving(identity: Arc<Identity>) {
 }
 
 impl Identity {
-    /// A new client certificate: by the one that it has or, where the cluster does not know that node any more, by the token that
-    /// the agent was started with.
-    async fn certificate(&self) -> Result<Pair, JoinError> {
-        match request::certificate(self.client(), &self.node_name, &Wanted::Client).await {
+    /// Requests a client certificate with the current one or, if the Node has been deleted, with the join token.
+    async fn certificate(&self) -> Result<CertifiedKeyPair, JoinError> {
+        match request::certificate(self.client(), &self.node_name, &CertificateKind::Client).await {
             Err(RequestError::Unauthorized) => {}
-            asked => return asked.map_err(JoinError::Request),
+            result => return result.map_err(JoinError::Request),
         }
-        let Some(token) = &self.token else { return Err(JoinError::Forgotten { node: self.node_name.clone() }) };
-        let authority = CertificateDer::from_pem_slice(self.authority.as_bytes())?;
-        first_certificate(&self.servers, &authority, &self.node_name, token, &self.entropy).await
+        let Some(token) = &self.token else { return Err(JoinError::NodeDeleted { node: self.node_name.clone() }) };
+        let ca = CertificateDer::from_pem_slice(self.ca.as_bytes())?;
+        bootstrap_certificate(&self.servers, &ca, &self.node_name, token, &self.entropy).await
     }
 
-    /// A number between 0 and 1.
-    fn chance(&self) -> f64 {
+    /// A random number between 0 and 1.
+    fn jitter(&self) -> f64 {
         let mut bytes = [0; 4];
         self.entropy.fill(&mut bytes);
         f64::from(u32::from_le_bytes(bytes)) / f64::from(u32::MAX)
     }
 }
 
-fn serve(identity: &Identity, pair: &Pair) {
-    if let Err(error) = identity.serving.set(pair.pem().as_bytes(), pair.pem().as_bytes()) {
-        tracing::error!(%error, "the kubelet's serving certificate cannot be used");
+fn install_serving(identity: &Identity, key_pair: &CertifiedKeyPair) {
+    if let Err(error) = identity.serving.set(key_pair.pem().as_bytes(), key_pair.pem().as_bytes()) {
+        tracing::error!(%error, "failed to load the kubelet serving certificate");
     }
 }
 
-/// What is kept; what cannot be read is as good as nothing, and is asked for anew.
-fn read(path: &std::path::Path) -> Option<Pair> {
-    Pair::read(path).inspect_err(|error| tracing::warn!(%error, "a certificate is asked for anew")).ok().flatten()
+/// Loads a persisted certificate. An unreadable one is treated as missing, and so is requested again.
+fn read(path: &std::path::Path) -> Option<CertifiedKeyPair> {
+    CertifiedKeyPair::read(path)
+        .inspect_err(|error| tracing::warn!(%error, "failed to load a certificate; requesting a new one"))
+        .ok()
+        .flatten()
 }
 
-fn keep(pair: &Pair, path: &std::path::Path) {
-    if let Err(error) = pair.write(path) {
-        tracing::error!(%error, "a certificate cannot be kept: a restart would ask for another");
+fn persist(key_pair: &CertifiedKeyPair, path: &std::path::Path) {
+    if let Err(error) = key_pair.write(path) {
+        tracing::error!(%error, "failed to persist a certificate; a restart will request a new one");
     }
 }
 
-/// Under which names and addresses a node is reached.
-fn hosts_of(node: &Node) -> BTreeSet<String> {
+/// The names and IPs in the Node's status.
+fn node_hosts(node: &Node) -> BTreeSet<String> {
     let addresses = node.status.as_ref().and_then(|status| status.addresses.as_deref()).unwrap_or_default();
     let hosts = addresses.iter().map(|address| address.address.clone());
-    hosts.filter(|host| !NOBODYS.contains(&host.as_str())).collect()
+    hosts.filter(|host| !EXCLUDED_HOSTS.contains(&host.as_str())).collect()
 }
 
-/// Returns when the clock shows `at`, or later.
-async fn until(clock: &SharedClock, at: Timestamp) {
+/// Sleeps until the wall clock reaches `at`, following clock steps.
+async fn sleep_until_wall_time(clock: &SharedClock, at: Timestamp) {
     loop {
         let jump = clock.jump();
         let left = Duration::try_from(at.duration_since(clock.now())).unwrap_or_default();
@@ -157,7 +160,7 @@ async fn until(clock: &SharedClock, at: Timestamp) {
             return;
         }
         tokio::select! {
-            () = tokio::time::sleep(left.min(LOOK_EVERY)) => {}
+            () = tokio::time::sleep(left.min(RECHECK_INTERVAL)) => {}
             () = jump => {}
         }
     }
@@ -183,38 +186,38 @@ mod tests {
 
     use super::*;
     use crate::{
-        identity::{ClusterFacts, Files},
+        identity::{ClusterInfo, IdentityFiles},
         pool::{self, Pool, PoolConfig, Servers},
     };
 
-    /// So long the certificates of this cluster live.
-    const LIFE: Duration = Duration::from_secs(4);
+    /// The lifetime of the fake server's certificates.
+    const LIFETIME: Duration = Duration::from_secs(4);
 
-    /// An API server that signs whatever is asked, for [`LIFE`]; the first `failures` times it answers with `trouble`.
+    /// A fake API server that signs every CSR, after responding to the first `failures` with `failure_status`.
     struct Api {
         clock: SharedClock,
         issuer: Issuer<'static, KeyPair>,
         failures: AtomicUsize,
-        trouble: StatusCode,
+        failure_status: StatusCode,
         signed: Mutex<Vec<Value>>,
     }
 
     impl Api {
-        async fn answer(&self, request: Request<Body>) -> (StatusCode, Value) {
+        async fn handle(&self, request: Request<Body>) -> (StatusCode, Value) {
             let (parts, body) = request.into_parts();
             let list = |items: Value| json!({"metadata": {"resourceVersion": "1"}, "items": items});
             if parts.uri.query().is_some_and(|query| query.contains("watch=")) {
                 std::future::pending::<()>().await;
             }
             if parts.method == Method::POST {
-                let body = body.collect().await.expect("whole").to_bytes();
+                let body = body.collect().await.expect("a body").to_bytes();
                 let mut csr: Value = serde_json::from_slice(&body).expect("JSON");
                 if self.failures.load(Ordering::SeqCst) > 0 {
                     self.failures.fetch_sub(1, Ordering::SeqCst);
-                    let code = self.trouble.as_u16();
+                    let code = self.failure_status.as_u16();
                     let status =
                         json!({"kind": "Status", "status": "Failure", "message": "no", "reason": "", "code": code});
-                    return (self.trouble, status);
+                    return (self.failure_status, status);
                 }
                 let mut signed = self.signed.lock();
                 csr["metadata"]["name"] = format!("r{}", signed.len()).into();
@@ -240,24 +243,24 @@ mod tests {
                 rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(second)
             };
             request.params.not_before = at(self.clock.now());
-            request.params.not_after = at(self.clock.now().checked_add(LIFE).expect("in the calendar"));
+            request.params.not_after = at(self.clock.now().checked_add(LIFETIME).expect("a valid time"));
             request.signed_by(&self.issuer).expect("signed").pem()
         }
     }
 
-    fn identity(failures: usize, trouble: StatusCode) -> (Arc<Identity>, Arc<Api>, TempDir) {
+    fn identity(failures: usize, failure_status: StatusCode) -> (Arc<Identity>, Arc<Api>, TempDir) {
         let clock: SharedClock = Arc::new(SystemClock);
         let key = KeyPair::generate().expect("a key");
-        let authority = CertificateParams::default().self_signed(&key).expect("signed");
+        let ca = CertificateParams::default().self_signed(&key).expect("signed");
         let issuer = Issuer::new(CertificateParams::default(), key);
         let (failures, signed) = (failures.into(), Mutex::default());
-        let api = Arc::new(Api { clock: clock.clone(), issuer, failures, trouble, signed });
-        let asked = api.clone();
+        let api = Arc::new(Api { clock: clock.clone(), issuer, failures, failure_status, signed });
+        let server = api.clone();
         let client = Client::new(
             tower::service_fn(move |request: Request<Body>| {
-                let api = asked.clone();
+                let api = server.clone();
                 async move {
-                    let (status, body) = api.answer(request).await;
+                    let (status, body) = api.handle(request).await;
                     let mut response = Response::new(Full::new(bytes::Bytes::from(body.to_string())));
                     *response.status_mut() = status;
                     Ok::<_, Infallible>(response)
@@ -265,93 +268,99 @@ mod tests {
             }),
             "default",
         );
-        let folder = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("a temporary directory");
         let entropy = Arc::new(SeededEntropy::new(3));
         let servers = Arc::new(Servers::fixed(Vec::new()));
         let pool = Pool::new(PoolConfig {
             servers: servers.clone(),
-            authority: authority.der().clone(),
+            ca: ca.der().clone(),
             certificate: Arc::default(),
             token: None,
-            user_agent: pool::AGENTS_USER_AGENT,
+            user_agent: pool::AGENT_USER_AGENT,
             first: None,
-            patience: pool::AGENTS_PATIENCE,
+            connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
             entropy: entropy.clone(),
         });
         let identity = Identity {
             node_name: "n".to_owned(),
-            authority: authority.pem(),
+            ca: ca.pem(),
             pool: pool.expect("a pool"),
             client,
             servers,
-            own: Arc::default(),
+            client_certificate: Arc::default(),
             serving: Arc::default(),
-            facts: ClusterFacts { dns: [127, 0, 0, 1].into(), domain: "c".to_owned(), cidr: None, service_cidr: None },
+            cluster_info: ClusterInfo {
+                dns: [127, 0, 0, 1].into(),
+                domain: "c".to_owned(),
+                cidr: None,
+                service_cidr: None,
+            },
             token: None,
-            files: Files { folder: folder.path().to_owned() },
+            files: IdentityFiles { dir: dir.path().to_owned() },
             clock,
             entropy,
         };
-        (Arc::new(identity), api, folder)
+        (Arc::new(identity), api, dir)
     }
 
-    /// Waits until another certificate is kept than `before`.
-    async fn another(before: Option<&Pair>, path: &std::path::Path) -> Pair {
+    /// Waits until the persisted certificate differs from `before`.
+    async fn next_certificate(before: Option<&CertifiedKeyPair>, path: &std::path::Path) -> CertifiedKeyPair {
         let started = Instant::now();
         while started.elapsed() < Duration::from_secs(30) {
             tokio::time::sleep(Duration::from_millis(10)).await;
-            match Pair::read(path).expect("readable") {
-                Some(pair) if before != Some(&pair) => return pair,
+            match CertifiedKeyPair::read(path).expect("readable") {
+                Some(key_pair) if before != Some(&key_pair) => return key_pair,
                 _ => {}
             }
         }
-        panic!("no other certificate came");
+        panic!("timed out waiting for a new certificate");
     }
 
-    async fn is_renewed(name: &str, serving_too: bool, wanted: &[&str]) {
-        let (identity, _, folder) = identity(0, StatusCode::OK);
-        let path = folder.path().join(name);
-        let task = if serving_too { tokio::spawn(serving(identity)) } else { tokio::spawn(client(identity)) };
-        let mut pair = another(None, &path).await;
+    async fn assert_rotates(name: &str, is_serving: bool, wanted: &[&str]) {
+        let (identity, _, dir) = identity(0, StatusCode::OK);
+        let path = dir.path().join(name);
+        let task = if is_serving { tokio::spawn(serving(identity)) } else { tokio::spawn(client(identity)) };
+        let mut key_pair = next_certificate(None, &path).await;
         for _ in 0..2 {
             let before = Instant::now();
-            let renewed = another(Some(&pair), &path).await;
-            // Certificates begin with a whole second, so up to a quarter of this life is over when one comes.
-            let part = before.elapsed().div_duration_f64(LIFE);
-            assert!((0.35..0.8).contains(&part), "renewed at {part} of its life");
-            assert!(renewed.ends() > pair.ends());
-            pair = renewed;
+            let renewed = next_certificate(Some(&key_pair), &path).await;
+            // Validity starts at a whole second, so up to a quarter of this lifetime has passed on arrival.
+            let fraction = before.elapsed().div_duration_f64(LIFETIME);
+            assert!((0.35..0.8).contains(&fraction), "renewed at {fraction} of its life");
+            assert!(renewed.expiry() > key_pair.expiry());
+            key_pair = renewed;
         }
-        assert_eq!(pair.hosts().iter().map(String::as_str).collect::<Vec<_>>(), wanted);
+        assert_eq!(key_pair.hosts().iter().map(String::as_str).collect::<Vec<_>>(), wanted);
         task.abort();
     }
 
     #[tokio::test]
-    async fn certificates_are_renewed_at_two_thirds_of_their_life_again_and_again() {
+    async fn certificates_are_rotated_repeatedly_at_two_thirds_of_their_lifetime() {
         tokio::join!(
-            is_renewed("kubelet-client.pem", false, &[]),
-            is_renewed("kubelet-server.pem", true, &["10.0.0.7", "n"])
+            assert_rotates("kubelet-client.pem", false, &[]),
+            assert_rotates("kubelet-server.pem", true, &["10.0.0.7", "n"])
         );
     }
 
     #[tokio::test]
-    async fn a_renewal_that_fails_is_tried_again() {
-        let (identity, api, folder) = identity(1, StatusCode::INTERNAL_SERVER_ERROR);
+    async fn failed_renewal_is_retried() {
+        let (identity, api, dir) = identity(1, StatusCode::INTERNAL_SERVER_ERROR);
         let task = tokio::spawn(client(identity.clone()));
-        another(None, &folder.path().join("kubelet-client.pem")).await;
+        next_certificate(None, &dir.path().join("kubelet-client.pem")).await;
         assert_eq!(api.failures.load(Ordering::SeqCst), 0);
         task.abort();
     }
+
     #[tokio::test]
-    async fn a_node_that_the_cluster_has_forgotten_is_told_to_come_with_a_token() {
+    async fn deleted_node_gets_an_error_that_suggests_a_token() {
         let (identity, _, _folder) = identity(1, StatusCode::UNAUTHORIZED);
-        let error = identity.certificate().await.err().expect("refused").to_string();
+        let error = identity.certificate().await.err().expect("an error").to_string();
         assert!(error.contains("no node \"n\"") && error.contains("--token-file"), "{error}");
-        identity.certificate().await.expect("it is known again");
+        identity.certificate().await.expect("the second attempt succeeds");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_clock_that_is_set_is_noticed_before_the_node_is_taken_for_lost() {
+    async fn clock_step_is_noticed_before_the_node_becomes_unreachable() {
         let manual = Arc::new(ManualClock::new(Timestamp::UNIX_EPOCH));
         let clock: SharedClock = manual.clone();
         let [due, now] = ["1970-09-01T00:00:00Z", "2026-12-01T00:00:00Z"].map(|text| text.parse().expect("a time"));
@@ -360,7 +369,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(61)).await;
             manual.set(now);
         };
-        tokio::join!(until(&clock, due), set);
+        tokio::join!(sleep_until_wall_time(&clock, due), set);
         let noticed = started.elapsed().as_secs();
         assert!((61..=71).contains(&noticed), "after {noticed} s");
     }

@@ -1,4 +1,4 @@
-//! Asking the cluster for a certificate.
+//! Requests a certificate through a CertificateSigningRequest (CSR).
 
 use futures::StreamExt;
 use k8s_openapi::{
@@ -12,57 +12,57 @@ use kube::{
 };
 use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair};
 
-use super::pair::Pair;
+use super::key_pair::CertifiedKeyPair;
 
-/// So long a request may stay undecided until the log says who could decide.
-const UNDECIDED: std::time::Duration = std::time::Duration::from_secs(5);
+/// How long a CSR may be pending before the log explains how to approve it.
+const PENDING_WARNING_DELAY: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// What a node asks for.
+/// The kind of certificate to request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
-    /// To be known to the API server.
+pub enum CertificateKind {
+    /// A client certificate for the API server.
     Client,
-    /// To serve under these names and addresses.
+    /// A serving certificate for these names and IPs.
     Serving(Vec<String>),
 }
 
-/// Why there is no certificate.
+/// Errors from requesting a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum RequestError {
-    /// A key or request cannot be made.
-    #[error("cannot make a certificate request: {0}")]
-    Make(#[from] rcgen::Error),
-    /// The credential is not accepted.
-    #[error("the cluster does not know who asks (401 Unauthorized)")]
+    /// Generating the key or the CSR failed.
+    #[error("failed to generate a CSR: {0}")]
+    Generate(#[from] rcgen::Error),
+    /// The credentials were rejected.
+    #[error("failed to authenticate to the cluster (401 Unauthorized)")]
     Unauthorized,
-    /// It may not ask.
-    #[error("the cluster does not let it ask for a certificate: {0}")]
+    /// The user may not create CSRs.
+    #[error("not allowed to create a CSR: {0}")]
     Forbidden(String),
-    /// The cluster cannot answer now.
-    #[error("the cluster did not answer as expected: {0}")]
+    /// A transient API error.
+    #[error("failed to request a certificate: {0}")]
     Cluster(kube::Error),
-    /// Somebody said no.
-    #[error("the certificate request {name} was {what}: {message}")]
-    Refused {
-        /// Which.
+    /// The CSR was denied, or signing failed.
+    #[error("the certificate request {name} was {verdict}: {message}")]
+    Rejected {
+        /// The CSR's name.
         name: String,
-        /// `denied`, or not signed.
-        what: &'static str,
-        /// Why.
+        /// `denied` or `not signed`.
+        verdict: &'static str,
+        /// The condition's message.
         message: String,
     },
-    /// It was deleted before it was signed.
+    /// The CSR was deleted before it was signed.
     #[error("the certificate request {0} was deleted before it was signed")]
-    Gone(String),
-    /// What was signed cannot be used.
-    #[error("the certificate that the cluster signed cannot be used: {0}")]
-    Unusable(String),
+    Deleted(String),
+    /// The issued certificate is invalid.
+    #[error("failed to parse the issued certificate: {0}")]
+    InvalidCertificate(String),
 }
 
 impl RequestError {
-    /// Whether it is no use to ask again with the same credential.
+    /// Whether retrying with the same credentials is pointless.
     pub fn is_final(&self) -> bool {
-        matches!(self, Self::Make(_) | Self::Unauthorized | Self::Forbidden(_) | Self::Refused { .. })
+        matches!(self, Self::Generate(_) | Self::Unauthorized | Self::Forbidden(_) | Self::Rejected { .. })
     }
 }
 
@@ -76,26 +76,32 @@ impl From<kube::Error> for RequestError {
     }
 }
 
-/// Makes a key, has the cluster sign for it, and waits until it has.
+/// Generates a key, creates a CSR for it, and waits for the certificate.
 ///
 /// # Errors
-/// When the cluster refuses or cannot be asked. The key is forgotten then.
-pub async fn certificate(client: Client, node: &str, wanted: &Wanted) -> Result<Pair, RequestError> {
+/// If the CSR is rejected or the API fails. The key is then discarded.
+pub async fn certificate(
+    client: Client,
+    node: &str,
+    wanted: &CertificateKind,
+) -> Result<CertifiedKeyPair, RequestError> {
     let key = KeyPair::generate()?;
     let csr = request(node, wanted, &key)?;
     let api = Api::<CertificateSigningRequest>::all(client);
     let name = api.create(&PostParams::default(), &csr).await?.name_any();
     let signed = tokio::select! {
-        signed = signed(&api, &name) => signed?,
-        never = remind(&name) => match never {},
+        signed = wait_for_certificate(&api, &name) => signed?,
+        never = warn_while_pending(&name) => match never {},
     };
-    Pair::new(&signed, &key.serialize_pem()).map_err(RequestError::Unusable)
+    CertifiedKeyPair::new(&signed, &key.serialize_pem()).map_err(RequestError::InvalidCertificate)
 }
 
-fn request(node: &str, wanted: &Wanted, key: &KeyPair) -> Result<CertificateSigningRequest, rcgen::Error> {
+fn request(node: &str, wanted: &CertificateKind, key: &KeyPair) -> Result<CertificateSigningRequest, rcgen::Error> {
     let (prefix, signer, usage, hosts) = match wanted {
-        Wanted::Client => ("node-csr-", "kubernetes.io/kube-apiserver-client-kubelet", "client auth", Vec::new()),
-        Wanted::Serving(hosts) => ("csr-", "kubernetes.io/kubelet-serving", "server auth", hosts.clone()),
+        CertificateKind::Client => {
+            ("node-csr-", "kubernetes.io/kube-apiserver-client-kubelet", "client auth", Vec::new())
+        }
+        CertificateKind::Serving(hosts) => ("csr-", "kubernetes.io/kubelet-serving", "server auth", hosts.clone()),
     };
     let mut params = CertificateParams::new(hosts)?;
     let mut name = DistinguishedName::new();
@@ -114,56 +120,57 @@ fn request(node: &str, wanted: &Wanted, key: &KeyPair) -> Result<CertificateSign
     })
 }
 
-/// The certificate, as soon as it is there.
-async fn signed(api: &Api<CertificateSigningRequest>, name: &str) -> Result<String, RequestError> {
-    let own = watcher::Config::default().fields(&format!("metadata.name={name}"));
-    let mut events = api_client::watcher(api.clone(), own).default_backoff().boxed();
+/// Watches the CSR until it is signed or rejected.
+async fn wait_for_certificate(api: &Api<CertificateSigningRequest>, name: &str) -> Result<String, RequestError> {
+    let selector = watcher::Config::default().fields(&format!("metadata.name={name}"));
+    let mut events = api_client::watcher(api.clone(), selector).default_backoff().boxed();
     let mut seen = false;
     while let Some(event) = events.next().await {
         match event {
             Ok(watcher::Event::Apply(csr) | watcher::Event::InitApply(csr)) => {
                 seen = true;
-                if let Some(decided) = decided(name, &csr) {
-                    return decided;
+                if let Some(outcome) = outcome(name, &csr) {
+                    return outcome;
                 }
             }
-            Ok(watcher::Event::Delete(_)) => return Err(RequestError::Gone(name.to_owned())),
+            Ok(watcher::Event::Delete(_)) => return Err(RequestError::Deleted(name.to_owned())),
             Ok(watcher::Event::InitDone) if seen => {}
-            Ok(watcher::Event::InitDone) => return Err(RequestError::Gone(name.to_owned())),
+            Ok(watcher::Event::InitDone) => return Err(RequestError::Deleted(name.to_owned())),
             Ok(watcher::Event::Init) => seen = false,
             Err(watcher::Error::InitialListFailed(error) | watcher::Error::WatchStartFailed(error)) => {
                 match RequestError::from(error) {
-                    RequestError::Cluster(error) => tracing::debug!(%error, name, "cannot watch; it is tried again"),
+                    RequestError::Cluster(error) => tracing::debug!(%error, name, "failed to watch the CSR; retrying"),
                     other => return Err(other),
                 }
             }
-            Err(error) => tracing::debug!(%error, name, "the watch broke; it is resumed"),
+            Err(error) => tracing::debug!(%error, name, "the CSR watch failed; resuming"),
         }
     }
-    Err(RequestError::Gone(name.to_owned()))
+    Err(RequestError::Deleted(name.to_owned()))
 }
 
-/// What was decided, if something was.
-fn decided(name: &str, csr: &CertificateSigningRequest) -> Option<Result<String, RequestError>> {
+/// The certificate or the rejection; `None` while the CSR is pending.
+fn outcome(name: &str, csr: &CertificateSigningRequest) -> Option<Result<String, RequestError>> {
     let status = csr.status.as_ref()?;
     for condition in status.conditions.iter().flatten() {
-        let what = match condition.type_.as_str() {
+        let verdict = match condition.type_.as_str() {
             "Denied" => "denied",
             "Failed" => "not signed",
             _ => continue,
         };
         let message = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
-        return Some(Err(RequestError::Refused { name: name.to_owned(), what, message }));
+        return Some(Err(RequestError::Rejected { name: name.to_owned(), verdict, message }));
     }
     let certificate = status.certificate.as_ref().filter(|certificate| !certificate.0.is_empty())?;
-    let text = String::from_utf8(certificate.0.clone()).map_err(|error| RequestError::Unusable(error.to_string()));
+    let text =
+        String::from_utf8(certificate.0.clone()).map_err(|error| RequestError::InvalidCertificate(error.to_string()));
     Some(text)
 }
 
-/// Says once what a person can do.
-async fn remind(name: &str) -> std::convert::Infallible {
-    tokio::time::sleep(UNDECIDED).await;
-    tracing::warn!(name, "the certificate request waits: `kubectl certificate approve {name}` lets it through");
+/// Logs once how to approve the CSR by hand.
+async fn warn_while_pending(name: &str) -> std::convert::Infallible {
+    tokio::time::sleep(PENDING_WARNING_DELAY).await;
+    tracing::warn!(name, "the CSR is pending; approve it with `kubectl certificate approve {name}`");
     std::future::pending().await
 }
 
@@ -174,26 +181,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_names_the_node_and_its_signer() {
+    fn csr_has_the_signer_and_usages_of_its_kind() {
         let key = KeyPair::generate().expect("a key");
-        let client = request("n", &Wanted::Client, &key).expect("made");
+        let client = request("n", &CertificateKind::Client, &key).expect("made");
         assert_eq!(client.spec.signer_name, "kubernetes.io/kube-apiserver-client-kubelet");
         assert_eq!(client.spec.usages.expect("usages"), ["digital signature", "client auth"]);
-        let serving = request("n", &Wanted::Serving(vec!["10.0.0.1".into()]), &key).expect("made");
+        let serving = request("n", &CertificateKind::Serving(vec!["10.0.0.1".into()]), &key).expect("made");
         assert_eq!(serving.spec.signer_name, "kubernetes.io/kubelet-serving");
         assert!(serving.spec.request.0.starts_with(b"-----BEGIN CERTIFICATE REQUEST"));
     }
 
     #[test]
-    fn a_decision_is_read_from_the_status() {
+    fn outcome_is_read_from_the_csr_status() {
         let of = |status: serde_json::Value| {
             let csr = json!({"metadata": {}, "spec": {"request": "", "signerName": "x"}, "status": status});
-            decided("c", &serde_json::from_value(csr).expect("a request"))
+            outcome("c", &serde_json::from_value(csr).expect("a request"))
         };
         let condition = |kind: &str| json!({"conditions": [{"type": kind, "status": "True", "message": "because"}]});
         assert!(of(json!({})).is_none() && of(condition("Approved")).is_none(), "it is still to be signed");
         for kind in ["Denied", "Failed"] {
-            let error = of(condition(kind)).expect("decided").expect_err("refused");
+            let error = of(condition(kind)).expect("decided").expect_err("a rejection");
             assert!(error.is_final() && error.to_string().contains("because"), "{error}");
         }
         assert_eq!(of(json!({"certificate": "eA=="})).expect("decided").expect("signed"), "x");

@@ -1,4 +1,4 @@
-//! One connection to one server.
+//! Establishes one HTTP/2 connection to an API server.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -19,76 +19,76 @@ use tokio_util::sync::CancellationToken;
 
 use super::Address;
 
-/// Every server's certificate is for this name, whatever its address.
-const NAME: &str = "kubernetes";
-/// How long one server may take to answer, when there is another, and when there is none.
-const DIAL_ONE_OF_MANY: Duration = Duration::from_secs(1);
-const DIAL_THE_ONLY: Duration = Duration::from_secs(5);
-/// A connection with streams on it that is silent for so long is asked whether it lives, and has so long to answer: a
-/// half-open one is noticed within two seconds.
-const PING_AFTER: Duration = Duration::from_millis(750);
+/// Every server's certificate is valid for this name, whatever its address.
+const SERVER_NAME: &str = "kubernetes";
+/// The connect timeout, with and without another server to fail over to.
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
+const SINGLE_SERVER_DIAL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The HTTP/2 keep-alive interval and timeout for a connection with open streams. A half-open connection is detected
+/// within two seconds.
+const PING_INTERVAL: Duration = Duration::from_millis(750);
 const PING_TIMEOUT: Duration = Duration::from_millis(1250);
-/// The same where there is no other server: this one may have lost its power, come back, and know nothing of the connection.
-const PING_THE_ONLY_AFTER: Duration = Duration::from_secs(20);
-const PING_THE_ONLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for what was sent and is not acknowledged.
-const UNACKNOWLEDGED_MS: u32 = 2000;
+/// The same with a single server, which may have rebooted and lost the connection.
+const SINGLE_SERVER_PING_INTERVAL: Duration = Duration::from_secs(20);
+const SINGLE_SERVER_PING_TIMEOUT: Duration = Duration::from_secs(10);
+/// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged.
+const TCP_USER_TIMEOUT_MS: u32 = 2000;
 
-/// Why one server cannot be reached.
+/// Errors from connecting to a server.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// The network.
+    /// A TCP or TLS error.
     #[error("{address}: {source}")]
     Network {
-        /// Which.
+        /// The server.
         address: Address,
-        /// What the system said; TLS speaks through it too.
+        /// The underlying error, which may wrap a TLS error.
         source: io::Error,
     },
-    /// It is silent.
-    #[error("{address}: no answer within {} s", after.as_secs())]
-    Silent {
-        /// Which.
+    /// The connection timed out.
+    #[error("{address}: no response within {} s", after.as_secs())]
+    Timeout {
+        /// The server.
         address: Address,
-        /// Since when.
+        /// The timeout.
         after: Duration,
     },
-    /// What answers speaks something else.
-    #[error("{address}: what answers there speaks no HTTP/2, so it is no server of Coracle")]
+    /// The peer does not negotiate HTTP/2.
+    #[error("{address}: the peer does not support HTTP/2, so it is not a Coracle server")]
     Protocol {
-        /// Which.
+        /// The server.
         address: Address,
     },
-    /// It broke at once.
+    /// The HTTP/2 handshake failed.
     #[error("{address}: {source}")]
     Http {
-        /// Which.
+        /// The server.
         address: Address,
-        /// Why.
+        /// The underlying error.
         source: hyper::Error,
     },
 }
 
-/// A certificate that cannot be used.
+/// Errors from loading a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    /// It is no PEM.
-    #[error("certificate: {0}")]
+    /// The input is not valid PEM.
+    #[error("failed to parse certificate: {0}")]
     Pem(#[from] rustls::pki_types::pem::Error),
-    /// Certificate and key do not go together.
-    #[error("certificate: {0}")]
+    /// The certificate is invalid or does not match the key.
+    #[error("failed to load certificate: {0}")]
     Rustls(#[from] rustls::Error),
 }
 
-/// With which certificate a client shows who it is. A new one counts from the next connection on.
+/// A replaceable client certificate. A new one applies to subsequent connections.
 #[derive(Debug, Default)]
 pub struct ClientCertificate(ArcSwapOption<CertifiedKey>);
 
 impl ClientCertificate {
-    /// Shows this certificate from now on; both are PEM.
+    /// Replaces the certificate chain and key, both PEM.
     ///
     /// # Errors
-    /// When they cannot be used; what was there before stays.
+    /// If they are invalid. The previous certificate then stays in use.
     pub fn set(&self, certificate: &str, key: &str) -> Result<(), IdentityError> {
         let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>()?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())?;
@@ -108,95 +108,98 @@ impl ResolvesClientCert for ClientCertificate {
     }
 }
 
-/// TLS that believes the cluster's authority (DER) alone.
+/// A client configuration that trusts only the cluster CA.
 ///
 /// # Errors
-/// When that is none.
+/// If the CA certificate is invalid.
 pub fn tls(
-    authority: CertificateDer<'static>,
-    own: Arc<ClientCertificate>,
+    ca: CertificateDer<'static>,
+    certificate: Arc<ClientCertificate>,
 ) -> Result<Arc<ClientConfig>, IdentityError> {
     let mut roots = RootCertStore::empty();
-    roots.add(authority)?;
+    roots.add(ca)?;
     let mut config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
-        .with_client_cert_resolver(own);
+        .with_client_cert_resolver(certificate);
     config.alpn_protocols = vec![b"h2".to_vec()];
-    // A resumed session would carry the certificate that it began with.
+    // A resumed session would still be authenticated by the old certificate.
     config.resumption = rustls::client::Resumption::disabled();
     Ok(Arc::new(config))
 }
 
-/// A connection that works.
+/// An established connection.
 pub struct Connected {
     /// The server.
     pub address: Address,
-    /// Takes requests.
+    /// Sends requests.
     pub requests: http2::SendRequest<Body>,
-    /// Tells when it takes no more, with the reason.
+    /// Resolves when the connection closes, with the error if there is one.
     pub ended: oneshot::Receiver<Option<hyper::Error>>,
-    /// Ends it, with all that is under way.
+    /// Closes the connection and aborts its in-flight requests.
     pub abort: CancellationToken,
 }
 
-/// Connects to a server and proves each to the other. `several` says that there is another to turn to.
+/// Connects to a server with mutual TLS. `can_fail_over` selects the short timeouts.
 ///
 /// # Errors
-/// Why it cannot be reached.
-pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, several: bool) -> Result<Connected, DialError> {
-    let limit = if several { DIAL_ONE_OF_MANY } else { DIAL_THE_ONLY };
-    let stream = secure(address, tls.clone(), several);
-    let silent = |_| DialError::Silent { address: address.clone(), after: limit };
-    let stream = tokio::time::timeout(limit, stream).await.map_err(silent)??;
+/// If the server cannot be reached.
+pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: bool) -> Result<Connected, DialError> {
+    let limit = if can_fail_over { DIAL_TIMEOUT } else { SINGLE_SERVER_DIAL_TIMEOUT };
+    let stream = connect_tls(address, tls.clone(), can_fail_over);
+    let timed_out = |_| DialError::Timeout { address: address.clone(), after: limit };
+    let stream = tokio::time::timeout(limit, stream).await.map_err(timed_out)??;
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
         return Err(DialError::Protocol { address: address.clone() });
     }
     let abort = CancellationToken::new();
-    let mut builder = http2::Builder::new(Abortable(abort.clone()));
+    let mut builder = http2::Builder::new(AbortableExecutor(abort.clone()));
     builder.timer(TokioTimer::new());
-    let (after, timeout) =
-        if several { (PING_AFTER, PING_TIMEOUT) } else { (PING_THE_ONLY_AFTER, PING_THE_ONLY_TIMEOUT) };
+    let (after, timeout) = if can_fail_over {
+        (PING_INTERVAL, PING_TIMEOUT)
+    } else {
+        (SINGLE_SERVER_PING_INTERVAL, SINGLE_SERVER_PING_TIMEOUT)
+    };
     builder.keep_alive_interval(after).keep_alive_timeout(timeout).keep_alive_while_idle(false);
     let http = |source| DialError::Http { address: address.clone(), source };
     let (requests, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(http)?;
-    let (tell, ended) = oneshot::channel();
+    let (sender, ended) = oneshot::channel();
     let stop = abort.clone();
     tokio::spawn(async move {
         let ended = tokio::select! {
             ended = connection => ended.err(),
             () = stop.cancelled() => None,
         };
-        // Nobody may listen any more.
-        let _ = tell.send(ended);
+        // The receiver may have been dropped.
+        let _ = sender.send(ended);
     });
     Ok(Connected { address: address.clone(), requests, ended, abort })
 }
 
-/// TCP and TLS.
+/// Connects and performs the TLS handshake.
 ///
 /// # Errors
-/// Why there is none.
-pub async fn secure(
+/// If either fails.
+pub async fn connect_tls(
     address: &Address,
     tls: Arc<ClientConfig>,
-    several: bool,
+    can_fail_over: bool,
 ) -> Result<TlsStream<TcpStream>, DialError> {
     let network = |source| DialError::Network { address: address.clone(), source };
     let stream = TcpStream::connect((address.host.as_str(), address.port)).await.map_err(network)?;
     stream.set_nodelay(true).map_err(network)?;
-    if several {
-        rustix::net::sockopt::set_tcp_user_timeout(&stream, UNACKNOWLEDGED_MS).map_err(|e| network(e.into()))?;
+    if can_fail_over {
+        rustix::net::sockopt::set_tcp_user_timeout(&stream, TCP_USER_TIMEOUT_MS).map_err(|e| network(e.into()))?;
     }
-    let name = ServerName::try_from(NAME).expect("a valid name");
+    let name = ServerName::try_from(SERVER_NAME).expect("a valid name");
     TlsConnector::from(tls).connect(name, stream).await.map_err(network)
 }
 
-/// Runs the parts of a connection until it is aborted.
+/// An executor whose tasks stop when the token is cancelled.
 #[derive(Clone)]
-struct Abortable(CancellationToken);
+struct AbortableExecutor(CancellationToken);
 
-impl<F> Executor<F> for Abortable
+impl<F> Executor<F> for AbortableExecutor
 where
     F: Future<Output: Send> + Send + 'static,
 {

@@ -1,9 +1,9 @@
-//! Which servers failed lately: they answered, and could not do what they are there for.
+//! Tracks servers that accept connections but fail to serve requests.
 //!
-//! A server that has lost its quorum still takes connections. It says 503 (it cannot decide anything) or 504 (it began to, and
-//! does not know what became of it); the rest of the cluster may be well. One 500 may be the fault of what was asked; several
-//! in a row, and nothing else, are the server's, where it was asked to read. A server reads by itself, but writes are decided by
-//! all together: while the store is full each server refuses them with a 500, and to move would only cut what is watched.
+//! A server without a quorum responds with 503, or with 504 if the outcome of a write is unknown, while the rest of the
+//! cluster may be healthy. A single 500 may be caused by the request, so only consecutive 500s to reads count against a
+//! server. 500s to writes never count: a full store makes every server return them, and failing over would only break
+//! watches.
 
 use std::{
     collections::BTreeMap,
@@ -16,82 +16,82 @@ use tokio::{sync::watch, time::Instant};
 
 use super::Address;
 
-/// For so long a server that failed is not preferred to another.
-const LATELY: Duration = Duration::from_secs(30);
-/// So many internal errors in a row are the server's fault.
-const STRIKES: u32 = 3;
+/// How long a failed server is deprioritised.
+const FAILURE_TTL: Duration = Duration::from_secs(30);
+/// This many consecutive 500s count as a failure of the server.
+const MAX_CONSECUTIVE_ERRORS: u32 = 3;
 
-/// When each server failed last.
+/// The time of each server's last failure.
 #[derive(Debug)]
 pub struct Health {
     failed: watch::Sender<BTreeMap<Address, Instant>>,
-    /// Whether somebody was told that servers fail, and not yet that one serves.
-    told: AtomicBool,
+    /// Whether an outage has been logged and its end has not.
+    in_outage: AtomicBool,
 }
 
 impl Health {
-    /// Nobody has failed.
+    /// Starts with no failures.
     pub fn new() -> Self {
-        Self { failed: watch::Sender::new(BTreeMap::new()), told: AtomicBool::new(false) }
+        Self { failed: watch::Sender::new(BTreeMap::new()), in_outage: AtomicBool::new(false) }
     }
 
-    /// Whether it is news that a server was left because it cannot serve: while none can they are all left again and again.
-    pub fn is_news(&self) -> bool {
-        !self.told.swap(true, Ordering::Relaxed)
+    /// Marks an outage. Returns whether it is new, so that repeated failovers are logged once.
+    pub fn start_outage(&self) -> bool {
+        !self.in_outage.swap(true, Ordering::Relaxed)
     }
 
-    /// A server has served; whether that is news.
-    pub fn serves(&self) -> bool {
-        // Nearly always there is nothing to write.
-        self.told.load(Ordering::Relaxed) && self.told.swap(false, Ordering::Relaxed)
+    /// Marks a successful response. Returns whether it ends an outage.
+    pub fn end_outage(&self) -> bool {
+        // The load avoids a write in the common case.
+        self.in_outage.load(Ordering::Relaxed) && self.in_outage.swap(false, Ordering::Relaxed)
     }
 
-    /// A server has failed now.
+    /// Records a failure.
     pub fn report(&self, address: &Address) {
         let now = Instant::now();
         self.failed.send_modify(|failed| {
-            failed.retain(|_, at| now.duration_since(*at) < LATELY);
+            failed.retain(|_, at| now.duration_since(*at) < FAILURE_TTL);
             failed.insert(address.clone(), now);
         });
     }
 
-    /// When a server failed, if that was lately.
+    /// The time of the server's last failure, if it is recent.
     pub fn failed(&self, address: &Address) -> Option<Instant> {
-        self.failed.borrow().get(address).copied().filter(|at| at.elapsed() < LATELY)
+        self.failed.borrow().get(address).copied().filter(|at| at.elapsed() < FAILURE_TTL)
     }
 
-    /// Whether one of these did not fail lately.
-    pub fn any_well(&self, servers: &[Address]) -> bool {
+    /// Whether any of the servers has no recent failure.
+    pub fn any_healthy(&self, servers: &[Address]) -> bool {
         servers.iter().any(|address| self.failed(address).is_none())
     }
 
-    /// Returns when a server has failed at `since` or after it.
-    pub async fn fails(&self, address: &Address, since: Instant) {
+    /// Waits for a failure of the server at or after `since`.
+    pub async fn wait_for_failure(&self, address: &Address, since: Instant) {
         let mut failures = self.failed.subscribe();
         let failed = failures.wait_for(|failed| failed.get(address).is_some_and(|at| *at >= since)).await;
-        // The sender is borrowed: there is no end to what it tells.
+        // The sender is borrowed, so the channel cannot close.
         debug_assert!(failed.is_ok());
     }
 }
 
-/// What the answers over one connection tell.
+/// Classifies the responses on one connection.
 #[derive(Debug, Default)]
-pub struct Verdict {
-    strikes: AtomicU32,
+pub struct FailureDetector {
+    consecutive_errors: AtomicU32,
 }
 
-impl Verdict {
-    /// Whether this answer says that the server has failed; `reads` says what it was asked for.
-    pub fn is_failure(&self, status: StatusCode, reads: bool) -> bool {
+impl FailureDetector {
+    /// Whether the response shows that the server has failed. `is_read` describes the request.
+    pub fn is_failure(&self, status: StatusCode, is_read: bool) -> bool {
         match status {
             StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT => true,
-            StatusCode::INTERNAL_SERVER_ERROR if !reads => false,
+            StatusCode::INTERNAL_SERVER_ERROR if !is_read => false,
             StatusCode::INTERNAL_SERVER_ERROR => {
-                let strikes = self.strikes.fetch_add(1, Ordering::Relaxed) + 1;
-                strikes.is_multiple_of(STRIKES)
+                let consecutive_errors = self.consecutive_errors.fetch_add(1, Ordering::Relaxed) + 1;
+                consecutive_errors.is_multiple_of(MAX_CONSECUTIVE_ERRORS)
             }
             _ => {
-                self.strikes.store(0, Ordering::Relaxed);
+                self.consecutive_errors.store(0, Ordering::Relaxed);
                 false
             }
         }
@@ -103,11 +103,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_internal_error_is_no_failure_and_three_in_a_row_are() {
-        let verdict = Verdict::default();
-        let of = |reads: bool, codes: &[u16]| -> Vec<bool> {
+    fn only_consecutive_read_errors_count_as_a_failure() {
+        let verdict = FailureDetector::default();
+        let of = |is_read: bool, codes: &[u16]| -> Vec<bool> {
             let status = |code: &u16| StatusCode::from_u16(*code).expect("a status");
-            codes.iter().map(|code| verdict.is_failure(status(code), reads)).collect()
+            codes.iter().map(|code| verdict.is_failure(status(code), is_read)).collect()
         };
         assert_eq!(of(false, &[200, 404, 429, 503, 504]), [false, false, false, true, true]);
         assert_eq!(of(true, &[500, 500, 200, 500, 500]), [false; 5]);
@@ -116,23 +116,26 @@ mod tests {
     }
 
     #[test]
-    fn an_outage_is_told_when_it_begins_and_when_it_ends() {
+    fn outage_is_reported_once_at_its_start_and_end() {
         let health = Health::new();
-        let news = |failures: usize| (0..failures).filter(|_| health.is_news()).count();
-        assert!(!health.serves(), "as always");
-        assert_eq!([news(100), usize::from(health.serves()), usize::from(health.serves()), news(100)], [1, 1, 0, 1]);
+        let news = |failures: usize| (0..failures).filter(|_| health.start_outage()).count();
+        assert!(!health.end_outage(), "no outage yet");
+        assert_eq!(
+            [news(100), usize::from(health.end_outage()), usize::from(health.end_outage()), news(100)],
+            [1, 1, 0, 1]
+        );
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_failure_is_forgotten_after_a_while_and_told_to_whoever_waits() {
+    async fn failure_wakes_waiters_and_expires() {
         let health = Health::new();
         let one = Address { host: "a".into(), port: 1 };
         let other = Address { host: "b".into(), port: 1 };
         let begin = Instant::now();
-        tokio::join!(health.fails(&one, begin), async { health.report(&one) });
+        tokio::join!(health.wait_for_failure(&one, begin), async { health.report(&one) });
         assert!(health.failed(&one).is_some() && health.failed(&other).is_none());
-        assert!(!health.any_well(std::slice::from_ref(&one)) && health.any_well(&[one.clone(), other]));
-        tokio::time::advance(LATELY).await;
+        assert!(!health.any_healthy(std::slice::from_ref(&one)) && health.any_healthy(&[one.clone(), other]));
+        tokio::time::advance(FAILURE_TTL).await;
         assert!(health.failed(&one).is_none());
     }
 }

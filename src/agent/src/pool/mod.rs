@@ -1,18 +1,17 @@
-//! The way to the cluster through whichever of its servers answers.
+//! An API client transport that fails over between the cluster's servers.
 //!
-//! A [`Pool`] is a tower service that `kube::Client` takes. It keeps one HTTP/2 connection (more only when one carries as many
-//! streams as the server lets it) to one of the servers that it knows, verified against the cluster's authority under the
-//! name `kubernetes`, so that any address will do. When the connection breaks, or goes silent for two seconds where there
-//! is another server, else for half a minute, the next is tried at once, all in turn, with jitter and a bounded pause after
-//! each round, for ever. So it is when a server answers that it cannot serve, because it has lost its quorum (`health.rs`).
+//! [`Pool`] is a tower service for `kube::Client`. It keeps one HTTP/2 connection, and opens more only when that one
+//! reaches the stream limit. Servers are verified against the cluster CA under the name `kubernetes`, so any address
+//! works. The pool fails over when the connection breaks, when the server has lost its quorum (`health.rs`), or when
+//! keep-alives go unanswered for two seconds (30 with a single server). It tries all servers in turn, with jitter and
+//! bounded backoff, indefinitely.
 //!
-//! What had not left this process is sent again on the new connection. What had is reported as failed: nobody knows
-//! whether it was done, so a write is never repeated blindly, and whoever reads asks again. As Kubernetes' own clients, it
-//! repeats what a server refused with the words to come again (`Retry-After`).
+//! A request that had not been written is sent on the new connection. Any other fails, because its outcome is unknown
+//! and a write must not be repeated blindly. Like client-go, the pool retries responses with `Retry-After`.
 
+mod connection;
 mod dial;
 mod health;
-mod lane;
 mod servers;
 
 use std::{
@@ -34,128 +33,128 @@ use rustls::{ClientConfig, pki_types::CertificateDer};
 use tokio::time::Instant;
 use tower::{BoxError, Service, ServiceBuilder};
 
-pub use dial::{ClientCertificate, DialError, IdentityError, secure, tls};
-use lane::{Answer, Lane};
-pub use servers::{Address, NoAddress, Servers, listed};
+use connection::{Connection, ResponseBody};
+pub use dial::{ClientCertificate, DialError, IdentityError, connect_tls, tls};
+pub use servers::{Address, InvalidAddress, Servers, listed};
 
-/// Who the server takes the writer of fields to be: what an agent writes is the kubelet's.
-pub const AGENTS_USER_AGENT: &str = "kubelet/coracle";
-/// How long a request of an agent waits for a connection before it fails, so that its caller can say why.
-pub const AGENTS_PATIENCE: Duration = Duration::from_secs(30);
-/// How often a request is repeated because the server said to come again, and the longest pause it may ask for.
+/// The agent's User-Agent, which makes `kubelet` the field manager of its writes.
+pub const AGENT_USER_AGENT: &str = "kubelet/coracle";
+/// How long an agent's request waits for a connection before it fails, so that the caller can report the cause.
+pub const AGENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+/// The limits on the number of `Retry-After` retries, and on their delay.
 const RETRIES_MAX: u32 = 10;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(30);
-/// The most connections; each carries some hundred streams.
-const LANES_MAX: usize = 64;
+/// The maximum number of connections.
+const CONNECTIONS_MAX: usize = 64;
 
-/// No server could be reached for a while.
+/// No server was reached within the connect timeout.
 #[derive(Debug, thiserror::Error)]
-#[error("no server of the cluster answers: {reasons}")]
+#[error("failed to reach any server: {reasons}")]
 pub struct Unreachable {
     reasons: String,
 }
 
-/// What a pool is made from.
+/// Options for [`Pool::new`].
 pub struct PoolConfig {
-    /// Where the servers are.
+    /// The server addresses.
     pub servers: Arc<Servers>,
-    /// The cluster's authority, DER.
-    pub authority: CertificateDer<'static>,
-    /// How the client shows who it is.
+    /// The cluster CA certificate.
+    pub ca: CertificateDer<'static>,
+    /// The client certificate.
     pub certificate: Arc<ClientCertificate>,
-    /// Or with which token.
+    /// A bearer token, as an alternative to the certificate.
     pub token: Option<JoinToken>,
-    /// What the client calls itself.
+    /// The User-Agent header.
     pub user_agent: &'static str,
-    /// The server that is tried first; any unless given, so that clients spread over them.
+    /// The server to try first. Defaults to a random one, to spread the load.
     pub first: Option<Address>,
     /// How long a request waits for a connection.
-    pub patience: Duration,
-    /// For jitter.
+    pub connect_timeout: Duration,
+    /// The source of jitter.
     pub entropy: SharedEntropy,
 }
 
-/// The way to the cluster. Its connections end with its last clone.
+/// A handle to the pool. The connections close when the last clone is dropped.
 #[derive(Clone)]
 pub struct Pool(Arc<Shared>);
 
 struct Shared {
-    plan: Arc<lane::Plan>,
+    dialer: Arc<connection::Dialer>,
     bearer: Option<HeaderValue>,
     user_agent: &'static str,
-    patience: Duration,
-    lanes: Mutex<Vec<Arc<Lane>>>,
+    connect_timeout: Duration,
+    connections: Mutex<Vec<Arc<Connection>>>,
 }
 
 impl Pool {
-    /// A pool, which begins to connect at once.
+    /// Creates a pool and starts connecting.
     ///
     /// # Errors
-    /// When the authority is none.
+    /// If the CA certificate is invalid.
     pub fn new(config: PoolConfig) -> Result<Self, IdentityError> {
-        let tls: Arc<ClientConfig> = dial::tls(config.authority, config.certificate)?;
+        let tls: Arc<ClientConfig> = dial::tls(config.ca, config.certificate)?;
         let bearer = config.token.map(|token| {
             let mut value =
-                HeaderValue::from_str(&format!("Bearer {token}")).expect("tokens are of letters, digits and points");
+                HeaderValue::from_str(&format!("Bearer {token}")).expect("a token is alphanumeric with dots");
             value.set_sensitive(true);
             value
         });
-        let plan = Arc::new(lane::Plan::new(config.servers, tls, config.first, config.entropy));
-        let lanes = Mutex::new(vec![Lane::open(plan.clone())]);
-        let (user_agent, patience) = (config.user_agent, config.patience);
-        Ok(Self(Arc::new(Shared { plan, bearer, user_agent, patience, lanes })))
+        let dialer = Arc::new(connection::Dialer::new(config.servers, tls, config.first, config.entropy));
+        let connections = Mutex::new(vec![Connection::open(dialer.clone())]);
+        let (user_agent, connect_timeout) = (config.user_agent, config.connect_timeout);
+        Ok(Self(Arc::new(Shared { dialer, bearer, user_agent, connect_timeout, connections })))
     }
 
-    /// A client that goes this way.
+    /// An API client that uses this pool.
     pub fn client(&self) -> Client {
         let base = http::Uri::from_static("https://kubernetes");
         let service = ServiceBuilder::new().layer(BaseUriLayer::new(base)).service(self.clone());
         Client::new(service, "default")
     }
 
-    /// Makes new connections, for example because there is a new certificate; what is under way goes on on the old ones.
+    /// Reconnects, for example after certificate rotation. In-flight requests finish on the old connections.
     pub fn renew(&self) {
-        self.0.plan.renew();
+        self.0.dialer.renew();
     }
 
-    /// A connection with room, or a new one.
-    fn lane(&self) -> Arc<Lane> {
-        let mut lanes = self.0.lanes.lock();
-        // What was needed once is let go when the first could well do without it.
-        while lanes.len() > 1 && lanes[0].is_half_empty() && lanes[lanes.len() - 1].is_idle() {
-            lanes.pop();
+    /// Returns a connection with a free stream, opening one if necessary.
+    fn connection(&self) -> Arc<Connection> {
+        let mut connections = self.0.connections.lock();
+        // Extra connections are closed once the first has enough capacity again.
+        while connections.len() > 1 && connections[0].is_half_empty() && connections[connections.len() - 1].is_idle() {
+            connections.pop();
         }
-        let free = lanes.iter().find(|lane| lane.has_room()).cloned();
+        let free = connections.iter().find(|connection| connection.has_capacity()).cloned();
         free.unwrap_or_else(|| {
-            if lanes.len() < LANES_MAX {
-                lanes.push(Lane::open(self.0.plan.clone()));
+            if connections.len() < CONNECTIONS_MAX {
+                connections.push(Connection::open(self.0.dialer.clone()));
             }
-            // The newest has most room; the first was made with the pool.
-            lanes[lanes.len() - 1].clone()
+            // The newest has the most capacity. The list is never empty.
+            connections[connections.len() - 1].clone()
         })
     }
 
-    async fn send(self, mut request: Request<Body>) -> Result<Response<Answer>, BoxError> {
+    async fn send(self, mut request: Request<Body>) -> Result<Response<ResponseBody>, BoxError> {
         let headers = request.headers_mut();
         headers.entry(header::USER_AGENT).or_insert(HeaderValue::from_static(self.0.user_agent));
         if let Some(bearer) = &self.0.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
         }
-        let mut repeats = 0;
+        let mut retries = 0;
         loop {
-            let again = if repeats < RETRIES_MAX { copy(&request) } else { None };
-            let lane = self.lane();
-            let response = lane.send(request, Instant::now() + self.0.patience).await?;
-            let (Some(pause), Some(copy)) = (retry_after(&response), again) else { return Ok(response) };
-            repeats += 1;
-            request = copy;
+            let retry = if retries < RETRIES_MAX { try_clone(&request) } else { None };
+            let connection = self.connection();
+            let response = connection.send(request, Instant::now() + self.0.connect_timeout).await?;
+            let (Some(backoff), Some(try_clone)) = (retry_after(&response), retry) else { return Ok(response) };
+            retries += 1;
+            request = try_clone;
             drop(response);
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
         }
     }
 }
 
-/// When the server said to come again, if it did.
+/// The delay that a 429 or 5xx response requests.
 fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     let status = response.status();
     if status != StatusCode::TOO_MANY_REQUESTS && !status.is_server_error() {
@@ -165,17 +164,17 @@ fn retry_after<B>(response: &Response<B>) -> Option<Duration> {
     Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
 }
 
-/// The same request once more, where its body can be had twice.
-fn copy(request: &Request<Body>) -> Option<Request<Body>> {
-    let mut again = Request::new(request.body().try_clone()?);
-    *again.method_mut() = request.method().clone();
-    *again.uri_mut() = request.uri().clone();
-    *again.headers_mut() = request.headers().clone();
-    Some(again)
+/// Clones a request whose body is buffered.
+fn try_clone(request: &Request<Body>) -> Option<Request<Body>> {
+    let mut retry = Request::new(request.body().try_clone()?);
+    *retry.method_mut() = request.method().clone();
+    *retry.uri_mut() = request.uri().clone();
+    *retry.headers_mut() = request.headers().clone();
+    Some(retry)
 }
 
 impl Service<Request<Body>> for Pool {
-    type Response = Response<Answer>;
+    type Response = Response<ResponseBody>;
     type Error = BoxError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, BoxError>> + Send>>;
 

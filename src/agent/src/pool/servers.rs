@@ -1,4 +1,4 @@
-//! The servers that an agent knows: those that it was given, and those that the cluster told.
+//! The server addresses that an agent knows: the configured ones, and those that the cluster publishes.
 
 use std::{
     collections::BTreeMap,
@@ -20,12 +20,12 @@ use tokio::sync::watch;
 
 use crate::files::{self, FileError};
 
-/// Where a server listens unless something else is said.
-const PORT: u16 = 6443;
-/// The Service whose endpoints are the servers that live.
-const SERVICE: &str = "kubernetes.io/service-name=kubernetes";
+/// The default API server port.
+const DEFAULT_PORT: u16 = 6443;
+/// Selects the EndpointSlices of the `kubernetes` Service, which lists the live servers.
+const SERVICE_SELECTOR: &str = "kubernetes.io/service-name=kubernetes";
 
-/// Where a server is reached.
+/// The address of an API server.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Address {
     /// A name or an IP address.
@@ -34,18 +34,18 @@ pub struct Address {
     pub port: u16,
 }
 
-/// A text that is no server's address.
+/// A string that is not a server address.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no server's address: write it as https://HOST:PORT")]
-pub struct NoAddress {
+#[error("invalid server address {text:?}: expected https://HOST:PORT")]
+pub struct InvalidAddress {
     text: String,
 }
 
 impl FromStr for Address {
-    type Err = NoAddress;
+    type Err = InvalidAddress;
 
-    fn from_str(text: &str) -> Result<Self, NoAddress> {
-        let error = || NoAddress { text: text.to_owned() };
+    fn from_str(text: &str) -> Result<Self, InvalidAddress> {
+        let error = || InvalidAddress { text: text.to_owned() };
         let uri: http::Uri = text.trim_end_matches('/').parse().map_err(|_| error())?;
         let plain = matches!(uri.path(), "" | "/") && uri.query().is_none();
         let authority = uri.authority().filter(|authority| plain && !authority.as_str().contains('@'));
@@ -54,10 +54,10 @@ impl FromStr for Address {
         }
         let authority = authority.ok_or_else(error)?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']');
-        // What follows the host and is no port is not to be taken for one that was left out.
+        // An invalid port must not be mistaken for a missing one.
         let port = match authority.port() {
             Some(port) => port.as_str().parse().map_err(|_| error())?,
-            None if authority.as_str().len() == authority.host().len() => PORT,
+            None if authority.as_str().len() == authority.host().len() => DEFAULT_PORT,
             None => return Err(error()),
         };
         if host.is_empty() || port == 0 { Err(error()) } else { Ok(Self { host: host.to_owned(), port }) }
@@ -73,22 +73,23 @@ impl fmt::Display for Address {
     }
 }
 
-/// What is known, as it is kept in a file.
+/// The content of `servers.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-struct Known {
-    /// By whoever started the agent.
+struct AddressBook {
+    /// From the command line.
     given: Vec<Address>,
-    /// By the endpoints of the Service `kubernetes`, which hold addresses alone.
-    told: Vec<Address>,
-    /// By the cluster's facts, where servers may have names.
-    #[serde(default)]
-    named: Vec<Address>,
+    /// From the endpoints of the `kubernetes` Service, which has only IPs.
+    #[serde(rename = "told")]
+    endpoints: Vec<Address>,
+    /// From the cluster info ConfigMap, which may have DNS names.
+    #[serde(default, rename = "named")]
+    advertised: Vec<Address>,
 }
 
-impl Known {
+impl AddressBook {
     fn all(&self) -> Arc<[Address]> {
         let mut all: Vec<&Address> = Vec::new();
-        for address in self.told.iter().chain(&self.named).chain(&self.given) {
+        for address in self.endpoints.iter().chain(&self.advertised).chain(&self.given) {
             if !all.contains(&address) {
                 all.push(address);
             }
@@ -97,79 +98,79 @@ impl Known {
     }
 }
 
-/// The servers that an agent knows.
+/// The known server addresses, optionally persisted.
 #[derive(Debug)]
 pub struct Servers {
     path: Option<PathBuf>,
-    known: parking_lot::Mutex<Known>,
+    known: parking_lot::Mutex<AddressBook>,
     all: watch::Sender<Arc<[Address]>>,
 }
 
 impl Servers {
-    /// These alone, kept nowhere.
+    /// A fixed list that is not persisted.
     pub fn fixed(given: Vec<Address>) -> Self {
-        Self::of(None, Known { given, ..Known::default() })
+        Self::new(None, AddressBook { given, ..AddressBook::default() })
     }
 
-    /// Those that the file at `path` knows, and those that are given, which stand in for those given before.
+    /// Loads the addresses from `path`. A non-empty `given` replaces the previously configured ones.
     ///
     /// # Errors
-    /// When the file cannot be used.
+    /// If the file cannot be read or written.
     pub fn open(path: &Path, given: &[Address]) -> Result<Self, FileError> {
-        let mut known: Known = files::read_json(path)?.unwrap_or_default();
+        let mut known: AddressBook = files::read_json(path)?.unwrap_or_default();
         if !given.is_empty() && known.given != given {
             known.given = given.to_vec();
             files::write_json(path, &known)?;
         }
-        Ok(Self::of(Some(path.to_owned()), known))
+        Ok(Self::new(Some(path.to_owned()), known))
     }
 
-    fn of(path: Option<PathBuf>, known: Known) -> Self {
+    fn new(path: Option<PathBuf>, known: AddressBook) -> Self {
         let all = watch::Sender::new(known.all());
         Self { path, known: parking_lot::Mutex::new(known), all }
     }
 
-    /// All, and what becomes of them.
+    /// Subscribes to the list.
     pub fn watch(&self) -> watch::Receiver<Arc<[Address]>> {
         self.all.subscribe()
     }
 
-    /// All.
+    /// The current list.
     pub fn all(&self) -> Arc<[Address]> {
         self.all.borrow().clone()
     }
 
-    /// Takes what the endpoints tell. No servers at all is nothing that a cluster can tell.
-    pub fn told(&self, told: Vec<Address>) {
-        self.take(told, |known| &mut known.told);
+    /// Replaces the addresses from the endpoints. An empty list is ignored, because a cluster always has a server.
+    pub fn set_endpoints(&self, addresses: Vec<Address>) {
+        self.update(addresses, |known| &mut known.endpoints);
     }
 
-    /// The same of what the cluster's facts tell.
-    pub fn named(&self, named: Vec<Address>) {
-        self.take(named, |known| &mut known.named);
+    /// Replaces the addresses from the cluster info. An empty list is ignored.
+    pub fn set_advertised(&self, addresses: Vec<Address>) {
+        self.update(addresses, |known| &mut known.advertised);
     }
 
-    fn take(&self, mut new: Vec<Address>, place: impl Fn(&mut Known) -> &mut Vec<Address>) {
+    fn update(&self, mut new: Vec<Address>, field: impl Fn(&mut AddressBook) -> &mut Vec<Address>) {
         new.sort();
         new.dedup();
         let mut known = self.known.lock();
-        if new.is_empty() || *place(&mut known) == new {
+        if new.is_empty() || *field(&mut known) == new {
             return;
         }
-        *place(&mut known) = new;
+        *field(&mut known) = new;
         if let Some(path) = &self.path
             && let Err(error) = files::write_json(path, &*known)
         {
-            tracing::warn!(%error, "the servers' addresses cannot be kept; after a restart fewer are known");
+            tracing::warn!(%error, "failed to persist the server addresses");
         }
         self.all.send_replace(known.all());
     }
 
-    /// Follows what the cluster tells, for ever.
+    /// Tracks the endpoints of the `kubernetes` Service. Never returns.
     pub async fn follow(self: Arc<Self>, client: Client) {
         let slices = Api::<EndpointSlice>::namespaced(client, "default");
         let mut events =
-            api_client::watcher(slices, watcher::Config::default().labels(SERVICE)).default_backoff().boxed();
+            api_client::watcher(slices, watcher::Config::default().labels(SERVICE_SELECTOR)).default_backoff().boxed();
         let mut present = BTreeMap::new();
         let mut complete = false;
         while let Some(event) = events.next().await {
@@ -185,26 +186,26 @@ impl Servers {
                 Ok(watcher::Event::Delete(slice)) => {
                     present.remove(&slice.metadata.name);
                 }
-                Err(error) => tracing::debug!(%error, "the servers' addresses cannot be watched; it is tried again"),
+                Err(error) => tracing::debug!(%error, "failed to watch the server addresses; retrying"),
             }
             if complete {
-                self.told(present.values().flatten().cloned().collect());
+                self.set_endpoints(present.values().flatten().cloned().collect());
             }
         }
     }
 }
 
-/// The servers in a list with commas, as the cluster's facts have it.
+/// Parses the comma-separated URLs of the cluster info.
 pub fn listed(urls: &str) -> Vec<Address> {
     urls.split(',').filter_map(|url| url.parse().ok()).filter(|address: &Address| is_reachable(&address.host)).collect()
 }
 
-/// 0.0.0.0 is where a server listens that was not told how others reach it.
+/// A server without an advertise address publishes 0.0.0.0, which is of no use to clients.
 fn is_reachable(host: &str) -> bool {
     !host.parse::<IpAddr>().is_ok_and(|ip| ip.is_unspecified())
 }
 
-/// The servers in a slice: each of its addresses at its port.
+/// The ready addresses of a slice, with its `https` port.
 fn addresses(slice: &EndpointSlice) -> Vec<Address> {
     let ports = slice.ports.iter().flatten().filter(|port| port.name.as_deref() == Some("https"));
     let ports: Vec<u16> = ports.filter_map(|port| u16::try_from(port.port?).ok()).collect();
@@ -228,39 +229,39 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_urls_without_anything_behind_the_port() {
+    fn address_must_be_an_https_url_without_a_path() {
         assert_eq!(address("https://a:1"), Address { host: "a".into(), port: 1 });
         assert_eq!(address("https://a/"), Address { host: "a".into(), port: 6443 });
         assert_eq!(address("https://[::1]:7").to_string(), "https://[::1]:7");
         for text in
             ["", "a:1", "http://a:1", "https://a:1/b", "https://u@a:1", "https://a:0", "https://a:b", "https://:1"]
         {
-            let error = text.parse::<Address>().expect_err("refused").to_string();
+            let error = text.parse::<Address>().expect_err("an error").to_string();
             assert!(error.contains("https://HOST:PORT"), "{text}: {error}");
         }
     }
 
     #[test]
-    fn a_restart_knows_all_servers_and_what_is_given_anew_replaces_what_was_given() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("servers.json");
+    fn addresses_persist_and_configured_ones_are_replaced() {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("servers.json");
         let servers = Servers::open(&path, &[address("https://a:1")]).expect("made");
-        servers.told(vec![address("https://10.0.0.2:1"), address("https://a:1")]);
-        servers.told(Vec::new());
+        servers.set_endpoints(vec![address("https://10.0.0.2:1"), address("https://a:1")]);
+        servers.set_endpoints(Vec::new());
         let all = |given: &[Address]| Servers::open(&path, given).expect("read").all().to_vec();
         assert_eq!(all(&[]), [address("https://10.0.0.2:1"), address("https://a:1")]);
         assert_eq!(all(&[address("https://b:1")]).len(), 3);
         let servers = Servers::open(&path, &[]).expect("read");
-        servers.named(listed("https://s1.example:1,https://10.0.0.2:1,https://0.0.0.0:1,nonsense"));
+        servers.set_advertised(listed("https://s1.example:1,https://10.0.0.2:1,https://0.0.0.0:1,nonsense"));
         let known = ["https://10.0.0.2:1", "https://a:1", "https://s1.example:1", "https://b:1"].map(address);
         assert_eq!(all(&[]), known, "endpoints do not hold names");
         std::fs::write(&path, "{").expect("written");
-        let error = Servers::open(&path, &[]).expect_err("refused").to_string();
+        let error = Servers::open(&path, &[]).expect_err("an error").to_string();
         assert!(error.contains("servers.json"), "{error}");
     }
 
     #[test]
-    fn a_slice_tells_those_that_are_ready_and_can_be_reached() {
+    fn only_ready_and_routable_endpoints_are_used() {
         let slice: EndpointSlice = serde_json::from_value(json!({"metadata": {}, "addressType": "IPv4",
             "ports": [{"name": "https", "port": 6443}, {"name": "other", "port": 1}],
             "endpoints": [{"addresses": ["10.0.0.1"], "conditions": {"ready": true}}, {"addresses": ["0.0.0.0"]},

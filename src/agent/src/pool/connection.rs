@@ -1,4 +1,4 @@
-//! One kept connection, to one server after another.
+//! A persistent connection that fails over between servers.
 
 use std::{
     pin::Pin,
@@ -25,31 +25,31 @@ use tower::BoxError;
 use super::{
     Address, Servers, Unreachable,
     dial::{self, Connected},
-    health::{Health, Verdict},
+    health::{FailureDetector, Health},
 };
 
-/// Streams on one connection; the server allows a thousand, and a little room is left for what ends slowly.
+/// The maximum streams per connection. The server allows 1,000; the rest is headroom for streams that are closing.
 const STREAMS_MAX: usize = 900;
-/// Where there are several servers, not all clients of one that died turn to the next at the same moment.
+/// Spreads out the failover of a dead server's clients.
 const JITTER: Duration = Duration::from_millis(150);
-/// The pause after all servers were tried in vain: the first, and the longest that it grows to.
-const FIRST_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_PAUSE: Duration = Duration::from_secs(1);
-/// So long what is under way on a server that failed may still end by itself; a watch there would wait for ever.
-const GRACE: Duration = Duration::from_secs(1);
+/// The backoff after every server has been tried.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
+/// How long in-flight requests on a failed server may continue. A watch there would otherwise hang forever.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What the connections of a pool have in common.
-pub struct Plan {
+/// Chooses servers for all connections of a pool.
+pub struct Dialer {
     servers: Arc<Servers>,
     tls: Arc<ClientConfig>,
     entropy: SharedEntropy,
-    /// The server that answered last: connections go to the same one.
+    /// The server that was connected last, so that all connections use the same one.
     preferred: Mutex<Option<Address>>,
     health: Health,
     renewals: watch::Sender<u64>,
 }
 
-impl Plan {
+impl Dialer {
     pub(super) fn new(
         servers: Arc<Servers>,
         tls: Arc<ClientConfig>,
@@ -64,38 +64,39 @@ impl Plan {
         self.renewals.send_modify(|count| *count += 1);
     }
 
-    /// Returns when a server has failed that was connected to at `since`, and another is to be tried: at once where one did not
-    /// fail lately, else after a pause.
-    async fn leave(&self, address: &Address, since: Instant, pause: Duration) {
+    /// Waits until a server, connected at `since`, has failed and another should be tried: immediately if one is
+    /// healthy, otherwise after a backoff.
+    async fn wait_for_failover(&self, address: &Address, since: Instant, backoff: Duration) {
         let mut list = self.servers.watch();
-        self.health.fails(address, since).await;
-        // Where there is no other it is stayed with.
+        self.health.wait_for_failure(address, since).await;
+        // The only server is never abandoned.
         let Ok(all) = list.wait_for(|all| all.iter().any(|other| other != address)).await.map(|all| all.clone()) else {
             return std::future::pending().await;
         };
-        if !self.health.any_well(&all) {
-            tokio::time::sleep(pause / 2 + self.part_of(pause / 2)).await;
+        if !self.health.any_healthy(&all) {
+            tokio::time::sleep(backoff / 2 + self.jitter(backoff / 2)).await;
         }
     }
 
-    /// Connects to any server, the lost one last; never gives up. The answer says whether there was more than one.
+    /// Connects to any server, trying `lost` last, and retries indefinitely. Also returns whether there are several
+    /// servers.
     async fn connect(&self, lost: Option<&Address>, state: &watch::Sender<State>) -> (Connected, bool) {
         let mut list = self.servers.watch();
-        let mut pause = FIRST_PAUSE;
-        let mut troubled = false;
+        let mut backoff = INITIAL_BACKOFF;
+        let mut was_unreachable = false;
         if lost.is_some() && list.borrow().len() > 1 {
-            tokio::time::sleep(self.part_of(JITTER)).await;
+            tokio::time::sleep(self.jitter(JITTER)).await;
         }
         loop {
             let all = list.borrow_and_update().clone();
             let preferred = self.preferred.lock().clone();
             let mut reasons = Vec::new();
             let failed = |address: &Address| self.health.failed(address);
-            for address in order(&all, preferred.as_ref(), lost, failed, || self.draw()) {
+            for address in order(&all, preferred.as_ref(), lost, failed, || self.random()) {
                 match dial::dial(&address, &self.tls, all.len() > 1).await {
                     Ok(connected) => {
-                        if troubled {
-                            tracing::warn!(%address, "the cluster is reached again");
+                        if was_unreachable {
+                            tracing::warn!(%address, "reconnected to the cluster");
                         }
                         *self.preferred.lock() = Some(address);
                         return (connected, all.len() > 1);
@@ -104,44 +105,44 @@ impl Plan {
                 }
             }
             let reasons: Arc<str> = reasons.join("; ").into();
-            if !troubled {
-                tracing::warn!(%reasons, "no server of the cluster can be reached; it is tried until one can");
+            if !was_unreachable {
+                tracing::warn!(%reasons, "failed to reach any server; retrying");
             }
-            troubled = true;
+            was_unreachable = true;
             state.send_if_modified(|state| {
-                let stale = !matches!(state, State::Live { requests, .. } if !requests.is_closed());
+                let stale = !matches!(state, State::Connected { requests, .. } if !requests.is_closed());
                 if stale {
                     *state = State::Dialing(reasons);
                 }
                 stale
             });
             tokio::select! {
-                () = tokio::time::sleep(pause / 2 + self.part_of(pause / 2)) => {}
+                () = tokio::time::sleep(backoff / 2 + self.jitter(backoff / 2)) => {}
                 Ok(()) = list.changed() => {}
             }
-            pause = (pause * 2).min(LONGEST_PAUSE);
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    fn draw(&self) -> u32 {
+    fn random(&self) -> u32 {
         let mut bytes = [0; 4];
         self.entropy.fill(&mut bytes);
         u32::from_le_bytes(bytes)
     }
 
-    fn part_of(&self, whole: Duration) -> Duration {
-        whole.mul_f64(f64::from(self.draw()) / f64::from(u32::MAX))
+    fn jitter(&self, max: Duration) -> Duration {
+        max.mul_f64(f64::from(self.random()) / f64::from(u32::MAX))
     }
 }
 
-/// In which order servers are tried: the preferred one first, those that failed lately late, by how long that is ago, the
-/// lost one last, the others as chance has it, so that clients spread over them.
+/// Orders the servers: the preferred one, the others randomly to spread the load, those that failed recently (oldest
+/// failure first), and the lost one.
 fn order(
     all: &[Address],
     preferred: Option<&Address>,
     lost: Option<&Address>,
     failed: impl Fn(&Address) -> Option<Instant>,
-    mut draw: impl FnMut() -> u32,
+    mut random: impl FnMut() -> u32,
 ) -> Vec<Address> {
     let mut ranked: Vec<(u8, Option<Instant>, u32, &Address)> = all
         .iter()
@@ -152,7 +153,7 @@ fn order(
                 Some(_) => 2,
                 None => u8::from(Some(address) != preferred),
             };
-            (rank, failed, draw(), address)
+            (rank, failed, random(), address)
         })
         .collect();
     ranked.sort();
@@ -160,36 +161,36 @@ fn order(
 }
 
 enum State {
-    /// There is no connection, for these reasons.
+    /// There is no connection; holds the last errors.
     Dialing(Arc<str>),
-    /// This one, the `number`th.
-    Live { number: u64, address: Address, requests: http2::SendRequest<Body> },
+    /// Connected. `generation` counts the connections so far.
+    Connected { generation: u64, address: Address, requests: http2::SendRequest<Body> },
 }
 
-/// A kept connection. It ends with its last user.
-pub struct Lane {
-    plan: Arc<Plan>,
+/// A connection that reconnects by itself. It closes when its last user is dropped.
+pub struct Connection {
+    dialer: Arc<Dialer>,
     state: Arc<watch::Sender<State>>,
-    verdict: Verdict,
+    detector: FailureDetector,
     in_flight: AtomicUsize,
-    _end_with_this: DropGuard,
+    _stop_on_drop: DropGuard,
 }
 
-impl Lane {
-    pub(super) fn open(plan: Arc<Plan>) -> Arc<Self> {
-        let state = Arc::new(watch::Sender::new(State::Dialing("no answer yet".into())));
+impl Connection {
+    pub(super) fn open(dialer: Arc<Dialer>) -> Arc<Self> {
+        let state = Arc::new(watch::Sender::new(State::Dialing("no response yet".into())));
         let stop = CancellationToken::new();
-        tokio::spawn(keep(plan.clone(), state.clone(), stop.clone()));
+        tokio::spawn(maintain(dialer.clone(), state.clone(), stop.clone()));
         Arc::new(Self {
-            plan,
+            dialer,
             state,
-            verdict: Verdict::default(),
+            detector: FailureDetector::default(),
             in_flight: AtomicUsize::new(0),
-            _end_with_this: stop.drop_guard(),
+            _stop_on_drop: stop.drop_guard(),
         })
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.in_flight.load(Ordering::Relaxed) < STREAMS_MAX
     }
 
@@ -201,128 +202,129 @@ impl Lane {
         self.in_flight.load(Ordering::Relaxed) == 0
     }
 
-    /// Sends a request as soon as there is a connection, and again if it had not left when that broke.
+    /// Sends a request once connected. If the connection breaks before the request was written, it is sent on the next
+    /// one.
     pub(super) async fn send(
         self: &Arc<Self>,
         mut request: Request<Body>,
         deadline: Instant,
-    ) -> Result<Response<Answer>, BoxError> {
-        let flight = Flight::of(self);
-        let reads = request.method().is_safe();
+    ) -> Result<Response<ResponseBody>, BoxError> {
+        let guard = InFlightGuard::new(self);
+        let is_read = request.method().is_safe();
         let mut used = 0;
         loop {
-            let (number, address, mut requests) = self.live(used, deadline).await?;
+            let (generation, address, mut requests) = self.wait_connected(used, deadline).await?;
             match requests.try_send_request(request).await {
                 Ok(response) => {
-                    if self.verdict.is_failure(response.status(), reads) {
-                        self.plan.health.report(&address);
-                    } else if response.status().is_success() && self.plan.health.serves() {
-                        tracing::warn!(%address, "the cluster serves again");
+                    if self.detector.is_failure(response.status(), is_read) {
+                        self.dialer.health.report(&address);
+                    } else if response.status().is_success() && self.dialer.health.end_outage() {
+                        tracing::warn!(%address, "the cluster is serving requests again");
                     }
-                    return Ok(response.map(|body| Answer { body, _flight: flight }));
+                    return Ok(response.map(|body| ResponseBody { body, _guard: guard }));
                 }
                 Err(mut failed) => match failed.take_message() {
-                    Some(unsent) => (used, request) = (number, unsent),
+                    Some(unsent) => (used, request) = (generation, unsent),
                     None => return Err(failed.into_error().into()),
                 },
             }
         }
     }
 
-    /// A connection that is younger than the `after`th.
-    async fn live(
+    /// Waits for a connection whose generation is greater than `after`.
+    async fn wait_connected(
         &self,
         after: u64,
         deadline: Instant,
     ) -> Result<(u64, Address, http2::SendRequest<Body>), Unreachable> {
         let mut state = self.state.subscribe();
-        let younger = |state: &State| matches!(state, State::Live { number, .. } if *number > after);
-        // An error is the deadline; the sender lives in this lane.
-        let _ = tokio::time::timeout_at(deadline, state.wait_for(younger)).await;
+        let is_newer = |state: &State| matches!(state, State::Connected { generation, .. } if *generation > after);
+        // An error can only be the timeout, because `self` owns the sender.
+        let _ = tokio::time::timeout_at(deadline, state.wait_for(is_newer)).await;
         match &*self.state.borrow() {
-            State::Live { number, address, requests } if *number > after => {
-                Ok((*number, address.clone(), requests.clone()))
+            State::Connected { generation, address, requests } if *generation > after => {
+                Ok((*generation, address.clone(), requests.clone()))
             }
-            State::Live { .. } => Err(Unreachable { reasons: "the connection broke".to_owned() }),
+            State::Connected { .. } => Err(Unreachable { reasons: "the connection broke".to_owned() }),
             State::Dialing(reasons) => Err(Unreachable { reasons: reasons.to_string() }),
         }
     }
 }
 
-/// Keeps a connection, and says in `state` which.
-async fn keep(plan: Arc<Plan>, state: Arc<watch::Sender<State>>, stop: CancellationToken) {
-    let mut renewals = plan.renewals.subscribe();
-    let mut list = plan.servers.watch();
+/// Maintains the connection and publishes it in `state`.
+async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: CancellationToken) {
+    let mut renewals = dialer.renewals.subscribe();
+    let mut list = dialer.servers.watch();
     let mut lost = None;
     let mut retired: Option<CancellationToken> = None;
-    let mut pause = FIRST_PAUSE;
-    for number in 1.. {
-        let (mut connected, several) = tokio::select! {
-            connected = plan.connect(lost.as_ref(), &state) => connected,
+    let mut backoff = INITIAL_BACKOFF;
+    for generation in 1.. {
+        let (mut connected, can_fail_over) = tokio::select! {
+            connected = dialer.connect(lost.as_ref(), &state) => connected,
             () = stop.cancelled() => return retired.iter().for_each(CancellationToken::cancel),
         };
         tracing::debug!(address = %connected.address, "connected");
         let (since, address) = (Instant::now(), connected.address.clone());
-        state.send_replace(State::Live { number, address, requests: connected.requests.clone() });
+        state.send_replace(State::Connected { generation, address, requests: connected.requests.clone() });
         retired.take().iter().for_each(CancellationToken::cancel);
         lost = None;
         tokio::select! {
             ended = &mut connected.ended => {
                 let reason = match ended {
                     Ok(Some(error)) => error.to_string(),
-                    _ => "it said good-bye".to_owned(),
+                    _ => "the server closed the connection".to_owned(),
                 };
                 tracing::info!(address = %connected.address, reason, "the connection to a server ended");
                 state.send_replace(State::Dialing(reason.into()));
                 lost = Some(connected.address);
             }
-            () = plan.leave(&connected.address, since, pause) => {
-                if plan.health.is_news() {
-                    tracing::warn!(address = %connected.address, "a server answers, but cannot serve: others are tried");
+            () = dialer.wait_for_failover(&connected.address, since, backoff) => {
+                if dialer.health.start_outage() {
+                    tracing::warn!(address = %connected.address, "the server is unavailable; failing over");
                 }
-                // Of servers that all fail none is asked more often than this.
-                pause = if since.elapsed() > GRACE { FIRST_PAUSE } else { (pause * 2).min(LONGEST_PAUSE) };
-                // Whoever comes now waits for the next rather than asking this one.
-                state.send_replace(State::Dialing(format!("{} answers, but cannot serve", connected.address).into()));
+                // Limits the rate of failovers when all servers fail.
+                backoff = if since.elapsed() > DRAIN_TIMEOUT { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
+                // New requests wait for the next connection.
+                state.send_replace(State::Dialing(format!("{} is unavailable", connected.address).into()));
                 lost = Some(connected.address);
                 let abort = connected.abort;
                 tokio::spawn(async move {
-                    tokio::time::sleep(GRACE).await;
+                    tokio::time::sleep(DRAIN_TIMEOUT).await;
                     abort.cancel();
                 });
             }
-            // What is under way ends by itself, on the old connection.
+            // In-flight requests finish on the old connection.
             Ok(()) = renewals.changed() => {}
-            // A connection that was made when there was no other server would not notice that it is half open.
-            Ok(_) = list.wait_for(|all| !several && all.len() > 1) => retired = Some(connected.abort),
+            // A connection made with the single-server timeouts would be slow to detect that it is half open.
+            Ok(_) = list.wait_for(|all| !can_fail_over && all.len() > 1) => retired = Some(connected.abort),
             () = stop.cancelled() => return connected.abort.cancel(),
         }
     }
 }
 
-/// Counts one request from before it is sent until its answer is read.
-struct Flight(Arc<Lane>);
+/// Counts a request as in flight until its response body is dropped.
+struct InFlightGuard(Arc<Connection>);
 
-impl Flight {
-    fn of(lane: &Arc<Lane>) -> Self {
-        lane.in_flight.fetch_add(1, Ordering::Relaxed);
-        Self(lane.clone())
+impl InFlightGuard {
+    fn new(connection: &Arc<Connection>) -> Self {
+        connection.in_flight.fetch_add(1, Ordering::Relaxed);
+        Self(connection.clone())
     }
 }
 
-impl Drop for Flight {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// The body of an answer; holds its connection.
-pub struct Answer {
+/// A response body that keeps its connection open.
+pub struct ResponseBody {
     body: Incoming,
-    _flight: Flight,
+    _guard: InFlightGuard,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -347,21 +349,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_preferred_server_is_tried_first_and_the_lost_one_last() {
+    fn preferred_server_is_tried_first_and_lost_server_last() {
         let all: Vec<Address> = (1..=4).map(|port| Address { host: "a".into(), port }).collect();
         let ports = |preferred: Option<usize>, lost: Option<usize>| -> Vec<u16> {
             let mut number = 9;
-            let draw = || {
+            let random = || {
                 number -= 1;
                 number
             };
             let at = |index: Option<usize>| index.map(|index| &all[index]);
             let failed = |_: &Address| None;
-            order(&all, at(preferred), at(lost), failed, draw).iter().map(|address| address.port).collect()
+            order(&all, at(preferred), at(lost), failed, random).iter().map(|address| address.port).collect()
         };
-        assert_eq!(ports(None, None), [4, 3, 2, 1], "as they are drawn");
+        assert_eq!(ports(None, None), [4, 3, 2, 1], "random order");
         assert_eq!(ports(Some(0), Some(3)), [1, 3, 2, 4]);
-        assert_eq!(ports(Some(3), Some(3)), [3, 2, 1, 4], "what was preferred may be lost");
+        assert_eq!(ports(Some(3), Some(3)), [3, 2, 1, 4], "the preferred server may be the lost one");
         let (early, late) = (Instant::now(), Instant::now() + JITTER);
         let failed = |address: &Address| match address.port {
             1 => Some(late),
@@ -370,6 +372,6 @@ mod tests {
         };
         let ordered = order(&all, Some(&all[0]), Some(&all[2]), failed, || 0);
         let ports: Vec<u16> = ordered.iter().map(|address| address.port).collect();
-        assert_eq!(ports, [4, 2, 1, 3], "what failed comes late, whether it was preferred or not");
+        assert_eq!(ports, [4, 2, 1, 3], "failed servers come late, even the preferred one");
     }
 }

@@ -1,9 +1,9 @@
-//! Endpoints follow the pods of this node while no server sees to that. Pure.
+//! Updates the endpoints of this node's Pods while the EndpointSlice controller is unreachable.
 
 use serde_json::{Value, json};
 
-/// Has the endpoints of `pod` in `slice` be where and as the pod is. `is_published` says that its Service shows pods that are not
-/// ready, too. Says whether that changes anything.
+/// Copies the IP and readiness of `pod` to its endpoints in `slice`. `is_published` is the Service's
+/// `publishNotReadyAddresses`. Returns whether anything changed.
 pub fn follow(slice: &mut Value, pod: &Value, is_published: bool) -> bool {
     let Some(uid) = pod["metadata"]["uid"].as_str() else { return false };
     let is_ipv6 = slice["addressType"] == "IPv6";
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_where_its_pod_is_and_ready_when_that_is() {
+    fn endpoint_follows_the_ip_and_readiness_of_its_pod() {
         let mut slice = json!({"addressType": "IPv4", "endpoints": [
             {"addresses": ["127.64.0.2"], "targetRef": {"uid": "a"}}, {"addresses": ["10.0.0.9"]}]});
         let pod = |ip: &str, ready: &str| {
@@ -39,12 +39,12 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": ready}]}})
         };
         assert!(follow(&mut slice, &json!({"metadata": {"uid": "a"}}), false));
-        assert_eq!(slice["endpoints"][0]["conditions"]["ready"], false, "nothing is known of it yet");
+        assert_eq!(slice["endpoints"][0]["conditions"]["ready"], false, "the Pod has no status yet");
         assert!(follow(&mut slice, &pod("127.64.0.7", "True"), false));
         assert!(!follow(&mut slice, &pod("127.64.0.7", "True"), false));
         let endpoint = &slice["endpoints"][0];
         assert_eq!((&endpoint["addresses"], &endpoint["conditions"]["ready"]), (&json!(["127.64.0.7"]), &json!(true)));
-        assert_eq!(slice["endpoints"][1], json!({"addresses": ["10.0.0.9"]}), "somebody else's");
+        assert_eq!(slice["endpoints"][1], json!({"addresses": ["10.0.0.9"]}), "another Pod's endpoint");
         assert!(follow(&mut slice, &pod("127.64.0.7", "False"), true));
         assert_eq!(slice["endpoints"][0]["conditions"], json!({"ready": true, "serving": false, "terminating": false}));
     }

@@ -1,0 +1,130 @@
+//! Cluster-wide settings, which the servers publish in the ConfigMap `kube-public/coracle-cluster`.
+
+use std::{net::IpAddr, path::Path};
+
+use futures::StreamExt;
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{
+    Api, Client,
+    runtime::{WatchStreamExt, watcher},
+};
+use serde::{Deserialize, Serialize};
+
+use crate::{
+    files::{self, FileError},
+    pool::{self, Address, Servers},
+};
+
+const NAMESPACE: &str = "kube-public";
+const NAME: &str = "coracle-cluster";
+
+/// The settings that all nodes of a cluster share.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterInfo {
+    /// The IP of the cluster DNS.
+    #[serde(rename = "clusterDNS")]
+    pub dns: IpAddr,
+    /// The cluster domain.
+    #[serde(rename = "clusterDomain")]
+    pub domain: String,
+    /// The Pod CIDR of the cluster; `None` if Pod IPs are assigned externally.
+    #[serde(rename = "clusterCIDR", default, skip_serializing_if = "Option::is_none")]
+    pub cidr: Option<String>,
+    /// The Service CIDR.
+    #[serde(rename = "serviceCIDR", default, skip_serializing_if = "Option::is_none")]
+    pub service_cidr: Option<String>,
+}
+
+impl ClusterInfo {
+    fn from_config_map(map: &ConfigMap) -> Result<Self, String> {
+        serde_json::to_value(&map.data).and_then(serde_json::from_value).map_err(|error| error.to_string())
+    }
+
+    /// Loads the copy that an earlier run persisted.
+    ///
+    /// # Errors
+    /// If the file cannot be read or parsed.
+    pub fn load(path: &Path) -> Result<Option<Self>, FileError> {
+        files::read_json(path)
+    }
+
+    /// Waits for the ConfigMap, and persists it for the next start.
+    ///
+    /// # Errors
+    /// If the file cannot be written.
+    pub async fn fetch(client: Client, path: &Path) -> Result<Self, FileError> {
+        let mut updates = Self::watch(client);
+        let (cluster_info, _) = updates.next().await.expect("a watch never ends");
+        files::write_json(path, &cluster_info)?;
+        Ok(cluster_info)
+    }
+
+    /// Persists later changes, which take effect at the next start. Changed server addresses take effect immediately.
+    pub async fn follow(self, client: Client, path: &Path, known_servers: &Servers) {
+        let mut known = self;
+        let mut updates = Self::watch(client);
+        while let Some((cluster_info, servers)) = updates.next().await {
+            known_servers.set_advertised(servers);
+            if cluster_info == known {
+                continue;
+            }
+            tracing::warn!(before = ?known, now = ?cluster_info, "the cluster DNS, domain or CIDRs changed; restart the agent to apply them");
+            if let Err(error) = files::write_json(path, &cluster_info) {
+                tracing::warn!(%error, "failed to persist the cluster info");
+            }
+            known = cluster_info;
+        }
+    }
+
+    /// Streams the cluster info and the server addresses.
+    fn watch(client: Client) -> futures::stream::BoxStream<'static, (Self, Vec<Address>)> {
+        let maps = Api::<ConfigMap>::namespaced(client, NAMESPACE);
+        let selector = watcher::Config::default().fields(&format!("metadata.name={NAME}"));
+        let events = api_client::watcher(maps, selector).default_backoff();
+        let cluster_info = events.filter_map(|event| async {
+            match event {
+                Ok(watcher::Event::Apply(map) | watcher::Event::InitApply(map)) => Self::from_config_map(&map)
+                    .inspect_err(|error| tracing::warn!(error, "failed to parse ConfigMap {NAMESPACE}/{NAME}"))
+                    .ok()
+                    .map(|cluster_info| (cluster_info, servers_in(&map))),
+                Ok(watcher::Event::Delete(_)) => None,
+                Ok(_) => None,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to watch ConfigMap {NAMESPACE}/{NAME}; retrying");
+                    None
+                }
+            }
+        });
+        cluster_info.boxed()
+    }
+}
+
+/// The server addresses; empty if older servers wrote the ConfigMap.
+fn servers_in(map: &ConfigMap) -> Vec<Address> {
+    map.data.as_ref().and_then(|data| data.get("servers")).map(|urls| pool::listed(urls)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn cluster_info_is_parsed_from_the_config_map() {
+        let map = |data: serde_json::Value| serde_json::from_value(json!({"metadata": {}, "data": data})).expect("one");
+        let cluster_info = ClusterInfo::from_config_map(&map(
+            json!({"clusterDNS": "127.96.0.10", "clusterDomain": "c.local", "x": "y"}),
+        ));
+        let cluster_info = cluster_info.expect("complete data");
+        assert_eq!((cluster_info.dns.to_string().as_str(), cluster_info.domain.as_str()), ("127.96.0.10", "c.local"));
+        let servers = servers_in(&map(json!({"servers": "https://s1.example:6443,https://10.0.0.2:1"})));
+        assert_eq!(
+            servers.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            ["https://s1.example:6443", "https://10.0.0.2:1"]
+        );
+        assert_eq!(servers_in(&map(json!({}))), []);
+        let error = ClusterInfo::from_config_map(&map(json!({"clusterDomain": "c.local"}))).expect_err("a missing key");
+        assert!(error.contains("clusterDNS"), "{error}");
+    }
+}
