@@ -1,9 +1,12 @@
 //! CronJobs.
 
-use apimachinery::field::{ErrorKind, ErrorList, FieldError, Path};
+use apimachinery::{
+    cron,
+    field::{ErrorKind, ErrorList, FieldError, Path},
+};
 use serde_json::{Value, json};
 
-use super::{job, job_spec, schedule};
+use super::{job, job_spec};
 use crate::{
     apps::workload::{self, check_counts},
     checks,
@@ -132,13 +135,9 @@ fn check_schedule(errors: &mut ErrorList, path: &Path, spec: &Value, old: Option
             errors.push(FieldError::invalid(&path, schedule, why));
         }
     }
-    let rest = if schedule.starts_with("TZ=") || schedule.starts_with("CRON_TZ=") {
-        schedule.split_once(' ').map_or("", |(_, rest)| rest.trim_start())
-    } else {
-        schedule
-    };
-    if let Err(why) = schedule::check(rest) {
-        errors.push(FieldError::invalid(&path, schedule, why));
+    let (_, expression) = cron::split_time_zone(schedule);
+    if let Err(error) = cron::Schedule::parse(expression) {
+        errors.push(FieldError::invalid(&path, schedule, error.to_string()));
     }
 }
 

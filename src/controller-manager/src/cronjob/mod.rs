@@ -1,7 +1,6 @@
 //! The CronJob controller. Creates Jobs on a schedule.
 
 mod plan;
-mod schedule;
 
 use std::sync::Arc;
 

@@ -2,6 +2,7 @@
 
 use std::{collections::HashSet, sync::Arc};
 
+use apimachinery::cron::{Schedule, split_time_zone, time_zone};
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use k8s_openapi::{
     api::{
@@ -11,7 +12,6 @@ use k8s_openapi::{
     apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time},
 };
 
-use super::schedule::{Schedule, time_zone};
 use crate::framework::{Severity, controller_ref};
 
 /// The Job annotation that records its scheduled time.
@@ -105,12 +105,13 @@ impl Plan {
     }
 
     fn schedule(&mut self, cron: &CronJob, spec: &CronJobSpec, jobs: &[Arc<Job>], now: Timestamp) {
-        let zone_name = spec.time_zone.as_deref().unwrap_or_default();
+        let (zone_prefix, expression) = split_time_zone(&spec.schedule);
+        let zone_name = zone_prefix.or(spec.time_zone.as_deref()).unwrap_or_default();
         let Some(zone) = time_zone(zone_name) else {
             let message = format!("invalid timeZone: \"{zone_name}\": unknown time zone {zone_name}");
             return self.add_event(Severity::Warning, "UnknownTimeZone", message);
         };
-        let schedule = match Schedule::parse(&spec.schedule) {
+        let schedule = match Schedule::parse(expression) {
             Ok(schedule) => schedule,
             Err(error) => {
                 let message = format!("unparseable schedule: \"{}\" : {error}", spec.schedule);

@@ -105,3 +105,12 @@ fn finished_jobs_update_status_and_oldest_are_pruned() {
     let status = serde_json::to_value(&plan.status).expect("encodes");
     assert_eq!(status, json!({"lastSuccessfulTime": "2024-01-01T00:08:00Z"}));
 }
+
+#[test]
+fn every_schedule_that_passes_validation_starts_a_job() {
+    for schedule in ["0,30, * * * *", ",30 * * * *", "*-5 * * * *", "*/30 * * * ?", "CRON_TZ=Asia/Tokyo 30 9 * * *"] {
+        let plan = plan(&cron(json!({"spec": {"schedule": schedule}})), &[], at("2024-01-01T00:30:00Z"));
+        assert!(plan.events.is_empty(), "{schedule}: {:?}", reasons(&plan));
+        assert_eq!(plan.start.map(|(_, scheduled)| scheduled), Some(at("2024-01-01T00:30:00Z")), "{schedule}");
+    }
+}
