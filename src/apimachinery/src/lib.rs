@@ -2,6 +2,7 @@
 //! patched, decoded and printed, and how the API says no. Nothing here does I/O, and objects are plain JSON ([`serde_json::Value`]).
 
 pub mod addresses;
+pub mod cidr;
 pub mod cron;
 pub mod duration;
 pub mod field;

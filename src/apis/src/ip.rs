@@ -4,41 +4,13 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use apimachinery::{
     addresses::is_cluster_address,
+    cidr::{self, IpNet},
     field::{ErrorList, FieldError, Path},
     gotext,
 };
 
 const NO_ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
 const NO_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
-
-/// An address as Kubernetes has always read it: leading zeros are decimal, an IPv4 address may be written as IPv6.
-pub(crate) fn parse(text: &str) -> Option<IpAddr> {
-    if let Ok(address) = text.parse() {
-        return Some(address);
-    }
-    let mut parts = [0u8; 4];
-    let mut rest = text.split('.');
-    for part in &mut parts {
-        let digits = rest.next().filter(|digits| !digits.is_empty() && digits.bytes().all(|c| c.is_ascii_digit()))?;
-        *part = digits
-            .trim_start_matches('0')
-            .parse::<u8>()
-            .or_else(|error| if digits.bytes().all(|c| c == b'0') { Ok(0) } else { Err(error) })
-            .ok()?;
-    }
-    rest.next().is_none().then(|| IpAddr::from(parts))
-}
-
-/// A range as Kubernetes has always read it: an address and the number of bits that are fixed.
-pub(crate) fn parse_range(text: &str) -> Option<(IpAddr, u8)> {
-    let (address, bits) = text.split_once('/')?;
-    let address = parse(address)?;
-    if bits.is_empty() || !bits.bytes().all(|c| c.is_ascii_digit()) {
-        return None;
-    }
-    let bits = bits.parse::<u8>().ok()?;
-    (bits <= if address.is_ipv4() { 32 } else { 128 }).then_some((address, bits))
-}
 
 /// The IPv4 address that an IPv6 address stands for.
 fn mapped(address: IpAddr) -> Option<Ipv4Addr> {
@@ -52,18 +24,9 @@ fn has_leading_zeros(text: &str) -> bool {
     text.split('.').any(|part| part.len() > 1 && part.starts_with('0')) && !text.contains(':')
 }
 
-/// The first address of a range.
-fn masked(address: IpAddr, bits: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(address) => {
-            let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0);
-            IpAddr::from((u32::from(address) & mask).to_be_bytes())
-        }
-        IpAddr::V6(address) => {
-            let mask = u128::MAX.checked_shl(128 - u32::from(bits)).unwrap_or(0);
-            IpAddr::from((u128::from(address) & mask).to_be_bytes())
-        }
-    }
+fn cidr_has_leading_zeros(cidr: &str) -> bool {
+    let (address, length) = cidr.split_once('/').unwrap_or_default();
+    has_leading_zeros(address) || (length.len() > 1 && length.starts_with('0'))
 }
 
 /// An address in a field that is older than the strict rules: what was stored already is taken as it is.
@@ -71,7 +34,7 @@ pub(crate) fn check_legacy(errors: &mut ErrorList, path: &Path, value: &str, sto
     if stored.contains(&value) {
         return;
     }
-    let Some(address) = parse(value) else {
+    let Some(address) = cidr::parse_ip_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, NO_ADDRESS));
         return;
     };
@@ -85,7 +48,7 @@ pub(crate) fn check_legacy(errors: &mut ErrorList, path: &Path, value: &str, sto
 
 /// An address in its canonical form.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, value: &str) {
-    let Some(address) = parse(value) else {
+    let Some(address) = cidr::parse_ip_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, NO_ADDRESS));
         return;
     };
@@ -103,18 +66,17 @@ pub(crate) fn check_range_legacy(errors: &mut ErrorList, path: &Path, value: &st
     if stored.contains(&value) {
         return;
     }
-    let Some((address, bits)) = parse_range(value) else {
+    let Some(net) = cidr::parse_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, NO_RANGE));
         return;
     };
-    let (text, digits) = value.split_once('/').unwrap_or_default();
-    if has_leading_zeros(text) || (digits.len() > 1 && digits.starts_with('0')) {
+    if cidr_has_leading_zeros(value) {
         errors.push(FieldError::invalid(path, value, "must not have leading 0s in IP or prefix length"));
     }
-    if mapped(address).is_some() {
+    if mapped(net.addr()).is_some() {
         errors.push(FieldError::invalid(path, value, "must not have an IPv4-mapped IPv6 address"));
     }
-    if masked(address, bits) != address {
+    if net.trunc() != net {
         errors.push(FieldError::invalid(path, value, "must not have bits set beyond the prefix length"));
     }
 }
@@ -126,8 +88,8 @@ pub(crate) fn check_range(errors: &mut ErrorList, path: &Path, value: &str) {
     if errors.len() > before {
         return;
     }
-    if let Some((address, bits)) = parse_range(value) {
-        let canonical = format!("{}/{bits}", masked(address, bits));
+    if let Some(net) = cidr::parse_sloppy(value) {
+        let canonical = net.trunc().to_string();
         if canonical != value {
             let detail = format!("must be in canonical form ({})", gotext::quote(&canonical));
             errors.push(FieldError::invalid(path, value, detail));
@@ -137,12 +99,12 @@ pub(crate) fn check_range(errors: &mut ErrorList, path: &Path, value: &str) {
 
 /// An address with the size of its network: `10.9.8.7/24`.
 pub(crate) fn check_interface(errors: &mut ErrorList, path: &Path, value: &str) {
-    let Some((address, bits)) = parse_range(value) else {
+    let Some(net) = cidr::parse_sloppy(value) else {
         let detail = "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)";
         errors.push(FieldError::invalid(path, value, detail));
         return;
     };
-    let canonical = format!("{address}/{bits}");
+    let canonical = net.to_string();
     if canonical != value {
         let detail = format!("must be in canonical form ({})", gotext::quote(&canonical));
         errors.push(FieldError::invalid(path, value, detail));
@@ -151,7 +113,7 @@ pub(crate) fn check_interface(errors: &mut ErrorList, path: &Path, value: &str) 
 
 /// An address that traffic can be sent to: none of this host's or this link's.
 pub(crate) fn check_not_special(errors: &mut ErrorList, path: &Path, value: &str) {
-    let Some(address) = parse(value) else {
+    let Some(address) = cidr::parse_ip_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, "must be a valid IP address"));
         return;
     };
@@ -177,7 +139,7 @@ pub(crate) fn check_not_special(errors: &mut ErrorList, path: &Path, value: &str
 
 /// What is said of an address that is taken and yet not written as it should be.
 pub(crate) fn warn(path: &Path, value: &str, warnings: &mut Vec<String>) {
-    let Some(address) = parse(value) else { return };
+    let Some(address) = cidr::parse_ip_sloppy(value) else { return };
     if has_leading_zeros(value) || mapped(address).is_some() {
         let canonical = mapped(address).map_or(address, IpAddr::from);
         warnings.push(format!(
@@ -196,45 +158,34 @@ pub(crate) fn warn(path: &Path, value: &str, warnings: &mut Vec<String>) {
 
 /// What is said of a range that is taken and yet not written as it should be.
 pub(crate) fn warn_range(path: &Path, value: &str, warnings: &mut Vec<String>) {
-    let Some((address, bits)) = parse_range(value) else { return };
-    let (text, digits) = value.split_once('/').unwrap_or_default();
-    let odd = has_leading_zeros(text) || mapped(address).is_some() || (digits.len() > 1 && digits.starts_with('0'));
-    let first = masked(address, bits);
-    if odd || first != address {
-        let (address, bits) = match mapped(address) {
-            Some(address) => (IpAddr::from(address), bits.saturating_sub(96)),
-            None => (address, bits),
-        };
-        let canonical = format!("{}/{bits}", masked(address, bits));
-        let mut message = format!(
-            "{path}: non-standard CIDR value {} will be considered invalid in a future Kubernetes release: use {}",
-            gotext::quote(value),
-            gotext::quote(&canonical)
-        );
-        if !odd {
-            message = format!(
-                "{path}: CIDR value {} is ambiguous in this context (should be {} or {}?)",
-                gotext::quote(value),
-                gotext::quote(&canonical),
-                gotext::quote(&format!("{address}/{}", if address.is_ipv4() { 32 } else { 128 }))
-            );
-        }
-        warnings.push(message);
-    } else if first.is_ipv6() && format!("{first}/{bits}") != value {
+    let Some(net) = cidr::parse_sloppy(value) else { return };
+    let quoted = gotext::quote(value);
+    let quoted_network = |net: IpNet| gotext::quote(&net.trunc().to_string());
+
+    let ipv4 = mapped(net.addr()).and_then(|ip| IpNet::new(ip.into(), net.prefix_len().saturating_sub(96)).ok());
+    if cidr_has_leading_zeros(value) || ipv4.is_some() {
         warnings.push(format!(
-            "{path}: IPv6 CIDR value {} should be in RFC 5952 canonical format ({})",
-            gotext::quote(value),
-            gotext::quote(&format!("{first}/{bits}"))
+            "{path}: non-standard CIDR value {quoted} will be considered invalid in a future Kubernetes release: use {}",
+            quoted_network(ipv4.unwrap_or(net))
+        ));
+    } else if net.trunc() != net {
+        warnings.push(format!(
+            "{path}: CIDR value {quoted} is ambiguous in this context (should be {} or {}?)",
+            quoted_network(net),
+            quoted_network(net.addr().into())
+        ));
+    } else if net.addr().is_ipv6() && net.to_string() != value {
+        warnings.push(format!(
+            "{path}: IPv6 CIDR value {quoted} should be in RFC 5952 canonical format ({})",
+            quoted_network(net)
         ));
     }
 }
 
 /// Whether the range `inner` lies in `outer` and is smaller.
 pub(crate) fn contains_strictly(outer: &str, inner: &str) -> bool {
-    match (parse_range(outer), parse_range(inner)) {
-        (Some((outer, bits)), Some((inner, inner_bits))) => {
-            outer.is_ipv4() == inner.is_ipv4() && inner_bits > bits && masked(inner, bits) == masked(outer, bits)
-        }
+    match (cidr::parse_sloppy(outer), cidr::parse_sloppy(inner)) {
+        (Some(outer), Some(inner)) => outer.contains(&inner) && inner.prefix_len() > outer.prefix_len(),
         _ => false,
     }
 }
@@ -280,6 +231,22 @@ mod tests {
         ];
         for (check, value, expected) in cases {
             assert_eq!(said(*check, value), *expected, "of {value}");
+        }
+    }
+
+    #[test]
+    fn non_canonical_cidrs_get_a_warning() {
+        let cases = [
+            ("010.0.0.1/8", r#"release: use "10.0.0.0/8""#),
+            ("10.0.0.0/08", r#"release: use "10.0.0.0/8""#),
+            ("::ffff:10.0.0.0/104", r#"release: use "10.0.0.0/8""#),
+            ("10.0.0.1/8", r#"(should be "10.0.0.0/8" or "10.0.0.1/32"?)"#),
+            ("2001:DB8::/64", r#"canonical format ("2001:db8::/64")"#),
+        ];
+        for (value, ending) in cases {
+            let mut warnings = Vec::new();
+            warn_range(&Path::new("f"), value, &mut warnings);
+            assert!(matches!(&warnings[..], [warning] if warning.ends_with(ending)), "{value}: {warnings:?}");
         }
     }
 

@@ -9,7 +9,7 @@ use serde_json::Value as Json;
 
 use crate::{
     error::EvalError,
-    library::{authorizer::Check, format::NamedFormat, ip::Cidr, url::Url},
+    library::{authorizer::Check, format::NamedFormat, url::Url},
     schema::{Decl, Shape},
     types::Type,
 };
@@ -97,7 +97,7 @@ pub enum Opaque {
     /// An address.
     Ip(IpAddr),
     /// A range of addresses.
-    Cidr(Cidr),
+    Cidr(apimachinery::cidr::IpNet),
     /// A URL.
     Url(Url),
     /// A version.
@@ -340,7 +340,7 @@ impl Value {
                     }
                 }
                 Opaque::Cidr(cidr) => {
-                    if cidr.address.is_ipv4() {
+                    if cidr.addr().is_ipv4() {
                         4
                     } else {
                         16

@@ -19,10 +19,8 @@ impl Range {
 
     /// The range that `cidr` means; `None` when it means none.
     pub fn parse(cidr: &str) -> Option<Self> {
-        let (address, bits) = cidr.split_once('/')?;
-        let (address, bits): (Ipv4Addr, u8) = (address.parse().ok()?, bits.parse().ok()?);
-        let range = Self { first: address, bits };
-        (1..=32).contains(&bits).then(|| Self { first: address & range.mask(), bits })
+        let net = apimachinery::cidr::parse_v4(cidr).filter(|net| net.prefix_len() > 0)?;
+        Some(Self { first: net.network(), bits: net.prefix_len() })
     }
 
     /// Ones where its addresses are alike.

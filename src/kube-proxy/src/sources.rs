@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use apimachinery::addresses::Block;
+use apimachinery::cidr::{self, IpNet};
 use k8s_openapi::api::core::v1::Service;
 
 /// Where the ranges stood before there was a field for them.
@@ -10,7 +10,7 @@ const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges
 
 /// Those who are answered: everybody, or who is in one of these ranges.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Sources(Option<Vec<Block>>);
+pub struct Sources(Option<Vec<IpNet>>);
 
 impl Sources {
     /// What a Service says.
@@ -22,12 +22,12 @@ impl Sources {
             _ => before().map(|text| text.split(',').collect()).unwrap_or_default(),
         };
         // What is no range lets nobody in.
-        Self((!texts.is_empty()).then(|| texts.into_iter().filter_map(|text| Block::parse(text.trim())).collect()))
+        Self((!texts.is_empty()).then(|| texts.into_iter().filter_map(|text| cidr::parse(text.trim())).collect()))
     }
 
     /// Whether `client` is answered.
     pub fn admit(&self, client: IpAddr) -> bool {
-        self.0.as_ref().is_none_or(|blocks| blocks.iter().any(|block| block.contains(client)))
+        self.0.as_ref().is_none_or(|blocks| blocks.iter().any(|block| block.contains(&client)))
     }
 }
 

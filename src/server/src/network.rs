@@ -111,10 +111,8 @@ pub fn nth_address(cidr: &str, n: u32) -> Result<IpAddr, NetworkError> {
 
 /// The first address and the length of the prefix.
 fn parse(cidr: &str) -> Option<(u32, u8)> {
-    let (address, bits) = cidr.split_once('/')?;
-    let bits = bits.parse::<u8>().ok().filter(|bits| *bits <= 30)?;
-    let mask = u32::MAX.checked_shl(32 - u32::from(bits)).unwrap_or(0);
-    Some((u32::from(address.parse::<Ipv4Addr>().ok()?) & mask, bits))
+    let net = apimachinery::cidr::parse_v4(cidr).filter(|net| net.prefix_len() <= 30)?;
+    Some((net.network().into(), net.prefix_len()))
 }
 
 #[cfg(test)]

@@ -117,7 +117,7 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
     let host = text(rule, "host");
     if !host.is_empty() {
         let path = path.child("host");
-        if ip::parse(host).is_some() {
+        if apimachinery::cidr::parse_ip_sloppy(host).is_some() {
             errors.push(FieldError::invalid(&path, host, "must be a DNS name, not an IP address"));
         }
         check_host(host, &path, errors);

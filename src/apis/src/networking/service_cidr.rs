@@ -47,7 +47,8 @@ fn check_ranges(ranges: &[Value], path: &Path, errors: &mut ErrorList) {
     match texts.as_slice() {
         [] => errors.push(FieldError::required(path, "at least one CIDR required")),
         [one, other]
-            if ip::is_v6(one) == ip::is_v6(other) && texts.iter().all(|range| ip::parse_range(range).is_some()) =>
+            if ip::is_v6(one) == ip::is_v6(other)
+                && texts.iter().all(|range| apimachinery::cidr::parse_sloppy(range).is_some()) =>
         {
             let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/96";
             errors.push(FieldError::invalid(path, ranges.to_vec(), detail));

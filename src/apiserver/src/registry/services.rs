@@ -96,10 +96,9 @@ pub struct ServiceRange {
 impl ServiceRange {
     /// Parses an IPv4 CIDR; `None` if it is invalid or smaller than a /30.
     pub fn parse(cidr: &str) -> Option<Self> {
-        let (address, bits) = cidr.split_once('/')?;
-        let (address, bits) = (address.parse::<Ipv4Addr>().ok()?, bits.parse::<u8>().ok().filter(|bits| *bits <= 30)?);
-        let size = 1u32 << (32 - bits);
-        Some(Self { first: u32::from(address) & !(size - 1), size, bits })
+        let net = apimachinery::cidr::parse_v4(cidr).filter(|net| net.prefix_len() <= 30)?;
+        let size = 1u32.checked_shl((32 - net.prefix_len()).into())?;
+        Some(Self { first: net.network().into(), size, bits: net.prefix_len() })
     }
 
     /// Returns the IP at `offset` from the network address.

@@ -1,10 +1,8 @@
 //! Addresses and their ranges.
 
-use std::{
-    fmt,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    str::FromStr,
-};
+use std::net::IpAddr;
+
+use apimachinery::cidr::IpNet;
 
 use super::{Outcome, fail, no_overload};
 use crate::{
@@ -23,66 +21,23 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("isLinkLocalUnicast", |args| of_ip(args, |ip| Value::Bool(is_link_local(ip))), &["net.IP.() bool"]),
     ("isGlobalUnicast", |args| of_ip(args, |ip| Value::Bool(is_global(ip))), &["net.IP.() bool"]),
     ("cidr", cidr, &["(string) net.CIDR"]),
-    ("isCIDR", |args| test(args, |text| text.parse::<Cidr>().is_ok()), &["(string) bool"]),
+    ("isCIDR", |args| test(args, |text| parse_cidr(text).is_ok()), &["(string) bool"]),
     ("containsIP", contains_ip, &["net.CIDR.(string) bool", "net.CIDR.(net.IP) bool"]),
     ("containsCIDR", contains_cidr, &["net.CIDR.(string) bool", "net.CIDR.(net.CIDR) bool"]),
-    ("masked", |args| of_cidr(args, |cidr| Opaque::Cidr(cidr.masked()).into()), &["net.CIDR.() net.CIDR"]),
-    ("prefixLength", |args| of_cidr(args, |cidr| Value::Int(cidr.length.into())), &["net.CIDR.() int"]),
+    ("masked", |args| of_cidr(args, |cidr| Opaque::Cidr(cidr.trunc()).into()), &["net.CIDR.() net.CIDR"]),
+    ("prefixLength", |args| of_cidr(args, |cidr| Value::Int(cidr.prefix_len().into())), &["net.CIDR.() int"]),
 ];
 
-/// A range of addresses.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Cidr {
-    pub(crate) address: IpAddr,
-    pub(crate) length: u8,
-}
-
-impl fmt::Display for Cidr {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.length)
-    }
-}
-
-impl FromStr for Cidr {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
-            format!("network address parse error during conversion from string: netip.ParsePrefix({text:?}): no '/'")
-        };
-        let (address, length) = text.split_once('/').ok_or_else(wrong)?;
-        let address = parse(address)?;
-        let canonical = length == "0" || !length.starts_with(['0', '+']);
-        let length: u8 = length.parse().ok().filter(|length| canonical && *length <= bits(address)).ok_or_else(|| {
-            format!("network address parse error during conversion from string: netip.ParsePrefix({text:?}): bad bits after slash: {length:?}")
-        })?;
-        Ok(Self { address, length })
-    }
-}
-
-fn bits(address: IpAddr) -> u8 {
-    if address.is_ipv4() { 32 } else { 128 }
-}
-
-fn mask(address: IpAddr, length: u8) -> IpAddr {
-    match address {
-        IpAddr::V4(ip) => {
-            Ipv4Addr::from_bits(ip.to_bits() & u32::MAX.checked_shl(u32::from(32 - length)).unwrap_or(0)).into()
-        }
-        IpAddr::V6(ip) => {
-            Ipv6Addr::from_bits(ip.to_bits() & u128::MAX.checked_shl(u32::from(128 - length)).unwrap_or(0)).into()
-        }
-    }
-}
-
-impl Cidr {
-    fn masked(&self) -> Self {
-        Self { address: mask(self.address, self.length), length: self.length }
-    }
-
-    fn contains(&self, address: IpAddr) -> bool {
-        self.address.is_ipv4() == address.is_ipv4() && mask(self.address, self.length) == mask(address, self.length)
-    }
+/// Parses a CIDR as strictly as Go's `netip.ParsePrefix`: the prefix length has no sign and no leading zeros.
+fn parse_cidr(text: &str) -> Result<IpNet, String> {
+    let error = |cause: &str| {
+        format!("network address parse error during conversion from string: netip.ParsePrefix({text:?}): {cause}")
+    };
+    // An invalid address and an invalid prefix length have different messages.
+    let (address, length) = text.split_once('/').ok_or_else(|| error("no '/'"))?;
+    parse(address)?;
+    let net = apimachinery::cidr::parse(text).filter(|net| net.prefix_len().to_string() == length);
+    net.ok_or_else(|| error(&format!("bad bits after slash: {length:?}")))
 }
 
 fn parse(text: &str) -> Result<IpAddr, String> {
@@ -112,13 +67,13 @@ fn ip(args: &[Value]) -> Outcome {
             Ok(ip) => Ok(Opaque::Ip(ip).into()),
             Err(why) => fail(why),
         },
-        _ => of_cidr(args, |cidr| Opaque::Ip(cidr.address).into()),
+        _ => of_cidr(args, |cidr| Opaque::Ip(cidr.addr()).into()),
     }
 }
 
 fn cidr(args: &[Value]) -> Outcome {
     match args {
-        [Value::String(text)] => match text.parse() {
+        [Value::String(text)] => match parse_cidr(text) {
             Ok(cidr) => Ok(Opaque::Cidr(cidr).into()),
             Err(why) => fail(why),
         },
@@ -146,7 +101,7 @@ fn of_ip(args: &[Value], take: fn(IpAddr) -> Value) -> Outcome {
     }
 }
 
-fn range(value: Option<&Value>) -> Option<Cidr> {
+fn range(value: Option<&Value>) -> Option<IpNet> {
     match value {
         Some(Value::Opaque(opaque)) => match &**opaque {
             Opaque::Cidr(cidr) => Some(*cidr),
@@ -156,7 +111,7 @@ fn range(value: Option<&Value>) -> Option<Cidr> {
     }
 }
 
-fn of_cidr(args: &[Value], take: fn(&Cidr) -> Value) -> Outcome {
+fn of_cidr(args: &[Value], take: fn(&IpNet) -> Value) -> Outcome {
     range(args.first()).map_or_else(no_overload, |cidr| Ok(take(&cidr)))
 }
 
@@ -192,13 +147,13 @@ fn contains_ip(args: &[Value]) -> Outcome {
         },
         _ => return no_overload(),
     };
-    Ok(Value::Bool(cidr.contains(address)))
+    Ok(Value::Bool(cidr.contains(&address)))
 }
 
 fn contains_cidr(args: &[Value]) -> Outcome {
     let Some(cidr) = range(args.first()) else { return no_overload() };
     let other = match args.get(1) {
-        Some(Value::String(text)) => match text.parse::<Cidr>() {
+        Some(Value::String(text)) => match parse_cidr(text) {
             Ok(cidr) => cidr,
             Err(why) => return fail(why),
         },
@@ -207,5 +162,5 @@ fn contains_cidr(args: &[Value]) -> Outcome {
             None => return no_overload(),
         },
     };
-    Ok(Value::Bool(cidr.length <= other.length && cidr.contains(other.address)))
+    Ok(Value::Bool(cidr.contains(&other)))
 }

@@ -44,10 +44,7 @@ fn overlap(one: &str, other: &str) -> bool {
 }
 
 fn parse(range: &str) -> Option<(u32, u8)> {
-    let (address, bits) = range.split_once('/')?;
-    let (address, bits): (Ipv4Addr, u8) = (address.parse().ok()?, bits.parse().ok()?);
-    let mask = u32::MAX.checked_shl(32u32.checked_sub(bits.into())?).unwrap_or_default();
-    Some((u32::from(address) & mask, bits))
+    apimachinery::cidr::parse_v4(range).map(|net| (net.network().into(), net.prefix_len()))
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, sync::Arc};
 
-use apimachinery::addresses::Block;
+use apimachinery::cidr::{self, IpNet};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::networking::v1::ServiceCIDR,
@@ -33,10 +33,10 @@ pub fn plan<'a>(service_cidr: &ServiceCIDR, all: &[Arc<ServiceCIDR>], used: impl
     let others = all.iter().filter(|other| {
         other.metadata.deletion_timestamp.is_none() && other.metadata.name != service_cidr.metadata.name
     });
-    let others: Vec<Block> = others.flat_map(|other| blocks(other)).collect();
+    let others: Vec<IpNet> = others.flat_map(|other| blocks(other)).collect();
     // An IP that another ServiceCIDR also covers does not depend on this one.
     let needs = |address: IpAddr| {
-        own.iter().any(|block| block.contains(address)) && !others.iter().any(|block| block.contains(address))
+        own.iter().any(|block| block.contains(&address)) && !others.iter().any(|block| block.contains(&address))
     };
     if used.filter_map(|name| name.parse().ok()).any(needs) { Step::Wait } else { Step::Release }
 }
@@ -68,9 +68,9 @@ pub fn conditions(
     (conditions != current).then_some(conditions)
 }
 
-fn blocks(service_cidr: &ServiceCIDR) -> Vec<Block> {
+fn blocks(service_cidr: &ServiceCIDR) -> Vec<IpNet> {
     let texts = service_cidr.spec.iter().flat_map(|spec| spec.cidrs.iter().flatten());
-    texts.filter_map(|text| Block::parse(text)).collect()
+    texts.filter_map(|text| cidr::parse(text)).collect()
 }
 
 #[cfg(test)]

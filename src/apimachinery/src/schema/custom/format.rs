@@ -92,11 +92,7 @@ pub(super) fn has_format(text: &str, format: &str) -> bool {
         "duration" => crate::duration::parse_go(text).is_some() || is_long_duration(text),
         "ipv4" => address() && text.contains('.'),
         "ipv6" => address() && text.contains(':'),
-        "cidr" => text.split_once('/').is_some_and(|(address, bits)| {
-            address.parse::<IpAddr>().is_ok_and(|address| {
-                bits.parse::<u8>().is_ok_and(|bits| bits <= if address.is_ipv4() { 32 } else { 128 })
-            })
-        }),
+        "cidr" => crate::cidr::parse(text).is_some(),
         "hostname" => is_hostname(text),
         "k8sshortname" => text.len() <= 63 && matches(&format, text),
         "k8slongname" => text.len() <= 253 && matches(&format, text),

@@ -204,7 +204,7 @@ fn source_ranges(object: &Value, spec: &Value, old: &Value, path: &Path, errors:
         if !balanced {
             errors.push(FieldError::forbidden(&at, ONLY_BALANCED));
         } else if !given.trim().is_empty()
-            && given.trim().split(',').any(|range| ip::parse_range(range.trim()).is_none())
+            && given.trim().split(',').any(|range| apimachinery::cidr::parse_sloppy(range.trim()).is_none())
         {
             let detail = "must be a comma separated list of CIDRs e.g. 192.168.0.0/16,10.0.0.0/8";
             errors.push(FieldError::invalid(&at, given.trim(), detail));
@@ -294,7 +294,7 @@ pub(crate) fn load_balancer_status(
         if !name.is_empty() {
             let at = at.child("hostname");
             checks::dns_subdomain(errors, &at, name);
-            if ip::parse(name).is_some() {
+            if apimachinery::cidr::parse_ip_sloppy(name).is_some() {
                 errors.push(FieldError::invalid(&at, name, "must be a DNS name, not an IP address"));
             }
         }
