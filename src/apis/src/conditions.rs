@@ -1,4 +1,4 @@
-//! Conditions as newer kinds have them (`metav1.Condition`).
+//! Validation of `metav1.Condition` lists.
 
 use std::collections::HashSet;
 
@@ -15,12 +15,12 @@ use crate::{
 
 const REASON_MAX: usize = 1024;
 const MESSAGE_MAX: usize = 32 * 1024;
-/// What the state of a condition may be.
+/// The valid values of a condition's `status`.
 pub(crate) const STATES: &[&str] = &["False", "True", "Unknown"];
 const REASON: &str = "[A-Za-z]([A-Za-z0-9_,:]*[A-Za-z0-9_])?";
 const REASON_MESSAGE: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
 
-/// What is wrong with a list of conditions.
+/// Validates a list of conditions, whose types must be unique.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, conditions: &[Value]) {
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
@@ -39,14 +39,18 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, conditions: &[Value]) {
             errors.push(FieldError::required(&path.child("lastTransitionTime"), ""));
         }
         let reason = text(condition, "reason");
-        let at = path.child("reason");
-        if checks::required(errors, &at, reason) {
+        let field_path = path.child("reason");
+        if checks::required(errors, &field_path, reason) {
             if reason.len() > REASON_MAX {
-                errors.push(FieldError::invalid(&at, reason, names::max_length_message(REASON_MAX)));
+                errors.push(FieldError::invalid(&field_path, reason, names::max_length_message(REASON_MAX)));
             }
-            if !is_reason(reason) {
+            if !is_valid_reason(reason) {
                 let examples = ["my_name", "MY_NAME", "MyName", "ReasonA,ReasonB", "ReasonA:ReasonB"];
-                errors.push(FieldError::invalid(&at, reason, names::regex_message(REASON_MESSAGE, REASON, &examples)));
+                errors.push(FieldError::invalid(
+                    &field_path,
+                    reason,
+                    names::regex_message(REASON_MESSAGE, REASON, &examples),
+                ));
             }
         }
         if text(condition, "message").len() > MESSAGE_MAX {
@@ -55,11 +59,11 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, conditions: &[Value]) {
     }
 }
 
-fn is_reason(reason: &str) -> bool {
-    let word = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
+fn is_valid_reason(reason: &str) -> bool {
+    let is_word_char = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'_';
     reason.starts_with(|first: char| first.is_ascii_alphabetic())
-        && reason.bytes().all(|byte| word(byte) || matches!(byte, b',' | b':'))
-        && reason.bytes().last().is_some_and(word)
+        && reason.bytes().all(|byte| is_word_char(byte) || matches!(byte, b',' | b':'))
+        && reason.bytes().last().is_some_and(is_word_char)
 }
 
 #[cfg(test)]
@@ -69,18 +73,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_condition_says_what_since_when_and_why() {
+    fn condition_requires_unique_type_status_time_and_reason() {
         let count = |conditions: &[Value]| {
             let mut errors = ErrorList::new();
             check(&mut errors, &Path::new("c"), conditions);
             errors.len()
         };
-        let good = json!({"type": "Ready", "status": "True", "lastTransitionTime": "2024-01-01T00:00:00Z", "reason": "All_Good"});
-        assert_eq!(count(std::slice::from_ref(&good)), 0);
-        assert_eq!(count(&[good.clone(), good.clone()]), 1);
+        let valid = json!({"type": "Ready", "status": "True", "lastTransitionTime": "2024-01-01T00:00:00Z", "reason": "All_Good"});
+        assert_eq!(count(std::slice::from_ref(&valid)), 0);
+        assert_eq!(count(&[valid.clone(), valid.clone()]), 1);
         assert_eq!(count(&[json!({"type": "Ready"})]), 3);
-        let mut odd = good;
-        odd["reason"] = "a-b".into();
-        assert_eq!(count(&[odd]), 1);
+        let mut invalid = valid;
+        invalid["reason"] = "a-b".into();
+        assert_eq!(count(&[invalid]), 1);
     }
 }

@@ -1,7 +1,7 @@
-//! How Go shows the structures that kube-apiserver holds objects in: error messages quote them.
+//! Renders JSON values as kube-apiserver's internal Go types, which validation errors quote.
 //!
-//! Inside of kube-apiserver a structure has other names and another order than on the wire, and nothing is left out. A [`Struct`]
-//! says for one structure which field of the JSON object stands where.
+//! An internal type differs from the wire format in field names and order, and it does not omit empty fields. A
+//! [`Struct`] describes that mapping for one type.
 
 use std::fmt::Write as _;
 
@@ -10,50 +10,50 @@ use serde_json::Value;
 
 use crate::json;
 
-/// The fields of a structure in Go's order: Go's name, the name on the wire, and what is there.
+/// The fields of a Go struct in declaration order, as (Go name, JSON name, type).
 pub(crate) struct Struct(pub(crate) &'static [(&'static str, &'static str, Shape)]);
 
-/// What a field holds.
+/// The Go type of a field, which determines how it and its zero value are rendered.
 pub(crate) enum Shape {
-    /// A text, `""` when there is none.
-    Text,
-    /// A number, `0` when there is none.
+    /// A string; `""` if absent.
+    Str,
+    /// An integer; `0` if absent.
     Int,
-    /// A truth value, `false` when there is none.
+    /// A boolean; `false` if absent.
     Bool,
-    /// Anything that looks as on the wire: pointers to numbers and texts, lists and maps of texts. `null` when there is none.
+    /// Rendered as on the wire, and `null` if absent: pointers to scalars, and lists and maps of strings.
     Any,
-    /// An amount; `"0"` when there is none.
+    /// A quantity; `"0"` if absent.
     Quantity,
-    /// A pointer to an amount, or `null`.
+    /// A pointer to a quantity; `null` if absent.
     QuantityPointer,
-    /// A map of amounts, or `null`.
+    /// A `ResourceList`; `null` if absent.
     Quantities,
-    /// A structure.
+    /// A nested struct.
     Struct(&'static Struct),
-    /// A pointer to a structure, or `null`.
+    /// A pointer to a struct; `null` if absent.
     Pointer(&'static Struct),
-    /// A list of structures, or `null`.
+    /// A slice of structs; `null` if absent.
     List(&'static Struct),
-    /// The same as another field without its name: left out when there is nothing.
+    /// The inner type with `omitempty`.
     Omit(&'static Shape),
-    /// A structure whose fields stand in the same object.
+    /// An embedded struct, whose fields are flattened into the parent.
     Inline(&'static Struct),
-    /// Nothing that the wire has.
+    /// A constant, for a field that the wire format lacks.
     Fixed(&'static str),
 }
 
 impl Struct {
-    /// The structure as Go's `json.Marshal` shows it.
-    pub(crate) fn show(&self, value: &Value) -> String {
+    /// Renders `value` as `json.Marshal` renders the Go struct.
+    pub(crate) fn render(&self, value: &Value) -> String {
         let mut out = String::new();
         self.write(&mut out, value);
         out
     }
 
-    /// A pointer to the structure: `null` when there is none.
-    pub(crate) fn show_pointer(&self, value: &Value) -> String {
-        if value.is_null() { "null".into() } else { self.show(value) }
+    /// Renders a pointer to the struct, which is `null` if `value` is.
+    pub(crate) fn render_pointer(&self, value: &Value) -> String {
+        if value.is_null() { "null".into() } else { self.render(value) }
     }
 
     fn write(&self, out: &mut String, value: &Value) {
@@ -69,7 +69,7 @@ impl Struct {
                     inner.write_fields(out, value, first);
                     continue;
                 }
-                Shape::Omit(inner) => match json::some(value, wire) {
+                Shape::Omit(inner) => match json::non_null(value, wire) {
                     Some(field) if !is_empty(field) => (field, *inner),
                     _ => continue,
                 },
@@ -95,14 +95,14 @@ fn is_empty(value: &Value) -> bool {
 }
 
 fn quantity(value: &Value) -> String {
-    let text = Quantity::from_json(value).map_or_else(|_| gotext::plain(value), |amount| amount.to_string());
+    let text = Quantity::from_json(value).map_or_else(|_| gotext::plain(value), |quantity| quantity.to_string());
     gotext::quote(&text)
 }
 
 impl Shape {
     fn write(&self, out: &mut String, value: &Value) {
         match self {
-            Self::Text => out.push_str(&gotext::json(&Value::from(value.as_str().unwrap_or_default()))),
+            Self::Str => out.push_str(&gotext::json(&Value::from(value.as_str().unwrap_or_default()))),
             Self::Int => {
                 let _ = write!(out, "{}", value.as_i64().unwrap_or_default());
             }
@@ -115,7 +115,7 @@ impl Shape {
             Self::QuantityPointer => out.push_str(&quantity(value)),
             Self::Quantities => write_map(out, value, |out, value| out.push_str(&quantity(value))),
             Self::Struct(inner) | Self::Inline(inner) => inner.write(out, value),
-            Self::Pointer(inner) => out.push_str(&inner.show_pointer(value)),
+            Self::Pointer(inner) => out.push_str(&inner.render_pointer(value)),
             Self::List(inner) => match value.as_array() {
                 None => out.push_str("null"),
                 Some(items) => {
@@ -149,15 +149,15 @@ fn write_map(out: &mut String, value: &Value, write: impl Fn(&mut String, &Value
     out.push('}');
 }
 
-/// `metav1.LabelSelector`, which looks the same inside, but for the order of fields.
+/// `metav1.LabelSelector`, which differs from its JSON only in field order.
 pub(crate) static LABEL_SELECTOR: Struct = Struct(&[
     ("matchLabels", "matchLabels", Shape::Omit(&Shape::Any)),
     ("matchExpressions", "matchExpressions", Shape::Omit(&Shape::List(&LABEL_SELECTOR_REQUIREMENT))),
 ]);
 
 static LABEL_SELECTOR_REQUIREMENT: Struct = Struct(&[
-    ("key", "key", Shape::Text),
-    ("operator", "operator", Shape::Text),
+    ("key", "key", Shape::Str),
+    ("operator", "operator", Shape::Str),
     ("values", "values", Shape::Omit(&Shape::Any)),
 ]);
 
@@ -168,8 +168,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_structure_has_gos_names_in_gos_order_and_nothing_is_left_out() {
-        static INNER: Struct = Struct(&[("B", "b", Shape::Int), ("A", "a", Shape::Text)]);
+    fn struct_renders_all_fields_with_go_names_in_go_order() {
+        static INNER: Struct = Struct(&[("B", "b", Shape::Int), ("A", "a", Shape::Str)]);
         static OUTER: Struct = Struct(&[
             ("Z", "z", Shape::List(&INNER)),
             ("Y", "y", Shape::Pointer(&INNER)),
@@ -179,9 +179,9 @@ mod tests {
             ("V", "v", Shape::Any),
         ]);
         assert_eq!(
-            OUTER.show(&json!({"z": [{"a": "<"}], "v": ["t"], "q": "1.0Gi"})),
+            OUTER.render(&json!({"z": [{"a": "<"}], "v": ["t"], "q": "1.0Gi"})),
             r#"{"Z":[{"B":0,"A":"\u003c"}],"Y":null,"X":{"B":0,"A":""},"Q":"1Gi","W":false,"V":["t"]}"#
         );
-        assert_eq!(OUTER.show_pointer(&Value::Null), "null");
+        assert_eq!(OUTER.render_pointer(&Value::Null), "null");
     }
 }

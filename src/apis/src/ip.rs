@@ -1,4 +1,4 @@
-//! Addresses and ranges of IP: what Kubernetes takes, and what it warns of.
+//! Validation and warnings for IP addresses and CIDRs.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -9,11 +9,11 @@ use apimachinery::{
     gotext,
 };
 
-const NO_ADDRESS: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
-const NO_RANGE: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
+const INVALID_IP: &str = "must be a valid IP address, (e.g. 10.9.8.7 or 2001:db8::ffff)";
+const INVALID_CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
-/// The IPv4 address that an IPv6 address stands for.
-fn mapped(address: IpAddr) -> Option<Ipv4Addr> {
+/// Returns the IPv4 address of an IPv4-mapped IPv6 address.
+fn ipv4_mapped(address: IpAddr) -> Option<Ipv4Addr> {
     match address {
         IpAddr::V4(_) => None,
         IpAddr::V6(address) => address.to_ipv4_mapped(),
@@ -29,27 +29,27 @@ fn cidr_has_leading_zeros(cidr: &str) -> bool {
     has_leading_zeros(address) || (length.len() > 1 && length.starts_with('0'))
 }
 
-/// An address in a field that is older than the strict rules: what was stored already is taken as it is.
+/// Validates an IP in a field that predates strict validation. Values in `stored` are accepted as they are.
 pub(crate) fn check_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &[&str]) {
     if stored.contains(&value) {
         return;
     }
     let Some(address) = cidr::parse_ip_sloppy(value) else {
-        errors.push(FieldError::invalid(path, value, NO_ADDRESS));
+        errors.push(FieldError::invalid(path, value, INVALID_IP));
         return;
     };
     if has_leading_zeros(value) {
         errors.push(FieldError::invalid(path, value, "must not have leading 0s"));
     }
-    if mapped(address).is_some() {
+    if ipv4_mapped(address).is_some() {
         errors.push(FieldError::invalid(path, value, "must not be an IPv4-mapped IPv6 address"));
     }
 }
 
-/// An address in its canonical form.
+/// Requires an IP in canonical form.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, value: &str) {
     let Some(address) = cidr::parse_ip_sloppy(value) else {
-        errors.push(FieldError::invalid(path, value, NO_ADDRESS));
+        errors.push(FieldError::invalid(path, value, INVALID_IP));
         return;
     };
     let before = errors.len();
@@ -61,19 +61,19 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, value: &str) {
     }
 }
 
-/// A range in a field that is older than the strict rules: what was stored already is taken as it is.
-pub(crate) fn check_range_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &[&str]) {
+/// Validates a CIDR in a field that predates strict validation. Values in `stored` are accepted as they are.
+pub(crate) fn check_cidr_legacy(errors: &mut ErrorList, path: &Path, value: &str, stored: &[&str]) {
     if stored.contains(&value) {
         return;
     }
     let Some(net) = cidr::parse_sloppy(value) else {
-        errors.push(FieldError::invalid(path, value, NO_RANGE));
+        errors.push(FieldError::invalid(path, value, INVALID_CIDR));
         return;
     };
     if cidr_has_leading_zeros(value) {
         errors.push(FieldError::invalid(path, value, "must not have leading 0s in IP or prefix length"));
     }
-    if mapped(net.addr()).is_some() {
+    if ipv4_mapped(net.addr()).is_some() {
         errors.push(FieldError::invalid(path, value, "must not have an IPv4-mapped IPv6 address"));
     }
     if net.trunc() != net {
@@ -81,10 +81,10 @@ pub(crate) fn check_range_legacy(errors: &mut ErrorList, path: &Path, value: &st
     }
 }
 
-/// A range in its canonical form.
-pub(crate) fn check_range(errors: &mut ErrorList, path: &Path, value: &str) {
+/// Requires a CIDR in canonical form.
+pub(crate) fn check_cidr(errors: &mut ErrorList, path: &Path, value: &str) {
     let before = errors.len();
-    check_range_legacy(errors, path, value, &[]);
+    check_cidr_legacy(errors, path, value, &[]);
     if errors.len() > before {
         return;
     }
@@ -97,7 +97,7 @@ pub(crate) fn check_range(errors: &mut ErrorList, path: &Path, value: &str) {
     }
 }
 
-/// An address with the size of its network: `10.9.8.7/24`.
+/// Validates an interface address with its prefix length, such as `10.9.8.7/24`.
 pub(crate) fn check_interface(errors: &mut ErrorList, path: &Path, value: &str) {
     let Some(net) = cidr::parse_sloppy(value) else {
         let detail = "must be a valid address in CIDR form, (e.g. 10.9.8.7/24 or 2001:db8::1/64)";
@@ -111,37 +111,37 @@ pub(crate) fn check_interface(errors: &mut ErrorList, path: &Path, value: &str) 
     }
 }
 
-/// An address that traffic can be sent to: none of this host's or this link's.
+/// Rejects unspecified, loopback and link-local IPs. The loopback range for Pods and Services is allowed.
 pub(crate) fn check_not_special(errors: &mut ErrorList, path: &Path, value: &str) {
     let Some(address) = cidr::parse_ip_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, "must be a valid IP address"));
         return;
     };
-    let address = mapped(address).map_or(address, IpAddr::from);
+    let address = ipv4_mapped(address).map_or(address, IpAddr::from);
     let (link_local, link_local_multicast) = match address {
         IpAddr::V4(address) => (address.is_link_local(), address.octets()[..3] == [224, 0, 0]),
         IpAddr::V6(address) => (address.is_unicast_link_local(), address.segments()[0] & 0xff0f == 0xff02),
     };
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(path, value, detail));
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(path, value, detail));
     if address.is_unspecified() {
-        refuse("may not be unspecified (0.0.0.0 or ::)");
+        reject("may not be unspecified (0.0.0.0 or ::)");
     }
     if address.is_loopback() && !is_cluster_address(address) {
-        refuse("may not be in the loopback range (127.0.0.0/8, ::1/128)");
+        reject("may not be in the loopback range (127.0.0.0/8, ::1/128)");
     }
     if link_local {
-        refuse("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
+        reject("may not be in the link-local range (169.254.0.0/16, fe80::/10)");
     }
     if link_local_multicast {
-        refuse("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
+        reject("may not be in the link-local multicast range (224.0.0.0/24, ff02::/10)");
     }
 }
 
-/// What is said of an address that is taken and yet not written as it should be.
+/// Warns about an IP that is accepted but not canonical.
 pub(crate) fn warn(path: &Path, value: &str, warnings: &mut Vec<String>) {
     let Some(address) = cidr::parse_ip_sloppy(value) else { return };
-    if has_leading_zeros(value) || mapped(address).is_some() {
-        let canonical = mapped(address).map_or(address, IpAddr::from);
+    if has_leading_zeros(value) || ipv4_mapped(address).is_some() {
+        let canonical = ipv4_mapped(address).map_or(address, IpAddr::from);
         warnings.push(format!(
             "{path}: non-standard IP address {} will be considered invalid in a future Kubernetes release: use {}",
             gotext::quote(value),
@@ -156,13 +156,13 @@ pub(crate) fn warn(path: &Path, value: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// What is said of a range that is taken and yet not written as it should be.
-pub(crate) fn warn_range(path: &Path, value: &str, warnings: &mut Vec<String>) {
+/// Warns about a CIDR that is accepted but not canonical.
+pub(crate) fn warn_cidr(path: &Path, value: &str, warnings: &mut Vec<String>) {
     let Some(net) = cidr::parse_sloppy(value) else { return };
     let quoted = gotext::quote(value);
     let quoted_network = |net: IpNet| gotext::quote(&net.trunc().to_string());
 
-    let ipv4 = mapped(net.addr()).and_then(|ip| IpNet::new(ip.into(), net.prefix_len().saturating_sub(96)).ok());
+    let ipv4 = ipv4_mapped(net.addr()).and_then(|ip| IpNet::new(ip.into(), net.prefix_len().saturating_sub(96)).ok());
     if cidr_has_leading_zeros(value) || ipv4.is_some() {
         warnings.push(format!(
             "{path}: non-standard CIDR value {quoted} will be considered invalid in a future Kubernetes release: use {}",
@@ -182,7 +182,7 @@ pub(crate) fn warn_range(path: &Path, value: &str, warnings: &mut Vec<String>) {
     }
 }
 
-/// Whether the range `inner` lies in `outer` and is smaller.
+/// Whether the CIDR `inner` is a strict subset of `outer`.
 pub(crate) fn contains_strictly(outer: &str, inner: &str) -> bool {
     match (cidr::parse_sloppy(outer), cidr::parse_sloppy(inner)) {
         (Some(outer), Some(inner)) => outer.contains(&inner) && inner.prefix_len() > outer.prefix_len(),
@@ -190,7 +190,7 @@ pub(crate) fn contains_strictly(outer: &str, inner: &str) -> bool {
     }
 }
 
-/// Whether it is an IPv6 address.
+/// Whether a valid IP or CIDR is IPv6.
 pub(crate) fn is_v6(value: &str) -> bool {
     value.contains(':')
 }
@@ -201,36 +201,36 @@ mod tests {
 
     type Check = fn(&mut ErrorList, &Path, &str);
 
-    fn said(check: Check, value: &str) -> Vec<String> {
+    fn errors_for(check: Check, value: &str) -> Vec<String> {
         let mut errors = ErrorList::new();
         check(&mut errors, &Path::new("f"), value);
         errors.into_iter().map(|error| error.detail).collect()
     }
 
     #[test]
-    fn addresses_and_ranges_are_told_apart_from_what_only_looks_like_them() {
+    fn malformed_and_non_canonical_ips_and_cidrs_are_rejected() {
         let legacy: Check = |errors, path, value| check_legacy(errors, path, value, &[]);
-        let range: Check = |errors, path, value| check_range_legacy(errors, path, value, &[]);
+        let legacy_cidr: Check = |errors, path, value| check_cidr_legacy(errors, path, value, &[]);
         let cases: &[(Check, &str, &[&str])] = &[
             (legacy, "10.9.8.7", &[]),
             (legacy, "2001:db8::ffff", &[]),
-            (legacy, "300.1.1.1", &[NO_ADDRESS]),
-            (legacy, "", &[NO_ADDRESS]),
+            (legacy, "300.1.1.1", &[INVALID_IP]),
+            (legacy, "", &[INVALID_IP]),
             (legacy, "10.9.8.007", &["must not have leading 0s"]),
             (legacy, "::ffff:1.2.3.4", &["must not be an IPv4-mapped IPv6 address"]),
             (check, "2001:db8:0::1", &["must be in canonical form (\"2001:db8::1\")"]),
-            (range, "10.0.0.0/8", &[]),
-            (range, "10.0.0.0", &[NO_RANGE]),
-            (range, "10.0.0.0/33", &[NO_RANGE]),
-            (range, "0.0.0.0/0", &[]),
-            (range, "10.0.0.1/8", &["must not have bits set beyond the prefix length"]),
+            (legacy_cidr, "10.0.0.0/8", &[]),
+            (legacy_cidr, "10.0.0.0", &[INVALID_CIDR]),
+            (legacy_cidr, "10.0.0.0/33", &[INVALID_CIDR]),
+            (legacy_cidr, "0.0.0.0/0", &[]),
+            (legacy_cidr, "10.0.0.1/8", &["must not have bits set beyond the prefix length"]),
             (check_not_special, "fe80::1", &["may not be in the link-local range (169.254.0.0/16, fe80::/10)"]),
             (check_not_special, "127.64.0.2", &[]),
             (check_not_special, "127.0.0.1", &["may not be in the loopback range (127.0.0.0/8, ::1/128)"]),
             (check_not_special, "8.8.8.8", &[]),
         ];
         for (check, value, expected) in cases {
-            assert_eq!(said(*check, value), *expected, "of {value}");
+            assert_eq!(errors_for(*check, value), *expected, "{value}");
         }
     }
 
@@ -245,13 +245,13 @@ mod tests {
         ];
         for (value, ending) in cases {
             let mut warnings = Vec::new();
-            warn_range(&Path::new("f"), value, &mut warnings);
+            warn_cidr(&Path::new("f"), value, &mut warnings);
             assert!(matches!(&warnings[..], [warning] if warning.ends_with(ending)), "{value}: {warnings:?}");
         }
     }
 
     #[test]
-    fn what_was_stored_before_the_strict_rules_is_taken() {
+    fn stored_legacy_ip_is_accepted() {
         let mut errors = ErrorList::new();
         check_legacy(&mut errors, &Path::new("f"), "10.9.8.007", &["10.9.8.007"]);
         assert!(errors.is_empty());

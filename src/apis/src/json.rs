@@ -1,4 +1,7 @@
-//! Objects read and filled in where they stand: plain JSON, where a field that is missing, `null` or of a wrong type is as good as none.
+//! Lenient accessors for JSON objects.
+//!
+//! Readers treat a field that is missing, `null` or of the wrong type as absent. Writers do nothing if the target is
+//! not an object.
 
 use apimachinery::{
     field::{ErrorKind, FieldError, Path},
@@ -8,19 +11,19 @@ use serde_json::{Map, Value, json};
 
 static NULL: Value = Value::Null;
 
-/// A field; `null` when there is none.
+/// Returns a field, or `null` if it is missing.
 pub(crate) fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
     object.get(name).unwrap_or(&NULL)
 }
 
-/// A field that is there and is not `null`.
-pub(crate) fn some<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
+/// Returns a field unless it is missing or `null`.
+pub(crate) fn non_null<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
     object.get(name).filter(|value| !value.is_null())
 }
 
-/// Whether a field is there and is not `null`: a Go pointer that is set.
+/// Whether a field is present and not `null`, like a non-nil Go pointer.
 pub(crate) fn has(object: &Value, name: &str) -> bool {
-    some(object, name).is_some()
+    non_null(object, name).is_some()
 }
 
 /// A text; empty when there is none.
@@ -28,32 +31,32 @@ pub(crate) fn text<'a>(object: &'a Value, name: &str) -> &'a str {
     object.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
-/// A number.
+/// Returns an integer field.
 pub(crate) fn int(object: &Value, name: &str) -> Option<i64> {
     object.get(name).and_then(Value::as_i64)
 }
 
-/// A truth value; false when there is none.
+/// Returns a boolean field, or `false` if it is absent.
 pub(crate) fn flag(object: &Value, name: &str) -> bool {
     object.get(name).and_then(Value::as_bool).unwrap_or_default()
 }
 
-/// A list; empty when there is none.
+/// Returns an array field, or an empty slice if it is absent.
 pub(crate) fn list<'a>(object: &'a Value, name: &str) -> &'a [Value] {
     object.get(name).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
 }
 
-/// The fields of a map in the order of their keys; none when there is no map.
+/// Iterates over a map field in key order.
 pub(crate) fn entries<'a>(object: &'a Value, name: &str) -> impl Iterator<Item = (&'a String, &'a Value)> {
     object.get(name).and_then(Value::as_object).into_iter().flatten()
 }
 
-/// A map.
+/// Returns a map field.
 pub(crate) fn map<'a>(object: &'a Value, name: &str) -> Option<&'a Map<String, Value>> {
     object.get(name).and_then(Value::as_object)
 }
 
-/// Sets `name` where it is not there; nothing happens to what is no object.
+/// Sets a field if it is missing or `null`.
 pub(crate) fn default(object: &mut Value, name: &str, value: impl Into<Value>) {
     if let Some(fields) = object.as_object_mut()
         && fields.get(name).is_none_or(Value::is_null)
@@ -62,8 +65,8 @@ pub(crate) fn default(object: &mut Value, name: &str, value: impl Into<Value>) {
     }
 }
 
-/// Sets a text where there is none, or an empty one: Go does not tell them apart where there is no pointer.
-pub(crate) fn default_text(object: &mut Value, name: &str, value: &str) {
+/// Sets a string field if it is absent or empty. Go cannot distinguish the two in a non-pointer field.
+pub(crate) fn default_string(object: &mut Value, name: &str, value: &str) {
     if let Some(fields) = object.as_object_mut()
         && fields.get(name).is_none_or(|value| value.is_null() || value == "")
     {
@@ -71,7 +74,7 @@ pub(crate) fn default_text(object: &mut Value, name: &str, value: &str) {
     }
 }
 
-/// Sets a number where there is none, or 0: Go does not tell them apart where there is no pointer.
+/// Sets an integer field if it is absent or 0. Go cannot distinguish the two in a non-pointer field.
 pub(crate) fn default_int(object: &mut Value, name: &str, value: i64) {
     if let Some(fields) = object.as_object_mut()
         && fields.get(name).is_none_or(|value| value.is_null() || value == 0)
@@ -80,42 +83,42 @@ pub(crate) fn default_int(object: &mut Value, name: &str, value: i64) {
     }
 }
 
-/// The field `name`, an empty object where it was not there; `None` when `object` is none.
+/// Returns a field, first setting it to `{}` if it is absent. Returns `None` if `object` is not an object.
 pub(crate) fn object_at<'a>(object: &'a mut Value, name: &str) -> Option<&'a mut Value> {
     default(object, name, json!({}));
     object.get_mut(name)
 }
 
-/// Changes the field `name` where it is there and is not `null`.
-pub(crate) fn with(object: &mut Value, name: &str, change: impl FnOnce(&mut Value)) {
+/// Calls `change` on a field unless it is missing or `null`.
+pub(crate) fn with_field(object: &mut Value, name: &str, change: impl FnOnce(&mut Value)) {
     if let Some(value) = object.get_mut(name).filter(|value| !value.is_null()) {
         change(value);
     }
 }
 
-/// Changes each object of the list `name`.
-pub(crate) fn each(object: &mut Value, name: &str, change: impl FnMut(&mut Value)) {
+/// Calls `change` on each object in an array field.
+pub(crate) fn for_each_item(object: &mut Value, name: &str, change: impl FnMut(&mut Value)) {
     let list = object.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten();
     list.filter(|item| item.is_object()).for_each(change);
 }
 
-/// Sets a field, whatever was there; nothing happens to what is no object.
+/// Sets a field unconditionally.
 pub(crate) fn set(object: &mut Value, name: &str, value: impl Into<Value>) {
     if let Some(fields) = object.as_object_mut() {
         fields.insert(name.to_owned(), value.into());
     }
 }
 
-/// Drops a field.
-pub(crate) fn take(object: &mut Value, name: &str) {
+/// Removes a field.
+pub(crate) fn remove_field(object: &mut Value, name: &str) {
     if let Some(fields) = object.as_object_mut() {
         fields.remove(name);
     }
 }
 
-/// Makes a field what it is in `old`, or drops it when it is not there.
-pub(crate) fn keep(object: &mut Value, old: &Value, name: &str) {
-    match (object.as_object_mut(), old.get(name)) {
+/// Copies a field from `source`, or removes it if `source` lacks it.
+pub(crate) fn copy_field(object: &mut Value, source: &Value, name: &str) {
+    match (object.as_object_mut(), source.get(name)) {
         (Some(fields), Some(value)) => {
             fields.insert(name.to_owned(), value.clone());
         }
@@ -126,14 +129,15 @@ pub(crate) fn keep(object: &mut Value, old: &Value, name: &str) {
     }
 }
 
-/// An object with its fields in the order of a Go struct, those left out that are not there.
-pub(crate) fn go_struct(object: &Value, names: &[&str]) -> String {
-    let known = names.iter().filter_map(|name| Some((name, some(object, name)?)));
-    let fields: Vec<_> = known.map(|(name, value)| format!("\"{name}\":{}", gotext::json(value))).collect();
+/// Renders the fields `names` in that order, like a Go struct with `omitempty`.
+pub(crate) fn render_ordered(object: &Value, names: &[&str]) -> String {
+    let present = names.iter().filter_map(|name| Some((name, non_null(object, name)?)));
+    let fields: Vec<_> = present.map(|(name, value)| format!("\"{name}\":{}", gotext::json(value))).collect();
     format!("{{{}}}", fields.join(","))
 }
 
-/// An invalid value that is shown as `shown`, since Go's structs are not written in the order of their fields' names.
-pub(crate) fn invalid_go(path: &Path, shown: &str, detail: impl AsRef<str>) -> FieldError {
-    FieldError::new(ErrorKind::Invalid, path, None, format!("{shown}: {}", detail.as_ref()))
+/// Returns an `Invalid` error with an already rendered value, because a [`Value`] would sort the fields of a Go struct
+/// by name.
+pub(crate) fn invalid_rendered(path: &Path, rendered: &str, detail: impl AsRef<str>) -> FieldError {
+    FieldError::new(ErrorKind::Invalid, path, None, format!("{rendered}: {}", detail.as_ref()))
 }

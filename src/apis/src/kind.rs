@@ -1,80 +1,83 @@
-//! What a kind has of its own, beside what holds for all ([`crate::metadata`]).
+//! The per-kind hooks that extend the generic handling in [`crate::metadata`].
 
 use apimachinery::{field::ErrorList, names};
 use serde_json::{Value, json};
 
 use crate::metadata;
 
-/// One built-in kind. Every method has the behaviour of a kind with nothing special; objects have their defaults and the
-/// right JSON types when they get to anything but [`Kind::defaults`], and yet nothing here may panic when they do not.
+/// Defaulting and validation of one built-in kind, like a registry strategy in kube-apiserver.
+///
+/// The default methods suit a kind with no special rules. Except in [`Kind::defaults`], objects are normally defaulted
+/// and well typed, but no method may panic if they are not.
 pub(crate) trait Kind: Sync {
-    /// Whether `metadata.generation` counts changes of what is wanted.
+    /// Whether the kind maintains `metadata.generation`.
     fn has_generation(&self) -> bool {
         false
     }
 
-    /// Whether a change is one of what is wanted, where generations are counted: by default, of anything but status and metadata.
+    /// Whether an update increments the generation. By default, any change outside `status` and `metadata` does.
     fn is_new_generation(&self, new: &Value, old: &Value) -> bool {
-        metadata::is_changed(new, old)
+        metadata::is_desired_state_changed(new, old)
     }
 
-    /// Whether `status` is written through a subresource of its own, and kept by other writes.
+    /// Whether the kind has a status subresource. If so, other writes preserve `status`.
     fn has_status(&self) -> bool {
         false
     }
 
-    /// The status that a new object begins with, where there is one.
-    fn first_status(&self, _object: &Value) -> Value {
+    /// Returns the status of a new object, for kinds with a status subresource.
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({})
     }
 
-    /// What is wrong with a name; a `generateName` is checked with its last hyphen masked.
+    /// Validates a name, or a `generateName` with its trailing dash masked.
     fn check_name(&self, name: &str) -> Vec<String> {
         names::is_dns1123_subdomain(name)
     }
 
-    /// Whether finalizers may have any name, as those of the kinds that any server of this sort has.
-    fn has_free_finalizers(&self) -> bool {
+    /// Whether finalizer names may be unqualified, as in kinds that use only the generic apimachinery validation.
+    fn allows_unqualified_finalizers(&self) -> bool {
         false
     }
 
-    /// Fills in what a client may leave out. Called for every decoded object; must change nothing the second time.
+    /// Applies defaults. Called for every decoded object, and must be idempotent.
     fn defaults(&self, _version: &str, _object: &mut Value) {}
 
-    /// Says in a new object's fields what it says in older ways, and warns of those.
-    fn translate(&self, _object: &mut Value, _warnings: &mut Vec<String>) {}
+    /// Copies deprecated annotations of a new object to the fields that replace them, and warns about them.
+    fn migrate_annotations(&self, _object: &mut Value, _warnings: &mut Vec<String>) {}
 
-    /// Drops or sets what is not the client's to say in a new object.
+    /// Clears or sets the server-managed fields of a new object.
     fn prepare_for_create(&self, _object: &mut Value) {}
 
-    /// Keeps from `old` what this request cannot change; generation and status are looked after elsewhere.
+    /// Restores from `old` the fields that this request may not change. The generation and status are handled
+    /// generically.
     fn prepare_for_update(&self, _subresource: Option<&str>, _new: &mut Value, _old: &Value) {}
 
-    /// What the kind checks of a change's metadata, beside what is checked of every kind. Many check a changed object as a new one too
-    /// ([`metadata::validate`]), so that what is wrong is said again.
+    /// Validates the metadata of an update, in addition to the generic validation. Many kinds also rerun the create
+    /// checks ([`metadata::validate`]), so an error can appear twice, as in Kubernetes.
     fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         metadata::validate_change(new, old, errors);
     }
 
-    /// What is wrong with a new object, metadata apart.
+    /// Validates a new object, except for its metadata.
     fn validate_create(&self, _object: &Value, _errors: &mut ErrorList) {}
 
-    /// What is wrong with a change, metadata apart.
+    /// Validates an update, except for its metadata.
     fn validate_update(&self, _subresource: Option<&str>, _new: &Value, _old: &Value, _errors: &mut ErrorList) {}
 
-    /// What is allowed and yet unwise, in a new object or in the change of `old`.
+    /// Adds warnings for a create (`old` is `None`) or an update.
     fn warnings(&self, _object: &Value, _old: Option<&Value>, _warnings: &mut Vec<String>) {}
 }
 
-/// A kind with nothing of its own but these facts.
-pub(crate) struct Plain {
+/// A kind without defaults or validation of its own.
+pub(crate) struct PlainKind {
     /// See [`Kind::has_generation`].
     pub(crate) generation: bool,
     /// See [`Kind::has_status`].
     pub(crate) status: bool,
 }
 
-impl Kind for Plain {
+impl Kind for PlainKind {
     fn has_generation(&self) -> bool {
         self.generation
     }
@@ -84,5 +87,5 @@ impl Kind for Plain {
     }
 }
 
-/// Neither counts generations nor has a status.
-pub(crate) static PLAIN: Plain = Plain { generation: false, status: false };
+/// The fallback for kinds without a generation or a status subresource.
+pub(crate) static PLAIN: PlainKind = PlainKind { generation: false, status: false };

@@ -1,4 +1,4 @@
-//! Labels, and what selects by them.
+//! Validation of labels and label selectors.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,26 +8,26 @@ use serde_json::Value;
 
 use crate::{checks, json, metadata};
 
-/// A map of labels (null is as good as an empty one), whose keys and values are told by the map's own path.
+/// Validates a label map, where `null` counts as empty. Errors in keys and values are reported at the map's path.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, labels: &Value) {
-    metadata::labels(labels, path, errors);
+    metadata::check_labels(labels, path, errors);
 }
 
-/// How strictly selectors are read.
+/// How to validate the values in a selector's `matchExpressions`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Values {
-    /// Values have to be values of labels.
+    /// They must be valid label values.
     Checked,
-    /// An object that was stored with other values keeps them.
+    /// Any value is accepted, because the stored object already has an invalid one.
     Any,
 }
 
-/// A `LabelSelector`; null selects nothing and is all right.
+/// Validates a `LabelSelector`. `null` is valid and selects nothing.
 pub(crate) fn check_selector(errors: &mut ErrorList, path: &Path, selector: &Value) {
     check_selector_with(errors, path, selector, Values::Checked);
 }
 
-/// A `LabelSelector`, read as strictly as `values` says.
+/// Like [`check_selector`], with the given strictness for values.
 pub(crate) fn check_selector_with(errors: &mut ErrorList, path: &Path, selector: &Value, values: Values) {
     if selector.is_null() {
         return;
@@ -62,7 +62,7 @@ fn check_expression(errors: &mut ErrorList, path: &Path, expression: &Value, str
     }
 }
 
-/// Whether a `LabelSelector` has a value that is none of a label.
+/// Whether a `LabelSelector` has an invalid label value in its expressions.
 pub(crate) fn has_invalid_value(selector: &Value) -> bool {
     json::list(selector, "matchExpressions")
         .iter()
@@ -76,25 +76,25 @@ mod tests {
 
     use super::*;
 
-    fn said(selector: &Value) -> Vec<String> {
+    fn errors_for(selector: &Value) -> Vec<String> {
         let mut errors = ErrorList::new();
         check_selector(&mut errors, &Path::new("s"), selector);
         errors.iter().map(|error| error.to_string().chars().take(60).collect()).collect()
     }
 
     #[test]
-    fn a_selector_is_told_operator_first_then_key_then_values() {
-        assert!(said(&Value::Null).is_empty());
+    fn selector_errors_are_ordered_operator_key_values() {
+        assert!(errors_for(&Value::Null).is_empty());
         assert!(
-            said(&json!({"matchLabels": {"a": ""}, "matchExpressions": [{"key": "a", "operator": "Exists"}]}))
+            errors_for(&json!({"matchLabels": {"a": ""}, "matchExpressions": [{"key": "a", "operator": "Exists"}]}))
                 .is_empty()
         );
-        let wrong = json!({"matchExpressions": [{"key": "a b", "operator": "x", "values": ["!"]}, {"key": "a", "operator": "In"}]});
-        let told = said(&wrong);
-        assert_eq!(told[0], "s.matchExpressions[0].operator: Invalid value: \"x\": not a va");
-        assert!(told[1].starts_with("s.matchExpressions[0].key: Invalid"));
-        assert!(told[2].starts_with("s.matchExpressions[0].values[0]: Invalid"));
-        assert!(told[3].starts_with("s.matchExpressions[1].values: Required value: must be"));
-        assert!(has_invalid_value(&wrong));
+        let invalid_selector = json!({"matchExpressions": [{"key": "a b", "operator": "x", "values": ["!"]}, {"key": "a", "operator": "In"}]});
+        let errors = errors_for(&invalid_selector);
+        assert_eq!(errors[0], "s.matchExpressions[0].operator: Invalid value: \"x\": not a va");
+        assert!(errors[1].starts_with("s.matchExpressions[0].key: Invalid"));
+        assert!(errors[2].starts_with("s.matchExpressions[0].values[0]: Invalid"));
+        assert!(errors[3].starts_with("s.matchExpressions[1].values: Required value: must be"));
+        assert!(has_invalid_value(&invalid_selector));
     }
 }

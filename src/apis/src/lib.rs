@@ -1,16 +1,17 @@
-//! Defaults and validation of the built-in kinds: pure functions over JSON objects, in the words and the order of kube-apiserver.
+//! Defaulting and validation of the built-in kinds, as pure functions over JSON objects. Error messages and their order
+//! match kube-apiserver.
 //!
-//! `metadata` is what holds for every kind; a kind adds to it what it has of its own as a `kind::Kind`, in a file of its own in the
-//! folder of its group.
+//! The `metadata` module holds the rules common to all kinds. Each kind adds its own by implementing `kind::Kind` in
+//! `GROUP/KIND.rs`.
 //!
-//! To add a kind: write `GROUP/KIND.rs` with a unit struct that implements `kind::Kind` (only the methods in which it is special), and
-//! name it in `find` of `GROUP/mod.rs`. Read fields with the functions of `json`; say what is wrong with
-//! [`apimachinery::field::FieldError`], in the order in which kube-apiserver finds it; names are checked by [`apimachinery::names`]. What
-//! several kinds share (selectors, pod templates, resource lists) is a module of the group that it comes from. Objects are not cloned.
+//! To add a kind, create that file with a unit struct, override only the `Kind` methods that it needs, and register it
+//! in `find` of `GROUP/mod.rs`. Read fields with the `json` accessors, validate names with [`apimachinery::names`], and
+//! report [`apimachinery::field::FieldError`]s in kube-apiserver's order. Code that several kinds share (selectors, Pod
+//! templates, resource lists) belongs to the group that defines the type. Avoid cloning objects.
 
 mod checks;
 mod conditions;
-mod difference;
+mod diff;
 mod golang;
 mod ip;
 mod json;
@@ -55,9 +56,9 @@ pub use core::pod::references::object_reference;
 
 use crate::kind::Kind;
 
-/// What a kind has of its own.
+/// Returns the strategy for a kind, or the fallback if it has none.
 fn find(group: &str, kind: &str) -> &'static dyn Kind {
-    let found: Option<&'static dyn Kind> = match group {
+    let strategy: Option<&'static dyn Kind> = match group {
         "" => core::find(kind),
         "admissionregistration.k8s.io" => admissionregistration::find(kind),
         "apiextensions.k8s.io" => apiextensions::find(kind),
@@ -79,35 +80,35 @@ fn find(group: &str, kind: &str) -> &'static dyn Kind {
         "storage.k8s.io" => storage::find(kind),
         _ => None,
     };
-    found.unwrap_or(&kind::PLAIN)
+    strategy.unwrap_or(&kind::PLAIN)
 }
 
-/// Fills in what a client may leave out.
+/// Applies the API defaults of a kind and version. Idempotent.
 pub fn set_defaults(group: &str, version: &str, kind: &str, object: &mut Value) {
     if object.is_object() {
         find(group, kind).defaults(version, object);
     }
 }
 
-/// Makes a decoded object one that can be created: what only the server sets is dropped or set. Gives back what is to be said of it.
+/// Clears or sets the server-managed fields of a new object. Returns warnings about deprecated annotations.
 pub fn prepare_for_create(group: &str, kind: &str, object: &mut Value) -> Vec<String> {
     let kind = find(group, kind);
     let mut warnings = Vec::new();
     metadata::prepare_for_create(kind, object);
-    kind.translate(object, &mut warnings);
+    kind.migrate_annotations(object, &mut warnings);
     kind.prepare_for_create(object);
     warnings
 }
 
-/// Keeps from `old` what a request about this side of an object cannot change, and counts generations.
+/// Restores from `old` the fields that a write to this subresource may not change, and updates the generation.
 pub fn prepare_for_update(group: &str, kind: &str, subresource: Option<&str>, new: &mut Value, old: &Value) {
     let kind = find(group, kind);
-    metadata::keep_other_side(kind, subresource, new, old);
+    metadata::reset_unwritable_fields(kind, subresource, new, old);
     kind.prepare_for_update(subresource, new, old);
-    metadata::count_generation(kind, subresource, new, old);
+    metadata::update_generation(kind, subresource, new, old);
 }
 
-/// What is wrong with a new object.
+/// Validates a new object, which must already be defaulted and prepared.
 pub fn validate_create(group: &str, kind: &str, object: &Value) -> ErrorList {
     let kind = find(group, kind);
     let mut errors = ErrorList::new();
@@ -116,7 +117,7 @@ pub fn validate_create(group: &str, kind: &str, object: &Value) -> ErrorList {
     errors
 }
 
-/// What is wrong with a changed object.
+/// Validates an update of an object or one of its subresources.
 pub fn validate_update(group: &str, kind: &str, subresource: Option<&str>, new: &Value, old: &Value) -> ErrorList {
     let kind = find(group, kind);
     let mut errors = ErrorList::new();
@@ -125,46 +126,46 @@ pub fn validate_update(group: &str, kind: &str, subresource: Option<&str>, new: 
     errors
 }
 
-/// What is wrong with the metadata of a new object of a kind that is not built in.
+/// Validates the metadata of a new custom resource.
 pub fn validate_custom(object: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
-    metadata::validate_free(&names::is_dns1123_subdomain, object, &mut errors);
+    metadata::validate_generic(&names::is_dns1123_subdomain, object, &mut errors);
     errors
 }
 
-/// What is wrong with the labels of an object that a webhook converted.
+/// Validates the labels returned by a conversion webhook.
 pub fn validate_labels(labels: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
-    metadata::labels(labels, &Path::new("metadata").child("labels"), &mut errors);
+    metadata::check_labels(labels, &Path::new("metadata").child("labels"), &mut errors);
     errors
 }
 
-/// What is wrong with the annotations of an object that a webhook converted.
+/// Validates the annotations returned by a conversion webhook.
 pub fn validate_annotations(annotations: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
-    // So it is called there.
-    metadata::annotations(annotations, &Path::new("metadata").child("annotation"), &mut errors);
+    // Kubernetes uses the singular in this path.
+    metadata::check_annotations(annotations, &Path::new("metadata").child("annotation"), &mut errors);
     errors
 }
 
-/// What is wrong with a change's metadata, of a kind that is not built in.
+/// Validates the metadata of an update to a custom resource.
 pub fn validate_custom_update(new: &Value, old: &Value) -> ErrorList {
     let mut errors = ErrorList::new();
-    metadata::validate_free(&names::is_path_segment_name, new, &mut errors);
-    // Once as any server does it for every kind, and once for this one.
-    metadata::validate_free_change(new, old, &mut errors);
-    metadata::validate_free_change(new, old, &mut errors);
+    metadata::validate_generic(&names::is_path_segment_name, new, &mut errors);
+    // kube-apiserver runs this twice, generically and in the custom resource strategy, so each error appears twice.
+    metadata::validate_generic_change(new, old, &mut errors);
+    metadata::validate_generic_change(new, old, &mut errors);
     errors
 }
 
-/// What is allowed and yet unwise in a new object.
+/// Returns the warnings for a new object.
 pub fn warnings(group: &str, kind: &str, object: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     find(group, kind).warnings(object, None, &mut warnings);
     warnings
 }
 
-/// What is allowed and yet unwise in a change; nothing is said about what is written by the system (`Kind`s with a `subresource`).
+/// Returns the warnings for an update. Subresource updates, which system components send, get none.
 pub fn update_warnings(group: &str, kind: &str, subresource: Option<&str>, new: &Value, old: &Value) -> Vec<String> {
     let mut warnings = Vec::new();
     if subresource.is_none() {

@@ -1,4 +1,4 @@
-//! What holds for every kind: names, labels, generations, and which side of an object a request may change.
+//! Handling common to all kinds: `ObjectMeta` validation, generations, and the split between spec and status updates.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -11,47 +11,48 @@ use serde_json::Value;
 use serde_json::json;
 
 use crate::{
-    json::{field, flag, go_struct, has, int, invalid_go, keep, list, set, take, text},
+    json::{copy_field, field, flag, has, int, invalid_rendered, list, remove_field, render_ordered, set, text},
     kind::Kind,
 };
 
-/// Said of a field that cannot change.
+/// Error detail for a change to an immutable field.
 pub(crate) const IMMUTABLE: &str = "field is immutable";
-/// Bytes of all annotations together, at most.
+/// Maximum total size of an object's annotations.
 const ANNOTATIONS_BYTES_MAX: usize = 256 * 1024;
 
-/// A new object has its first generation and its first status.
+/// Sets the initial generation and status of a new object.
 pub(crate) fn prepare_for_create(kind: &dyn Kind, object: &mut Value) {
     if kind.has_generation() {
         meta::set(object, "generation", 1);
     }
     if kind.has_status() {
-        let status = kind.first_status(object);
+        let status = kind.initial_status(object);
         set(object, "status", status);
     }
 }
 
-/// A request about the status changes nothing else but metadata, and one about the whole leaves the status alone.
-pub(crate) fn keep_other_side(kind: &dyn Kind, subresource: Option<&str>, new: &mut Value, old: &Value) {
+/// Restores the fields that the request may not change. A status update changes only `status` and `metadata`, and a
+/// main update does not change `status`.
+pub(crate) fn reset_unwritable_fields(kind: &dyn Kind, subresource: Option<&str>, new: &mut Value, old: &Value) {
     match subresource {
         Some("status") => {
             let fields = new.as_object_mut().map(std::mem::take).unwrap_or_default();
             *new = old.clone();
             for name in ["status", "metadata"] {
-                take(new, name);
+                remove_field(new, name);
             }
             for (name, value) in fields.into_iter().filter(|(name, _)| matches!(name.as_str(), "status" | "metadata")) {
                 set(new, &name, value);
             }
         }
         Some("approval" | "binding" | "finalize") => {}
-        _ if kind.has_status() => keep(new, old, "status"),
+        _ if kind.has_status() => copy_field(new, old, "status"),
         _ => {}
     }
 }
 
-/// Counts a change of what is wanted.
-pub(crate) fn count_generation(kind: &dyn Kind, subresource: Option<&str>, new: &mut Value, old: &Value) {
+/// Increments the generation if the desired state changed.
+pub(crate) fn update_generation(kind: &dyn Kind, subresource: Option<&str>, new: &mut Value, old: &Value) {
     if !kind.has_generation() || matches!(subresource, Some("status" | "approval" | "binding" | "finalize")) {
         return;
     }
@@ -62,24 +63,24 @@ pub(crate) fn count_generation(kind: &dyn Kind, subresource: Option<&str>, new: 
     meta::set(new, "generation", generation);
 }
 
-/// Whether anything but status and metadata differs.
-pub(crate) fn is_changed(new: &Value, old: &Value) -> bool {
+/// Whether any field other than `status` and `metadata` differs.
+pub(crate) fn is_desired_state_changed(new: &Value, old: &Value) -> bool {
     let (Some(one), Some(other)) = (new.as_object(), old.as_object()) else { return false };
-    let wanted = |name: &&String| !matches!(name.as_str(), "status" | "metadata");
-    one.keys().chain(other.keys()).filter(wanted).any(|name| one.get(name) != other.get(name))
+    let is_desired_state = |name: &&String| !matches!(name.as_str(), "status" | "metadata");
+    one.keys().chain(other.keys()).filter(is_desired_state).any(|name| one.get(name) != other.get(name))
 }
 
-/// What is wrong with a new object's metadata.
+/// Validates the metadata of a new object.
 pub(crate) fn validate_create(kind: &dyn Kind, object: &Value, errors: &mut ErrorList) {
     let check_name = |name: &str| kind.check_name(name);
-    if kind.has_free_finalizers() {
-        validate_free(&check_name, object, errors)
+    if kind.allows_unqualified_finalizers() {
+        validate_generic(&check_name, object, errors)
     } else {
         validate(&check_name, object, errors)
     }
 }
 
-/// What is wrong with a change's metadata: what is checked of every kind, then what the kind checks (again, mostly).
+/// Validates the metadata of an update: first generically, then with the kind's own checks, which mostly repeat those.
 pub(crate) fn validate_update(
     kind: &dyn Kind,
     subresource: Option<&str>,
@@ -88,48 +89,48 @@ pub(crate) fn validate_update(
     errors: &mut ErrorList,
 ) {
     let path = Path::new("metadata");
-    check_whole(&names::is_path_segment_name, new, &path, errors);
+    check_object_meta(&names::is_path_segment_name, new, &path, errors);
     check_change(new, old, &path, errors);
     kind.validate_metadata_update(subresource, new, old, errors);
 }
 
-/// What a kind checks of a changed object as if it were new.
+/// Validates `ObjectMeta` by itself, and requires finalizers to be standard or qualified.
 pub(crate) fn validate(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, errors: &mut ErrorList) {
     let path = Path::new("metadata");
-    check_whole(check_name, object, &path, errors);
+    check_object_meta(check_name, object, &path, errors);
     check_finalizers(object, &path, errors);
 }
 
-/// As [`validate`], of a kind whose finalizers may have any name.
-pub(crate) fn validate_free(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, errors: &mut ErrorList) {
-    check_whole(check_name, object, &Path::new("metadata"), errors);
+/// Like [`validate`], but allows unqualified finalizers.
+pub(crate) fn validate_generic(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, errors: &mut ErrorList) {
+    check_object_meta(check_name, object, &Path::new("metadata"), errors);
 }
 
-/// As [`validate_change`], of a kind whose finalizers may have any name.
-pub(crate) fn validate_free_change(new: &Value, old: &Value, errors: &mut ErrorList) {
+/// Like [`validate_change`], but allows unqualified finalizers.
+pub(crate) fn validate_generic_change(new: &Value, old: &Value, errors: &mut ErrorList) {
     check_change(new, old, &Path::new("metadata"), errors);
 }
 
-/// What is wrong with the metadata of an object within another, which needs no name.
+/// Validates the metadata of an embedded resource, which needs no name.
 pub(crate) fn validate_embedded(object: &Value, path: &Path, errors: &mut ErrorList) {
-    let mut found = ErrorList::new();
-    check_whole(&names::is_path_segment_name, object, &path.child("metadata"), &mut found);
-    errors.extend(found.into_iter().filter(|error| error.kind != ErrorKind::Required));
+    let mut all_errors = ErrorList::new();
+    check_object_meta(&names::is_path_segment_name, object, &path.child("metadata"), &mut all_errors);
+    errors.extend(all_errors.into_iter().filter(|error| error.kind != ErrorKind::Required));
 }
 
-/// What a kind checks of a change.
+/// Validates a change of `ObjectMeta`, and requires finalizers to be standard or qualified.
 pub(crate) fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
     let path = Path::new("metadata");
     check_change(new, old, &path, errors);
     check_finalizers(new, &path, errors);
 }
 
-fn check_whole(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, path: &Path, errors: &mut ErrorList) {
+fn check_object_meta(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, path: &Path, errors: &mut ErrorList) {
     let metadata = field(object, "metadata");
-    let base = text(metadata, "generateName");
-    if !base.is_empty() {
-        let problems = check_name(&names::mask_trailing_dash(base)).into_iter();
-        errors.extend(problems.map(|problem| FieldError::invalid(&path.child("generateName"), base, problem)));
+    let prefix = text(metadata, "generateName");
+    if !prefix.is_empty() {
+        let problems = check_name(&names::mask_trailing_dash(prefix)).into_iter();
+        errors.extend(problems.map(|problem| FieldError::invalid(&path.child("generateName"), prefix, problem)));
     }
     let name = text(metadata, "name");
     if name.is_empty() {
@@ -140,10 +141,10 @@ fn check_whole(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, path: &
     }
     let generation = int(metadata, "generation").unwrap_or_default();
     if generation < 0 {
-        let why = "must be greater than or equal to 0";
-        errors.push(FieldError::invalid(&path.child("generation"), generation, why));
+        let detail = "must be greater than or equal to 0";
+        errors.push(FieldError::invalid(&path.child("generation"), generation, detail));
     }
-    check_maps(metadata, path, errors);
+    check_labels_annotations_and_owners(metadata, path, errors);
     let path = path.child("finalizers");
     let finalizers = list(metadata, "finalizers");
     for finalizer in finalizers.iter().filter_map(Value::as_str) {
@@ -151,87 +152,88 @@ fn check_whole(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, path: &
         errors.extend(problems.map(|problem| FieldError::invalid(&path, finalizer, problem)));
     }
     if ["orphan", "foregroundDeletion"].iter().all(|name| finalizers.iter().any(|finalizer| finalizer == name)) {
-        let why = "finalizer orphan and foregroundDeletion cannot be both set";
-        errors.push(FieldError::invalid(&path, finalizers.to_vec(), why));
+        let detail = "finalizer orphan and foregroundDeletion cannot be both set";
+        errors.push(FieldError::invalid(&path, finalizers.to_vec(), detail));
     }
 }
 
-/// Labels, annotations and owners.
-fn check_maps(metadata: &Value, path: &Path, errors: &mut ErrorList) {
-    labels(field(metadata, "labels"), &path.child("labels"), errors);
-    annotations(field(metadata, "annotations"), &path.child("annotations"), errors);
-    owners(metadata, &path.child("ownerReferences"), errors);
+/// Validates labels, annotations and owner references.
+fn check_labels_annotations_and_owners(metadata: &Value, path: &Path, errors: &mut ErrorList) {
+    check_labels(field(metadata, "labels"), &path.child("labels"), errors);
+    check_annotations(field(metadata, "annotations"), &path.child("annotations"), errors);
+    check_owner_references(metadata, &path.child("ownerReferences"), errors);
 }
 
-/// What is wrong with a map of labels.
-pub(crate) fn labels(labels: &Value, path: &Path, errors: &mut ErrorList) {
+/// Validates a label map.
+pub(crate) fn check_labels(labels: &Value, path: &Path, errors: &mut ErrorList) {
     for (key, value) in labels.as_object().into_iter().flatten() {
-        errors
-            .extend(names::is_qualified_name(key).into_iter().map(|why| FieldError::invalid(path, key.as_str(), why)));
+        errors.extend(
+            names::is_qualified_name(key).into_iter().map(|detail| FieldError::invalid(path, key.as_str(), detail)),
+        );
         let value = value.as_str().unwrap_or_default();
-        errors.extend(names::is_label_value(value).into_iter().map(|why| FieldError::invalid(path, value, why)));
+        errors.extend(names::is_label_value(value).into_iter().map(|detail| FieldError::invalid(path, value, detail)));
     }
 }
 
-/// What is wrong with a map of annotations.
-pub(crate) fn annotations(annotations: &Value, path: &Path, errors: &mut ErrorList) {
+/// Validates an annotation map.
+pub(crate) fn check_annotations(annotations: &Value, path: &Path, errors: &mut ErrorList) {
     let mut bytes = 0;
     for (key, value) in annotations.as_object().into_iter().flatten() {
         bytes += key.len() + value.as_str().map_or(0, str::len);
         let problems = names::is_qualified_name(&key.to_lowercase()).into_iter();
-        errors.extend(problems.map(|why| FieldError::invalid(path, key.as_str(), why)));
+        errors.extend(problems.map(|detail| FieldError::invalid(path, key.as_str(), detail)));
     }
     if bytes > ANNOTATIONS_BYTES_MAX {
         errors.push(FieldError::too_long(path, ANNOTATIONS_BYTES_MAX));
     }
 }
 
-fn owners(metadata: &Value, path: &Path, errors: &mut ErrorList) {
+fn check_owner_references(metadata: &Value, path: &Path, errors: &mut ErrorList) {
     let mut controller: Option<String> = None;
     let owners = list(metadata, "ownerReferences");
     for owner in owners {
         let (_, version) = split_api_version(text(owner, "apiVersion"));
-        let mut refuse = |name: &str, why: &str| {
-            errors.push(FieldError::invalid(&path.child(name), text(owner, name), why));
+        let mut reject = |name: &str, detail: &str| {
+            errors.push(FieldError::invalid(&path.child(name), text(owner, name), detail));
         };
         if version.is_empty() {
-            refuse("apiVersion", "version must not be empty");
+            reject("apiVersion", "version must not be empty");
         }
         for name in ["kind", "name", "uid"] {
             if text(owner, name).is_empty() {
-                refuse(name, "must not be empty");
+                reject(name, "must not be empty");
             }
         }
         if (text(owner, "apiVersion"), text(owner, "kind")) == ("v1", "Event") {
-            let why = "/v1, Kind=Event is disallowed from being an owner";
-            errors.push(invalid_go(path, &owner_text(owner), why));
+            let detail = "/v1, Kind=Event is disallowed from being an owner";
+            errors.push(invalid_rendered(path, &render_owner(owner), detail));
         }
         if flag(owner, "controller") {
-            let this = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
+            let owner_name = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
             if let Some(first) = &controller {
-                let all = owners.iter().map(owner_text).collect::<Vec<_>>().join(",");
-                let why = format!(
-                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {this}"
+                let all = owners.iter().map(render_owner).collect::<Vec<_>>().join(",");
+                let detail = format!(
+                    "Only one reference can have Controller set to true. Found \"true\" in references for {first} and {owner_name}"
                 );
-                errors.push(invalid_go(path, &format!("[{all}]"), why));
+                errors.push(invalid_rendered(path, &format!("[{all}]"), detail));
             } else {
-                controller = Some(this);
+                controller = Some(owner_name);
             }
         }
     }
 }
 
-/// An owner as Go writes it.
-fn owner_text(owner: &Value) -> String {
-    go_struct(owner, &["apiVersion", "kind", "name", "uid", "controller", "blockOwnerDeletion"])
+/// Renders an owner reference with its fields in Go order.
+fn render_owner(owner: &Value) -> String {
+    render_ordered(owner, &["apiVersion", "kind", "name", "uid", "controller", "blockOwnerDeletion"])
 }
 
 fn check_finalizers(object: &Value, path: &Path, errors: &mut ErrorList) {
     let finalizers = list(field(object, "metadata"), "finalizers").iter().enumerate();
     for (index, finalizer) in finalizers.filter_map(|(index, value)| Some((index, value.as_str()?))) {
         if !finalizer.contains('/') && !matches!(finalizer, "kubernetes" | "orphan" | "foregroundDeletion") {
-            let why = "name is neither a standard finalizer name nor is it fully qualified";
-            errors.push(FieldError::invalid(&path.child("finalizers").index(index), finalizer, why));
+            let detail = "name is neither a standard finalizer name nor is it fully qualified";
+            errors.push(FieldError::invalid(&path.child("finalizers").index(index), finalizer, detail));
         }
     }
 }
@@ -239,10 +241,10 @@ fn check_finalizers(object: &Value, path: &Path, errors: &mut ErrorList) {
 fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
     let (new, old) = (field(new, "metadata"), field(old, "metadata"));
     if has(old, "deletionTimestamp") {
-        let before = list(old, "finalizers");
-        let added: Vec<_> = list(new, "finalizers").iter().filter(|name| !before.contains(name)).collect();
+        let old_finalizers = list(old, "finalizers");
+        let added: Vec<_> = list(new, "finalizers").iter().filter(|name| !old_finalizers.contains(name)).collect();
         if !added.is_empty() {
-            // Go prints the set of those added with %#v.
+            // Kubernetes formats the set of added finalizers with `%#v`.
             let set: Vec<_> = added
                 .iter()
                 .filter_map(|name| name.as_str())
@@ -250,24 +252,25 @@ fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
                 .into_iter()
                 .map(|name| format!("{}:sets.Empty{{}}", gotext::quote(name)))
                 .collect();
-            let why = format!(
+            let detail = format!(
                 "no new finalizers can be added if the object is being deleted, found new finalizers sets.String{{{}}}",
                 set.join(", ")
             );
-            errors.push(FieldError::forbidden(&path.child("finalizers"), why));
+            errors.push(FieldError::forbidden(&path.child("finalizers"), detail));
         }
     }
-    let (generation, before) = (int(new, "generation").unwrap_or_default(), int(old, "generation").unwrap_or_default());
-    if generation < before {
+    let (generation, old_generation) =
+        (int(new, "generation").unwrap_or_default(), int(old, "generation").unwrap_or_default());
+    if generation < old_generation {
         errors.push(FieldError::invalid(&path.child("generation"), generation, "must not be decremented"));
     }
     for name in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
         immutable(field(new, name), field(old, name), &path.child(name), errors);
     }
-    check_maps(new, path, errors);
+    check_labels_annotations_and_owners(new, path, errors);
 }
 
-/// Refuses a change of a field.
+/// Rejects a change to a value.
 pub(crate) fn immutable(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
     if new != old {
         errors.push(FieldError::invalid(path, new.clone(), IMMUTABLE));
@@ -280,13 +283,13 @@ mod tests {
     use crate::{prepare_for_update, validate_create, validate_update};
 
     #[test]
-    fn only_a_change_of_what_is_wanted_counts_as_a_generation() {
+    fn only_spec_changes_increment_generation() {
         let old =
             json!({"metadata": {"name": "d", "generation": 1}, "spec": {"replicas": 1}, "status": {"replicas": 1}});
         let mut new = old.clone();
         new["status"]["replicas"] = 5.into();
         prepare_for_update("apps", "Deployment", None, &mut new, &old);
-        assert_eq!(new, old, "the status is not the client's to set");
+        assert_eq!(new, old, "a main update cannot change the status");
         new["spec"]["replicas"] = 2.into();
         prepare_for_update("apps", "Deployment", None, &mut new, &old);
         assert_eq!(new["metadata"]["generation"], 2);
@@ -297,12 +300,12 @@ mod tests {
         assert_eq!((&status["spec"]["replicas"], &status["status"]["replicas"]), (&json!(1), &json!(3)));
     }
 
-    fn texts(errors: &ErrorList) -> Vec<String> {
+    fn messages(errors: &ErrorList) -> Vec<String> {
         errors.iter().map(|error| error.to_string().chars().take(70).collect()).collect()
     }
 
     #[test]
-    fn metadata_is_refused_in_kubernetes_words() {
+    fn metadata_errors_match_kubernetes() {
         let cases = [
             (json!({}), vec!["metadata.name: Required value: name or generateName is required"]),
             (json!({"name": "A_b"}), vec!["metadata.name: Invalid value: \"A_b\": a lowercase RFC 1123 subdomain mu"]),
@@ -319,18 +322,18 @@ mod tests {
             ),
         ];
         for (metadata, expected) in cases {
-            assert_eq!(texts(&validate_create("", "ConfigMap", &json!({"metadata": metadata}))), expected);
+            assert_eq!(messages(&validate_create("", "ConfigMap", &json!({"metadata": metadata}))), expected);
         }
     }
 
     #[test]
-    fn what_names_an_object_cannot_change() {
+    fn uid_is_immutable_and_finalizers_cannot_be_added_during_deletion() {
         let old = json!({"metadata": {"name": "a", "uid": "1", "deletionTimestamp": "t", "finalizers": ["a/b"]}});
         assert!(validate_update("apps", "ControllerRevision", None, &old, &old).is_empty());
         let mut new = old.clone();
         new["metadata"]["uid"] = "2".into();
         new["metadata"]["finalizers"] = json!(["a/b", "a/c"]);
-        let errors = texts(&validate_update("apps", "ControllerRevision", None, &new, &old));
+        let errors = messages(&validate_update("apps", "ControllerRevision", None, &new, &old));
         assert_eq!(errors[1], "metadata.uid: Invalid value: \"2\": field is immutable");
         assert!(errors[0].starts_with("metadata.finalizers: Forbidden: no new finalizers can be added"), "{errors:?}");
     }

@@ -1,4 +1,4 @@
-//! How kube-apiserver calls out: by URL, or to a Service.
+//! Validation of a webhook's client configuration: a URL or a Service reference.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -11,9 +11,9 @@ use crate::{
     json::{has, int, text},
 };
 
-const FORM: &str = "; desired format: https://host[/path]";
+const FORMAT_HINT: &str = "; desired format: https://host[/path]";
 
-/// A URL that is called over TLS.
+/// Validates an HTTPS URL without user information, query or fragment.
 pub(crate) fn check(url: &str, path: &Path, errors: &mut ErrorList) {
     let (rest, fragment) = url.split_once('#').unwrap_or((url, ""));
     let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
@@ -24,12 +24,12 @@ pub(crate) fn check(url: &str, path: &Path, errors: &mut ErrorList) {
     let (scheme, rest) = match rest.split_once(':') {
         Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
         Some((scheme, _)) if !scheme.contains('/') => {
-            let why = if scheme.is_empty() {
+            let cause = if scheme.is_empty() {
                 "missing protocol scheme"
             } else {
                 "first path segment in URL cannot contain colon"
             };
-            let detail = format!("url must be a valid URL: parse {url:?}: {why}{FORM}");
+            let detail = format!("url must be a valid URL: parse {url:?}: {cause}{FORMAT_HINT}");
             errors.push(FieldError::required(path, detail));
             return;
         }
@@ -37,29 +37,29 @@ pub(crate) fn check(url: &str, path: &Path, errors: &mut ErrorList) {
     };
     let authority = rest.strip_prefix("//").map(|rest| rest.split('/').next().unwrap_or_default()).unwrap_or_default();
     let (user, host) = authority.rsplit_once('@').map_or((None, authority), |(user, host)| (Some(user), host));
-    let mut refuse = |value: &str, detail: &str| errors.push(FieldError::invalid(path, value, detail));
+    let mut reject = |value: &str, detail: &str| errors.push(FieldError::invalid(path, value, detail));
     if scheme != "https" {
-        refuse(scheme, &format!("'https' is the only allowed URL scheme{FORM}"));
+        reject(scheme, &format!("'https' is the only allowed URL scheme{FORMAT_HINT}"));
     }
     if host.is_empty() {
-        refuse(host, &format!("host must be specified{FORM}"));
+        reject(host, &format!("host must be specified{FORMAT_HINT}"));
     }
     if let Some(user) = user {
-        refuse(user, "user information is not permitted in the URL");
+        reject(user, "user information is not permitted in the URL");
     }
     if !fragment.is_empty() {
-        refuse(fragment, "fragments are not permitted in the URL");
+        reject(fragment, "fragments are not permitted in the URL");
     }
     if !query.is_empty() {
-        refuse(query, "query parameters are not permitted in the URL");
+        reject(query, "query parameters are not permitted in the URL");
     }
 }
 
-/// A Service that is called, by name, namespace, path and port.
+/// Validates a Service reference: name, namespace, port and path.
 pub(crate) fn check_service(service: &Value, path: &Path, errors: &mut ErrorList) {
-    // Kubernetes takes the one for the other when it says which of the two is missing.
-    for (name, told) in [("namespace", "name"), ("name", "namespace")] {
-        checks::required(errors, &path.child(told), text(service, name));
+    // Kubernetes swaps the two field names in these errors.
+    for (name, error_name) in [("namespace", "name"), ("name", "namespace")] {
+        checks::required(errors, &path.child(error_name), text(service, name));
     }
     let port = int(service, "port").unwrap_or_default();
     let problems = names::is_valid_port_number(port);
@@ -72,27 +72,27 @@ pub(crate) fn check_service(service: &Value, path: &Path, errors: &mut ErrorList
     }
 }
 
-fn check_path(given: &str, path: &Path, errors: &mut ErrorList) {
-    if matches!(given, "" | "/") {
+fn check_path(url_path: &str, path: &Path, errors: &mut ErrorList) {
+    if matches!(url_path, "" | "/") {
         return;
     }
-    let mut refuse = |value: &str, detail: String| errors.push(FieldError::invalid(path, value, detail));
-    if given == "//" {
-        refuse(given, "segment[0] may not be empty".into());
+    let mut reject = |value: &str, detail: String| errors.push(FieldError::invalid(path, value, detail));
+    if url_path == "//" {
+        reject(url_path, "segment[0] may not be empty".into());
         return;
     }
-    if !given.starts_with('/') {
-        refuse(given, "must start with a '/'".into());
+    if !url_path.starts_with('/') {
+        reject(url_path, "must start with a '/'".into());
     }
-    let trimmed = given.get(1..).unwrap_or_default();
+    let trimmed = url_path.get(1..).unwrap_or_default();
     let trimmed = trimmed.strip_suffix('/').unwrap_or(trimmed);
     for (index, segment) in trimmed.split('/').enumerate() {
         if segment.is_empty() {
-            refuse(given, format!("segment[{index}] may not be empty"));
+            reject(url_path, format!("segment[{index}] may not be empty"));
             continue;
         }
         for problem in names::is_dns1123_subdomain(segment) {
-            refuse(given, format!("segment[{index}]: {problem}"));
+            reject(url_path, format!("segment[{index}]: {problem}"));
         }
     }
 }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_url_is_a_host_and_a_path() {
+    fn url_must_be_https_with_only_host_and_path() {
         let count = |url: &str| {
             let mut errors = ErrorList::new();
             check(url, &Path::new("u"), &mut errors);
@@ -119,19 +119,19 @@ mod tests {
             ("1a:b", 1),
             (":b", 1),
         ] {
-            assert_eq!(count(url), expected, "of {url}");
+            assert_eq!(count(url), expected, "{url}");
         }
     }
 
     #[test]
-    fn a_path_has_no_empty_segments() {
-        let count = |given: &str| {
+    fn service_path_rejects_empty_and_invalid_segments() {
+        let count = |url_path: &str| {
             let mut errors = ErrorList::new();
-            check_path(given, &Path::new("p"), &mut errors);
+            check_path(url_path, &Path::new("p"), &mut errors);
             errors.len()
         };
-        for (given, expected) in [("", 0), ("/", 0), ("/a/b/", 0), ("//", 1), ("/a//b", 1), ("a", 2), ("/A b", 1)] {
-            assert_eq!(count(given), expected, "of {given}");
+        for (url_path, expected) in [("", 0), ("/", 0), ("/a/b/", 0), ("//", 1), ("/a//b", 1), ("a", 2), ("/A b", 1)] {
+            assert_eq!(count(url_path), expected, "{url_path}");
         }
     }
 }

@@ -1,37 +1,37 @@
-//! The tree of an expression. Every node has a number, by which what is known about it (its type, its overloads) is kept beside.
+//! The abstract syntax tree. Each node has an ID, which indexes the type checker's results in [`TypeInfo`].
 
 use std::sync::Arc;
 
 use crate::{functions::Function, types::Type, value::Value};
 
-/// A node.
+/// An expression node.
 #[derive(Debug, Clone)]
 pub(crate) struct Expr {
-    /// Its number.
+    /// Unique within the tree.
     pub(crate) id: u32,
-    /// Where it stands in the text, in bytes.
-    pub(crate) at: u32,
+    /// Byte offset in the source.
+    pub(crate) offset: u32,
     pub(crate) kind: Kind,
 }
 
 #[derive(Debug, Clone)]
 pub(crate) enum Kind {
-    /// A value as it is written.
+    /// A constant.
     Literal(Value),
-    /// A name.
+    /// An identifier.
     Ident(Arc<str>),
     /// `operand.field`, or `has(operand.field)`.
     Select { operand: Box<Expr>, field: Arc<str>, test: bool },
-    /// A call, operators included.
+    /// A function, method or operator call.
     Call(Call),
-    /// `[a, ?b]`: elements, and whether each is optional.
+    /// `[a, ?b]`: each element, with whether it is optional.
     List(Vec<(Expr, bool)>),
     /// `{k: v, ?k: v}`.
     Map(Vec<Entry>),
     /// `Name{field: value}`.
     Struct { name: Arc<str>, fields: Vec<Field> },
-    /// What macros become.
-    Fold(Box<Fold>),
+    /// The expansion of a macro.
+    Comprehension(Box<Comprehension>),
 }
 
 #[derive(Debug, Clone)]
@@ -39,7 +39,7 @@ pub(crate) struct Call {
     pub(crate) function: Arc<str>,
     pub(crate) target: Option<Box<Expr>>,
     pub(crate) args: Vec<Expr>,
-    /// What it runs; known when it is checked.
+    /// The implementation, resolved by the type checker.
     pub(crate) run: Option<&'static Function>,
 }
 
@@ -52,38 +52,38 @@ pub(crate) struct Entry {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Field {
-    pub(crate) at: u32,
+    pub(crate) offset: u32,
     pub(crate) name: Arc<str>,
     pub(crate) value: Expr,
     pub(crate) optional: bool,
 }
 
-/// `accu = init; for var(, second) in range { if !condition break; accu = step }; result`.
+/// A loop: `accumulator = init; for var[, second] in range { if !condition { break }; accumulator = step }; result`.
 #[derive(Debug, Clone)]
-pub(crate) struct Fold {
+pub(crate) struct Comprehension {
     pub(crate) range: Expr,
     pub(crate) var: Arc<str>,
     pub(crate) second: Option<Arc<str>>,
-    pub(crate) accu: Arc<str>,
+    pub(crate) accumulator: Arc<str>,
     pub(crate) init: Expr,
     pub(crate) condition: Expr,
     pub(crate) step: Expr,
     pub(crate) result: Expr,
 }
 
-impl Fold {
-    /// Whether this only gives a value a name.
+impl Comprehension {
+    /// Whether this only binds a variable, as `cel.bind` does.
     pub(crate) fn is_bind(&self) -> bool {
         matches!(&self.range.kind, Kind::List(elements) if elements.is_empty())
             && matches!(self.condition.kind, Kind::Literal(Value::Bool(false)))
-            && &*self.accu != ACCUMULATOR
+            && &*self.accumulator != ACCUMULATOR
     }
 }
 
-/// The name of what most macros add up in; no text can name it.
+/// The accumulator variable of most macros. Source code cannot refer to it.
 pub(crate) const ACCUMULATOR: &str = "@result";
 
-/// Operators, as functions are called.
+/// The internal function names of operators.
 pub(crate) mod operators {
     pub(crate) const CONDITIONAL: &str = "_?_:_";
     pub(crate) const AND: &str = "_&&_";
@@ -98,7 +98,7 @@ pub(crate) mod operators {
     pub(crate) const NOT_STRICTLY_FALSE: &str = "@not_strictly_false";
     pub(crate) const MAP_INSERT: &str = "cel.@mapInsert";
 
-    /// The function of an operator between two operands, and how tightly it binds.
+    /// Returns the function and precedence of a binary operator.
     pub(crate) fn binary(symbol: &str) -> Option<(&'static str, u8)> {
         Some(match symbol {
             "||" => (OR, 1),
@@ -120,17 +120,17 @@ pub(crate) mod operators {
     }
 }
 
-/// What is known of the nodes after they are checked.
+/// The type checker's results, indexed by node ID.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Facts {
-    /// Types by number.
+pub(crate) struct TypeInfo {
+    /// The type of each node.
     pub(crate) types: Vec<Option<Type>>,
-    /// Which overloads of its function a call may be, by number.
+    /// For each call, the indexes of the overloads that match.
     pub(crate) overloads: Vec<Vec<usize>>,
 }
 
-impl Facts {
-    pub(crate) fn of_type(&self, expr: &Expr) -> &Type {
+impl TypeInfo {
+    pub(crate) fn type_of(&self, expr: &Expr) -> &Type {
         self.types.get(expr.id as usize).and_then(Option::as_ref).unwrap_or(&Type::Dyn)
     }
 

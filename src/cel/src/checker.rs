@@ -1,93 +1,94 @@
-//! Finding out what each part of an expression is, and refusing what fits nowhere.
+//! The type checker.
 
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    ast::{Call, Expr, Facts, Field, Fold, Kind, operators},
+    ast::{Call, Comprehension, Expr, Field, Kind, TypeInfo, operators},
     env::{Environment, Extension},
-    error::Problem,
+    error::Issue,
     functions::{self, Function},
     types::Type,
-    unify::{Unknowns, most_general},
+    unify::{Substitutions, most_general},
     value::Value,
 };
 
-/// Checks an expression; names of functions and types in it are put together.
+/// Type-checks an expression, and resolves qualified names of variables, functions and types in place.
 ///
 /// # Errors
-/// What is wrong, where.
-pub(crate) fn check(expr: &mut Expr, nodes: u32, env: &Environment) -> Result<Facts, Vec<Problem>> {
+/// Returns all issues, in source order.
+pub(crate) fn check(expr: &mut Expr, nodes: u32, env: &Environment) -> Result<TypeInfo, Vec<Issue>> {
     let nodes = nodes as usize;
-    let facts = Facts { types: vec![None; nodes], overloads: vec![Vec::new(); nodes] };
+    let type_info = TypeInfo { types: vec![None; nodes], overloads: vec![Vec::new(); nodes] };
     let mut checker =
-        Checker { env, facts, unknowns: Unknowns::default(), locals: HashMap::new(), problems: Vec::new() };
+        Checker { env, type_info, substitutions: Substitutions::default(), locals: HashMap::new(), issues: Vec::new() };
     checker.check(expr);
-    if !checker.problems.is_empty() {
-        checker.problems.sort_by_key(|problem| problem.at);
-        return Err(checker.problems);
+    if !checker.issues.is_empty() {
+        checker.issues.sort_by_key(|issue| issue.offset);
+        return Err(checker.issues);
     }
-    let Checker { mut facts, unknowns, .. } = checker;
-    for kind in facts.types.iter_mut().flatten() {
-        *kind = unknowns.resolve(kind, true);
+    let Checker { mut type_info, substitutions, .. } = checker;
+    for ty in type_info.types.iter_mut().flatten() {
+        *ty = substitutions.resolve(ty, true);
     }
-    Ok(facts)
+    Ok(type_info)
 }
 
 struct Checker<'e> {
     env: &'e Environment,
-    facts: Facts,
-    unknowns: Unknowns,
+    type_info: TypeInfo,
+    substitutions: Substitutions,
     locals: HashMap<Arc<str>, Vec<Type>>,
-    problems: Vec<Problem>,
+    issues: Vec<Issue>,
 }
 
 impl Checker<'_> {
-    fn complain(&mut self, at: u32, why: impl Into<String>) {
-        self.problems.push(Problem::new(at as usize, why.into()));
+    fn report(&mut self, offset: u32, message: impl Into<String>) {
+        self.issues.push(Issue::new(offset as usize, message.into()));
     }
 
-    fn undeclared(&mut self, at: u32, name: &str) -> Type {
-        self.complain(at, format!("undeclared reference to '{name}' (in container '')"));
+    fn report_undeclared(&mut self, offset: u32, name: &str) -> Type {
+        self.report(offset, format!("undeclared reference to '{name}' (in container '')"));
         Type::Error
     }
 
-    fn mismatch(&mut self, at: u32, wanted: &Type, found: &Type) {
-        let (wanted, found) = (self.unknowns.resolve(wanted, false), self.unknowns.resolve(found, false));
-        self.complain(at, format!("expected type '{wanted}' but found '{found}'"));
+    fn report_mismatch(&mut self, offset: u32, expected: &Type, actual: &Type) {
+        let (expected, actual) =
+            (self.substitutions.resolve(expected, false), self.substitutions.resolve(actual, false));
+        self.report(offset, format!("expected type '{expected}' but found '{actual}'"));
     }
 
-    fn declare(&mut self, name: &Arc<str>, kind: Type) {
-        self.locals.entry(name.clone()).or_default().push(kind);
+    fn declare(&mut self, name: &Arc<str>, ty: Type) {
+        self.locals.entry(name.clone()).or_default().push(ty);
     }
 
-    fn forget(&mut self, name: &Arc<str>) {
-        if let Some(kinds) = self.locals.get_mut(name) {
-            kinds.pop();
+    fn undeclare(&mut self, name: &Arc<str>) {
+        if let Some(types) = self.locals.get_mut(name) {
+            types.pop();
         }
     }
 
-    /// Checks a node; its type is kept with its number.
+    /// Checks a node and records its type.
     fn check(&mut self, expr: &mut Expr) -> Type {
-        let kind = self.kind_of(expr);
-        if let Some(slot) = self.facts.types.get_mut(expr.id as usize) {
-            *slot = Some(kind.clone());
+        let ty = self.infer(expr);
+        if let Some(slot) = self.type_info.types.get_mut(expr.id as usize) {
+            *slot = Some(ty.clone());
         }
-        kind
+        ty
     }
 
-    fn kind_of(&mut self, expr: &mut Expr) -> Type {
-        let at = expr.at;
+    fn infer(&mut self, expr: &mut Expr) -> Type {
+        let offset = expr.offset;
         match &mut expr.kind {
-            Kind::Literal(value) => value.kind(),
-            Kind::Ident(name) => match self.named(name) {
-                Some(Named::Variable(kind)) => kind,
-                Some(Named::Type(kind)) => {
-                    expr.kind = Kind::Literal(Value::Type(kind.clone()));
-                    Type::Type(Arc::new(kind))
+            Kind::Literal(value) => value.type_of(),
+            Kind::Ident(name) => match self.lookup(name) {
+                Some(Binding::Variable(ty)) => ty,
+                Some(Binding::Type(ty)) => {
+                    expr.kind = Kind::Literal(Value::Type(ty.clone()));
+                    Type::Type(Arc::new(ty))
                 }
                 None => {
                     let name = name.clone();
-                    self.undeclared(at, &name)
+                    self.report_undeclared(offset, &name)
                 }
             },
             Kind::Select { .. } => self.select(expr),
@@ -95,313 +96,315 @@ impl Checker<'_> {
             Kind::List(elements) => {
                 let mut joined = None;
                 for (element, optional) in elements {
-                    let mut kind = self.check(element);
+                    let mut ty = self.check(element);
                     if *optional {
-                        kind = self.unwrapped(element.at, kind);
+                        ty = self.unwrap_optional(element.offset, ty);
                     }
-                    joined = Some(self.join(element.at, joined, kind));
+                    joined = Some(self.join(element.offset, joined, ty));
                 }
-                let element = joined.unwrap_or_else(|| self.unknowns.fresh());
+                let element = joined.unwrap_or_else(|| self.substitutions.fresh());
                 Type::list(element)
             }
             Kind::Map(entries) => {
                 let (mut keys, mut values) = (None, None);
                 for entry in entries {
-                    let kind = self.check(&mut entry.key);
-                    keys = Some(self.join(entry.key.at, keys, kind));
-                    let mut kind = self.check(&mut entry.value);
+                    let ty = self.check(&mut entry.key);
+                    keys = Some(self.join(entry.key.offset, keys, ty));
+                    let mut ty = self.check(&mut entry.value);
                     if entry.optional {
-                        kind = self.unwrapped(entry.value.at, kind);
+                        ty = self.unwrap_optional(entry.value.offset, ty);
                     }
-                    values = Some(self.join(entry.value.at, values, kind));
+                    values = Some(self.join(entry.value.offset, values, ty));
                 }
-                let keys = keys.unwrap_or_else(|| self.unknowns.fresh());
-                let values = values.unwrap_or_else(|| self.unknowns.fresh());
+                let keys = keys.unwrap_or_else(|| self.substitutions.fresh());
+                let values = values.unwrap_or_else(|| self.substitutions.fresh());
                 Type::map(keys, values)
             }
             Kind::Struct { name, fields } => {
                 let name = name.clone();
-                self.message(at, &name, fields)
+                self.message(offset, &name, fields)
             }
-            Kind::Fold(fold) => self.fold(fold),
+            Kind::Comprehension(comprehension) => self.comprehension(comprehension),
         }
     }
 
-    fn named(&self, name: &str) -> Option<Named> {
-        if let Some(kind) = self.locals.get(name).and_then(|kinds| kinds.last()) {
-            return Some(Named::Variable(kind.clone()));
+    fn lookup(&self, name: &str) -> Option<Binding> {
+        if let Some(ty) = self.locals.get(name).and_then(|types| types.last()) {
+            return Some(Binding::Variable(ty.clone()));
         }
         let global = name.strip_prefix('.').unwrap_or(name);
-        if let Some(kind) = self.env.variables.get(global) {
-            return Some(Named::Variable(kind.clone()));
+        if let Some(ty) = self.env.variables.get(global) {
+            return Some(Binding::Variable(ty.clone()));
         }
-        self.env.type_named(global).filter(|_| self.env.message(global).is_none()).map(Named::Type)
+        self.env.type_named(global).filter(|_| self.env.message(global).is_none()).map(Binding::Type)
     }
 
-    /// `a.b.c`, when that is all it is.
-    fn qualified(expr: &Expr) -> Option<String> {
+    /// Returns the qualified name if the expression is only `a.b.c`.
+    fn qualified_name(expr: &Expr) -> Option<String> {
         match &expr.kind {
             Kind::Ident(name) => Some(name.to_string()),
-            Kind::Select { operand, field, test: false } => Some(format!("{}.{field}", Self::qualified(operand)?)),
+            Kind::Select { operand, field, test: false } => Some(format!("{}.{field}", Self::qualified_name(operand)?)),
             _ => None,
         }
     }
 
     fn select(&mut self, expr: &mut Expr) -> Type {
-        if let Some(name) = Self::qualified(expr)
-            && let Some(kind) = self.env.variables.get(&name).cloned()
+        if let Some(name) = Self::qualified_name(expr)
+            && let Some(ty) = self.env.variables.get(&name).cloned()
         {
             expr.kind = Kind::Ident(name.into());
-            return kind;
+            return ty;
         }
-        if let Some(name) = Self::qualified(expr)
-            && let Some(kind) = self.env.type_named(&name).filter(|_| self.env.message(&name).is_none())
+        if let Some(name) = Self::qualified_name(expr)
+            && let Some(ty) = self.env.type_named(&name).filter(|_| self.env.message(&name).is_none())
         {
-            expr.kind = Kind::Literal(Value::Type(kind.clone()));
-            return Type::Type(Arc::new(kind));
+            expr.kind = Kind::Literal(Value::Type(ty.clone()));
+            return Type::Type(Arc::new(ty));
         }
         let Kind::Select { operand, field, test } = &mut expr.kind else { return Type::Error };
         let (field, test) = (field.clone(), *test);
-        let kind = self.field(expr.at, operand, &field, false);
-        if test { Type::Bool } else { self.unknowns.resolve(&kind, false) }
+        let ty = self.field(expr.offset, operand, &field, false);
+        if test { Type::Bool } else { self.substitutions.resolve(&ty, false) }
     }
 
-    fn field(&mut self, at: u32, operand: &mut Expr, field: &str, optional: bool) -> Type {
-        let kind = self.check(operand);
-        let kind = self.unknowns.resolve(&kind, false);
-        let (target, is_optional) = match kind.optional_of() {
-            Some(of) => (of.clone(), true),
-            None => (kind, false),
+    fn field(&mut self, offset: u32, operand: &mut Expr, field: &str, optional: bool) -> Type {
+        let ty = self.check(operand);
+        let ty = self.substitutions.resolve(&ty, false);
+        let (target, is_optional) = match ty.optional_inner() {
+            Some(inner) => (inner.clone(), true),
+            None => (ty, false),
         };
-        let found = match &target {
+        let field_type = match &target {
             Type::Map(_, value) => (**value).clone(),
-            Type::Struct(of) => match of.fields.get(field) {
-                Some(kind) => kind.clone(),
-                None if of.open => Type::Dyn,
+            Type::Struct(inner) => match inner.fields.get(field) {
+                Some(ty) => ty.clone(),
+                None if inner.open => Type::Dyn,
                 None => {
-                    self.complain(at, format!("undefined field '{field}'"));
+                    self.report(offset, format!("undefined field '{field}'"));
                     Type::Error
                 }
             },
             Type::Param(_) => {
-                self.unknowns.assign(&Type::Dyn, &target);
+                self.substitutions.assign(&Type::Dyn, &target);
                 Type::Dyn
             }
             Type::Dyn | Type::Error => Type::Dyn,
             other => {
-                self.complain(at, format!("type '{other}' does not support field selection"));
+                self.report(offset, format!("type '{other}' does not support field selection"));
                 Type::Dyn
             }
         };
-        if is_optional || optional { Type::optional(found) } else { found }
+        if is_optional || optional { Type::optional(field_type) } else { field_type }
     }
 
-    fn unwrapped(&mut self, at: u32, kind: Type) -> Type {
-        let kind = self.unknowns.resolve(&kind, false);
-        match kind.optional_of() {
-            Some(of) => of.clone(),
+    fn unwrap_optional(&mut self, offset: u32, ty: Type) -> Type {
+        let ty = self.substitutions.resolve(&ty, false);
+        match ty.optional_inner() {
+            Some(inner) => inner.clone(),
             None => {
-                if !kind.is_dyn() {
-                    self.mismatch(at, &Type::optional(kind.clone()), &kind);
+                if !ty.is_dyn() {
+                    self.report_mismatch(offset, &Type::optional(ty.clone()), &ty);
                 }
-                kind
+                ty
             }
         }
     }
 
-    /// The type of elements that have to be alike.
-    fn join(&mut self, at: u32, before: Option<Type>, kind: Type) -> Type {
-        let Some(before) = before else { return kind };
-        if self.unknowns.assign(&before, &kind) {
-            return most_general(&before, &kind);
+    /// Unifies the type of the next element of a list or map literal with that of the earlier ones.
+    fn join(&mut self, offset: u32, previous: Option<Type>, ty: Type) -> Type {
+        let Some(previous) = previous else { return ty };
+        if self.substitutions.assign(&previous, &ty) {
+            return most_general(&previous, &ty);
         }
-        self.mismatch(at, &before, &kind);
+        self.report_mismatch(offset, &previous, &ty);
         Type::Error
     }
 
     fn function(&self, name: &str) -> Option<&'static Function> {
         let function = functions::find(name.strip_prefix('.').unwrap_or(name))?;
-        let there = match function.name {
+        let is_enabled = match function.name {
             "includes" => self.env.has(Extension::Devices),
             "jsonpatch.escapeKey" => self.env.has(Extension::Mutation),
             _ => true,
         };
-        there.then_some(function)
+        is_enabled.then_some(function)
     }
 
     fn call(&mut self, expr: &mut Expr) -> Type {
-        let (id, at) = (expr.id, expr.at);
+        let (id, offset) = (expr.id, expr.offset);
         let Kind::Call(call) = &mut expr.kind else { return Type::Error };
         if &*call.function == operators::OPTIONAL_SELECT {
-            return self.optional_select(at, call);
+            return self.optional_select(offset, call);
         }
-        let mut kinds: Vec<Type> = call.args.iter_mut().map(|arg| self.check(arg)).collect();
+        let mut types: Vec<Type> = call.args.iter_mut().map(|arg| self.check(arg)).collect();
         let Some(target) = &mut call.target else {
             let Some(function) = self.function(&call.function) else {
-                return self.undeclared(at, &call.function.clone());
+                return self.report_undeclared(offset, &call.function.clone());
             };
-            return self.resolve(id, at, call, function, &kinds);
+            return self.resolve(id, offset, call, function, &types);
         };
-        // `a.b.f()` may be a function of that name.
-        if let Some(prefix) = Self::qualified(target)
+        // `a.b.f()` may be a call of the namespaced function `a.b.f`.
+        if let Some(prefix) = Self::qualified_name(target)
             && let Some(function) = self.function(&format!("{prefix}.{}", call.function))
         {
             call.target = None;
-            return self.resolve(id, at, call, function, &kinds);
+            return self.resolve(id, offset, call, function, &types);
         }
-        kinds.insert(0, self.check(target));
-        let Some(function) = self.function(&call.function) else { return self.undeclared(at, &call.function.clone()) };
-        self.resolve(id, at, call, function, &kinds)
+        types.insert(0, self.check(target));
+        let Some(function) = self.function(&call.function) else {
+            return self.report_undeclared(offset, &call.function.clone());
+        };
+        self.resolve(id, offset, call, function, &types)
     }
 
-    fn optional_select(&mut self, at: u32, call: &mut Call) -> Type {
+    fn optional_select(&mut self, offset: u32, call: &mut Call) -> Type {
         call.run = functions::find(operators::OPTIONAL_SELECT);
         let [operand, field] = call.args.as_mut_slice() else { return Type::Error };
         let Kind::Literal(Value::String(name)) = field.kind.clone() else { return Type::Error };
         self.check(field);
-        let kind = self.field(at, operand, &name, true);
-        self.unknowns.resolve(&kind, false)
+        let ty = self.field(offset, operand, &name, true);
+        self.substitutions.resolve(&ty, false)
     }
 
-    fn resolve(&mut self, id: u32, at: u32, call: &mut Call, function: &'static Function, kinds: &[Type]) -> Type {
+    fn resolve(&mut self, id: u32, offset: u32, call: &mut Call, function: &'static Function, types: &[Type]) -> Type {
         call.run = Some(function);
         call.function = function.name.into();
         let is_method = call.target.is_some();
         if matches!(function.name, operators::AND | operators::OR) {
-            let mut fine = true;
-            for (arg, kind) in call.args.iter().zip(kinds) {
-                if !self.unknowns.assign(kind, &Type::Bool) {
-                    self.mismatch(arg.at, &Type::Bool, kind);
-                    fine = false;
+            let mut is_valid = true;
+            for (arg, ty) in call.args.iter().zip(types) {
+                if !self.substitutions.assign(ty, &Type::Bool) {
+                    self.report_mismatch(arg.offset, &Type::Bool, ty);
+                    is_valid = false;
                 }
             }
-            self.facts.overloads[id as usize] = vec![0];
-            return if fine { Type::Bool } else { Type::Error };
+            self.type_info.overloads[id as usize] = vec![0];
+            return if is_valid { Type::Bool } else { Type::Error };
         }
         let mut result: Option<Type> = None;
         for (index, overload) in function.overloads.iter().enumerate() {
             if overload.is_method != is_method {
                 continue;
             }
-            let letters: Vec<Type> = (0..overload.open).map(|_| self.unknowns.fresh()).collect();
-            let params: Vec<Type> = overload.params.iter().map(|param| instantiate(param, &letters)).collect();
-            if !self.unknowns.assign_all(kinds, &params) {
+            let type_vars: Vec<Type> = (0..overload.type_param_count).map(|_| self.substitutions.fresh()).collect();
+            let params: Vec<Type> = overload.params.iter().map(|param| instantiate(param, &type_vars)).collect();
+            if !self.substitutions.assign_all(types, &params) {
                 continue;
             }
-            self.facts.overloads[id as usize].push(index);
-            let given = self.unknowns.resolve(&instantiate(&overload.result, &letters), false);
+            self.type_info.overloads[id as usize].push(index);
+            let result_type = self.substitutions.resolve(&instantiate(&overload.result, &type_vars), false);
             result = Some(match result {
-                None => given,
-                Some(before) if !before.is_dyn() && !given.is_exactly(&before) => Type::Dyn,
-                Some(before) => before,
+                None => result_type,
+                Some(previous) if !previous.is_dyn() && !result_type.is_exactly(&previous) => Type::Dyn,
+                Some(previous) => previous,
             });
         }
         result.unwrap_or_else(|| {
-            let mut shown: Vec<String> =
-                kinds.iter().map(|kind| self.unknowns.resolve(kind, true).to_string()).collect();
-            let object = if is_method { format!("{}.", shown.remove(0)) } else { String::new() };
-            let signature = format!("{object}({})", shown.join(", "));
-            self.complain(at, format!("found no matching overload for '{}' applied to '{signature}'", function.name));
+            let mut names: Vec<String> =
+                types.iter().map(|ty| self.substitutions.resolve(ty, true).to_string()).collect();
+            let object = if is_method { format!("{}.", names.remove(0)) } else { String::new() };
+            let signature = format!("{object}({})", names.join(", "));
+            self.report(offset, format!("found no matching overload for '{}' applied to '{signature}'", function.name));
             Type::Error
         })
     }
 
-    fn message(&mut self, at: u32, name: &str, fields: &mut [Field]) -> Type {
-        let kind = match self.env.message(name.strip_prefix('.').unwrap_or(name)) {
-            Some(kind) => kind,
+    fn message(&mut self, offset: u32, name: &str, fields: &mut [Field]) -> Type {
+        let ty = match self.env.message(name.strip_prefix('.').unwrap_or(name)) {
+            Some(ty) => ty,
             None if self.env.type_named(name).is_some() => {
-                self.complain(at, format!("'{name}' is not a message type"));
+                self.report(offset, format!("'{name}' is not a message type"));
                 Type::Error
             }
-            None => return self.undeclared(at, name),
+            None => return self.report_undeclared(offset, name),
         };
         for field in fields {
-            let mut given = self.check(&mut field.value);
-            let wanted = match &kind {
-                Type::Struct(of) => match of.fields.get(&*field.name) {
-                    Some(kind) => kind.clone(),
-                    None if of.open => Type::Dyn,
+            let mut actual = self.check(&mut field.value);
+            let expected = match &ty {
+                Type::Struct(inner) => match inner.fields.get(&*field.name) {
+                    Some(ty) => ty.clone(),
+                    None if inner.open => Type::Dyn,
                     None => {
-                        self.complain(field.at, format!("undefined field '{}'", field.name));
+                        self.report(field.offset, format!("undefined field '{}'", field.name));
                         Type::Error
                     }
                 },
                 _ => Type::Error,
             };
             if field.optional {
-                given = self.unwrapped(field.value.at, given);
+                actual = self.unwrap_optional(field.value.offset, actual);
             }
-            if !self.unknowns.assign(&wanted, &given) {
-                let given = self.unknowns.resolve(&given, false);
+            if !self.substitutions.assign(&expected, &actual) {
+                let actual = self.substitutions.resolve(&actual, false);
                 let name = &field.name;
-                self.complain(
-                    field.at,
-                    format!("expected type of field '{name}' is '{wanted}' but provided type is '{given}'"),
+                self.report(
+                    field.offset,
+                    format!("expected type of field '{name}' is '{expected}' but provided type is '{actual}'"),
                 );
             }
         }
-        kind
+        ty
     }
 
-    fn fold(&mut self, fold: &mut Fold) -> Type {
-        let range = self.check(&mut fold.range);
-        let accu = self.check(&mut fold.init);
-        let range = self.unknowns.resolve(&range, false);
+    fn comprehension(&mut self, comprehension: &mut Comprehension) -> Type {
+        let range = self.check(&mut comprehension.range);
+        let accumulator = self.check(&mut comprehension.init);
+        let range = self.substitutions.resolve(&range, false);
         let (first, second) = match &range {
-            Type::List(of) if fold.second.is_some() => (Type::Int, (**of).clone()),
-            Type::List(of) => ((**of).clone(), Type::Dyn),
+            Type::List(inner) if comprehension.second.is_some() => (Type::Int, (**inner).clone()),
+            Type::List(inner) => ((**inner).clone(), Type::Dyn),
             Type::Map(key, value) => ((**key).clone(), (**value).clone()),
             Type::Dyn | Type::Error | Type::Param(_) => {
-                self.unknowns.assign(&Type::Dyn, &range);
+                self.substitutions.assign(&Type::Dyn, &range);
                 (Type::Dyn, Type::Dyn)
             }
             other => {
-                let why = format!(
+                let message = format!(
                     "expression of type '{other}' cannot be range of a comprehension (must be list, map, or dynamic)"
                 );
-                self.complain(fold.range.at, why);
+                self.report(comprehension.range.offset, message);
                 (Type::Error, Type::Error)
             }
         };
-        self.declare(&fold.accu, accu.clone());
-        self.declare(&fold.var, first);
-        if let Some(name) = &fold.second {
+        self.declare(&comprehension.accumulator, accumulator.clone());
+        self.declare(&comprehension.var, first);
+        if let Some(name) = &comprehension.second {
             self.declare(name, second);
         }
-        let condition = self.check(&mut fold.condition);
-        self.wants(fold.condition.at, &Type::Bool, &condition);
-        let step = self.check(&mut fold.step);
-        self.wants(fold.step.at, &accu, &step);
-        self.forget(&fold.var);
-        if let Some(name) = &fold.second {
-            self.forget(name);
+        let condition = self.check(&mut comprehension.condition);
+        self.expect_type(comprehension.condition.offset, &Type::Bool, &condition);
+        let step = self.check(&mut comprehension.step);
+        self.expect_type(comprehension.step.offset, &accumulator, &step);
+        self.undeclare(&comprehension.var);
+        if let Some(name) = &comprehension.second {
+            self.undeclare(name);
         }
-        let result = self.check(&mut fold.result);
-        self.forget(&fold.accu);
-        self.unknowns.resolve(&result, false)
+        let result = self.check(&mut comprehension.result);
+        self.undeclare(&comprehension.accumulator);
+        self.substitutions.resolve(&result, false)
     }
 
-    fn wants(&mut self, at: u32, wanted: &Type, found: &Type) {
-        if !self.unknowns.assign(wanted, found) {
-            self.mismatch(at, wanted, found);
+    fn expect_type(&mut self, offset: u32, expected: &Type, actual: &Type) {
+        if !self.substitutions.assign(expected, actual) {
+            self.report_mismatch(offset, expected, actual);
         }
     }
 }
 
-enum Named {
+enum Binding {
     Variable(Type),
     Type(Type),
 }
 
-/// A signature's type with fresh unknowns for its letters.
-fn instantiate(kind: &Type, letters: &[Type]) -> Type {
-    match kind {
-        Type::Param(number) => letters.get(*number as usize).cloned().unwrap_or(Type::Dyn),
-        Type::List(of) => Type::list(instantiate(of, letters)),
-        Type::Type(of) => Type::Type(Arc::new(instantiate(of, letters))),
-        Type::Map(key, value) => Type::map(instantiate(key, letters), instantiate(value, letters)),
+/// Replaces the type parameters in a signature's type with fresh type variables.
+fn instantiate(ty: &Type, type_vars: &[Type]) -> Type {
+    match ty {
+        Type::Param(number) => type_vars.get(*number as usize).cloned().unwrap_or(Type::Dyn),
+        Type::List(inner) => Type::list(instantiate(inner, type_vars)),
+        Type::Type(inner) => Type::Type(Arc::new(instantiate(inner, type_vars))),
+        Type::Map(key, value) => Type::map(instantiate(key, type_vars), instantiate(value, type_vars)),
         Type::Opaque(name, params) if !params.is_empty() => {
-            Type::Opaque(name.clone(), params.iter().map(|of| instantiate(of, letters)).collect())
+            Type::Opaque(name.clone(), params.iter().map(|inner| instantiate(inner, type_vars)).collect())
         }
         other => other.clone(),
     }

@@ -1,35 +1,35 @@
-//! What an expression costs at most, told before it runs; in units of about 50 nanoseconds, as kube-apiserver counts them.
+//! Static cost estimation and runtime cost accounting, in kube-apiserver's units of roughly 50 nanoseconds.
 
 use std::{collections::HashMap, sync::Arc};
 
 use crate::{
-    ast::{Call, Expr, Facts, Fold, Kind, operators},
+    ast::{Call, Comprehension, Expr, Kind, TypeInfo, operators},
     functions::{Function, Overload},
     schema::Decl,
     types::Type,
     value::Value,
 };
 
-pub(crate) const TRAVERSAL: f64 = 0.1;
-pub(crate) const PATTERN: f64 = 0.25;
-pub(crate) const LIST: u64 = 10;
-pub(crate) const MAP: u64 = 30;
-pub(crate) const MESSAGE: u64 = 40;
-/// What asking an authorizer costs.
-pub(crate) const CHECK: u64 = 350_000;
+pub(crate) const STRING_TRAVERSAL_FACTOR: f64 = 0.1;
+pub(crate) const REGEX_LENGTH_FACTOR: f64 = 0.25;
+pub(crate) const LIST_CREATE_COST: u64 = 10;
+pub(crate) const MAP_CREATE_COST: u64 = 30;
+pub(crate) const MESSAGE_CREATE_COST: u64 = 40;
+/// Cost of an authorizer check.
+pub(crate) const AUTHORIZER_CHECK_COST: u64 = 350_000;
 
-/// From at least to at most.
+/// Inclusive lower and upper bounds of a cost or size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Range {
+pub(crate) struct Bounds {
     pub(crate) min: u64,
     pub(crate) max: u64,
 }
 
-const UNKNOWN: Range = Range { min: 0, max: u64::MAX };
-const NOTHING: Range = Range::fixed(0);
-const ONE: Range = Range::fixed(1);
+const UNKNOWN: Bounds = Bounds { min: 0, max: u64::MAX };
+const ZERO: Bounds = Bounds::fixed(0);
+const ONE: Bounds = Bounds::fixed(1);
 
-impl Range {
+impl Bounds {
     pub(crate) const fn fixed(value: u64) -> Self {
         Self { min: value, max: value }
     }
@@ -46,11 +46,11 @@ impl Range {
         Self { min: self.min.saturating_mul(other.min), max: self.max.saturating_mul(other.max) }
     }
 
-    fn by(self, factor: f64) -> Self {
+    fn scale(self, factor: f64) -> Self {
         Self { min: scaled(self.min, factor), max: scaled(self.max, factor) }
     }
 
-    fn or(self, other: Self) -> Self {
+    fn union(self, other: Self) -> Self {
         Self { min: self.min.min(other.min), max: self.max.max(other.max) }
     }
 }
@@ -65,14 +65,14 @@ pub(crate) fn scaled(value: u64, factor: f64) -> u64 {
     (value as f64 * factor).ceil() as u64
 }
 
-/// What a checked expression costs, over variables whose sizes are known.
-pub(crate) fn estimate(expr: &Expr, facts: &Facts, sizes: &[(&str, &Decl)]) -> Range {
-    Coster {
-        facts,
+/// Estimates the cost of a checked expression. `sizes` gives the schemas that bound its variables.
+pub(crate) fn estimate(expr: &Expr, type_info: &TypeInfo, sizes: &[(&str, &Decl)]) -> Bounds {
+    Estimator {
+        type_info,
         sizes,
         paths: HashMap::new(),
         locals: HashMap::new(),
-        known: HashMap::new(),
+        node_sizes: HashMap::new(),
         entries: HashMap::new(),
     }
     .cost(expr)
@@ -80,57 +80,57 @@ pub(crate) fn estimate(expr: &Expr, facts: &Facts, sizes: &[(&str, &Decl)]) -> R
 
 type Path = Vec<Arc<str>>;
 
-/// How large the keys and values of a container are.
+/// Size bounds of a container's keys and values.
 #[derive(Debug, Clone, Copy)]
-struct Entries {
+struct EntrySizes {
     is_list: bool,
-    key: Range,
-    value: Range,
+    key: Bounds,
+    value: Bounds,
 }
 
-impl Entries {
-    fn or(self, other: Self) -> Self {
-        Self { is_list: self.is_list, key: self.key.or(other.key), value: self.value.or(other.value) }
+impl EntrySizes {
+    fn union(self, other: Self) -> Self {
+        Self { is_list: self.is_list, key: self.key.union(other.key), value: self.value.union(other.value) }
     }
 }
 
 #[derive(Debug, Clone)]
 struct Local {
     path: Path,
-    size: Option<Range>,
-    entries: Option<Entries>,
+    size: Option<Bounds>,
+    entries: Option<EntrySizes>,
 }
 
-/// The cost of a call, and the size of what it gives.
+/// The estimated cost of a call and the size of its result.
 struct Estimate {
-    cost: Range,
-    size: Option<Range>,
+    cost: Bounds,
+    size: Option<Bounds>,
 }
 
 impl Estimate {
-    fn cost(cost: Range) -> Self {
+    fn cost(cost: Bounds) -> Self {
         Self { cost, size: None }
     }
 
-    fn sized(cost: Range, size: Range) -> Self {
+    fn sized(cost: Bounds, size: Bounds) -> Self {
         Self { cost, size: Some(size) }
     }
 }
 
-struct Coster<'e> {
-    facts: &'e Facts,
+struct Estimator<'e> {
+    type_info: &'e TypeInfo,
     sizes: &'e [(&'e str, &'e Decl)],
     paths: HashMap<u32, Path>,
     locals: HashMap<Arc<str>, Vec<Local>>,
-    known: HashMap<u32, Range>,
-    entries: HashMap<u32, Entries>,
+    node_sizes: HashMap<u32, Bounds>,
+    entries: HashMap<u32, EntrySizes>,
 }
 
-impl Coster<'_> {
-    fn cost(&mut self, expr: &Expr) -> Range {
+impl Estimator<'_> {
+    fn cost(&mut self, expr: &Expr) -> Bounds {
         match &expr.kind {
             Kind::Literal(Value::Type(_)) => ONE,
-            Kind::Literal(_) => NOTHING,
+            Kind::Literal(_) => ZERO,
             Kind::Ident(name) => {
                 let path = self.local(name).map_or_else(|| vec![name.clone()], |local| local.path.clone());
                 self.paths.insert(expr.id, path);
@@ -139,41 +139,41 @@ impl Coster<'_> {
             Kind::Select { operand, test: true, .. } => self.cost(operand),
             Kind::Select { operand, field, .. } => {
                 let cost = self.cost(operand);
-                let of = self.facts.of_type(operand);
-                let own = matches!(of, Type::Map(..) | Type::Struct(_) | Type::Param(_));
+                let operand_type = self.type_info.type_of(operand);
+                let is_charged = matches!(operand_type, Type::Map(..) | Type::Struct(_) | Type::Param(_));
                 let mut path = self.path(operand);
                 path.push(field.clone());
                 self.paths.insert(expr.id, path);
-                cost.plus(if own { ONE } else { NOTHING })
+                cost.plus(if is_charged { ONE } else { ZERO })
             }
             Kind::Call(call) => self.call(expr, call),
             Kind::List(elements) => {
-                let mut cost = Range::fixed(LIST);
-                let mut size = Range { min: if elements.is_empty() { 0 } else { u64::MAX }, max: 0 };
+                let mut cost = Bounds::fixed(LIST_CREATE_COST);
+                let mut size = Bounds { min: if elements.is_empty() { 0 } else { u64::MAX }, max: 0 };
                 for (element, _) in elements {
                     cost = cost.plus(self.cost(element));
-                    size = size.or(self.size_or_unknown(element));
+                    size = size.union(self.size_or_unknown(element));
                 }
-                self.entries.insert(expr.id, Entries { is_list: true, key: ONE, value: size });
+                self.entries.insert(expr.id, EntrySizes { is_list: true, key: ONE, value: size });
                 cost
             }
             Kind::Map(entries) => {
-                let mut cost = Range::fixed(MAP);
-                let empty = Range { min: if entries.is_empty() { 0 } else { u64::MAX }, max: 0 };
+                let mut cost = Bounds::fixed(MAP_CREATE_COST);
+                let empty = Bounds { min: if entries.is_empty() { 0 } else { u64::MAX }, max: 0 };
                 let (mut key, mut value) = (empty, empty);
                 for entry in entries {
                     cost = cost.plus(self.cost(&entry.key)).plus(self.cost(&entry.value));
-                    key = key.or(self.size_or_unknown(&entry.key));
-                    value = value.or(self.size_or_unknown(&entry.value));
+                    key = key.union(self.size_or_unknown(&entry.key));
+                    value = value.union(self.size_or_unknown(&entry.value));
                 }
-                self.entries.insert(expr.id, Entries { is_list: false, key, value });
+                self.entries.insert(expr.id, EntrySizes { is_list: false, key, value });
                 cost
             }
             Kind::Struct { fields, .. } => {
-                fields.iter().fold(Range::fixed(MESSAGE), |cost, field| cost.plus(self.cost(&field.value)))
+                fields.iter().fold(Bounds::fixed(MESSAGE_CREATE_COST), |cost, field| cost.plus(self.cost(&field.value)))
             }
-            Kind::Fold(fold) if fold.is_bind() => self.bind(expr, fold),
-            Kind::Fold(fold) => self.fold(expr, fold),
+            Kind::Comprehension(comprehension) if comprehension.is_bind() => self.bind(expr, comprehension),
+            Kind::Comprehension(comprehension) => self.comprehension(expr, comprehension),
         }
     }
 
@@ -200,30 +200,30 @@ impl Coster<'_> {
         self.paths.get(&expr.id).cloned().unwrap_or_default()
     }
 
-    /// The size that a schema gives what a path leads to.
-    fn declared(&self, path: &[Arc<str>]) -> Option<Range> {
+    /// Returns the size bound that the schema gives the value at `path`.
+    fn declared_size(&self, path: &[Arc<str>]) -> Option<Bounds> {
         let (root, rest) = path.split_first()?;
         let (_, decl) = self.sizes.iter().find(|(name, _)| *name == &**root)?;
-        decl.size_at(rest).map(Range::up_to)
+        decl.size_at(rest).map(Bounds::up_to)
     }
 
-    fn size(&mut self, expr: &Expr) -> Option<Range> {
-        if let Some(size) = self.known.get(&expr.id) {
+    fn size(&mut self, expr: &Expr) -> Option<Bounds> {
+        if let Some(size) = self.node_sizes.get(&expr.id) {
             return Some(*size);
         }
         match &expr.kind {
-            Kind::Literal(Value::String(text)) => return Some(Range::fixed(text.chars().count() as u64)),
-            Kind::Literal(Value::Bytes(bytes)) => return Some(Range::fixed(bytes.len() as u64)),
+            Kind::Literal(Value::String(text)) => return Some(Bounds::fixed(text.chars().count() as u64)),
+            Kind::Literal(Value::Bytes(bytes)) => return Some(Bounds::fixed(bytes.len() as u64)),
             Kind::Literal(_) => return Some(ONE),
-            Kind::List(elements) => return Some(Range::fixed(elements.len() as u64)),
-            Kind::Map(entries) => return Some(Range::fixed(entries.len() as u64)),
+            Kind::List(elements) => return Some(Bounds::fixed(elements.len() as u64)),
+            Kind::Map(entries) => return Some(Bounds::fixed(entries.len() as u64)),
             _ => {}
         }
-        if let Some(size) = self.declared(&self.path(expr)) {
-            self.known.insert(expr.id, size);
+        if let Some(size) = self.declared_size(&self.path(expr)) {
+            self.node_sizes.insert(expr.id, size);
             return Some(size);
         }
-        if is_scalar(self.facts.of_type(expr)) {
+        if is_scalar(self.type_info.type_of(expr)) {
             return Some(ONE);
         }
         match &expr.kind {
@@ -232,11 +232,11 @@ impl Coster<'_> {
         }
     }
 
-    fn size_or_unknown(&mut self, expr: &Expr) -> Range {
+    fn size_or_unknown(&mut self, expr: &Expr) -> Bounds {
         self.size(expr).unwrap_or(UNKNOWN)
     }
 
-    fn entries(&self, expr: &Expr) -> Option<Entries> {
+    fn entries(&self, expr: &Expr) -> Option<EntrySizes> {
         if let Some(entries) = self.entries.get(&expr.id) {
             return Some(*entries);
         }
@@ -246,104 +246,115 @@ impl Coster<'_> {
         }
     }
 
-    fn iterated(&self, range: &Expr, part: &str, size: Option<Range>) -> Local {
+    fn loop_variable(&self, range: &Expr, part: &str, size: Option<Bounds>) -> Local {
         let mut path = self.path(range);
         path.push(part.into());
         Local { path, size, entries: None }
     }
 
-    fn fold(&mut self, expr: &Expr, fold: &Fold) -> Range {
-        let mut cost = self.cost(&fold.range).plus(self.cost(&fold.init));
-        let accu =
-            Local { path: self.path(&fold.init), size: self.size(&fold.init), entries: self.entries(&fold.init) };
-        self.push(&fold.accu, accu);
-        let entries = self.entries(&fold.range);
-        let is_list =
-            entries.map_or_else(|| matches!(self.facts.of_type(&fold.range), Type::List(_)), |entries| entries.is_list);
+    fn comprehension(&mut self, expr: &Expr, comprehension: &Comprehension) -> Bounds {
+        let mut cost = self.cost(&comprehension.range).plus(self.cost(&comprehension.init));
+        let accumulator = Local {
+            path: self.path(&comprehension.init),
+            size: self.size(&comprehension.init),
+            entries: self.entries(&comprehension.init),
+        };
+        self.push(&comprehension.accumulator, accumulator);
+        let entries = self.entries(&comprehension.range);
+        let is_list = entries.map_or_else(
+            || matches!(self.type_info.type_of(&comprehension.range), Type::List(_)),
+            |entries| entries.is_list,
+        );
         let (key, value) = (entries.map(|entries| entries.key), entries.map(|entries| entries.value));
         let (keys, values) = if is_list { ("@indices", "@items") } else { ("@keys", "@values") };
-        if let Some(second) = &fold.second {
-            let (key, value) = (self.iterated(&fold.range, keys, key), self.iterated(&fold.range, values, value));
-            self.push(&fold.var, key);
+        if let Some(second) = &comprehension.second {
+            let (key, value) = (
+                self.loop_variable(&comprehension.range, keys, key),
+                self.loop_variable(&comprehension.range, values, value),
+            );
+            self.push(&comprehension.var, key);
             self.push(second, value);
         } else {
             let (part, size) = if is_list { (values, value) } else { (keys, key) };
-            let local = self.iterated(&fold.range, part, size);
-            self.push(&fold.var, local);
+            let local = self.loop_variable(&comprehension.range, part, size);
+            self.push(&comprehension.var, local);
         }
-        let each = self.cost(&fold.condition).plus(self.cost(&fold.step));
-        self.pop(&fold.var);
-        if let Some(second) = &fold.second {
+        let per_iteration = self.cost(&comprehension.condition).plus(self.cost(&comprehension.step));
+        self.pop(&comprehension.var);
+        if let Some(second) = &comprehension.second {
             self.pop(second);
         }
-        cost = cost.plus(self.cost(&fold.result));
-        self.pop(&fold.accu);
-        let count = self.size_or_unknown(&fold.range);
-        match &fold.init.kind {
+        cost = cost.plus(self.cost(&comprehension.result));
+        self.pop(&comprehension.accumulator);
+        let count = self.size_or_unknown(&comprehension.range);
+        match &comprehension.init.kind {
             Kind::Literal(_) => {
-                if let Some(size) = self.size(&fold.init) {
-                    self.known.insert(expr.id, size);
+                if let Some(size) = self.size(&comprehension.init) {
+                    self.node_sizes.insert(expr.id, size);
                 }
             }
             Kind::List(_) | Kind::Map(_) => {
-                self.known.insert(expr.id, count);
-                if let Some(entries) = self.entries(&fold.step) {
+                self.node_sizes.insert(expr.id, count);
+                if let Some(entries) = self.entries(&comprehension.step) {
                     self.entries.insert(expr.id, entries);
                 }
             }
             _ => {}
         }
-        cost.plus(count.times(each))
+        cost.plus(count.times(per_iteration))
     }
 
-    fn bind(&mut self, expr: &Expr, fold: &Fold) -> Range {
-        let cost = self.cost(&fold.range).plus(self.cost(&fold.init));
-        let local =
-            Local { path: self.path(&fold.init), size: self.size(&fold.init), entries: self.entries(&fold.init) };
-        self.push(&fold.accu, local);
-        let cost = cost.plus(self.cost(&fold.result));
-        if let Some(size) = self.size(&fold.result) {
-            self.known.insert(expr.id, size);
+    fn bind(&mut self, expr: &Expr, comprehension: &Comprehension) -> Bounds {
+        let cost = self.cost(&comprehension.range).plus(self.cost(&comprehension.init));
+        let local = Local {
+            path: self.path(&comprehension.init),
+            size: self.size(&comprehension.init),
+            entries: self.entries(&comprehension.init),
+        };
+        self.push(&comprehension.accumulator, local);
+        let cost = cost.plus(self.cost(&comprehension.result));
+        if let Some(size) = self.size(&comprehension.result) {
+            self.node_sizes.insert(expr.id, size);
         }
-        if let Some(entries) = self.entries(&fold.result) {
+        if let Some(entries) = self.entries(&comprehension.result) {
             self.entries.insert(expr.id, entries);
         }
-        self.pop(&fold.accu);
+        self.pop(&comprehension.accumulator);
         cost
     }
 
-    fn call(&mut self, expr: &Expr, call: &Call) -> Range {
+    fn call(&mut self, expr: &Expr, call: &Call) -> Bounds {
         if &*call.function == "dyn" {
             let [arg] = call.args.as_slice() else { return ONE };
             let cost = self.cost(arg);
             if let Some(size) = self.size(arg) {
-                self.known.insert(expr.id, size);
+                self.node_sizes.insert(expr.id, size);
             }
             if let Some(entries) = self.entries(arg) {
                 self.entries.insert(expr.id, entries);
             }
             return cost.plus(ONE);
         }
-        let costs: Vec<Range> = call.args.iter().map(|arg| self.cost(arg)).collect();
-        let overloads = self.facts.overloads(expr).to_vec();
-        let Some(function) = call.run.filter(|_| !overloads.is_empty()) else { return NOTHING };
-        let target = call.target.as_ref().map_or(NOTHING, |target| self.cost(target));
-        let mut whole = Range { min: u64::MAX, max: 0 };
-        let mut size: Option<Range> = None;
+        let costs: Vec<Bounds> = call.args.iter().map(|arg| self.cost(arg)).collect();
+        let overloads = self.type_info.overloads(expr).to_vec();
+        let Some(function) = call.run.filter(|_| !overloads.is_empty()) else { return ZERO };
+        let target = call.target.as_ref().map_or(ZERO, |target| self.cost(target));
+        let mut total = Bounds { min: u64::MAX, max: 0 };
+        let mut size: Option<Bounds> = None;
         for index in overloads {
             let overload = &function.overloads[index];
             let estimate = self.overload(expr, function, overload, call, &costs);
-            whole = whole.or(estimate.cost);
-            if let Some(given) = estimate.size {
-                size = Some(size.map_or(given, |size| size.or(given)));
+            total = total.union(estimate.cost);
+            if let Some(result_size) = estimate.size {
+                size = Some(size.map_or(result_size, |size| size.union(result_size)));
             }
             if function.name == operators::INDEX {
-                let of = match &overload.params[0] {
+                let segment = match &overload.params[0] {
                     Type::List(_) => Some("@items"),
                     Type::Map(..) => Some("@values"),
                     _ => None,
                 };
-                if let Some(part) = of {
+                if let Some(part) = segment {
                     size = self.entries(&call.args[0]).map(|entries| entries.value);
                     let mut path = self.path(&call.args[0]);
                     path.push(part.into());
@@ -355,27 +366,27 @@ impl Coster<'_> {
             }
         }
         if let Some(size) = size {
-            self.known.insert(expr.id, size);
+            self.node_sizes.insert(expr.id, size);
         }
-        target.plus(whole)
+        target.plus(total)
     }
 
-    /// What each element of a list costs to look at.
-    fn element(&mut self, list: &Expr) -> Option<Range> {
-        let Type::List(of) = self.facts.of_type(list) else { return None };
-        if !matches!(**of, Type::String | Type::Bytes) {
+    /// Returns the cost of traversing one element of a list.
+    fn element(&mut self, list: &Expr) -> Option<Bounds> {
+        let Type::List(element_type) = self.type_info.type_of(list) else { return None };
+        if !matches!(**element_type, Type::String | Type::Bytes) {
             return Some(ONE);
         }
-        Some(self.element_size(list).by(TRAVERSAL).plus(ONE))
+        Some(self.element_size(list).scale(STRING_TRAVERSAL_FACTOR).plus(ONE))
     }
 
-    fn element_size(&mut self, list: &Expr) -> Range {
+    fn element_size(&mut self, list: &Expr) -> Bounds {
         let mut path = self.path(list);
         if path.is_empty() {
             return UNKNOWN;
         }
         path.push("@items".into());
-        self.declared(&path).unwrap_or(UNKNOWN)
+        self.declared_size(&path).unwrap_or(UNKNOWN)
     }
 
     fn overload(
@@ -384,130 +395,135 @@ impl Coster<'_> {
         function: &Function,
         overload: &Overload,
         call: &Call,
-        costs: &[Range],
+        costs: &[Bounds],
     ) -> Estimate {
-        let args: Range = costs.iter().fold(NOTHING, |sum, cost| sum.plus(*cost));
-        if let Some(estimate) = self.of_library(function.name, overload, call) {
+        let args: Bounds = costs.iter().fold(ZERO, |sum, cost| sum.plus(*cost));
+        if let Some(estimate) = self.library_call(function.name, overload, call) {
             return Estimate { cost: estimate.cost.plus(args), ..estimate };
         }
-        let sizes: Vec<Range> = call.args.iter().map(|arg| self.size_or_unknown(arg)).collect();
+        let sizes: Vec<Bounds> = call.args.iter().map(|arg| self.size_or_unknown(arg)).collect();
         let target = call.target.as_ref().map(|target| self.size_or_unknown(target));
-        let of_text = matches!(overload.params.first(), Some(Type::String | Type::Bytes));
+        let is_string = matches!(overload.params.first(), Some(Type::String | Type::Bytes));
         match (function.name, target, sizes.as_slice()) {
             (operators::AND | operators::OR, _, _) => {
-                Estimate::cost(Range { min: costs[0].min, max: costs[0].plus(costs[1]).max })
+                Estimate::cost(Bounds { min: costs[0].min, max: costs[0].plus(costs[1]).max })
             }
-            (operators::CONDITIONAL, _, [_, yes, no]) => {
+            (operators::CONDITIONAL, _, [_, if_true, if_false]) => {
                 if let (Some(one), Some(other)) = (self.entries(&call.args[1]), self.entries(&call.args[2])) {
-                    self.entries.insert(expr.id, one.or(other));
+                    self.entries.insert(expr.id, one.union(other));
                 }
-                Estimate::sized(costs[0].plus(costs[1].or(costs[2])), yes.or(*no))
+                Estimate::sized(costs[0].plus(costs[1].union(costs[2])), if_true.union(*if_false))
             }
-            (operators::ADD, _, [one, other]) if of_text || matches!(overload.params[0], Type::List(_)) => {
+            (operators::ADD, _, [one, other]) if is_string || matches!(overload.params[0], Type::List(_)) => {
                 let size = one.plus(*other);
                 if let (Some(one), Some(other)) = (self.entries(&call.args[0]), self.entries(&call.args[1])) {
-                    self.entries.insert(expr.id, one.or(other));
+                    self.entries.insert(expr.id, one.union(other));
                 }
-                let own = if of_text { size.by(TRAVERSAL) } else { ONE };
-                Estimate::sized(own.plus(args), size)
+                let concat_cost = if is_string { size.scale(STRING_TRAVERSAL_FACTOR) } else { ONE };
+                Estimate::sized(concat_cost.plus(args), size)
             }
-            (operators::EQUALS | "_!=_", _, [one, other]) => Estimate::cost(least(*one, *other).plus(args)),
-            ("_<_" | "_<=_" | "_>_" | "_>=_", _, [one, other]) if of_text => {
-                Estimate::cost(least(*one, *other).plus(args))
+            (operators::EQUALS | "_!=_", _, [one, other]) => Estimate::cost(comparison_cost(*one, *other).plus(args)),
+            ("_<_" | "_<=_" | "_>_" | "_>=_", _, [one, other]) if is_string => {
+                Estimate::cost(comparison_cost(*one, *other).plus(args))
             }
             ("@in", _, [_, list]) if matches!(overload.params[1], Type::List(_)) => Estimate::cost(list.plus(args)),
-            ("format", Some(target), _) => Estimate::cost(target.by(TRAVERSAL).plus(args)),
-            ("bytes", _, [size]) if matches!(overload.params[0], Type::String) => {
-                Estimate::sized(size.by(TRAVERSAL).plus(args), Range { min: size.min, max: size.max.saturating_mul(4) })
-            }
-            ("string", _, [size]) if matches!(overload.params[0], Type::Bytes) => {
-                Estimate::sized(size.by(TRAVERSAL).plus(args), Range { min: size.min / 4, max: size.max })
-            }
-            ("strings.quote", _, [size]) => Estimate::sized(
-                size.by(TRAVERSAL).plus(args),
-                size.times(Range { min: 1, max: 2 }).plus(Range::fixed(2)),
+            ("format", Some(target), _) => Estimate::cost(target.scale(STRING_TRAVERSAL_FACTOR).plus(args)),
+            ("bytes", _, [size]) if matches!(overload.params[0], Type::String) => Estimate::sized(
+                size.scale(STRING_TRAVERSAL_FACTOR).plus(args),
+                Bounds { min: size.min, max: size.max.saturating_mul(4) },
             ),
-            ("startsWith" | "endsWith", _, [size]) => Estimate::cost(size.by(TRAVERSAL).plus(args)),
+            ("string", _, [size]) if matches!(overload.params[0], Type::Bytes) => Estimate::sized(
+                size.scale(STRING_TRAVERSAL_FACTOR).plus(args),
+                Bounds { min: size.min / 4, max: size.max },
+            ),
+            ("strings.quote", _, [size]) => Estimate::sized(
+                size.scale(STRING_TRAVERSAL_FACTOR).plus(args),
+                size.times(Bounds { min: 1, max: 2 }).plus(Bounds::fixed(2)),
+            ),
+            ("startsWith" | "endsWith", _, [size]) => Estimate::cost(size.scale(STRING_TRAVERSAL_FACTOR).plus(args)),
             ("matches", Some(target), [pattern]) => {
-                let text = target.plus(ONE).by(TRAVERSAL);
-                Estimate::cost(text.times(pattern.by(PATTERN)).plus(args))
+                let text = target.plus(ONE).scale(STRING_TRAVERSAL_FACTOR);
+                Estimate::cost(text.times(pattern.scale(REGEX_LENGTH_FACTOR)).plus(args))
             }
-            ("contains", Some(target), [part]) => {
-                Estimate::cost(target.by(TRAVERSAL).times(part.by(TRAVERSAL)).plus(args))
-            }
+            ("contains", Some(target), [part]) => Estimate::cost(
+                target.scale(STRING_TRAVERSAL_FACTOR).times(part.scale(STRING_TRAVERSAL_FACTOR)).plus(args),
+            ),
             _ => Estimate::cost(ONE.plus(args)),
         }
     }
 
-    /// What Kubernetes counts for its libraries and for extensions, besides the operands.
-    fn of_library(&mut self, name: &str, overload: &Overload, call: &Call) -> Option<Estimate> {
+    /// Estimates a call of a Kubernetes or extension library function, excluding its arguments. Returns `None` for
+    /// other functions.
+    fn library_call(&mut self, name: &str, overload: &Overload, call: &Call) -> Option<Estimate> {
         let target = call.target.as_deref();
-        let sizes: Vec<Range> = call.args.iter().map(|arg| self.size_or_unknown(arg)).collect();
-        let own = target.map(|target| self.size_or_unknown(target));
-        let list = |size: Range, factor: f64| Estimate::sized(size.by(factor).plus(ONE).plus(Range::fixed(LIST)), size);
-        let whole = |arg: Option<&Expr>, otherwise: u64| match arg.map(|arg| &arg.kind) {
+        let sizes: Vec<Bounds> = call.args.iter().map(|arg| self.size_or_unknown(arg)).collect();
+        let target_size = target.map(|target| self.size_or_unknown(target));
+        let list = |size: Bounds, factor: f64| {
+            Estimate::sized(size.scale(factor).plus(ONE).plus(Bounds::fixed(LIST_CREATE_COST)), size)
+        };
+        let int_literal = |arg: Option<&Expr>, otherwise: u64| match arg.map(|arg| &arg.kind) {
             Some(Kind::Literal(Value::Int(number))) => u64::try_from(*number).unwrap_or(0),
             _ => otherwise,
         };
-        #[allow(clippy::cast_precision_loss, reason = "a factor")]
-        Some(match (name, own, sizes.as_slice()) {
-            ("check", ..) => Estimate::cost(Range::fixed(CHECK)),
-            ("slice", Some(own), [_, _]) => {
-                let (start, end) = (whole(call.args.first(), 0), whole(call.args.get(1), own.max));
-                list(Range::fixed(end.saturating_sub(start)), 1.0)
+        #[allow(clippy::cast_precision_loss, reason = "only scales an estimate")]
+        Some(match (name, target_size, sizes.as_slice()) {
+            ("check", ..) => Estimate::cost(Bounds::fixed(AUTHORIZER_CHECK_COST)),
+            ("slice", Some(target_size), [_, _]) => {
+                let (start, end) = (int_literal(call.args.first(), 0), int_literal(call.args.get(1), target_size.max));
+                list(Bounds::fixed(end.saturating_sub(start)), 1.0)
             }
-            ("lists.range", ..) => list(Range::fixed(whole(call.args.first(), u64::MAX)), 1.0),
-            ("reverse", Some(own), []) => list(own, 1.0),
-            ("flatten", Some(own), _) => {
-                let depth = if call.args.is_empty() { 1 } else { whole(call.args.first(), u64::MAX) };
-                list(own, depth as f64)
+            ("lists.range", ..) => list(Bounds::fixed(int_literal(call.args.first(), u64::MAX)), 1.0),
+            ("reverse", Some(target_size), []) => list(target_size, 1.0),
+            ("flatten", Some(target_size), _) => {
+                let depth = if call.args.is_empty() { 1 } else { int_literal(call.args.first(), u64::MAX) };
+                list(target_size, depth as f64)
             }
-            ("distinct", Some(own), []) => list(own.times(own), 2.0),
-            ("sort", Some(own), []) => list(own.times(own), sort_factor(&overload.params[0])),
+            ("distinct", Some(target_size), []) => list(target_size.times(target_size), 2.0),
+            ("sort", Some(target_size), []) => list(target_size.times(target_size), sort_factor(&overload.params[0])),
             ("@sortByAssociatedKeys", _, [keys]) => list(keys.times(*keys), sort_factor(&overload.params[1])),
             ("sets.contains" | "sets.intersects", _, [one, other]) => Estimate::cost(one.times(*other).plus(ONE)),
-            ("sets.equivalent", _, [one, other]) => Estimate::cost(one.times(*other).by(2.0).plus(ONE)),
-            ("isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf", Some(own), _) => {
+            ("sets.equivalent", _, [one, other]) => Estimate::cost(one.times(*other).scale(2.0).plus(ONE)),
+            ("isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf", Some(target_size), _) => {
                 match target.and_then(|target| self.element(target)) {
-                    Some(each) => Estimate::cost(own.times(each)),
-                    None => Estimate::cost(own.by(TRAVERSAL)),
+                    Some(element_cost) => Estimate::cost(target_size.times(element_cost)),
+                    None => Estimate::cost(target_size.scale(STRING_TRAVERSAL_FACTOR)),
                 }
             }
-            ("url" | "semver" | "isSemver", _, [size, ..]) => Estimate::cost(size.by(TRAVERSAL)),
-            ("lowerAscii" | "upperAscii" | "substring" | "trim", Some(own), _) => {
-                Estimate::sized(own.by(TRAVERSAL), own)
+            ("url" | "semver" | "isSemver", _, [size, ..]) => Estimate::cost(size.scale(STRING_TRAVERSAL_FACTOR)),
+            ("lowerAscii" | "upperAscii" | "substring" | "trim", Some(target_size), _) => {
+                Estimate::sized(target_size.scale(STRING_TRAVERSAL_FACTOR), target_size)
             }
-            ("replace", Some(own), [from, to, ..]) => {
-                Estimate::sized(own.by(2.0 * TRAVERSAL), replaced(own, *from, *to))
+            ("replace", Some(target_size), [from, to, ..]) => {
+                Estimate::sized(target_size.scale(2.0 * STRING_TRAVERSAL_FACTOR), replace_size(target_size, *from, *to))
             }
-            ("split", Some(own), _) => {
-                let most = whole(call.args.get(1), own.max);
-                Estimate::sized(own.by(2.0 * TRAVERSAL), Range::up_to(most))
+            ("split", Some(target_size), _) => {
+                let limit = int_literal(call.args.get(1), target_size.max);
+                Estimate::sized(target_size.scale(2.0 * STRING_TRAVERSAL_FACTOR), Bounds::up_to(limit))
             }
-            ("join", Some(own), separators) => {
+            ("join", Some(target_size), separators) => {
                 let target = target?;
-                let elements = own.times(self.element_size(target));
-                let between = Range { min: own.min.saturating_sub(1), max: own.max.saturating_sub(1) };
+                let elements = target_size.times(self.element_size(target));
+                let between = Bounds { min: target_size.min.saturating_sub(1), max: target_size.max.saturating_sub(1) };
                 let size = separators.iter().fold(elements, |size, separator| size.plus(separator.times(between)));
-                Estimate::sized(size.by(TRAVERSAL), size)
+                Estimate::sized(size.scale(STRING_TRAVERSAL_FACTOR), size)
             }
-            ("find" | "findAll", Some(own), [pattern, ..]) => {
-                let text = own.plus(ONE).by(TRAVERSAL);
-                Estimate::sized(text.times(pattern.by(PATTERN)), Range::up_to(own.max))
+            ("find" | "findAll", Some(target_size), [pattern, ..]) => {
+                let text = target_size.plus(ONE).scale(STRING_TRAVERSAL_FACTOR);
+                Estimate::sized(text.times(pattern.scale(REGEX_LENGTH_FACTOR)), Bounds::up_to(target_size.max))
             }
             ("validate", _, [size]) => {
-                // The longest pattern of a format: it is not known which one it will be.
-                let text = size.plus(ONE).by(TRAVERSAL);
-                Estimate::cost(text.times(Range::fixed(4156).by(PATTERN)))
+                // The format is not known statically, so assume the longest pattern.
+                let text = size.plus(ONE).scale(STRING_TRAVERSAL_FACTOR);
+                Estimate::cost(text.times(Bounds::fixed(4156).scale(REGEX_LENGTH_FACTOR)))
             }
             ("containsIP" | "containsCIDR", Some(_), [size]) => {
-                let address = Range { min: 4, max: 16 };
-                let mut cost = address.plus(address).by(TRAVERSAL);
+                let address = Bounds { min: 4, max: 16 };
+                let mut cost = address.plus(address).scale(STRING_TRAVERSAL_FACTOR);
                 if name == "containsCIDR" {
-                    cost = cost.plus(address.by(TRAVERSAL)).plus(ONE);
+                    cost = cost.plus(address.scale(STRING_TRAVERSAL_FACTOR)).plus(ONE);
                 }
                 if matches!(overload.params.get(1), Some(Type::String)) {
-                    cost = cost.plus(size.by(TRAVERSAL));
+                    cost = cost.plus(size.scale(STRING_TRAVERSAL_FACTOR));
                 }
                 Estimate::cost(cost)
             }
@@ -516,71 +532,72 @@ impl Coster<'_> {
     }
 }
 
-/// Two values are compared up to the end of the shorter one.
-fn least(one: Range, other: Range) -> Range {
+/// Returns the cost of comparing two values, which ends with the shorter one.
+fn comparison_cost(one: Bounds, other: Bounds) -> Bounds {
     let max = one.max.min(other.max);
-    Range { min: u64::from(max > 0), max }.by(TRAVERSAL)
+    Bounds { min: u64::from(max > 0), max }.scale(STRING_TRAVERSAL_FACTOR)
 }
 
 fn sort_factor(list: &Type) -> f64 {
     match list {
-        Type::List(of) if matches!(**of, Type::String | Type::Bytes) => 2.0 + TRAVERSAL,
+        Type::List(element_type) if matches!(**element_type, Type::String | Type::Bytes) => {
+            2.0 + STRING_TRAVERSAL_FACTOR
+        }
         _ => 2.0,
     }
 }
 
-/// How long a text gets in which something is replaced.
-fn replaced(text: Range, from: Range, to: Range) -> Range {
-    let (mut count, mut kept) = (NOTHING, NOTHING);
+/// Estimates the length of the result of `replace`.
+fn replace_size(text: Bounds, from: Bounds, to: Bounds) -> Bounds {
+    let (mut count, mut unchanged) = (ZERO, ZERO);
     if from.min == 0 {
         count.max = text.max.saturating_add(1);
-        kept.max = text.max;
+        unchanged.max = text.max;
     } else if to.max <= from.min {
-        kept.max = text.max;
+        unchanged.max = text.max;
     } else {
         count.max = text.max.div_ceil(from.min);
     }
     if from.max == 0 {
         count.min = text.min.saturating_add(1);
-        kept.min = text.min;
+        unchanged.min = text.min;
     } else if from.max <= to.min {
-        kept.min = text.min;
+        unchanged.min = text.min;
     } else {
         count.min = text.min.div_ceil(from.max);
     }
-    count.times(to).plus(kept)
+    count.times(to).plus(unchanged)
 }
 
-fn is_scalar(kind: &Type) -> bool {
-    match kind {
+fn is_scalar(ty: &Type) -> bool {
+    match ty {
         Type::Bool | Type::Double | Type::Duration | Type::Int | Type::Timestamp | Type::Uint => true,
-        other => other.optional_of().is_some_and(is_scalar),
+        other => other.optional_inner().is_some_and(is_scalar),
     }
 }
 
-/// What a call has cost that ran.
-pub(crate) fn actual(name: &str, args: &[Value], result: &Value) -> u64 {
+/// Returns the runtime cost of a completed call.
+pub(crate) fn runtime_cost(name: &str, args: &[Value], result: &Value) -> u64 {
     let size = |index: usize| args.get(index).map_or(0, Value::size);
-    let is_text = matches!(args.first(), Some(Value::String(_) | Value::Bytes(_)));
-    let list = |size: u64, factor: f64| scaled(size, factor).saturating_add(1 + LIST);
+    let is_string = matches!(args.first(), Some(Value::String(_) | Value::Bytes(_)));
+    let list = |size: u64, factor: f64| scaled(size, factor).saturating_add(1 + LIST_CREATE_COST);
     let squared = |index: usize| {
-        let of_texts = matches!(args.get(index), Some(Value::List(list)) if matches!(list.items.first(), Some(Value::String(_) | Value::Bytes(_))));
-        list(size(index).saturating_mul(size(index)), if of_texts { 2.0 + TRAVERSAL } else { 2.0 })
+        let has_strings = matches!(args.get(index), Some(Value::List(list)) if matches!(list.items.first(), Some(Value::String(_) | Value::Bytes(_))));
+        list(size(index).saturating_mul(size(index)), if has_strings { 2.0 + STRING_TRAVERSAL_FACTOR } else { 2.0 })
     };
     match name {
-        "check" => CHECK,
-        "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => traversal(&args[0]),
+        "check" => AUTHORIZER_CHECK_COST,
+        "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => traversal_cost(&args[0]),
         "url" | "lowerAscii" | "upperAscii" | "substring" | "trim" | "cidr" | "isIP" | "isCIDR" | "quantity"
         | "isQuantity" | "semver" | "isSemver" | "startsWith" | "endsWith" | "strings.quote" | "format" => {
-            scaled(size(0), TRAVERSAL)
+            scaled(size(0), STRING_TRAVERSAL_FACTOR)
         }
-        "ip" if is_text => scaled(size(0), TRAVERSAL),
-        "bytes" | "string" if is_text => scaled(size(0), TRAVERSAL),
-        "replace" | "split" | "ip.isCanonical" => scaled(size(0), 2.0 * TRAVERSAL),
-        "join" => scaled(result.size(), 2.0 * TRAVERSAL),
-        "find" | "findAll" | "matches" => {
-            scaled(size(0).saturating_add(1), TRAVERSAL).saturating_mul(scaled(size(1), PATTERN))
-        }
+        "ip" if is_string => scaled(size(0), STRING_TRAVERSAL_FACTOR),
+        "bytes" | "string" if is_string => scaled(size(0), STRING_TRAVERSAL_FACTOR),
+        "replace" | "split" | "ip.isCanonical" => scaled(size(0), 2.0 * STRING_TRAVERSAL_FACTOR),
+        "join" => scaled(result.size(), 2.0 * STRING_TRAVERSAL_FACTOR),
+        "find" | "findAll" | "matches" => scaled(size(0).saturating_add(1), STRING_TRAVERSAL_FACTOR)
+            .saturating_mul(scaled(size(1), REGEX_LENGTH_FACTOR)),
         "validate" => {
             let pattern = match args.first() {
                 Some(Value::Opaque(opaque)) => match &**opaque {
@@ -589,26 +606,27 @@ pub(crate) fn actual(name: &str, args: &[Value], result: &Value) -> u64 {
                 },
                 _ => 0,
             };
-            scaled(size(1).saturating_add(1), TRAVERSAL).saturating_mul(scaled(pattern, PATTERN))
+            scaled(size(1).saturating_add(1), STRING_TRAVERSAL_FACTOR)
+                .saturating_mul(scaled(pattern, REGEX_LENGTH_FACTOR))
         }
         "containsIP" | "containsCIDR" => {
-            let mut cost = scaled(2 * size(0), TRAVERSAL);
+            let mut cost = scaled(2 * size(0), STRING_TRAVERSAL_FACTOR);
             if name == "containsCIDR" {
-                cost += scaled(size(0), TRAVERSAL) + 1;
+                cost += scaled(size(0), STRING_TRAVERSAL_FACTOR) + 1;
             }
             if matches!(args.get(1), Some(Value::String(_))) {
-                cost += scaled(size(1), TRAVERSAL);
+                cost += scaled(size(1), STRING_TRAVERSAL_FACTOR);
             }
             cost
         }
-        "contains" => scaled(size(0), TRAVERSAL).saturating_mul(scaled(size(1), TRAVERSAL)),
+        "contains" => scaled(size(0), STRING_TRAVERSAL_FACTOR).saturating_mul(scaled(size(1), STRING_TRAVERSAL_FACTOR)),
         "@in" => match args.get(1) {
             Some(Value::List(list)) => list.items.len() as u64,
             _ => 1,
         },
-        "_==_" | "_!=_" => scaled(size(0).min(size(1)), TRAVERSAL),
-        "_<_" | "_<=_" | "_>_" | "_>=_" if is_text => scaled(size(0).min(size(1)), TRAVERSAL),
-        "_+_" if is_text => scaled(size(0).saturating_add(size(1)), TRAVERSAL),
+        "_==_" | "_!=_" => scaled(size(0).min(size(1)), STRING_TRAVERSAL_FACTOR),
+        "_<_" | "_<=_" | "_>_" | "_>=_" if is_string => scaled(size(0).min(size(1)), STRING_TRAVERSAL_FACTOR),
+        "_+_" if is_string => scaled(size(0).saturating_add(size(1)), STRING_TRAVERSAL_FACTOR),
         "sets.contains" | "sets.intersects" => size(0).saturating_mul(size(1)).saturating_add(1),
         "sets.equivalent" => scaled(size(0).saturating_mul(size(1)), 2.0).saturating_add(1),
         "slice" | "lists.range" => list(result.size(), 1.0),
@@ -620,13 +638,15 @@ pub(crate) fn actual(name: &str, args: &[Value], result: &Value) -> u64 {
     }
 }
 
-/// What looking at all of a value costs.
-fn traversal(value: &Value) -> u64 {
+/// Returns the cost of traversing a whole value.
+fn traversal_cost(value: &Value) -> u64 {
     match value {
         Value::String(text) => text.len() as u64 / 10,
         Value::Bytes(bytes) => bytes.len() as u64 / 10,
-        Value::List(list) => list.items.iter().map(traversal).sum(),
-        Value::Map(map) => map.entries.iter().map(|(key, value)| traversal(&key.value()) + traversal(value)).sum(),
+        Value::List(list) => list.items.iter().map(traversal_cost).sum(),
+        Value::Map(map) => {
+            map.entries.iter().map(|(key, value)| traversal_cost(&key.value()) + traversal_cost(value)).sum()
+        }
         _ => 1,
     }
 }

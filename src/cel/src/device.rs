@@ -1,4 +1,4 @@
-//! Devices as expressions that select them see them.
+//! The CEL environment of DRA device selectors.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,9 +11,9 @@ use crate::{
     value::{Key, Map, Opaque, Value},
 };
 
-/// What the expressions can refer to.
+/// Returns the environment that declares `device`.
 pub fn environment() -> Environment {
-    let by_domain = |of: Type| Type::map(Type::String, Type::map(Type::String, of));
+    let by_domain = |value_type: Type| Type::map(Type::String, Type::map(Type::String, value_type));
     let device = Type::object(
         "kubernetes.DRADevice",
         [
@@ -26,7 +26,7 @@ pub fn environment() -> Environment {
     Environment::new([("device", device)]).extended(Extension::Devices)
 }
 
-/// What `device` stands for: a device of a ResourceSlice, as JSON, and its driver, whose attributes need no domain.
+/// Converts a ResourceSlice device to the value of `device`. Names without a domain get that of `driver`.
 pub fn value(driver: &str, device: &Json) -> Value {
     let shared = device["allowMultipleAllocations"].as_bool().unwrap_or_default();
     Value::map([
@@ -37,12 +37,12 @@ pub fn value(driver: &str, device: &Json) -> Value {
     ])
 }
 
-/// Named values by their domains; a domain that is not there is an empty one.
-fn by_domain(driver: &str, given: &Json, read: fn(&Json) -> Option<Value>) -> Value {
+/// Groups named values by domain. An unknown domain evaluates to an empty map.
+fn by_domain(driver: &str, named_values: &Json, convert: fn(&Json) -> Option<Value>) -> Value {
     let mut domains: BTreeMap<String, Vec<(String, Value)>> = BTreeMap::new();
-    for (name, json) in given.as_object().into_iter().flatten() {
+    for (name, json) in named_values.as_object().into_iter().flatten() {
         let (domain, id) = name.split_once('/').unwrap_or((driver, name));
-        if let Some(value) = read(json) {
+        if let Some(value) = convert(json) {
             domains.entry(domain.to_owned()).or_default().push((id.to_owned(), value));
         }
     }
@@ -51,7 +51,7 @@ fn by_domain(driver: &str, given: &Json, read: fn(&Json) -> Option<Value>) -> Va
     Value::Map(Arc::new(Map { entries, missing: Some(Value::map([])), ..Map::default() }))
 }
 
-/// An attribute has one of several kinds of values, or a list of one kind.
+/// Converts an attribute, which holds one value or a list of values of one type.
 fn attribute(json: &Json) -> Option<Value> {
     let version = |json: &Json| json.as_str()?.parse().ok().map(|version| Opaque::Semver(version).into());
     let (kind, value) = json.as_object()?.iter().next()?;
@@ -74,15 +74,15 @@ mod tests {
     use crate::{PER_CALL_LIMIT, Program};
 
     #[test]
-    fn devices_are_selected_by_what_they_say() {
+    fn selectors_read_device_attributes_and_capacity() {
         let device = json!({"name": "d0", "capacity": {"memory": {"value": "4Gi"}}, "attributes": {
             "model": {"string": "big"}, "other.test/lanes": {"int": 16}, "firmware": {"version": "1.10.0"}}});
         let device = value("a.test", &device);
         let run = |text: &str| {
-            let program = Program::compile(text, &environment()).expect("it compiles");
+            let program = Program::compile(text, &environment()).expect("valid expression");
             program.run(&[("device", device.clone())], PER_CALL_LIMIT).0
         };
-        for holds in [
+        for expression in [
             "device.driver == 'a.test' && !device.allowMultipleAllocations",
             "device.attributes['a.test'].model == 'big' && device.attributes['other.test'].lanes >= 8",
             "device.attributes['a.test'].firmware.isGreaterThan(semver('1.9.0'))",
@@ -90,9 +90,10 @@ mod tests {
             "!('unknown.test' in device.attributes) && !('x' in device.attributes['unknown.test'])",
             "cel.bind(own, device.attributes['a.test'], own.model == 'big')",
         ] {
-            assert_eq!(run(holds), Ok(Value::Bool(true)), "{holds}");
+            assert_eq!(run(expression), Ok(Value::Bool(true)), "{expression}");
         }
-        let missing = run("device.attributes['unknown.test'].model == 'big'").expect_err("there is none");
+        let missing =
+            run("device.attributes['unknown.test'].model == 'big'").expect_err("unknown domain has no attributes");
         assert_eq!(missing.to_string(), "no such key: model");
     }
 }

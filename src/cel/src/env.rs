@@ -1,26 +1,26 @@
-//! What an expression can refer to.
+//! The declarations available to an expression.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use crate::types::Type;
 
-/// Macros that only some expressions have.
+/// The optional macros that are enabled.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Macros {
     /// `cel.bind`.
     pub(crate) bind: bool,
 }
 
-/// Functions and types that only some expressions have.
+/// An optional set of functions and types.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Extension {
-    /// `cel.bind`, and `includes`: of expressions that select devices.
+    /// `cel.bind` and `includes`, for DRA device selectors.
     Devices,
-    /// `Object{…}`, `JSONPatch{…}` and `jsonpatch.escapeKey`: of expressions that change objects.
+    /// `Object{…}`, `JSONPatch{…}` and `jsonpatch.escapeKey`, for mutating admission policies.
     Mutation,
 }
 
-/// The names and functions that an expression can refer to.
+/// The variables and extensions that an expression is compiled against.
 #[derive(Debug, Clone, Default)]
 pub struct Environment {
     pub(crate) variables: BTreeMap<String, Type>,
@@ -28,20 +28,20 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// One with these variables.
+    /// Creates an environment with these variables and no extensions.
     pub fn new<'a>(variables: impl IntoIterator<Item = (&'a str, Type)>) -> Self {
-        let variables = variables.into_iter().map(|(name, kind)| (name.to_owned(), kind)).collect();
+        let variables = variables.into_iter().map(|(name, ty)| (name.to_owned(), ty)).collect();
         Self { variables, extensions: Vec::new() }
     }
 
-    /// The same with one more variable.
+    /// Adds a variable, replacing any of the same name.
     #[must_use]
-    pub fn with(mut self, name: &str, kind: Type) -> Self {
-        self.variables.insert(name.to_owned(), kind);
+    pub fn with(mut self, name: &str, ty: Type) -> Self {
+        self.variables.insert(name.to_owned(), ty);
         self
     }
 
-    /// The same with more functions.
+    /// Enables an extension.
     #[must_use]
     pub fn extended(mut self, extension: Extension) -> Self {
         self.extensions.push(extension);
@@ -56,7 +56,7 @@ impl Environment {
         self.extensions.contains(&extension)
     }
 
-    /// The type that a name stands for, as a value.
+    /// Resolves a type name such as `int` or `net.IP`.
     pub(crate) fn type_named(&self, name: &str) -> Option<Type> {
         let name = name.strip_prefix('.').unwrap_or(name);
         Some(match name {
@@ -80,7 +80,7 @@ impl Environment {
         })
     }
 
-    /// The type of messages that expressions can make.
+    /// Resolves the name of a message type that expressions can construct.
     pub(crate) fn message(&self, name: &str) -> Option<Type> {
         if !self.has(Extension::Mutation) {
             return None;

@@ -1,81 +1,90 @@
-//! What goes wrong with expressions: before they run, and while they do.
+//! Compile-time and evaluation errors.
 
 use std::fmt::Write as _;
 
 use thiserror::Error;
 
-/// Something wrong in a text.
+/// A syntax or type error.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Problem {
-    /// Where, in bytes; nowhere when it is about the whole.
-    pub(crate) at: Option<usize>,
-    pub(crate) why: String,
+pub(crate) struct Issue {
+    /// Byte offset in the source, or `None` if it applies to the whole expression.
+    pub(crate) offset: Option<usize>,
+    pub(crate) message: String,
 }
 
-impl Problem {
-    pub(crate) fn new(at: usize, why: String) -> Self {
-        Self { at: Some(at), why }
+impl Issue {
+    pub(crate) fn new(offset: usize, message: String) -> Self {
+        Self { offset: Some(offset), message }
     }
 
-    pub(crate) fn nowhere(why: String) -> Self {
-        Self { at: None, why }
+    pub(crate) fn unlocated(message: String) -> Self {
+        Self { offset: None, message }
     }
 }
 
-/// All problems as kube-apiserver shows them: each with its line, and a mark below the place.
-pub(crate) fn show(text: &str, problems: &[Problem]) -> String {
-    let mut said = String::new();
-    for (index, problem) in problems.iter().enumerate() {
-        if index > 0 {
-            said.push('\n');
+/// The issues that prevent an expression from compiling.
+///
+/// The message is formatted as by cel-go: each issue with its position, its source line and a caret. kube-apiserver
+/// puts `compilation failed: ` before it.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{0}")]
+pub struct CompileError(String);
+
+impl CompileError {
+    pub(crate) fn new(source: &str, issues: &[Issue]) -> Self {
+        let mut message = String::new();
+        for (index, issue) in issues.iter().enumerate() {
+            if index > 0 {
+                message.push('\n');
+            }
+            write_issue(&mut message, source, issue);
         }
-        place(&mut said, text, problem);
+        Self(message)
     }
-    said
 }
 
-fn place(said: &mut String, text: &str, problem: &Problem) {
-    let Some(at) = problem.at.map(|at| at.min(text.len())) else {
-        let _ = write!(said, "ERROR: <input>:-1:0: {}", problem.why);
+fn write_issue(out: &mut String, source: &str, issue: &Issue) {
+    let Some(offset) = issue.offset.map(|offset| offset.min(source.len())) else {
+        let _ = write!(out, "ERROR: <input>:-1:0: {}", issue.message);
         return;
     };
-    if text.is_empty() {
-        let _ = write!(said, "ERROR: <input>:1:0: {}", problem.why);
+    if source.is_empty() {
+        let _ = write!(out, "ERROR: <input>:1:0: {}", issue.message);
         return;
     }
-    let before = text.get(..at).unwrap_or(text);
+    let before = source.get(..offset).unwrap_or(source);
     let (line, start) = (before.matches('\n').count() + 1, before.rfind('\n').map_or(0, |end| end + 1));
-    let prefix = text.get(start..at).unwrap_or_default();
+    let prefix = source.get(start..offset).unwrap_or_default();
     let column = prefix.chars().count();
-    let shown = text[start..].split('\n').next().unwrap_or_default().replace('\t', " ");
-    let _ = write!(said, "ERROR: <input>:{line}:{}: {}\n | {shown}\n | ", column + 1, problem.why);
-    // Wide characters are marked with wide dots, so that the mark stands below its place.
-    said.extend(prefix.chars().map(|c| if c.len_utf8() > 1 { '\u{ff0e}' } else { '.' }));
-    said.push(if text[at..].chars().next().is_some_and(|c| c.len_utf8() > 1) { '\u{ff3e}' } else { '^' });
+    let source_line = source[start..].split('\n').next().unwrap_or_default().replace('\t', " ");
+    let _ = write!(out, "ERROR: <input>:{line}:{}: {}\n | {source_line}\n | ", column + 1, issue.message);
+    // Multi-byte characters get full-width dots, so that the caret lines up.
+    out.extend(prefix.chars().map(|c| if c.len_utf8() > 1 { '\u{ff0e}' } else { '.' }));
+    out.push(if source[offset..].chars().next().is_some_and(|c| c.len_utf8() > 1) { '\u{ff3e}' } else { '^' });
 }
 
-/// Why an expression came to nothing when it ran, as kube-apiserver words it.
+/// An evaluation error. The messages match kube-apiserver.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum EvalError {
-    /// It costs more than it may.
+    /// The runtime cost exceeded the limit.
     #[error("operation cancelled: actual cost limit exceeded")]
     CostExceeded,
-    /// No function takes these operands.
+    /// No overload accepts the runtime types of the operands.
     #[error("no such overload")]
     NoSuchOverload,
-    /// There is nothing of this name.
+    /// The activation has no variable of this name.
     #[error("no such attribute(s): {0}")]
     NoSuchAttribute(String),
-    /// A map has no such key.
+    /// A map or object lacks this key.
     #[error("no such key: {0}")]
     NoSuchKey(String),
-    /// Anything else.
+    /// Any other error, with its message.
     #[error("{0}")]
     Other(String),
 }
 
 impl EvalError {
-    pub(crate) fn other(why: impl Into<String>) -> Self {
-        Self::Other(why.into())
+    pub(crate) fn other(message: impl Into<String>) -> Self {
+        Self::Other(message.into())
     }
 }

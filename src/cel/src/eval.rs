@@ -1,21 +1,22 @@
-//! Running an expression, with an eye on what it costs.
+//! The tree-walking evaluator, which enforces a runtime cost limit.
 
 use std::sync::Arc;
 
 use crate::{
-    ast::{Call, Expr, Fold, Kind, operators},
-    cost::{self, LIST, MAP, MESSAGE},
+    ast::{Call, Comprehension, Expr, Kind, operators},
+    cost::{self, LIST_CREATE_COST, MAP_CREATE_COST, MESSAGE_CREATE_COST},
     error::EvalError,
     library,
     value::{Key, List, Map, Value},
 };
 
-/// What the variables of an expression stand for.
+/// Supplies the values of an expression's variables.
 pub trait Activation {
-    /// A variable; `None` when there is none of this name.
+    /// Returns a variable's value, or `None` if it is unbound.
     fn variable(&self, name: &str) -> Option<Value>;
 
-    /// A field of a variable whose fields are only made when they are asked for; what making it has cost is added.
+    /// Lazily evaluates the field `_field` of the variable `_name`, and adds the cost of doing so to `_cost`. Returns
+    /// `None` if the variable is not lazy.
     fn field(&self, _name: &str, _field: &str, _cost: &mut u64) -> Option<Result<Value, EvalError>> {
         None
     }
@@ -23,25 +24,25 @@ pub trait Activation {
 
 impl<const N: usize> Activation for [(&str, Value); N] {
     fn variable(&self, name: &str) -> Option<Value> {
-        self.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone())
+        self.iter().find(|(bound_name, _)| *bound_name == name).map(|(_, value)| value.clone())
     }
 }
 
-type Outcome = Result<Value, EvalError>;
+type EvalResult = Result<Value, EvalError>;
 
-/// Runs an expression; what it came to, and what that has cost.
-pub(crate) fn evaluate(expr: &Expr, activation: &dyn Activation, limit: u64) -> (Outcome, u64) {
+/// Evaluates an expression, and returns the result and its cost.
+pub(crate) fn evaluate(expr: &Expr, activation: &dyn Activation, limit: u64) -> (EvalResult, u64) {
     let mut evaluator = Evaluator { activation, limit, cost: 0, locals: Vec::new() };
-    let outcome = evaluator.eval(expr);
-    (outcome, evaluator.cost)
+    let result = evaluator.eval(expr);
+    (result, evaluator.cost)
 }
 
 struct Evaluator<'a> {
     activation: &'a dyn Activation,
     limit: u64,
     cost: u64,
-    /// What macros have names for; a mistake may be overruled later.
-    locals: Vec<(Arc<str>, Outcome)>,
+    /// Variables bound by macros. They may hold errors, which `&&` and `||` can still absorb.
+    locals: Vec<(Arc<str>, EvalResult)>,
 }
 
 impl Evaluator<'_> {
@@ -50,11 +51,11 @@ impl Evaluator<'_> {
         if self.cost > self.limit { Err(EvalError::CostExceeded) } else { Ok(()) }
     }
 
-    fn local(&self, name: &str) -> Option<&Outcome> {
-        self.locals.iter().rev().find(|(known, _)| &**known == name).map(|(_, value)| value)
+    fn local(&self, name: &str) -> Option<&EvalResult> {
+        self.locals.iter().rev().find(|(bound_name, _)| &**bound_name == name).map(|(_, value)| value)
     }
 
-    fn eval(&mut self, expr: &Expr) -> Outcome {
+    fn eval(&mut self, expr: &Expr) -> EvalResult {
         match &expr.kind {
             Kind::Literal(value) => Ok(value.clone()),
             Kind::Ident(name) => {
@@ -70,49 +71,49 @@ impl Evaluator<'_> {
             Kind::List(elements) => {
                 let mut items = Vec::with_capacity(elements.len());
                 for (element, optional) in elements {
-                    items.extend(present(self.eval(element)?, *optional)?);
+                    items.extend(unwrap_element(self.eval(element)?, *optional)?);
                 }
-                self.charge(LIST)?;
+                self.charge(LIST_CREATE_COST)?;
                 Ok(Value::list(items))
             }
             Kind::Map(entries) => {
-                let mut made = Map::default();
+                let mut map = Map::default();
                 for entry in entries {
                     let key = self.eval(&entry.key)?;
-                    let key = Key::of(&key)
-                        .ok_or_else(|| EvalError::other(format!("unsupported key type: {}", key.kind().name())))?;
-                    if let Some(value) = present(self.eval(&entry.value)?, entry.optional)?
-                        && made.entries.insert(key.clone(), value).is_some()
+                    let key = Key::from_value(&key)
+                        .ok_or_else(|| EvalError::other(format!("unsupported key type: {}", key.type_of().name())))?;
+                    if let Some(value) = unwrap_element(self.eval(&entry.value)?, entry.optional)?
+                        && map.entries.insert(key.clone(), value).is_some()
                     {
-                        let key = library::conversions::text(&key.value()).unwrap_or_default();
+                        let key = library::conversions::stringify(&key.value()).unwrap_or_default();
                         return Err(EvalError::other(format!("Failed with repeated key: {key}")));
                     }
                 }
-                self.charge(MAP)?;
-                Ok(Value::Map(Arc::new(made)))
+                self.charge(MAP_CREATE_COST)?;
+                Ok(Value::Map(Arc::new(map)))
             }
             Kind::Struct { name, fields } => {
                 let name: Arc<str> = name.strip_prefix('.').unwrap_or(name).into();
-                let mut made = Map { name: Some(name), ..Map::default() };
+                let mut map = Map { name: Some(name), ..Map::default() };
                 for field in fields {
-                    if let Some(value) = present(self.eval(&field.value)?, field.optional)? {
-                        made.entries.insert(Key::String(field.name.clone()), value);
+                    if let Some(value) = unwrap_element(self.eval(&field.value)?, field.optional)? {
+                        map.entries.insert(Key::String(field.name.clone()), value);
                     }
                 }
-                self.charge(MESSAGE)?;
-                Ok(Value::Map(Arc::new(made)))
+                self.charge(MESSAGE_CREATE_COST)?;
+                Ok(Value::Map(Arc::new(map)))
             }
-            Kind::Fold(fold) => self.fold(fold),
+            Kind::Comprehension(comprehension) => self.comprehension(comprehension),
         }
     }
 
-    fn select(&mut self, operand: &Expr, field: &Arc<str>, test: bool) -> Outcome {
+    fn select(&mut self, operand: &Expr, field: &Arc<str>, test: bool) -> EvalResult {
         if let Kind::Ident(name) = &operand.kind
             && self.local(name).is_none()
         {
-            let mut more = 0;
-            if let Some(value) = self.activation.field(name, field, &mut more) {
-                self.charge(more.saturating_add(1))?;
+            let mut field_cost = 0;
+            if let Some(value) = self.activation.field(name, field, &mut field_cost) {
+                self.charge(field_cost.saturating_add(1))?;
                 return value;
             }
         }
@@ -120,34 +121,34 @@ impl Evaluator<'_> {
         if !test {
             self.charge(1)?;
         }
-        let found = |value: &Value| match value {
+        let lookup = |value: &Value| match value {
             Value::Map(map) => Ok(map.entries.get(&Key::String(field.clone())).or(map.missing.as_ref()).cloned()),
             _ if test => Ok(None),
             _ => Err(EvalError::NoSuchOverload),
         };
         if let Value::Optional(optional) = &value {
-            let inner = optional.as_ref().map_or(Ok(None), |held| found(held))?;
+            let inner = optional.as_ref().map_or(Ok(None), |inner| lookup(inner))?;
             return Ok(if test {
                 Value::Bool(inner.is_some())
             } else {
                 inner.map_or(Value::Optional(None), Value::some)
             });
         }
-        let found = found(&value)?;
+        let selected = lookup(&value)?;
         if test {
-            return Ok(Value::Bool(found.is_some()));
+            return Ok(Value::Bool(selected.is_some()));
         }
-        found.ok_or_else(|| EvalError::NoSuchKey(field.to_string()))
+        selected.ok_or_else(|| EvalError::NoSuchKey(field.to_string()))
     }
 
-    fn call(&mut self, call: &Call) -> Outcome {
+    fn call(&mut self, call: &Call) -> EvalResult {
         match (&*call.function, call.args.as_slice()) {
-            (operators::AND, [one, other]) => return self.logic(one, other, false),
-            (operators::OR, [one, other]) => return self.logic(one, other, true),
-            (operators::CONDITIONAL, [condition, yes, no]) => {
+            (operators::AND, [one, other]) => return self.logical(one, other, false),
+            (operators::OR, [one, other]) => return self.logical(one, other, true),
+            (operators::CONDITIONAL, [condition, if_true, if_false]) => {
                 return match self.eval(condition)? {
-                    Value::Bool(true) => self.eval(yes),
-                    Value::Bool(false) => self.eval(no),
+                    Value::Bool(true) => self.eval(if_true),
+                    Value::Bool(false) => self.eval(if_false),
                     _ => Err(EvalError::NoSuchOverload),
                 };
             }
@@ -166,9 +167,9 @@ impl Evaluator<'_> {
         if let Some(target) = &call.target {
             args.push(self.eval(target)?);
         }
-        // An alternative is only looked at when it is needed.
-        if let ("or" | "orValue", [Value::Optional(Some(held))]) = (&*call.function, args.as_slice()) {
-            let value = if &*call.function == "or" { args[0].clone() } else { (**held).clone() };
+        // `or` and `orValue` short-circuit.
+        if let ("or" | "orValue", [Value::Optional(Some(inner))]) = (&*call.function, args.as_slice()) {
+            let value = if &*call.function == "or" { args[0].clone() } else { (**inner).clone() };
             self.charge(1)?;
             return Ok(value);
         }
@@ -177,21 +178,21 @@ impl Evaluator<'_> {
         }
         let function = call.run.ok_or(EvalError::NoSuchOverload)?;
         let result = (function.run)(&args)?;
-        self.charge(cost::actual(function.name, &args, &result))?;
+        self.charge(cost::runtime_cost(function.name, &args, &result))?;
         Ok(result)
     }
 
-    /// `&&` and `||`: one side that decides makes up for a mistake on the other.
-    fn logic(&mut self, one: &Expr, other: &Expr, decides: bool) -> Outcome {
+    /// Evaluates `&&` or `||`. If either side is `short_circuit`, an error on the other side is ignored.
+    fn logical(&mut self, one: &Expr, other: &Expr, short_circuit: bool) -> EvalResult {
         let left = self.eval(one);
         match &left {
-            Ok(Value::Bool(value)) if *value == decides => return left,
+            Ok(Value::Bool(value)) if *value == short_circuit => return left,
             Err(EvalError::CostExceeded) => return left,
             _ => {}
         }
         let right = self.eval(other);
         match (left, right) {
-            (_, Ok(Value::Bool(value))) if value == decides => Ok(Value::Bool(value)),
+            (_, Ok(Value::Bool(value))) if value == short_circuit => Ok(Value::Bool(value)),
             (_, Err(EvalError::CostExceeded)) => Err(EvalError::CostExceeded),
             (Ok(Value::Bool(_)), Ok(Value::Bool(value))) => Ok(Value::Bool(value)),
             (Err(error), _) | (Ok(Value::Bool(_)), Err(error)) => Err(error),
@@ -199,29 +200,29 @@ impl Evaluator<'_> {
         }
     }
 
-    fn fold(&mut self, fold: &Fold) -> Outcome {
-        let range = self.eval(&fold.range)?;
-        let accu = self.locals.len();
-        let init = self.eval(&fold.init);
+    fn comprehension(&mut self, comprehension: &Comprehension) -> EvalResult {
+        let range = self.eval(&comprehension.range)?;
+        let accumulator = self.locals.len();
+        let init = self.eval(&comprehension.init);
         if matches!(init, Err(EvalError::CostExceeded)) {
             return init;
         }
-        self.locals.push((fold.accu.clone(), init));
-        let outcome = self.iterate(fold, &range, accu).and_then(|()| self.eval(&fold.result));
-        self.locals.truncate(accu);
-        outcome
+        self.locals.push((comprehension.accumulator.clone(), init));
+        let result = self.iterate(comprehension, &range, accumulator).and_then(|()| self.eval(&comprehension.result));
+        self.locals.truncate(accumulator);
+        result
     }
 
-    fn iterate(&mut self, fold: &Fold, range: &Value, accu: usize) -> Result<(), EvalError> {
+    fn iterate(&mut self, comprehension: &Comprehension, range: &Value, accumulator: usize) -> Result<(), EvalError> {
         match range {
             Value::List(list) => {
                 for (index, item) in list.items.iter().enumerate() {
-                    let place = Value::Int(i64::try_from(index).unwrap_or(i64::MAX));
-                    let (first, second) = match &fold.second {
-                        Some(name) => (place, Some((name, item.clone()))),
+                    let position = Value::Int(i64::try_from(index).unwrap_or(i64::MAX));
+                    let (first, second) = match &comprehension.second {
+                        Some(name) => (position, Some((name, item.clone()))),
                         None => (item.clone(), None),
                     };
-                    if !self.turn(fold, accu, first, second)? {
+                    if !self.run_iteration(comprehension, accumulator, first, second)? {
                         break;
                     }
                 }
@@ -229,8 +230,8 @@ impl Evaluator<'_> {
             }
             Value::Map(map) => {
                 for (key, value) in &map.entries {
-                    let second = fold.second.as_ref().map(|name| (name, value.clone()));
-                    if !self.turn(fold, accu, key.value(), second)? {
+                    let second = comprehension.second.as_ref().map(|name| (name, value.clone()));
+                    if !self.run_iteration(comprehension, accumulator, key.value(), second)? {
                         break;
                     }
                 }
@@ -240,56 +241,61 @@ impl Evaluator<'_> {
         }
     }
 
-    /// One element; whether there is to be another.
-    fn turn(
+    /// Runs one iteration, and returns whether the loop continues.
+    fn run_iteration(
         &mut self,
-        fold: &Fold,
-        accu: usize,
+        comprehension: &Comprehension,
+        accumulator: usize,
         first: Value,
         second: Option<(&Arc<str>, Value)>,
     ) -> Result<bool, EvalError> {
-        self.locals.push((fold.var.clone(), Ok(first)));
+        self.locals.push((comprehension.var.clone(), Ok(first)));
         if let Some((name, value)) = second {
             self.locals.push((name.clone(), Ok(value)));
         }
-        let goes_on = match &fold.condition.kind {
+        let should_continue = match &comprehension.condition.kind {
             Kind::Literal(value) => value.is_true(),
-            _ => self.eval(&fold.condition)?.is_true(),
+            _ => self.eval(&comprehension.condition)?.is_true(),
         };
-        if goes_on {
-            self.step(&fold.step, fold, accu)?;
+        if should_continue {
+            self.step(&comprehension.step, comprehension, accumulator)?;
         }
-        self.locals.truncate(accu + 1);
-        Ok(goes_on)
+        self.locals.truncate(accumulator + 1);
+        Ok(should_continue)
     }
 
-    /// Makes what is added up anew; where it only grows, in place.
-    fn step(&mut self, step: &Expr, fold: &Fold, accu: usize) -> Result<(), EvalError> {
-        let is_accu = |expr: &Expr| matches!(&expr.kind, Kind::Ident(name) if *name == fold.accu);
+    /// Updates the accumulator. Appends and map inserts happen in place.
+    fn step(&mut self, step: &Expr, comprehension: &Comprehension, accumulator: usize) -> Result<(), EvalError> {
+        let is_accumulator =
+            |expr: &Expr| matches!(&expr.kind, Kind::Ident(name) if *name == comprehension.accumulator);
         if let Kind::Call(Call { function, args, target: None, .. }) = &step.kind {
             match (&**function, args.as_slice()) {
-                (operators::CONDITIONAL, [condition, yes, no]) if is_accu(no) => {
+                (operators::CONDITIONAL, [condition, if_true, if_false]) if is_accumulator(if_false) => {
                     return match self.eval(condition)? {
-                        Value::Bool(true) => self.step(yes, fold, accu),
+                        Value::Bool(true) => self.step(if_true, comprehension, accumulator),
                         Value::Bool(false) => self.charge(1),
                         _ => Err(EvalError::NoSuchOverload),
                     };
                 }
-                (operators::ADD, [whole, more]) if is_accu(whole) && matches!(more.kind, Kind::List(_)) => {
-                    let more = self.eval(more)?;
+                (operators::ADD, [accumulated, appended])
+                    if is_accumulator(accumulated) && matches!(appended.kind, Kind::List(_)) =>
+                {
+                    let appended = self.eval(appended)?;
                     self.charge(2)?;
-                    if let (Ok(Value::List(whole)), Value::List(more)) = (&mut self.locals[accu].1, more) {
-                        let List { items, .. } = Arc::make_mut(whole);
-                        items.extend(more.items.iter().cloned());
+                    if let (Ok(Value::List(accumulated)), Value::List(appended)) =
+                        (&mut self.locals[accumulator].1, appended)
+                    {
+                        let List { items, .. } = Arc::make_mut(accumulated);
+                        items.extend(appended.items.iter().cloned());
                         return Ok(());
                     }
                     return Err(EvalError::NoSuchOverload);
                 }
-                (operators::MAP_INSERT, [whole, given @ ..]) if is_accu(whole) => {
-                    let given: Vec<Value> = given.iter().map(|arg| self.eval(arg)).collect::<Result<_, _>>()?;
+                (operators::MAP_INSERT, [accumulated, operands @ ..]) if is_accumulator(accumulated) => {
+                    let operands: Vec<Value> = operands.iter().map(|arg| self.eval(arg)).collect::<Result<_, _>>()?;
                     self.charge(2)?;
-                    if let Ok(Value::Map(whole)) = &mut self.locals[accu].1 {
-                        return library::insert(&mut Arc::make_mut(whole).entries, &given);
+                    if let Ok(Value::Map(accumulated)) = &mut self.locals[accumulator].1 {
+                        return library::insert(&mut Arc::make_mut(accumulated).entries, &operands);
                     }
                     return Err(EvalError::NoSuchOverload);
                 }
@@ -300,19 +306,19 @@ impl Evaluator<'_> {
         if matches!(value, Err(EvalError::CostExceeded)) {
             return value.map(drop);
         }
-        self.locals[accu].1 = value;
+        self.locals[accumulator].1 = value;
         Ok(())
     }
 }
 
-/// A value that may be missing, where it may.
-fn present(value: Value, optional: bool) -> Result<Option<Value>, EvalError> {
+/// Unwraps an element of a literal if it is marked optional. `None` means that it is omitted.
+fn unwrap_element(value: Value, optional: bool) -> Result<Option<Value>, EvalError> {
     match (optional, value) {
         (false, value) => Ok(Some(value)),
-        (true, Value::Optional(held)) => Ok(held.map(|held| (*held).clone())),
+        (true, Value::Optional(inner)) => Ok(inner.map(|inner| (*inner).clone())),
         (true, value) => Err(EvalError::other(format!(
             "cannot initialize optional list element from non-optional value {}",
-            value.kind().name()
+            value.type_of().name()
         ))),
     }
 }

@@ -1,4 +1,4 @@
-//! What functions there are: their signatures, as one reads them, and what they run.
+//! The function registry, and the parser for the signatures that libraries declare.
 
 use std::{
     collections::HashMap,
@@ -8,16 +8,17 @@ use std::{
 
 use crate::{error::EvalError, library, types::Type, value::Value};
 
-/// What a function does with its operands; a method's object is the first.
-pub(crate) type Run = fn(&[Value]) -> Result<Value, EvalError>;
+/// A function implementation. For a method, the receiver is the first argument.
+pub(crate) type Implementation = fn(&[Value]) -> Result<Value, EvalError>;
 
-/// A function as a library declares it: its name, what it runs, and its signatures, `object.(operands) result`.
-pub(crate) type Declaration = (&'static str, Run, &'static [&'static str]);
+/// A library's declaration of a function: name, implementation, and signatures of the form `receiver.(arguments)
+/// result`.
+pub(crate) type Declaration = (&'static str, Implementation, &'static [&'static str]);
 
-/// A function.
+/// A function with all its overloads.
 pub(crate) struct Function {
     pub(crate) name: &'static str,
-    pub(crate) run: Run,
+    pub(crate) run: Implementation,
     pub(crate) overloads: Vec<Overload>,
 }
 
@@ -27,23 +28,23 @@ impl fmt::Debug for Function {
     }
 }
 
-/// One way to call a function.
+/// One signature of a function.
 #[derive(Debug)]
 pub(crate) struct Overload {
     pub(crate) is_method: bool,
-    /// The operands; a method's object is the first.
+    /// Parameter types. For a method, the receiver is the first.
     pub(crate) params: Vec<Type>,
     pub(crate) result: Type,
-    /// How many types it leaves open.
-    pub(crate) open: usize,
+    /// Number of type parameters.
+    pub(crate) type_param_count: usize,
 }
 
-/// The function of a name.
+/// Looks up a function by name.
 pub(crate) fn find(name: &str) -> Option<&'static Function> {
     static ALL: LazyLock<HashMap<&'static str, Function>> = LazyLock::new(|| {
         let mut all: HashMap<&'static str, Function> = HashMap::new();
         for (name, run, signatures) in library::declarations() {
-            let overloads = signatures.iter().map(|signature| read(signature));
+            let overloads = signatures.iter().map(|signature| parse_signature(signature));
             all.entry(name).or_insert(Function { name, run: *run, overloads: Vec::new() }).overloads.extend(overloads);
         }
         all
@@ -51,26 +52,26 @@ pub(crate) fn find(name: &str) -> Option<&'static Function> {
     ALL.get(name)
 }
 
-/// Types that open letters of a signature stand for.
+/// The single-letter type parameters seen in a signature, in order.
 #[derive(Default)]
-struct Letters(Vec<char>);
+struct TypeParams(Vec<char>);
 
-/// Reads a signature; they are all written in this crate, and a test reads each.
-fn read(signature: &str) -> Overload {
-    let mut letters = Letters::default();
-    let (object, rest) = signature.split_once('(').unwrap_or(("", signature));
-    // The operands end where the brackets do.
+/// Parses a signature. All signatures are constants in this crate, and a test parses each.
+fn parse_signature(signature: &str) -> Overload {
+    let mut type_params = TypeParams::default();
+    let (receiver, rest) = signature.split_once('(').unwrap_or(("", signature));
+    // The argument list ends at the matching parenthesis.
     let mut depth = 1;
     let end = rest.find(|c| {
         depth += i32::from(c == '(') - i32::from(c == ')');
         depth == 0
     });
-    // An object's own type may have brackets: `list(T).(…)`.
-    let (object, operands, result) = match (object.ends_with('.') || object.is_empty(), end) {
-        (true, Some(end)) => (object, &rest[..end], &rest[end + 1..]),
+    // The receiver's type may have parentheses itself: `list(T).(…)`.
+    let (receiver, operands, result) = match (receiver.ends_with('.') || receiver.is_empty(), end) {
+        (true, Some(end)) => (receiver, &rest[..end], &rest[end + 1..]),
         _ => {
-            let at = signature.find(").(").unwrap_or_default();
-            let after = &signature[at + 3..];
+            let offset = signature.find(").(").unwrap_or_default();
+            let after = &signature[offset + 3..];
             let mut depth = 1;
             let end = after
                 .find(|c| {
@@ -78,29 +79,29 @@ fn read(signature: &str) -> Overload {
                     depth == 0
                 })
                 .unwrap_or(after.len());
-            (&signature[..=at + 1], &after[..end], &after[end + 1..])
+            (&signature[..=offset + 1], &after[..end], &after[end + 1..])
         }
     };
     let mut params = Vec::new();
-    let object = object.trim_end_matches('.');
-    if !object.is_empty() {
-        params.push(letters.kind(object));
+    let receiver = receiver.trim_end_matches('.');
+    if !receiver.is_empty() {
+        params.push(type_params.parse_type(receiver));
     }
-    params.extend(split(operands).into_iter().map(|operand| letters.kind(operand)));
-    let result = letters.kind(result.trim());
-    Overload { is_method: !object.is_empty(), params, result, open: letters.0.len() }
+    params.extend(split_top_level(operands).into_iter().map(|operand| type_params.parse_type(operand)));
+    let result = type_params.parse_type(result.trim());
+    Overload { is_method: !receiver.is_empty(), params, result, type_param_count: type_params.0.len() }
 }
 
-/// The parts between commas outside of brackets.
-fn split(text: &str) -> Vec<&str> {
+/// Splits at commas outside parentheses.
+fn split_top_level(text: &str) -> Vec<&str> {
     let (mut parts, mut depth, mut start) = (Vec::new(), 0, 0);
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         match c {
             '(' => depth += 1,
             ')' => depth -= 1,
             ',' if depth == 0 => {
-                parts.push(text[start..at].trim());
-                start = at + 1;
+                parts.push(text[start..offset].trim());
+                start = offset + 1;
             }
             _ => {}
         }
@@ -111,11 +112,11 @@ fn split(text: &str) -> Vec<&str> {
     parts
 }
 
-impl Letters {
-    fn kind(&mut self, text: &str) -> Type {
+impl TypeParams {
+    fn parse_type(&mut self, text: &str) -> Type {
         if let Some((name, inner)) = text.split_once('(') {
             let inner = inner.strip_suffix(')').unwrap_or(inner);
-            let mut params: Vec<Type> = split(inner).into_iter().map(|part| self.kind(part)).collect();
+            let mut params: Vec<Type> = split_top_level(inner).into_iter().map(|part| self.parse_type(part)).collect();
             let last = params.pop().unwrap_or(Type::Dyn);
             return match name {
                 "list" => Type::list(last),
@@ -137,7 +138,7 @@ impl Letters {
             "dyn" => Type::Dyn,
             _ if text.len() == 1 => {
                 let letter = text.chars().next().unwrap_or('A');
-                let number = self.0.iter().position(|known| *known == letter).unwrap_or_else(|| {
+                let number = self.0.iter().position(|seen| *seen == letter).unwrap_or_else(|| {
                     self.0.push(letter);
                     self.0.len() - 1
                 });
@@ -153,25 +154,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_signature_is_read_as_it_is_written() {
+    fn every_signature_round_trips() {
         for (name, _, signatures) in library::declarations() {
             for signature in *signatures {
-                let overload = read(signature);
-                let (object, operands) = overload.params.split_at(usize::from(overload.is_method));
-                let shown = |kinds: &[Type]| kinds.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+                let overload = parse_signature(signature);
+                let (receiver, operands) = overload.params.split_at(usize::from(overload.is_method));
+                let join = |types: &[Type]| types.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
                 let dot = if overload.is_method { "." } else { "" };
-                let mut text = format!("{}{dot}({}) {}", shown(object), shown(operands), overload.result);
-                let mut letters: Vec<char> = Vec::new();
+                let mut text = format!("{}{dot}({}) {}", join(receiver), join(operands), overload.result);
+                let mut type_params: Vec<char> = Vec::new();
                 for c in signature.split(|c: char| !c.is_ascii_alphanumeric()).filter(|word| word.len() == 1) {
                     let letter = c.chars().next().unwrap();
-                    if !letters.contains(&letter) {
-                        letters.push(letter);
+                    if !type_params.contains(&letter) {
+                        type_params.push(letter);
                     }
                 }
-                for (number, letter) in letters.iter().enumerate() {
+                for (number, letter) in type_params.iter().enumerate() {
                     text = text.replace(&format!("_var{number}"), &letter.to_string());
                 }
-                assert_eq!(text.replace("optional_type", "optional"), *signature, "of {name}");
+                assert_eq!(text.replace("optional_type", "optional"), *signature, "{name}");
             }
         }
     }

@@ -1,17 +1,17 @@
-//! Words of CEL.
+//! The CEL lexer.
 
-/// A word and where it stands.
+/// A token with its source text and byte offset.
 #[derive(Debug, Clone)]
-pub(crate) struct Word<'a> {
-    pub(crate) token: Token,
+pub(crate) struct Token<'a> {
+    pub(crate) kind: TokenKind,
     pub(crate) text: &'a str,
-    pub(crate) at: usize,
+    pub(crate) offset: usize,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Token {
+pub(crate) enum TokenKind {
     Name,
-    /// A name in backticks.
+    /// An identifier in backticks.
     Quoted,
     Int,
     Uint,
@@ -27,72 +27,73 @@ const SYMBOLS: &[&str] = &[
     "{", "}",
 ];
 
-/// The words of a text; where there are none, what was met instead.
-pub(crate) fn read(text: &str) -> (Vec<Word<'_>>, Vec<(usize, String)>) {
-    let (mut words, mut wrong) = (Vec::new(), Vec::new());
-    let mut at = 0;
-    while let Some(first) = text[at..].chars().next() {
-        let rest = &text[at..];
+/// Splits the source into tokens. Also returns the offset and message of each unrecognized input.
+pub(crate) fn tokenize(text: &str) -> (Vec<Token<'_>>, Vec<(usize, String)>) {
+    let (mut tokens, mut errors) = (Vec::new(), Vec::new());
+    let mut offset = 0;
+    while let Some(first) = text[offset..].chars().next() {
+        let rest = &text[offset..];
         if matches!(first, ' ' | '\t' | '\n' | '\r' | '\u{c}') {
-            at += 1;
+            offset += 1;
         } else if rest.starts_with("//") {
-            at += rest.find('\n').unwrap_or(rest.len());
+            offset += rest.find('\n').unwrap_or(rest.len());
         } else {
             match next(rest) {
-                Ok((token, length)) => {
-                    words.push(Word { token, text: &rest[..length], at });
-                    at += length;
+                Ok((kind, length)) => {
+                    tokens.push(Token { kind, text: &rest[..length], offset });
+                    offset += length;
                 }
-                // What did not fit is lost together with what came before it.
-                Err(good) => {
-                    let length = good + rest[good..].chars().next().map_or(0, char::len_utf8);
-                    wrong.push((at, format!("token recognition error at: '{}'", escape(&rest[..length]))));
-                    at += length;
+                // As in ANTLR, skip the offending character together with the prefix that matched.
+                Err(valid_length) => {
+                    let length = valid_length + rest[valid_length..].chars().next().map_or(0, char::len_utf8);
+                    errors.push((offset, format!("token recognition error at: '{}'", escape(&rest[..length]))));
+                    offset += length;
                 }
             }
         }
     }
-    (words, wrong)
+    (tokens, errors)
 }
 
-/// As messages show what is no word.
+/// Escapes whitespace for an error message.
 fn escape(text: &str) -> String {
     text.replace('\n', "\\n").replace('\t', "\\t").replace('\r', "\\r")
 }
 
-/// The next word and its length; or how much would have fitted.
-fn next(rest: &str) -> Result<(Token, usize), usize> {
-    let is_word = |c: char| c == '_' || c.is_ascii_alphanumeric();
+/// Returns the kind and length of the next token, or the length of the longest valid prefix.
+fn next(rest: &str) -> Result<(TokenKind, usize), usize> {
+    let is_identifier_char = |c: char| c == '_' || c.is_ascii_alphanumeric();
     let first = rest.chars().next().unwrap_or_default();
     if matches!(first, 'r' | 'R' | 'b' | 'B' | '\'' | '"')
-        && let Some(found) = string(rest)
+        && let Some(result) = scan_string(rest)
     {
-        return found;
+        return result;
     }
     if first.is_ascii_digit() || first == '.' && rest[1..].starts_with(|c: char| c.is_ascii_digit()) {
-        return Ok(number(rest));
+        return Ok(scan_number(rest));
     }
-    if is_word(first) {
-        let length = rest.find(|c| !is_word(c)).unwrap_or(rest.len());
-        let token = match &rest[..length] {
-            "true" | "false" | "null" | "in" => Token::Symbol,
-            _ => Token::Name,
+    if is_identifier_char(first) {
+        let length = rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len());
+        let kind = match &rest[..length] {
+            "true" | "false" | "null" | "in" => TokenKind::Symbol,
+            _ => TokenKind::Name,
         };
-        return Ok((token, length));
+        return Ok((kind, length));
     }
     if first == '`' {
-        let fits = |c: char| is_word(c) || matches!(c, '.' | '-' | '/' | ' ');
-        let end = 1 + rest[1..].find(|c| !fits(c)).unwrap_or(rest.len() - 1);
-        return if end > 1 && rest[end..].starts_with('`') { Ok((Token::Quoted, end + 1)) } else { Err(end) };
+        let accepts = |c: char| is_identifier_char(c) || matches!(c, '.' | '-' | '/' | ' ');
+        let end = 1 + rest[1..].find(|c| !accepts(c)).unwrap_or(rest.len() - 1);
+        return if end > 1 && rest[end..].starts_with('`') { Ok((TokenKind::Quoted, end + 1)) } else { Err(end) };
     }
     match SYMBOLS.iter().find(|symbol| rest.starts_with(**symbol)) {
-        Some(symbol) => Ok((Token::Symbol, symbol.len())),
+        Some(symbol) => Ok((TokenKind::Symbol, symbol.len())),
         None => Err(usize::from(matches!(first, '&' | '|' | '='))),
     }
 }
 
-/// A text in quotes, raw or not, on one line or many, of characters or bytes; `None` when it is none, but a name.
-fn string(rest: &str) -> Option<Result<(Token, usize), usize>> {
+/// Scans a string or bytes literal, which may be raw or triple-quoted. Returns `None` if the input is an identifier
+/// instead.
+fn scan_string(rest: &str) -> Option<Result<(TokenKind, usize), usize>> {
     let prefix = rest.find(|c: char| !matches!(c, 'r' | 'R' | 'b' | 'B'))?;
     let letters = rest[..prefix].to_ascii_lowercase();
     let (bytes, raw) = match letters.as_str() {
@@ -106,45 +107,45 @@ fn string(rest: &str) -> Option<Result<(Token, usize), usize>> {
     if !quoted.starts_with(['\'', '"']) {
         return None;
     }
-    let token = if bytes { Token::Bytes } else { Token::String };
-    let one = &quoted[..1];
-    let three = [one; 3].concat();
-    if quoted.starts_with(&three)
-        && let Ok(length) = body(&quoted[3..], &three, raw, true)
+    let kind = if bytes { TokenKind::Bytes } else { TokenKind::String };
+    let quote = &quoted[..1];
+    let triple = [quote; 3].concat();
+    if quoted.starts_with(&triple)
+        && let Ok(length) = scan_body(&quoted[3..], &triple, raw, true)
     {
-        return Some(Ok((token, prefix + 3 + length)));
+        return Some(Ok((kind, prefix + 3 + length)));
     }
-    match body(&quoted[1..], one, raw, false) {
-        Ok(length) => Some(Ok((token, prefix + 1 + length))),
-        // The letters before it are a name of their own.
+    match scan_body(&quoted[1..], quote, raw, false) {
+        Ok(length) => Some(Ok((kind, prefix + 1 + length))),
+        // The prefix letters are then an identifier.
         Err(_) if prefix > 0 => None,
-        Err(good) => Some(Err(1 + good)),
+        Err(valid_length) => Some(Err(1 + valid_length)),
     }
 }
 
-/// The length of a quoted text and its closing quote; or how much would have fitted.
-fn body(text: &str, quote: &str, raw: bool, lines: bool) -> Result<usize, usize> {
-    let mut at = 0;
-    while let Some(c) = text[at..].chars().next() {
-        if text[at..].starts_with(quote) {
-            return Ok(at + quote.len());
+/// Returns the length of a literal's body including the closing quote, or the length of the longest valid prefix.
+fn scan_body(text: &str, quote: &str, raw: bool, is_multiline: bool) -> Result<usize, usize> {
+    let mut offset = 0;
+    while let Some(c) = text[offset..].chars().next() {
+        if text[offset..].starts_with(quote) {
+            return Ok(offset + quote.len());
         }
-        if !lines && matches!(c, '\n' | '\r') {
-            return Err(at);
+        if !is_multiline && matches!(c, '\n' | '\r') {
+            return Err(offset);
         }
-        at += match c {
-            '\\' if !raw => 1 + escape_length(&text[at + 1..]).map_err(|good| at + 1 + good)?,
+        offset += match c {
+            '\\' if !raw => 1 + escape_length(&text[offset + 1..]).map_err(|valid_length| offset + 1 + valid_length)?,
             c => c.len_utf8(),
         };
     }
-    Err(at)
+    Err(offset)
 }
 
-/// The length of what follows a backslash.
+/// Returns the length of the escape sequence after a backslash.
 fn escape_length(text: &str) -> Result<usize, usize> {
-    let digits = |skip: usize, count: usize, fits: fn(&u8) -> bool| {
-        let found = text.as_bytes().iter().skip(skip).take(count).take_while(|byte| fits(byte)).count();
-        if found == count { Ok(skip + count) } else { Err(skip + found) }
+    let digits = |skip: usize, count: usize, accepts: fn(&u8) -> bool| {
+        let matched = text.as_bytes().iter().skip(skip).take(count).take_while(|byte| accepts(byte)).count();
+        if matched == count { Ok(skip + count) } else { Err(skip + matched) }
     };
     match text.bytes().next() {
         Some(b'a' | b'b' | b'f' | b'n' | b'r' | b't' | b'v' | b'"' | b'\'' | b'\\' | b'?' | b'`') => Ok(1),
@@ -156,11 +157,11 @@ fn escape_length(text: &str) -> Result<usize, usize> {
     }
 }
 
-fn number(rest: &str) -> (Token, usize) {
+fn scan_number(rest: &str) -> (TokenKind, usize) {
     let digits = |text: &str| text.bytes().take_while(u8::is_ascii_digit).count();
     let unsigned = |length: usize| match rest[length..].starts_with(['u', 'U']) {
-        true => (Token::Uint, length + 1),
-        false => (Token::Int, length),
+        true => (TokenKind::Uint, length + 1),
+        false => (TokenKind::Int, length),
     };
     if let Some(hex) = rest.strip_prefix("0x").filter(|hex| hex.starts_with(|c: char| c.is_ascii_hexdigit())) {
         return unsigned(2 + hex.bytes().take_while(u8::is_ascii_hexdigit).count());
@@ -179,30 +180,30 @@ fn number(rest: &str) -> (Token, usize) {
             is_double = true;
         }
     }
-    if is_double { (Token::Double, length) } else { unsigned(length) }
+    if is_double { (TokenKind::Double, length) } else { unsigned(length) }
 }
 
-/// What a string literal means; `is_bytes` when its escapes are bytes.
+/// Decodes a string or bytes literal. With `is_bytes`, hex and octal escapes denote bytes rather than code points.
 ///
 /// # Errors
-/// When an escape is no character.
+/// Fails on an invalid escape sequence or code point.
 pub(crate) fn unquote(text: &str, is_bytes: bool) -> Result<Vec<u8>, String> {
     let start = text.find(['\'', '"']).unwrap_or_default();
     let raw = text[..start].contains(['r', 'R']);
     let quoted = &text[start..];
-    let three = quoted.len() >= 6 && quoted.starts_with(&[&quoted[..1]; 3].concat());
-    let width = if three { 3 } else { 1 };
+    let triple = quoted.len() >= 6 && quoted.starts_with(&[&quoted[..1]; 3].concat());
+    let width = if triple { 3 } else { 1 };
     let inner = &quoted[width..quoted.len() - width];
-    // Lines end alike in multi-line texts.
+    // Normalize line endings in multi-line literals.
     let inner = inner.replace("\r\n", "\n").replace('\r', "\n");
     if raw {
         return Ok(inner.into_bytes());
     }
     let mut out = Vec::with_capacity(inner.len());
     let mut rest = inner.as_str();
-    while let Some(at) = rest.find('\\') {
-        out.extend_from_slice(&rest.as_bytes()[..at]);
-        let escaped = &rest[at + 1..];
+    while let Some(offset) = rest.find('\\') {
+        out.extend_from_slice(&rest.as_bytes()[..offset]);
+        let escaped = &rest[offset + 1..];
         let length = escape_length(escaped).map_err(|_| "unable to unescape string".to_owned())?;
         let code = |digits: &str, radix| u32::from_str_radix(digits, radix).unwrap_or_default();
         let (code, is_byte) = match escaped.as_bytes()[0] {

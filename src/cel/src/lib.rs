@@ -1,16 +1,16 @@
-//! The Common Expression Language as Kubernetes has it.
+//! The Kubernetes dialect of the Common Expression Language (CEL).
 //!
 //! ```text
-//! text ─► lexer ─► parser, macros ─► checker ─► Program ─► eval
-//!                                       └─► cost: what it costs at most
+//! source ─► lexer ─► parser, macros ─► checker ─► Program ─► eval
+//!                                         └─► cost: worst-case estimate
 //! ```
 //!
-//! [`Program::compile`] reads an expression and finds out the type of every part of it, over the variables of an [`Environment`]; what is
-//! wrong is said in kube-apiserver's words, with the place. Running it is metered: an expression that costs more than it may is stopped.
-//! Everything is a pure function; what an expression asks of the cluster, it asks through [`Authorizer`].
+//! [`Program::compile`] parses an expression and type-checks it against an [`Environment`]. Errors match
+//! kube-apiserver's, including their positions. Evaluation is metered and stops at a cost limit. The crate does no I/O;
+//! authorization checks go through [`Authorizer`].
 //!
-//! It is written here, and not taken from a library, because those there are forget where the parts of an expression stood, know no
-//! types before they run, and cannot be metered: Kubernetes' messages need the first two, and a server the third.
+//! Existing Rust CEL crates do not keep source positions, check types statically or meter evaluation. Kubernetes' error
+//! messages need the first two and a server needs the third, so this crate implements the language itself.
 
 mod ast;
 mod checker;
@@ -35,78 +35,79 @@ mod tests;
 use std::collections::BTreeSet;
 
 use crate::{
-    ast::{Expr, Facts, Kind},
-    error::Problem,
+    ast::{Expr, Kind, TypeInfo},
+    error::Issue,
 };
 pub use crate::{
     env::{Environment, Extension},
-    error::EvalError,
+    error::{CompileError, EvalError},
     eval::Activation,
-    library::authorizer::{Asked, Authorizer, Decision},
+    library::authorizer::{AuthorizationAttributes, Authorizer, Decision},
     parser::is_identifier,
     schema::{Decl, escape},
     types::{Struct, Type},
     value::{Key, ListKind, Opaque, Value},
 };
 
-/// What one run of an expression may cost.
+/// Runtime cost limit for one evaluation of an expression.
 pub const PER_CALL_LIMIT: u64 = 1_000_000;
-/// What all expressions may cost that are run for one object.
+/// Runtime cost budget for all expressions evaluated for one object.
 pub const PER_OBJECT_LIMIT: u64 = 10_000_000;
 
-/// An expression that can be run.
+/// A parsed and type-checked expression.
 #[derive(Debug, Clone)]
 pub struct Program {
     expr: Expr,
-    facts: Facts,
+    type_info: TypeInfo,
 }
 
 impl Program {
-    /// Reads and checks an expression.
+    /// Parses and type-checks an expression.
     ///
     /// # Errors
-    /// What is wrong with it, each with its place, as kube-apiserver shows it after `compilation failed: `.
-    pub fn compile(text: &str, env: &Environment) -> Result<Self, String> {
-        let shown = |problems: Vec<Problem>| error::show(text, &problems);
-        let (mut expr, nodes) = parser::parse(text, env.macros()).map_err(shown)?;
-        let facts = checker::check(&mut expr, nodes, env).map_err(shown)?;
-        let mut problems = Vec::new();
-        check_literals(&expr, &mut problems);
-        if problems.is_empty() { Ok(Self { expr, facts }) } else { Err(shown(problems)) }
+    /// Returns the syntax errors, type errors or invalid literals that it finds.
+    pub fn compile(text: &str, env: &Environment) -> Result<Self, CompileError> {
+        let to_error = |issues: Vec<Issue>| CompileError::new(text, &issues);
+        let (mut expr, nodes) = parser::parse(text, env.macros()).map_err(to_error)?;
+        let type_info = checker::check(&mut expr, nodes, env).map_err(to_error)?;
+        let mut issues = Vec::new();
+        check_literals(&expr, &mut issues);
+        if issues.is_empty() { Ok(Self { expr, type_info }) } else { Err(to_error(issues)) }
     }
 
-    /// What it comes to.
-    pub fn kind(&self) -> &Type {
-        self.facts.of_type(&self.expr)
+    /// Returns the static type of the result.
+    pub fn result_type(&self) -> &Type {
+        self.type_info.type_of(&self.expr)
     }
 
-    /// Runs it; what it came to, and what that has cost.
+    /// Evaluates the expression, and returns the result and its cost. Stops with [`EvalError::CostExceeded`] above
+    /// `limit`.
     pub fn run(&self, activation: &dyn Activation, limit: u64) -> (Result<Value, EvalError>, u64) {
         eval::evaluate(&self.expr, activation, limit)
     }
 
-    /// What running it costs at most, over variables whose sizes are known.
+    /// Estimates the worst-case cost. `sizes` gives the schemas that bound the variables.
     pub fn cost(&self, sizes: &[(&str, &Decl)]) -> u64 {
-        cost::estimate(&self.expr, &self.facts, sizes).max
+        cost::estimate(&self.expr, &self.type_info, sizes).max
     }
 
-    /// Whether it refers to a variable.
+    /// Whether the expression uses the variable `name`.
     pub fn refers_to(&self, name: &str) -> bool {
-        let mut found = BTreeSet::new();
-        names(&self.expr, &mut found);
-        found.contains(name)
+        let mut identifiers = BTreeSet::new();
+        collect_identifiers(&self.expr, &mut identifiers);
+        identifiers.contains(name)
     }
 }
 
-fn names<'e>(expr: &'e Expr, found: &mut BTreeSet<&'e str>) {
+fn collect_identifiers<'e>(expr: &'e Expr, identifiers: &mut BTreeSet<&'e str>) {
     if let Kind::Ident(name) = &expr.kind {
-        found.insert(name);
+        identifiers.insert(name);
     }
-    children(expr, &mut |child| names(child, found));
+    visit_children(expr, &mut |child| collect_identifiers(child, identifiers));
 }
 
-/// Calls `visit` with every direct part.
-fn children<'e>(expr: &'e Expr, visit: &mut dyn FnMut(&'e Expr)) {
+/// Calls `visit` on each direct child of a node.
+fn visit_children<'e>(expr: &'e Expr, visit: &mut dyn FnMut(&'e Expr)) {
     match &expr.kind {
         Kind::Literal(_) | Kind::Ident(_) => {}
         Kind::Select { operand, .. } => visit(operand),
@@ -117,14 +118,22 @@ fn children<'e>(expr: &'e Expr, visit: &mut dyn FnMut(&'e Expr)) {
             visit(&entry.value);
         }),
         Kind::Struct { fields, .. } => fields.iter().for_each(|field| visit(&field.value)),
-        Kind::Fold(fold) => {
-            [&fold.range, &fold.init, &fold.condition, &fold.step, &fold.result].into_iter().for_each(visit);
+        Kind::Comprehension(comprehension) => {
+            [
+                &comprehension.range,
+                &comprehension.init,
+                &comprehension.condition,
+                &comprehension.step,
+                &comprehension.result,
+            ]
+            .into_iter()
+            .for_each(visit);
         }
     }
 }
 
-/// Texts that are written out have to be what they are used as.
-fn check_literals(expr: &Expr, problems: &mut Vec<Problem>) {
+/// Rejects string literals that are invalid as the duration, timestamp or regex that they are used as.
+fn check_literals(expr: &Expr, issues: &mut Vec<Issue>) {
     if let Kind::Call(call) = &expr.kind
         && let (name @ ("duration" | "timestamp" | "matches"), Some(arg)) = (&*call.function, call.args.last())
         && let Kind::Literal(text @ Value::String(_)) = &arg.kind
@@ -134,8 +143,8 @@ fn check_literals(expr: &Expr, problems: &mut Vec<Problem>) {
             _ => call.run.map(|function| (function.run)(std::slice::from_ref(text))),
         };
         if matches!(run, Some(Err(_))) {
-            problems.push(Problem::new(arg.at as usize, format!("invalid {name} argument")));
+            issues.push(Issue::new(arg.offset as usize, format!("invalid {name} argument")));
         }
     }
-    children(expr, &mut |child| check_literals(child, problems));
+    visit_children(expr, &mut |child| check_literals(child, issues));
 }

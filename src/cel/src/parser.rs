@@ -1,19 +1,19 @@
-//! From text to tree: operators by how tightly they bind, macros written out as they are met.
+//! A precedence-climbing parser that expands macros as it goes. Syntax errors match those of cel-go's ANTLR parser.
 
 use std::sync::Arc;
 
 use crate::{
     ast::{Call, Entry, Expr, Field, Kind, operators},
     env::Macros,
-    error::Problem,
-    lexer::{self, Token, Word},
+    error::Issue,
+    lexer::{self, Token, TokenKind},
     macros,
     value::Value,
 };
 
-/// How deep a tree may be.
+/// Maximum nesting depth of an expression.
 const DEPTH_MAX: usize = 250;
-/// Characters of an expression.
+/// Maximum length of an expression, in code points.
 const SIZE_MAX: usize = 100_000;
 const PRIMARIES: &str =
     "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
@@ -41,52 +41,62 @@ const RESERVED: &[&str] = &[
     "while",
 ];
 
-/// Whether a text is a name in CEL.
+/// Whether `name` is a valid CEL identifier that is not reserved.
 pub fn is_identifier(name: &str) -> bool {
     name.starts_with(|c: char| c == '_' || c.is_ascii_alphabetic())
         && name.chars().all(|c| c == '_' || c.is_ascii_alphanumeric())
         && !RESERVED.contains(&name)
 }
 
-/// Reads an expression; with how many nodes it has.
+/// Parses an expression. Also returns an exclusive upper bound of its node IDs.
 ///
 /// # Errors
-/// What is wrong, where.
-pub(crate) fn parse(text: &str, macros: Macros) -> Result<(Expr, u32), Vec<Problem>> {
+/// Returns all issues, in source order.
+pub(crate) fn parse(text: &str, macros: Macros) -> Result<(Expr, u32), Vec<Issue>> {
     let size = text.chars().count();
     if size > SIZE_MAX {
-        let why = format!("expression code point size exceeds limit: size: {size}, limit {SIZE_MAX}");
-        return Err(vec![Problem::nowhere(why)]);
+        let message = format!("expression code point size exceeds limit: size: {size}, limit {SIZE_MAX}");
+        return Err(vec![Issue::unlocated(message)]);
     }
-    let (words, wrong) = lexer::read(text);
-    let mut parser =
-        Parser { text, words, at: 0, depth: 0, tree: Tree { next: 1 }, macros, problems: Vec::new(), stopped: false };
-    parser.problems.extend(wrong.into_iter().map(|(at, why)| Problem::new(at, format!("Syntax error: {why}"))));
-    let expr = parser.whole();
-    if parser.problems.is_empty() {
-        return Ok((expr, parser.tree.next));
+    let (tokens, errors) = lexer::tokenize(text);
+    let mut parser = Parser {
+        text,
+        tokens,
+        position: 0,
+        depth: 0,
+        nodes: NodeFactory { next: 1 },
+        macros,
+        issues: Vec::new(),
+        stopped: false,
+    };
+    parser
+        .issues
+        .extend(errors.into_iter().map(|(offset, message)| Issue::new(offset, format!("Syntax error: {message}"))));
+    let expr = parser.parse_all();
+    if parser.issues.is_empty() {
+        return Ok((expr, parser.nodes.next));
     }
-    parser.problems.sort_by_key(|problem| problem.at);
-    Err(parser.problems)
+    parser.issues.sort_by_key(|issue| issue.offset);
+    Err(parser.issues)
 }
 
-/// Makes nodes.
-pub(crate) struct Tree {
+/// Creates nodes with unique IDs.
+pub(crate) struct NodeFactory {
     next: u32,
 }
 
-impl Tree {
-    pub(crate) fn node(&mut self, at: u32, kind: Kind) -> Expr {
+impl NodeFactory {
+    pub(crate) fn node(&mut self, offset: u32, kind: Kind) -> Expr {
         let id = self.next;
         self.next += 1;
-        Expr { id, at, kind }
+        Expr { id, offset, kind }
     }
 
-    pub(crate) fn call(&mut self, at: u32, function: &str, target: Option<Expr>, args: Vec<Expr>) -> Expr {
-        self.node(at, Kind::Call(Call { function: function.into(), target: target.map(Box::new), args, run: None }))
+    pub(crate) fn call(&mut self, offset: u32, function: &str, target: Option<Expr>, args: Vec<Expr>) -> Expr {
+        self.node(offset, Kind::Call(Call { function: function.into(), target: target.map(Box::new), args, run: None }))
     }
 
-    /// The same tree again, as nodes of its own.
+    /// Copies a subtree with fresh IDs.
     pub(crate) fn copy(&mut self, expr: &Expr) -> Expr {
         let kind = match &expr.kind {
             Kind::Literal(_) | Kind::Ident(_) => expr.kind.clone(),
@@ -116,434 +126,448 @@ impl Tree {
                 name: name.clone(),
                 fields: fields.iter().map(|field| Field { value: self.copy(&field.value), ..field.clone() }).collect(),
             },
-            Kind::Fold(fold) => {
-                let mut copy = fold.clone();
+            Kind::Comprehension(comprehension) => {
+                let mut copy = comprehension.clone();
                 for part in [&mut copy.range, &mut copy.init, &mut copy.condition, &mut copy.step, &mut copy.result] {
                     *part = self.copy(part);
                 }
-                Kind::Fold(copy)
+                Kind::Comprehension(copy)
             }
         };
-        self.node(expr.at, kind)
+        self.node(expr.offset, kind)
     }
 }
 
 struct Parser<'a> {
     text: &'a str,
-    words: Vec<Word<'a>>,
-    at: usize,
+    tokens: Vec<Token<'a>>,
+    position: usize,
     depth: usize,
-    tree: Tree,
+    nodes: NodeFactory,
     macros: Macros,
-    problems: Vec<Problem>,
-    /// Whether the text made no sense: what follows would be noise.
+    issues: Vec<Issue>,
+    /// Whether a syntax error has ended parsing. Further errors would only be noise.
     stopped: bool,
 }
 
 impl<'a> Parser<'a> {
-    fn word(&self) -> Option<&Word<'a>> {
-        self.words.get(self.at)
+    fn token(&self) -> Option<&Token<'a>> {
+        self.tokens.get(self.position)
     }
 
-    fn is(&self, ahead: usize, symbol: &str) -> bool {
-        self.words.get(self.at + ahead).is_some_and(|word| word.token == Token::Symbol && word.text == symbol)
+    fn is_symbol(&self, ahead: usize, symbol: &str) -> bool {
+        self.tokens
+            .get(self.position + ahead)
+            .is_some_and(|token| token.kind == TokenKind::Symbol && token.text == symbol)
     }
 
     fn is_name(&self, ahead: usize) -> bool {
-        self.words.get(self.at + ahead).is_some_and(|word| word.token == Token::Name)
+        self.tokens.get(self.position + ahead).is_some_and(|token| token.kind == TokenKind::Name)
     }
 
-    fn place(&self) -> u32 {
-        let at = self.word().map_or(self.text.len(), |word| word.at);
-        u32::try_from(at).unwrap_or(u32::MAX)
+    fn current_offset(&self) -> u32 {
+        let offset = self.token().map_or(self.text.len(), |token| token.offset);
+        u32::try_from(offset).unwrap_or(u32::MAX)
     }
 
-    fn take(&mut self, symbol: &str) -> bool {
-        let found = !self.stopped && self.is(0, symbol);
-        self.at += usize::from(found);
-        found
+    fn accept(&mut self, symbol: &str) -> bool {
+        let matched = !self.stopped && self.is_symbol(0, symbol);
+        self.position += usize::from(matched);
+        matched
     }
 
-    fn nothing(&mut self) -> Expr {
-        let at = self.place();
-        self.tree.node(at, Kind::Literal(Value::Null))
+    fn placeholder(&mut self) -> Expr {
+        let offset = self.current_offset();
+        self.nodes.node(offset, Kind::Literal(Value::Null))
     }
 
-    fn complain(&mut self, at: u32, why: impl Into<String>) -> Expr {
-        self.problems.push(Problem::new(at as usize, why.into()));
-        self.tree.node(at, Kind::Literal(Value::Null))
+    fn report(&mut self, offset: u32, message: impl Into<String>) -> Expr {
+        self.issues.push(Issue::new(offset as usize, message.into()));
+        self.nodes.node(offset, Kind::Literal(Value::Null))
     }
 
-    /// A syntax error; the rest is not read.
-    fn stop(&mut self, why: &str) -> Expr {
-        let at = self.place();
+    /// Reports a syntax error and skips the rest of the input.
+    fn syntax_error(&mut self, message: &str) -> Expr {
+        let offset = self.current_offset();
         if !self.stopped {
             self.stopped = true;
-            self.complain(at, format!("Syntax error: {why}"));
+            self.report(offset, format!("Syntax error: {message}"));
         }
-        self.at = self.words.len();
-        self.nothing()
+        self.position = self.tokens.len();
+        self.placeholder()
     }
 
-    fn found(&self) -> String {
-        self.word().map_or("<EOF>", |word| word.text).to_owned()
+    fn current_text(&self) -> String {
+        self.token().map_or("<EOF>", |token| token.text).to_owned()
     }
 
-    fn need(&mut self, symbol: &str) {
-        if self.stopped || self.take(symbol) {
+    fn expect(&mut self, symbol: &str) {
+        if self.stopped || self.accept(symbol) {
             return;
         }
-        let found = self.found();
-        let can_follow = self.word().is_none()
-            || [")", "]", "}", ",", ":", "?", "."].iter().any(|symbol| self.is(0, symbol))
-            || self.word().is_some_and(|word| word.token == Token::Symbol && operators::binary(word.text).is_some());
-        if self.is(1, symbol) {
-            self.stop(&format!("extraneous input '{found}' expecting '{symbol}'"));
+        let current_text = self.current_text();
+        let can_follow = self.token().is_none()
+            || [")", "]", "}", ",", ":", "?", "."].iter().any(|symbol| self.is_symbol(0, symbol))
+            || self
+                .token()
+                .is_some_and(|token| token.kind == TokenKind::Symbol && operators::binary(token.text).is_some());
+        if self.is_symbol(1, symbol) {
+            self.syntax_error(&format!("extraneous input '{current_text}' expecting '{symbol}'"));
         } else if can_follow {
-            self.stop(&format!("missing '{symbol}' at '{found}'"));
+            self.syntax_error(&format!("missing '{symbol}' at '{current_text}'"));
         } else {
-            self.stop(&format!("mismatched input '{found}' expecting '{symbol}'"));
+            self.syntax_error(&format!("mismatched input '{current_text}' expecting '{symbol}'"));
         }
     }
 
-    fn whole(&mut self) -> Expr {
+    fn parse_all(&mut self) -> Expr {
         let expr = self.expression();
-        if !self.stopped && self.at < self.words.len() {
-            let how = if self.at + 1 == self.words.len() { "extraneous" } else { "mismatched" };
-            let found = self.found();
-            self.stop(&format!("{how} input '{found}' expecting <EOF>"));
+        if !self.stopped && self.position < self.tokens.len() {
+            let category = if self.position + 1 == self.tokens.len() { "extraneous" } else { "mismatched" };
+            let current_text = self.current_text();
+            self.syntax_error(&format!("{category} input '{current_text}' expecting <EOF>"));
         }
         expr
     }
 
-    /// Does something one level deeper, if there may be one.
-    fn deeper(&mut self, levels: usize, read: impl FnOnce(&mut Self) -> Expr) -> Expr {
+    /// Runs `parse_inner` that many levels deeper, unless this exceeds the recursion limit.
+    fn nested(&mut self, levels: usize, parse_inner: impl FnOnce(&mut Self) -> Expr) -> Expr {
         if self.depth + levels > DEPTH_MAX {
             if !self.stopped {
                 self.stopped = true;
-                self.problems.push(Problem::nowhere(format!("expression recursion limit exceeded: {DEPTH_MAX}")));
+                self.issues.push(Issue::unlocated(format!("expression recursion limit exceeded: {DEPTH_MAX}")));
             }
-            self.at = self.words.len();
-            return self.nothing();
+            self.position = self.tokens.len();
+            return self.placeholder();
         }
         self.depth += levels;
-        let expr = read(self);
+        let expr = parse_inner(self);
         self.depth -= levels;
         expr
     }
 
     fn expression(&mut self) -> Expr {
-        self.deeper(1, |parser| {
+        self.nested(1, |parser| {
             let condition = parser.binary(1);
-            let at = parser.place();
-            if !parser.take("?") {
+            let offset = parser.current_offset();
+            if !parser.accept("?") {
                 return condition;
             }
-            let yes = parser.binary(1);
-            parser.need(":");
-            let no = parser.expression();
-            parser.tree.call(at, operators::CONDITIONAL, None, vec![condition, yes, no])
+            let if_true = parser.binary(1);
+            parser.expect(":");
+            let if_false = parser.expression();
+            parser.nodes.call(offset, operators::CONDITIONAL, None, vec![condition, if_true, if_false])
         })
     }
 
-    /// Operators that bind at least as tightly as `least`.
-    fn binary(&mut self, least: u8) -> Expr {
+    /// Parses binary operators with a precedence of at least `min_precedence`.
+    fn binary(&mut self, min_precedence: u8) -> Expr {
         let mut left = self.unary();
-        let mut long = 0;
+        let mut chain_length = 0;
         loop {
-            let symbol = self.word().filter(|word| !self.stopped && word.token == Token::Symbol).map(|word| word.text);
-            let Some((function, level)) = symbol.and_then(operators::binary).filter(|(_, level)| *level >= least)
+            let symbol =
+                self.token().filter(|token| !self.stopped && token.kind == TokenKind::Symbol).map(|token| token.text);
+            let Some((function, precedence)) =
+                symbol.and_then(operators::binary).filter(|(_, precedence)| *precedence >= min_precedence)
             else {
                 return left;
             };
-            let at = self.place();
-            if level <= 2 {
-                left = self.logic(left, function, level);
+            let offset = self.current_offset();
+            if precedence <= 2 {
+                left = self.logical_chain(left, function, precedence);
                 continue;
             }
-            self.at += 1;
-            let right = self.binary(level + 1);
-            long += 1;
-            if self.depth + long > DEPTH_MAX {
-                return self.deeper(long, |_| left);
+            self.position += 1;
+            let right = self.binary(precedence + 1);
+            chain_length += 1;
+            if self.depth + chain_length > DEPTH_MAX {
+                return self.nested(chain_length, |_| left);
             }
-            left = self.tree.call(at, function, None, vec![left, right]);
+            left = self.nodes.call(offset, function, None, vec![left, right]);
         }
     }
 
-    /// A row of the same logical operator, as a tree that is no deeper than it must be.
-    fn logic(&mut self, first: Expr, function: &str, level: u8) -> Expr {
-        let symbol = if level == 1 { "||" } else { "&&" };
-        let (mut terms, mut places) = (vec![first], Vec::new());
+    /// Parses a chain of one logical operator into a balanced tree.
+    fn logical_chain(&mut self, first: Expr, function: &str, precedence: u8) -> Expr {
+        let symbol = if precedence == 1 { "||" } else { "&&" };
+        let (mut terms, mut offsets) = (vec![first], Vec::new());
         loop {
-            let at = self.place();
-            if !self.take(symbol) {
+            let offset = self.current_offset();
+            if !self.accept(symbol) {
                 break;
             }
-            places.push(at);
-            let term = self.binary(level + 1);
+            offsets.push(offset);
+            let term = self.binary(precedence + 1);
             terms.push(term);
         }
         let mut terms: Vec<Option<Expr>> = terms.into_iter().map(Some).collect();
-        self.balance(&mut terms, &places, function)
+        self.balance(&mut terms, &offsets, function)
     }
 
-    fn balance(&mut self, terms: &mut [Option<Expr>], places: &[u32], function: &str) -> Expr {
+    fn balance(&mut self, terms: &mut [Option<Expr>], offsets: &[u32], function: &str) -> Expr {
         if let [term] = terms {
-            return term.take().unwrap_or_else(|| self.nothing());
+            return term.take().unwrap_or_else(|| self.placeholder());
         }
-        let middle = places.len() / 2;
+        let middle = offsets.len() / 2;
         let (left, right) = terms.split_at_mut(middle + 1);
-        let left = self.balance(left, &places[..middle], function);
-        let right = self.balance(right, &places[middle + 1..], function);
-        self.tree.call(places[middle], function, None, vec![left, right])
+        let left = self.balance(left, &offsets[..middle], function);
+        let right = self.balance(right, &offsets[middle + 1..], function);
+        self.nodes.call(offsets[middle], function, None, vec![left, right])
     }
 
     fn unary(&mut self) -> Expr {
-        let at = self.place();
+        let offset = self.current_offset();
         for (symbol, function) in [("!", operators::NOT), ("-", operators::NEGATE)] {
-            // A minus before a number is the number's.
+            // A minus sign before a number is part of the literal.
             let is_sign = symbol == "-"
-                && self.words.get(self.at + 1).is_some_and(|word| matches!(word.token, Token::Int | Token::Double));
-            if is_sign || !self.take(symbol) {
+                && self
+                    .tokens
+                    .get(self.position + 1)
+                    .is_some_and(|token| matches!(token.kind, TokenKind::Int | TokenKind::Double));
+            if is_sign || !self.accept(symbol) {
                 continue;
             }
             let mut times = 1;
-            while self.take(symbol) {
+            while self.accept(symbol) {
                 times += 1;
             }
             let operand = self.member();
-            return if times % 2 == 0 { operand } else { self.tree.call(at, function, None, vec![operand]) };
+            return if times % 2 == 0 { operand } else { self.nodes.call(offset, function, None, vec![operand]) };
         }
         self.member()
     }
 
     fn member(&mut self) -> Expr {
         let mut expr = self.primary();
-        let mut long = 0;
+        let mut chain_length = 0;
         loop {
-            let at = self.place();
-            if self.take(".") {
-                let optional = self.take("?");
-                let Some(word) = self.word().filter(|word| matches!(word.token, Token::Name | Token::Quoted)).cloned()
+            let offset = self.current_offset();
+            if self.accept(".") {
+                let optional = self.accept("?");
+                let Some(token) =
+                    self.token().filter(|token| matches!(token.kind, TokenKind::Name | TokenKind::Quoted)).cloned()
                 else {
-                    let shown = self.word().map_or("", |word| word.text).to_owned();
-                    return self.stop(&format!("no viable alternative at input '.{shown}'"));
+                    let next_text = self.token().map_or("", |token| token.text).to_owned();
+                    return self.syntax_error(&format!("no viable alternative at input '.{next_text}'"));
                 };
-                let place = self.place();
-                self.at += 1;
-                if word.token == Token::Quoted {
-                    expr = self.complain(place, "unsupported syntax: '`'");
+                let name_offset = self.current_offset();
+                self.position += 1;
+                if token.kind == TokenKind::Quoted {
+                    expr = self.report(name_offset, "unsupported syntax: '`'");
                 } else if optional {
-                    let field = self.tree.node(place, Kind::Literal(Value::string(word.text)));
-                    expr = self.tree.call(at, operators::OPTIONAL_SELECT, None, vec![expr, field]);
-                } else if self.is(0, "(") {
-                    let open = self.place();
-                    self.at += 1;
+                    let field = self.nodes.node(name_offset, Kind::Literal(Value::string(token.text)));
+                    expr = self.nodes.call(offset, operators::OPTIONAL_SELECT, None, vec![expr, field]);
+                } else if self.is_symbol(0, "(") {
+                    let open = self.current_offset();
+                    self.position += 1;
                     let args = self.arguments();
-                    expr = self.call(open, word.text, Some(expr), args);
+                    expr = self.call(open, token.text, Some(expr), args);
                 } else {
-                    let field = word.text.into();
-                    expr = self.tree.node(at, Kind::Select { operand: Box::new(expr), field, test: false });
+                    let field = token.text.into();
+                    expr = self.nodes.node(offset, Kind::Select { operand: Box::new(expr), field, test: false });
                 }
-            } else if self.take("[") {
-                let optional = self.take("?");
+            } else if self.accept("[") {
+                let optional = self.accept("?");
                 let index = self.expression();
-                self.need("]");
+                self.expect("]");
                 let function = if optional { operators::OPTIONAL_INDEX } else { operators::INDEX };
-                expr = self.tree.call(at, function, None, vec![expr, index]);
+                expr = self.nodes.call(offset, function, None, vec![expr, index]);
             } else {
                 return expr;
             }
-            long += 1;
-            if self.depth + long > DEPTH_MAX {
-                return self.deeper(long, |_| expr);
+            chain_length += 1;
+            if self.depth + chain_length > DEPTH_MAX {
+                return self.nested(chain_length, |_| expr);
             }
         }
     }
 
-    fn call(&mut self, at: u32, name: &str, target: Option<Expr>, args: Vec<Expr>) -> Expr {
-        match macros::expand(&mut self.tree, self.macros, at, name, target, args) {
-            macros::Expansion::Done(expr) => expr,
-            macros::Expansion::None(target, args) => self.tree.call(at, name, target, args),
-            macros::Expansion::Wrong(at, why) => self.complain(at, why),
+    fn call(&mut self, offset: u32, name: &str, target: Option<Expr>, args: Vec<Expr>) -> Expr {
+        match macros::expand(&mut self.nodes, self.macros, offset, name, target, args) {
+            macros::Expansion::Expanded(expr) => expr,
+            macros::Expansion::None(target, args) => self.nodes.call(offset, name, target, args),
+            macros::Expansion::Invalid(offset, message) => self.report(offset, message),
         }
     }
 
-    /// Up to the closing bracket.
+    /// Parses call arguments, up to and including the closing parenthesis.
     fn arguments(&mut self) -> Vec<Expr> {
         let mut args = Vec::new();
-        if self.take(")") {
+        if self.accept(")") {
             return args;
         }
         loop {
             args.push(self.expression());
-            if !self.take(",") {
-                self.need(")");
+            if !self.accept(",") {
+                self.expect(")");
                 return args;
             }
         }
     }
 
     fn primary(&mut self) -> Expr {
-        let at = self.place();
-        if self.take("(") {
+        let offset = self.current_offset();
+        if self.accept("(") {
             let expr = self.expression();
-            self.need(")");
+            self.expect(")");
             return expr;
         }
-        if self.take("[") {
-            return self.list(at);
+        if self.accept("[") {
+            return self.list(offset);
         }
-        if self.take("{") {
-            return self.map(at);
+        if self.accept("{") {
+            return self.map(offset);
         }
-        for (word, value) in [("true", Value::Bool(true)), ("false", Value::Bool(false)), ("null", Value::Null)] {
-            if self.take(word) {
-                return self.tree.node(at, Kind::Literal(value));
+        for (token, value) in [("true", Value::Bool(true)), ("false", Value::Bool(false)), ("null", Value::Null)] {
+            if self.accept(token) {
+                return self.nodes.node(offset, Kind::Literal(value));
             }
         }
-        if self.is(0, "-")
-            || self.word().is_some_and(|word| !matches!(word.token, Token::Symbol | Token::Name | Token::Quoted))
+        if self.is_symbol(0, "-")
+            || self
+                .token()
+                .is_some_and(|token| !matches!(token.kind, TokenKind::Symbol | TokenKind::Name | TokenKind::Quoted))
         {
-            return self.literal(at);
+            return self.literal(offset);
         }
-        let dot = self.is(0, ".") && self.is_name(1);
-        self.at += usize::from(dot);
+        let dot = self.is_symbol(0, ".") && self.is_name(1);
+        self.position += usize::from(dot);
         if self.is_name(0) && !self.stopped {
             return self.name(if dot { "." } else { "" });
         }
         if self.stopped {
-            return self.nothing();
+            return self.placeholder();
         }
-        let found = self.found();
-        let starts = |word: &Word<'_>| match word.token {
-            Token::Symbol => ["[", "{", "(", ".", "-", "!", "true", "false", "null"].contains(&word.text),
-            Token::Quoted => false,
+        let current_text = self.current_text();
+        let starts_primary = |token: &Token<'_>| match token.kind {
+            TokenKind::Symbol => ["[", "{", "(", ".", "-", "!", "true", "false", "null"].contains(&token.text),
+            TokenKind::Quoted => false,
             _ => true,
         };
-        let how = if self.words.get(self.at + 1).is_some_and(starts) { "extraneous" } else { "mismatched" };
-        self.stop(&format!("{how} input '{found}' expecting {PRIMARIES}"))
+        let category =
+            if self.tokens.get(self.position + 1).is_some_and(starts_primary) { "extraneous" } else { "mismatched" };
+        self.syntax_error(&format!("{category} input '{current_text}' expecting {PRIMARIES}"))
     }
 
-    fn literal(&mut self, at: u32) -> Expr {
-        let negative = self.take("-");
-        if negative && !self.word().is_some_and(|word| matches!(word.token, Token::Int | Token::Double)) {
-            let shown = self.word().map_or("", |word| word.text).to_owned();
-            return self.stop(&format!("no viable alternative at input '-{shown}'"));
+    fn literal(&mut self, offset: u32) -> Expr {
+        let negative = self.accept("-");
+        if negative && !self.token().is_some_and(|token| matches!(token.kind, TokenKind::Int | TokenKind::Double)) {
+            let next_text = self.token().map_or("", |token| token.text).to_owned();
+            return self.syntax_error(&format!("no viable alternative at input '-{next_text}'"));
         }
-        let Some(word) = self.word().cloned() else { return self.nothing() };
-        self.at += 1;
-        let text = word.text;
+        let Some(token) = self.token().cloned() else { return self.placeholder() };
+        self.position += 1;
+        let text = token.text;
         let sign = if negative { "-" } else { "" };
         let radix = |digits: &'a str| match digits.strip_prefix("0x") {
             Some(hex) => (hex, 16),
             None => (digits, 10),
         };
-        let value = match word.token {
-            Token::Int => {
+        let value = match token.kind {
+            TokenKind::Int => {
                 let (digits, radix) = radix(text);
                 i64::from_str_radix(&format!("{sign}{digits}"), radix)
                     .map(Value::Int)
                     .map_err(|_| "invalid int literal".into())
             }
-            Token::Uint => {
+            TokenKind::Uint => {
                 let (digits, radix) = radix(&text[..text.len() - 1]);
                 u64::from_str_radix(digits, radix).map(Value::Uint).map_err(|_| "invalid uint literal".into())
             }
-            Token::Double => match format!("{sign}{text}").parse::<f64>() {
+            TokenKind::Double => match format!("{sign}{text}").parse::<f64>() {
                 Ok(number) if number.is_finite() => Ok(Value::Double(number)),
                 _ => Err("invalid double literal".into()),
             },
-            Token::Bytes => lexer::unquote(text, true).map(|bytes| Value::Bytes(bytes.into())),
+            TokenKind::Bytes => lexer::unquote(text, true).map(|bytes| Value::Bytes(bytes.into())),
             _ => lexer::unquote(text, false).map(|bytes| Value::string(&String::from_utf8_lossy(&bytes))),
         };
         match value {
-            Ok(value) => self.tree.node(at, Kind::Literal(value)),
-            Err(why) => self.complain(at, why),
+            Ok(value) => self.nodes.node(offset, Kind::Literal(value)),
+            Err(message) => self.report(offset, message),
         }
     }
 
-    fn list(&mut self, at: u32) -> Expr {
+    fn list(&mut self, offset: u32) -> Expr {
         let mut elements = Vec::new();
-        while !self.stopped && !self.take("]") {
-            let optional = self.take("?");
+        while !self.stopped && !self.accept("]") {
+            let optional = self.accept("?");
             elements.push((self.expression(), optional));
-            if !self.take(",") {
-                self.need("]");
+            if !self.accept(",") {
+                self.expect("]");
                 break;
             }
         }
-        self.tree.node(at, Kind::List(elements))
+        self.nodes.node(offset, Kind::List(elements))
     }
 
-    fn map(&mut self, at: u32) -> Expr {
+    fn map(&mut self, offset: u32) -> Expr {
         let mut entries = Vec::new();
-        while !self.stopped && !self.take("}") {
-            let optional = self.take("?");
+        while !self.stopped && !self.accept("}") {
+            let optional = self.accept("?");
             let key = self.expression();
-            self.need(":");
+            self.expect(":");
             let value = self.expression();
             entries.push(Entry { key, value, optional });
-            if !self.take(",") {
-                self.need("}");
+            if !self.accept(",") {
+                self.expect("}");
                 break;
             }
         }
-        self.tree.node(at, Kind::Map(entries))
+        self.nodes.node(offset, Kind::Map(entries))
     }
 
-    /// A name, a call, or a message: `a.b{` is one of type `a.b`.
+    /// Parses an identifier, a global call, or a message literal such as `a.b{…}`.
     fn name(&mut self, dot: &str) -> Expr {
-        let at = self.place();
-        let name = self.found();
+        let offset = self.current_offset();
+        let name = self.current_text();
         let mut end = 1;
-        while self.is(end, ".") && self.is_name(end + 1) {
+        while self.is_symbol(end, ".") && self.is_name(end + 1) {
             end += 2;
         }
-        if self.is(end, "{") {
-            let names: Vec<&str> = self.words[self.at..self.at + end].iter().map(|word| word.text).collect();
-            let whole = format!("{dot}{}", names.concat());
-            self.at += end;
-            let open = self.place();
-            self.at += 1;
+        if self.is_symbol(end, "{") {
+            let names: Vec<&str> =
+                self.tokens[self.position..self.position + end].iter().map(|token| token.text).collect();
+            let type_name = format!("{dot}{}", names.concat());
+            self.position += end;
+            let open = self.current_offset();
+            self.position += 1;
             let fields = self.fields();
-            return self.tree.node(open, Kind::Struct { name: whole.into(), fields });
+            return self.nodes.node(open, Kind::Struct { name: type_name.into(), fields });
         }
-        self.at += 1;
+        self.position += 1;
         if RESERVED.contains(&name.as_str()) {
-            if self.is(0, "(") {
-                self.at += 1;
+            if self.is_symbol(0, "(") {
+                self.position += 1;
                 self.arguments();
             }
-            return self.complain(at, format!("reserved identifier: {name}"));
+            return self.report(offset, format!("reserved identifier: {name}"));
         }
         let full: Arc<str> = format!("{dot}{name}").into();
-        if self.is(0, "(") {
-            let open = self.place();
-            self.at += 1;
+        if self.is_symbol(0, "(") {
+            let open = self.current_offset();
+            self.position += 1;
             let args = self.arguments();
             return self.call(open, &full, None, args);
         }
-        self.tree.node(at, Kind::Ident(full))
+        self.nodes.node(offset, Kind::Ident(full))
     }
 
     fn fields(&mut self) -> Vec<Field> {
         let mut fields = Vec::new();
-        while !self.stopped && !self.take("}") {
-            let optional = self.take("?");
-            let Some(word) = self.word().filter(|word| word.token == Token::Name).cloned() else {
-                let found = self.found();
-                self.stop(&format!("mismatched input '{found}' expecting IDENTIFIER"));
+        while !self.stopped && !self.accept("}") {
+            let optional = self.accept("?");
+            let Some(token) = self.token().filter(|token| token.kind == TokenKind::Name).cloned() else {
+                let current_text = self.current_text();
+                self.syntax_error(&format!("mismatched input '{current_text}' expecting IDENTIFIER"));
                 break;
             };
-            self.at += 1;
-            let at = self.place();
-            self.need(":");
+            self.position += 1;
+            let offset = self.current_offset();
+            self.expect(":");
             let value = self.expression();
-            fields.push(Field { at, name: word.text.into(), value, optional });
-            if !self.take(",") {
-                self.need("}");
+            fields.push(Field { offset, name: token.text.into(), value, optional });
+            if !self.accept(",") {
+                self.expect("}");
                 break;
             }
         }

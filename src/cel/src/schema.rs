@@ -1,4 +1,4 @@
-//! Types from the schemas of custom resources, and how large what they describe can get.
+//! Derives CEL types and size bounds from CRD schemas.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +12,8 @@ use crate::{
     value::ListKind,
 };
 
-/// Bytes of the largest request.
-const REQUEST_MAX: u64 = 3 * 1024 * 1024;
+/// Maximum request size in bytes, which bounds values that have no limit in the schema.
+const REQUEST_BYTES_MAX: u64 = 3 * 1024 * 1024;
 const RESERVED: &[&str] = &[
     "true",
     "false",
@@ -38,14 +38,14 @@ const RESERVED: &[&str] = &[
     "while",
 ];
 
-/// What expressions know of a place in a schema.
+/// The CEL type and size bounds of a schema node (upstream's `DeclType`).
 #[derive(Debug, Clone)]
 pub struct Decl {
-    /// Its type.
+    /// The CEL type.
     pub ty: Type,
-    /// How many characters, elements or entries it has at most.
+    /// Maximum number of characters, elements or entries.
     pub max: u64,
-    /// How many bytes it takes at least.
+    /// Minimum size of the serialized value, in bytes.
     min_bytes: u64,
     pub(crate) is_date: bool,
     pub(crate) shape: Shape,
@@ -56,13 +56,13 @@ pub(crate) enum Shape {
     Scalar,
     List(Arc<Decl>, ListKind),
     Map(Arc<Decl>),
-    /// Fields by the names that expressions have for them.
+    /// Fields, by their escaped CEL names.
     Object(BTreeMap<String, DeclField>),
 }
 
 #[derive(Debug, Clone)]
 pub(crate) struct DeclField {
-    /// The field as JSON names it.
+    /// The unescaped JSON name.
     pub(crate) name: String,
     pub(crate) decl: Arc<Decl>,
 }
@@ -79,7 +79,7 @@ fn limit(schema: &Json, name: &str) -> Option<u64> {
     schema.get(name).and_then(Json::as_i64).map(|limit| u64::try_from(limit).unwrap_or(0))
 }
 
-/// A field's name as expressions write it.
+/// Escapes a property name for use as a CEL field name.
 pub fn escape(name: &str) -> String {
     if RESERVED.contains(&name) {
         return format!("__{name}__");
@@ -87,11 +87,11 @@ pub fn escape(name: &str) -> String {
     name.replace("__", "__underscores__").replace('.', "__dot__").replace('-', "__dash__").replace('/', "__slash__")
 }
 
-/// The same, if expressions can write it at all.
-fn escapable(name: &str) -> Option<String> {
-    let starts = name.starts_with(|c: char| c == '_' || c.is_ascii_alphabetic());
-    let fits = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | '/'));
-    (starts && fits).then(|| escape(name))
+/// Like [`escape`], but returns `None` for a name that CEL cannot access.
+fn try_escape(name: &str) -> Option<String> {
+    let has_valid_start = name.starts_with(|c: char| c == '_' || c.is_ascii_alphabetic());
+    let has_valid_chars = name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-' | '/'));
+    (has_valid_start && has_valid_chars).then(|| escape(name))
 }
 
 impl Decl {
@@ -99,17 +99,17 @@ impl Decl {
         Self { ty, max, min_bytes, is_date: false, shape: Shape::Scalar }
     }
 
-    /// What a schema says; `root` for a whole object, which has names and a kind though its schema says nothing of them. `None` where
-    /// expressions cannot look.
-    pub fn of_schema(schema: &Json, root: bool, name: &str) -> Option<Self> {
+    /// Converts a schema, or returns `None` if it has no CEL type. With `root`, the value is a resource, which
+    /// implicitly has `apiVersion`, `kind`, `metadata.name` and `metadata.generateName`.
+    pub fn from_schema(schema: &Json, root: bool, name: &str) -> Option<Self> {
         if flag(schema, "x-kubernetes-int-or-string") {
-            let max = limit(schema, "maxLength").map_or(REQUEST_MAX - 2, |max| max * 4);
+            let max = limit(schema, "maxLength").map_or(REQUEST_BYTES_MAX - 2, |max| max * 4);
             return Some(Self::scalar(Type::Dyn, max, 1));
         }
         match text(schema, "type") {
-            "array" => Self::of_array(schema, name),
-            "object" => Self::of_object(schema, root, name),
-            "string" => Some(Self::of_string(schema)),
+            "array" => Self::from_array(schema, name),
+            "object" => Self::from_object(schema, root, name),
+            "string" => Some(Self::from_string(schema)),
             "boolean" => Some(Self::scalar(Type::Bool, 0, 4)),
             "number" => Some(Self::scalar(Type::Double, 0, 1)),
             "integer" => Some(Self::scalar(Type::Int, 0, 1)),
@@ -117,10 +117,10 @@ impl Decl {
         }
     }
 
-    fn of_array(schema: &Json, name: &str) -> Option<Self> {
+    fn from_array(schema: &Json, name: &str) -> Option<Self> {
         let items = schema.get("items")?;
-        let element = Self::of_schema(items, flag(items, "x-kubernetes-embedded-resource"), &format!("{name}.@idx"))?;
-        let max = limit(schema, "maxItems").unwrap_or((REQUEST_MAX - 2) / (element.min_bytes + 1));
+        let element = Self::from_schema(items, flag(items, "x-kubernetes-embedded-resource"), &format!("{name}.@idx"))?;
+        let max = limit(schema, "maxItems").unwrap_or((REQUEST_BYTES_MAX - 2) / (element.min_bytes + 1));
         let kind = match text(schema, "x-kubernetes-list-type") {
             "set" => ListKind::Set,
             "map" => {
@@ -133,11 +133,11 @@ impl Decl {
         Some(Self { ty, max, min_bytes: 2, is_date: false, shape: Shape::List(Arc::new(element), kind) })
     }
 
-    fn of_object(schema: &Json, root: bool, name: &str) -> Option<Self> {
-        if let Some(more) = schema.get("additionalProperties").filter(|more| more.is_object()) {
-            let embedded = flag(more, "x-kubernetes-embedded-resource");
-            let value = Self::of_schema(more, embedded, &format!("{name}.@elem"))?;
-            let max = limit(schema, "maxProperties").unwrap_or((REQUEST_MAX - 2) / (value.min_bytes + 6));
+    fn from_object(schema: &Json, root: bool, name: &str) -> Option<Self> {
+        if let Some(additional) = schema.get("additionalProperties").filter(|additional| additional.is_object()) {
+            let embedded = flag(additional, "x-kubernetes-embedded-resource");
+            let value = Self::from_schema(additional, embedded, &format!("{name}.@elem"))?;
+            let max = limit(schema, "maxProperties").unwrap_or((REQUEST_BYTES_MAX - 2) / (value.min_bytes + 6));
             let ty = Type::map(Type::String, value.ty.clone());
             return Some(Self { ty, max, min_bytes: 2, is_date: false, shape: Shape::Map(Arc::new(value)) });
         }
@@ -145,12 +145,12 @@ impl Decl {
             schema.get("required").and_then(Json::as_array).into_iter().flatten().filter_map(Json::as_str).collect();
         let mut min_bytes = 2;
         let mut fields = BTreeMap::new();
-        let mut put = |field: &str, decl: Option<Self>, has_default: bool| {
+        let mut add_field = |field: &str, decl: Option<Self>, has_default: bool| {
             let Some(decl) = decl else { return };
             if required.contains(field) && !has_default {
                 min_bytes += field.len() as u64 + decl.min_bytes + 4;
             }
-            if let Some(escaped) = escapable(field) {
+            if let Some(escaped) = try_escape(field) {
                 fields.insert(escaped, DeclField { name: field.to_owned(), decl: Arc::new(decl) });
             }
         };
@@ -159,29 +159,29 @@ impl Decl {
                 continue;
             }
             let embedded = flag(property, "x-kubernetes-embedded-resource");
-            let decl = Self::of_schema(property, embedded, &format!("{name}.{field}"));
-            put(field, decl, property.get("default").is_some());
+            let decl = Self::from_schema(property, embedded, &format!("{name}.{field}"));
+            add_field(field, decl, property.get("default").is_some());
         }
         if root {
             for field in ["apiVersion", "kind"] {
-                put(field, Some(Self::of_string(&Json::Null)), false);
+                add_field(field, Some(Self::from_string(&Json::Null)), false);
             }
             let metadata = ["name", "generateName"].map(|field| {
-                (field.to_owned(), DeclField { name: field.to_owned(), decl: Arc::new(Self::of_string(&Json::Null)) })
+                (field.to_owned(), DeclField { name: field.to_owned(), decl: Arc::new(Self::from_string(&Json::Null)) })
             });
-            put("metadata", Some(Self::object(&format!("{name}.metadata"), metadata.into(), 2)), false);
+            add_field("metadata", Some(Self::object(&format!("{name}.metadata"), metadata.into(), 2)), false);
         }
         Some(Self::object(name, fields, min_bytes))
     }
 
     fn object(name: &str, fields: BTreeMap<String, DeclField>, min_bytes: u64) -> Self {
-        let types = fields.iter().map(|(field, found)| (field.clone(), found.decl.ty.clone())).collect();
+        let types = fields.iter().map(|(field, decl_field)| (field.clone(), decl_field.decl.ty.clone())).collect();
         let ty = Type::Struct(Arc::new(Struct { name: name.to_owned(), fields: types, open: false }));
         Self { ty, max: fields.len() as u64, min_bytes, is_date: false, shape: Shape::Object(fields) }
     }
 
-    fn of_string(schema: &Json) -> Self {
-        let any = REQUEST_MAX - 2;
+    fn from_string(schema: &Json) -> Self {
+        let any = REQUEST_BYTES_MAX - 2;
         match text(schema, "format") {
             "byte" => Self::scalar(Type::Bytes, limit(schema, "maxLength").unwrap_or(any), 2),
             "duration" => Self::scalar(Type::Duration, 32, 3),
@@ -198,12 +198,12 @@ impl Decl {
         }
     }
 
-    /// How often it can be in an object at most, if nothing around it says less.
-    pub fn times_max(&self) -> u64 {
-        REQUEST_MAX / (self.min_bytes + 1)
+    /// Maximum occurrences of this value in a request, if no enclosing schema has a limit.
+    pub fn max_cardinality(&self) -> u64 {
+        REQUEST_BYTES_MAX / (self.min_bytes + 1)
     }
 
-    /// What is below, by a field's name as JSON has it.
+    /// Returns the declaration of a property, by its unescaped name.
     pub fn field(&self, name: &str) -> Option<&Arc<Self>> {
         match &self.shape {
             Shape::Object(fields) => fields.get(&escape(name)).map(|field| &field.decl),
@@ -211,7 +211,7 @@ impl Decl {
         }
     }
 
-    /// What each element, or each value, is.
+    /// Returns the declaration of a list's elements or a map's values.
     pub fn element(&self) -> Option<&Arc<Self>> {
         match &self.shape {
             Shape::List(element, _) | Shape::Map(element) => Some(element),
@@ -219,18 +219,18 @@ impl Decl {
         }
     }
 
-    /// How large what a path leads to gets; `None` when it leads nowhere.
+    /// Returns the maximum size of the value at `path`, or `None` if the path does not exist.
     pub(crate) fn size_at(&self, path: &[Arc<str>]) -> Option<u64> {
-        let mut at = self;
+        let mut node = self;
         for (index, part) in path.iter().enumerate() {
-            at = match (&**part, &at.shape) {
+            node = match (&**part, &node.shape) {
                 ("@items", Shape::List(element, _)) | ("@values", Shape::Map(element)) => element,
-                // A key is any text.
-                ("@keys", Shape::Map(_)) => return (index + 1 == path.len()).then_some(REQUEST_MAX),
+                // Map keys are unbounded strings.
+                ("@keys", Shape::Map(_)) => return (index + 1 == path.len()).then_some(REQUEST_BYTES_MAX),
                 (field, Shape::Object(fields)) => &fields.get(field)?.decl,
                 _ => return None,
             };
         }
-        Some(at.max)
+        Some(node.max)
     }
 }

@@ -24,14 +24,15 @@ fn values() -> [(&'static str, Value); 5] {
 }
 
 fn run(text: &str) -> Result<Json, String> {
-    let program = Program::compile(text, &environment().extended(Extension::Devices))?;
-    let (outcome, _) = program.run(&values(), PER_CALL_LIMIT);
-    outcome.map_err(|error| error.to_string())?.to_json().map_err(|error| error.to_string())
+    let program =
+        Program::compile(text, &environment().extended(Extension::Devices)).map_err(|error| error.to_string())?;
+    let (result, _) = program.run(&values(), PER_CALL_LIMIT);
+    result.map_err(|error| error.to_string())?.to_json().map_err(|error| error.to_string())
 }
 
 #[test]
-fn expressions_come_to_what_the_language_says() {
-    let yes = [
+fn true_expressions_evaluate_to_true() {
+    let expressions = [
         "1 + 2 * 3 == 7 && -x == -5 && 7 / 2 == 3 && 7 % 4 == 3 && 2.0 < 3 && 1u < 2",
         "'a' + 'b' == 'ab' && b'ab' == bytes('ab') && r'\\d' == '\\\\d' && '\\u00e9' == 'é'",
         "x > 3 ? true : 1 / 0 == 0",
@@ -83,14 +84,14 @@ fn expressions_come_to_what_the_language_says() {
         "dyn(x) == 5.0 && dyn(1) in [1.0] && {1: 'a'}[dyn(1u)] == 'a' && dyn(1) == 1u && dyn('a') != 1",
         "[1, 2, 3].map(v, v).filter(v, v > 1).exists(v, v == 3) // the end",
     ];
-    for text in yes {
-        assert_eq!(run(text), Ok(json!(true)), "of {text}");
+    for text in expressions {
+        assert_eq!(run(text), Ok(json!(true)), "{text}");
     }
 }
 
 #[test]
-fn what_goes_wrong_while_an_expression_runs_is_said() {
-    for (text, said) in [
+fn runtime_errors_match_cel_go() {
+    for (text, message) in [
         ("1 / 0", "division by zero"),
         ("1 % 0", "modulus by zero"),
         ("9223372036854775807 + 1", "integer overflow"),
@@ -105,14 +106,14 @@ fn what_goes_wrong_while_an_expression_runs_is_said() {
             "operation cancelled: actual cost limit exceeded",
         ),
     ] {
-        assert_eq!(run(text), Err(said.to_owned()), "of {text}");
+        assert_eq!(run(text), Err(message.to_owned()), "{text}");
     }
 }
 
 #[test]
-fn what_is_wrong_before_it_runs_is_shown_where_it_is() {
+fn compile_errors_show_position_and_source_line() {
     const PRIMARIES: &str = "{'[', '{', '(', '.', '-', '!', 'true', 'false', 'null', NUM_FLOAT, NUM_INT, NUM_UINT, STRING, BYTES, IDENTIFIER}";
-    for (text, said) in [
+    for (text, message) in [
         ("y", "1:1: undeclared reference to 'y' (in container '')\n | y\n | ^".to_owned()),
         ("f(1)", "1:2: undeclared reference to 'f' (in container '')\n | f(1)\n | .^".into()),
         ("x == 'a'", "1:3: found no matching overload for '_==_' applied to '(int, string)'\n | x == 'a'\n | ..^".into()),
@@ -135,7 +136,7 @@ fn what_is_wrong_before_it_runs_is_shown_where_it_is() {
         ("!-x", "1:3: Syntax error: no viable alternative at input '-x'\n | !-x\n | ..^".into()),
         ("true &&\n y", "2:2: undeclared reference to 'y' (in container '')\n |  y\n | .^".into()),
     ] {
-        assert_eq!(Program::compile(text, &environment()).map(drop), Err(format!("ERROR: <input>:{said}")), "of {text}");
+        assert_eq!(Program::compile(text, &environment()).map(drop).map_err(|error| error.to_string()), Err(format!("ERROR: <input>:{message}")), "{text}");
     }
     for deep in [
         "(".repeat(10_000),
@@ -143,10 +144,10 @@ fn what_is_wrong_before_it_runs_is_shown_where_it_is() {
         format!("x{}", ".a".repeat(10_000)),
         format!("1{}", "+1".repeat(10_000)),
     ] {
-        let said = Program::compile(&deep, &environment()).map(drop).unwrap_err();
-        assert!(said.contains("recursion limit exceeded"), "{said}");
+        let message = Program::compile(&deep, &environment()).map(drop).unwrap_err().to_string();
+        assert!(message.contains("recursion limit exceeded"), "{message}");
     }
-    // As deep as may be: a thread's stack is enough to read, check and run it.
+    // The maximum depth must parse, check and evaluate within a thread's stack.
     let loops = format!("{}true{}", "[x].all(i, ".repeat(240), ")".repeat(240));
     assert_eq!(run(&loops), Ok(json!(true)));
     let lists = format!("{}x{}", "[".repeat(240), "]".repeat(240));
@@ -158,8 +159,8 @@ fn what_is_wrong_before_it_runs_is_shown_where_it_is() {
 }
 
 #[test]
-fn types_are_found_out() {
-    for (text, kind) in [
+fn result_types_are_inferred() {
+    for (text, expected_type) in [
         ("true", "bool"),
         ("d.x", "dyn"),
         ("[1, 2]", "list(int)"),
@@ -174,23 +175,28 @@ fn types_are_found_out() {
         ("[]", "list(dyn)"),
         ("null", "null"),
     ] {
-        assert_eq!(Program::compile(text, &environment()).unwrap().kind().to_string(), kind, "of {text}");
+        assert_eq!(Program::compile(text, &environment()).unwrap().result_type().to_string(), expected_type, "{text}");
     }
     let env = Environment::new([("object", Type::Dyn)]).extended(Extension::Mutation);
-    let made = Program::compile("Object{metadata: Object.metadata{labels: {'a': 'b'}}}", &env).unwrap();
-    assert_eq!(made.kind().to_string(), "Object");
+    let program = Program::compile("Object{metadata: Object.metadata{labels: {'a': 'b'}}}", &env).unwrap();
+    assert_eq!(program.result_type().to_string(), "Object");
     let patch = "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: 'c'}]";
-    let (outcome, _) = Program::compile(patch, &env).unwrap().run(&[], PER_CALL_LIMIT);
+    let (result, _) = Program::compile(patch, &env).unwrap().run(&[], PER_CALL_LIMIT);
     assert_eq!(
-        outcome.unwrap().to_json().unwrap(),
+        result.unwrap().to_json().unwrap(),
         json!([{"op": "add", "path": "/metadata/labels/a~1b", "value": "c"}])
     );
-    assert!(Program::compile("JSONPatch{nope: 1}", &env).unwrap_err().contains("undefined field 'nope'"));
-    assert!(Program::compile("Object{}", &environment()).unwrap_err().contains("undeclared reference to 'Object'"));
+    assert!(Program::compile("JSONPatch{nope: 1}", &env).unwrap_err().to_string().contains("undefined field 'nope'"));
+    assert!(
+        Program::compile("Object{}", &environment())
+            .unwrap_err()
+            .to_string()
+            .contains("undeclared reference to 'Object'")
+    );
 }
 
 #[test]
-fn schemas_give_types_values_and_sizes() {
+fn schema_determines_types_values_and_cost() {
     let schema = json!({"type": "object", "properties": {
         "spec": {"type": "object", "required": ["name"], "properties": {
             "name": {"type": "string", "maxLength": 5},
@@ -201,7 +207,7 @@ fn schemas_give_types_values_and_sizes() {
             "tags": {"type": "array", "x-kubernetes-list-type": "set", "maxItems": 4, "items": {"type": "string", "maxLength": 2}},
             "free": {"type": "array", "items": {"type": "string"}},
             "more": {"type": "object", "additionalProperties": {"type": "number"}}}}}});
-    let decl = Decl::of_schema(&schema, true, "selfType").unwrap();
+    let decl = Decl::from_schema(&schema, true, "selfType").unwrap();
     let env = Environment::new([("self", decl.ty.clone())]);
     let object = json!({"metadata": {"name": "n"}, "spec": {"name": "abc", "when": "2024-01-01T00:00:00Z", "for": "1h",
         "a-b": 3, "either": "5%", "tags": ["x", "y"], "more": {"z": 1}}});
@@ -213,19 +219,20 @@ fn schemas_give_types_values_and_sizes() {
         "self.spec.tags == ['y', 'x'] && self.spec.tags + ['x', 'z'] == ['x', 'y', 'z']",
         "self.spec.more['z'] == 1.0",
     ] {
-        let (outcome, _) = Program::compile(text, &env).unwrap().run(&[("self", value.clone())], PER_CALL_LIMIT);
-        assert!(outcome.unwrap().is_true(), "{text}");
+        let (result, _) = Program::compile(text, &env).unwrap().run(&[("self", value.clone())], PER_CALL_LIMIT);
+        assert!(result.unwrap().is_true(), "{text}");
     }
     assert!(
         Program::compile("self.spec.nope", &env)
             .unwrap_err()
+            .to_string()
             .starts_with("ERROR: <input>:1:10: undefined field 'nope'")
     );
     let cost = |text: &str| Program::compile(text, &env).unwrap().cost(&[("self", &decl)]);
     assert_eq!(cost("self.spec.a__dash__b > 1"), 4);
     assert_eq!(cost("self.spec.name.startsWith('abc')"), 4);
     assert_eq!(cost("self.spec.name == 'abc'"), 4);
-    // Four elements, each: the loop's condition (2), the step's names (2) and comparison (1).
+    // Each of the four elements costs 2 for the loop condition, 2 for the step's identifiers and 1 for the comparison.
     assert_eq!(cost("self.spec.tags.all(t, t == 'a')"), 3 + 4 * 5 + 1);
     assert!(cost("self.spec.free.all(t, t == 'a')") > PER_CALL_LIMIT);
     assert!(cost("self.spec.free.all(t, self.spec.free.all(u, t != u))") > 100 * PER_CALL_LIMIT);
@@ -233,19 +240,19 @@ fn schemas_give_types_values_and_sizes() {
 
 proptest! {
     #[test]
-    fn nothing_breaks_the_reader(text in "[a-z0-9 .,?:!(){}\\[\\]'\"<>=&|+*/%é\n\\\\-]{0,60}") {
+    fn arbitrary_input_never_panics(text in "[a-z0-9 .,?:!(){}\\[\\]'\"<>=&|+*/%é\n\\\\-]{0,60}") {
         if let Ok(program) = Program::compile(&text, &environment()) {
             let _ = program.run(&values(), PER_CALL_LIMIT);
         }
     }
 
     #[test]
-    fn arithmetic_is_that_of_integers(a in any::<i64>(), b in any::<i64>()) {
+    fn arithmetic_matches_checked_i64(a in any::<i64>(), b in any::<i64>()) {
         let env = Environment::new([("a", Type::Int), ("b", Type::Int)]);
-        let given = [("a", Value::Int(a)), ("b", Value::Int(b))];
-        for (operator, want) in [("+", a.checked_add(b)), ("-", a.checked_sub(b)), ("*", a.checked_mul(b)), ("/", a.checked_div(b)), ("%", a.checked_rem(b))] {
-            let (outcome, _) = Program::compile(&format!("a {operator} b"), &env).unwrap().run(&given, PER_CALL_LIMIT);
-            prop_assert_eq!(outcome.ok(), want.map(Value::Int));
+        let variables = [("a", Value::Int(a)), ("b", Value::Int(b))];
+        for (operator, expected) in [("+", a.checked_add(b)), ("-", a.checked_sub(b)), ("*", a.checked_mul(b)), ("/", a.checked_div(b)), ("%", a.checked_rem(b))] {
+            let (result, _) = Program::compile(&format!("a {operator} b"), &env).unwrap().run(&variables, PER_CALL_LIMIT);
+            prop_assert_eq!(result.ok(), expected.map(Value::Int));
         }
     }
 }

@@ -1,8 +1,8 @@
-//! Types of values, as they are known before an expression runs.
+//! The static type system.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
-/// A type.
+/// A CEL type.
 #[derive(Debug, Clone)]
 pub enum Type {
     /// `bool`.
@@ -23,49 +23,49 @@ pub enum Type {
     Duration,
     /// `google.protobuf.Timestamp`.
     Timestamp,
-    /// Only known when it runs.
+    /// `dyn`: known only at runtime.
     Dyn,
-    /// What follows from a mistake.
+    /// The type of an expression that failed to check. It matches anything, to avoid follow-up errors.
     Error,
-    /// A list.
+    /// `list(T)`.
     List(Arc<Type>),
-    /// A map.
+    /// `map(K, V)`.
     Map(Arc<Type>, Arc<Type>),
-    /// An object with known fields.
+    /// An object type with named fields.
     Struct(Arc<Struct>),
-    /// A type of a library.
+    /// A library type, with its name and type parameters.
     Opaque(Arc<str>, Arc<[Type]>),
-    /// The type of a type.
+    /// `type(T)`: the type of a type value.
     Type(Arc<Type>),
-    /// A type that is yet to be found out.
+    /// A type variable, resolved by unification.
     Param(u32),
 }
 
-/// An object with known fields.
+/// An object type with named fields.
 #[derive(Debug)]
 pub struct Struct {
-    /// What it is called.
+    /// The type name. Two object types are equal if their names are.
     pub name: String,
-    /// Its fields, as expressions name them.
+    /// Field types, by escaped name.
     pub fields: BTreeMap<String, Type>,
-    /// Whether it also has any other field.
+    /// Whether undeclared fields are allowed, with type `dyn`.
     pub open: bool,
 }
 
 impl Type {
-    /// A list of these.
+    /// Returns `list(element)`.
     pub fn list(element: Self) -> Self {
         Self::List(Arc::new(element))
     }
 
-    /// A map from one to the other.
+    /// Returns `map(key, value)`.
     pub fn map(key: Self, value: Self) -> Self {
         Self::Map(Arc::new(key), Arc::new(value))
     }
 
-    /// An object type.
+    /// Returns an object type with exactly these fields.
     pub fn object(name: &str, fields: impl IntoIterator<Item = (&'static str, Self)>) -> Self {
-        let fields = fields.into_iter().map(|(name, kind)| (name.to_owned(), kind)).collect();
+        let fields = fields.into_iter().map(|(name, ty)| (name.to_owned(), ty)).collect();
         Self::Struct(Arc::new(Struct { name: name.to_owned(), fields, open: false }))
     }
 
@@ -73,19 +73,19 @@ impl Type {
         Self::Opaque(name.into(), Arc::new([]))
     }
 
-    pub(crate) fn optional(of: Self) -> Self {
-        Self::Opaque("optional_type".into(), Arc::new([of]))
+    pub(crate) fn optional(inner: Self) -> Self {
+        Self::Opaque("optional_type".into(), Arc::new([inner]))
     }
 
-    /// What an optional holds.
-    pub(crate) fn optional_of(&self) -> Option<&Self> {
+    /// Returns `T` if this is `optional_type(T)`.
+    pub(crate) fn optional_inner(&self) -> Option<&Self> {
         match self {
             Self::Opaque(name, params) if &**name == "optional_type" => params.first(),
             _ => None,
         }
     }
 
-    /// What the type is called, without what it is made of.
+    /// Returns the type name without parameters.
     pub fn name(&self) -> &str {
         match self {
             Self::Bool => "bool",
@@ -101,7 +101,7 @@ impl Type {
             Self::Error => "*error*",
             Self::List(_) => "list",
             Self::Map(..) => "map",
-            Self::Struct(kind) => &kind.name,
+            Self::Struct(ty) => &ty.name,
             Self::Opaque(name, _) => name,
             Self::Type(_) => "type",
         }
@@ -115,7 +115,7 @@ impl Type {
         matches!(self, Self::Dyn | Self::Error)
     }
 
-    /// Whether they are the same in every part.
+    /// Whether two types are identical, including their parameters.
     pub(crate) fn is_exactly(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::List(one), Self::List(other)) | (Self::Type(one), Self::Type(other)) => one.is_exactly(other),
@@ -134,7 +134,7 @@ impl Type {
     }
 }
 
-/// As messages show it.
+/// Formats the type as error messages show it.
 impl fmt::Display for Type {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -145,7 +145,7 @@ impl fmt::Display for Type {
             Self::Param(number) => write!(f, "_var{number}"),
             Self::List(element) => write!(f, "list({element})"),
             Self::Map(key, value) => write!(f, "map({key}, {value})"),
-            Self::Type(of) => write!(f, "type({of})"),
+            Self::Type(inner) => write!(f, "type({inner})"),
             Self::Opaque(name, params) if !params.is_empty() => {
                 let params: Vec<String> = params.iter().map(ToString::to_string).collect();
                 write!(f, "{name}({})", params.join(", "))

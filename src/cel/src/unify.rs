@@ -1,173 +1,175 @@
-//! Finding out types that are not written down: which may stand for which, and what stands for the unknown ones.
+//! Type unification: assignability, and inference of type variables.
 
 use std::sync::Arc;
 
 use crate::types::Type;
 
-/// What is known of the unknown types.
+/// The current bindings of the type variables.
 #[derive(Debug, Default)]
-pub(crate) struct Unknowns {
-    found: Vec<Option<Type>>,
-    /// What was there before, so that an attempt can be undone.
+pub(crate) struct Substitutions {
+    bindings: Vec<Option<Type>>,
+    /// Previous bindings, for undoing a failed unification.
     trail: Vec<(u32, Option<Type>)>,
 }
 
-impl Unknowns {
-    /// One more.
+impl Substitutions {
+    /// Creates an unbound type variable.
     pub(crate) fn fresh(&mut self) -> Type {
-        let number = u32::try_from(self.found.len()).unwrap_or(u32::MAX);
-        self.found.push(None);
+        let number = u32::try_from(self.bindings.len()).unwrap_or(u32::MAX);
+        self.bindings.push(None);
         Type::Param(number)
     }
 
-    fn find(&self, kind: &Type) -> Option<Type> {
-        match kind {
-            Type::Param(number) => self.found.get(*number as usize).cloned().flatten(),
+    fn find(&self, ty: &Type) -> Option<Type> {
+        match ty {
+            Type::Param(number) => self.bindings.get(*number as usize).cloned().flatten(),
             _ => None,
         }
     }
 
-    fn set(&mut self, param: &Type, kind: Type) {
+    fn set(&mut self, param: &Type, ty: Type) {
         if let Type::Param(number) = param
-            && let Some(slot) = self.found.get_mut(*number as usize)
+            && let Some(slot) = self.bindings.get_mut(*number as usize)
         {
-            self.trail.push((*number, slot.replace(kind)));
+            self.trail.push((*number, slot.replace(ty)));
         }
     }
 
-    fn attempt(&mut self, does: impl FnOnce(&mut Self) -> bool) -> bool {
+    fn attempt(&mut self, unify_types: impl FnOnce(&mut Self) -> bool) -> bool {
         let mark = self.trail.len();
-        let fits = does(self);
-        while !fits && self.trail.len() > mark {
-            if let Some((number, before)) = self.trail.pop() {
-                self.found[number as usize] = before;
+        let succeeded = unify_types(self);
+        while !succeeded && self.trail.len() > mark {
+            if let Some((number, previous)) = self.trail.pop() {
+                self.bindings[number as usize] = previous;
             }
         }
-        fits
+        succeeded
     }
 
-    /// Whether one may stand where the other is wanted; what follows from it is kept.
+    /// Whether the two types unify. On success, keeps the resulting bindings.
     pub(crate) fn assign(&mut self, one: &Type, other: &Type) -> bool {
-        self.attempt(|unknowns| unknowns.fits(one, other))
+        self.attempt(|substitutions| substitutions.is_assignable(one, other))
     }
 
-    /// The same of all, or of none.
-    pub(crate) fn assign_all(&mut self, ones: &[Type], others: &[Type]) -> bool {
-        ones.len() == others.len()
-            && self.attempt(|unknowns| ones.iter().zip(others).all(|(one, other)| unknowns.fits(one, other)))
+    /// Unifies the types pairwise. Keeps the bindings only if all pairs succeed.
+    pub(crate) fn assign_all(&mut self, lefts: &[Type], others: &[Type]) -> bool {
+        lefts.len() == others.len()
+            && self.attempt(|substitutions| {
+                lefts.iter().zip(others).all(|(one, other)| substitutions.is_assignable(one, other))
+            })
     }
 
-    fn fits(&mut self, one: &Type, other: &Type) -> bool {
+    fn is_assignable(&mut self, one: &Type, other: &Type) -> bool {
         if matches!(other, Type::Param(_)) {
-            match self.may_be(one, other) {
+            match self.try_bind(one, other) {
                 (true, _) => return true,
                 (false, true) => return false,
                 (false, false) => {}
             }
         }
         if matches!(one, Type::Param(_)) {
-            return self.may_be(other, one).0;
+            return self.try_bind(other, one).0;
         }
         if one.is_dyn_or_error() || other.is_dyn_or_error() {
             return true;
         }
-        let nullable = |kind: &Type| {
-            matches!(kind, Type::Null | Type::Opaque(..) | Type::Struct(_) | Type::Duration | Type::Timestamp)
+        let nullable = |ty: &Type| {
+            matches!(ty, Type::Null | Type::Opaque(..) | Type::Struct(_) | Type::Duration | Type::Timestamp)
         };
         match (one, other) {
             (Type::Null, other) => nullable(other),
             (one, Type::Null) => nullable(one),
             (Type::Type(_), Type::Type(_)) => true,
-            (Type::List(one), Type::List(other)) => self.fits(one, other),
+            (Type::List(one), Type::List(other)) => self.is_assignable(one, other),
             (Type::Map(key, value), Type::Map(other_key, other_value)) => {
-                self.fits(key, other_key) && self.fits(value, other_value)
+                self.is_assignable(key, other_key) && self.is_assignable(value, other_value)
             }
             (Type::Opaque(one, params), Type::Opaque(other, others)) => {
                 one == other
                     && params.len() == others.len()
-                    && params.iter().zip(others.iter()).all(|(one, other)| self.fits(one, other))
+                    && params.iter().zip(others.iter()).all(|(one, other)| self.is_assignable(one, other))
             }
             (one, other) => one.is_exactly(other),
         }
     }
 
-    /// Whether `param` may be `kind`, and whether it was found before.
-    fn may_be(&mut self, kind: &Type, param: &Type) -> (bool, bool) {
-        if kind.is_exactly(param) {
+    /// Tries to bind `param` to `ty`. Returns whether it succeeded, and whether `param` was already bound.
+    fn try_bind(&mut self, ty: &Type, param: &Type) -> (bool, bool) {
+        if ty.is_exactly(param) {
             return (true, true);
         }
-        if let Some(found) = self.find(param) {
-            if kind.is_exactly(&found) {
+        if let Some(bound) = self.find(param) {
+            if ty.is_exactly(&bound) {
                 return (true, true);
             }
-            if !self.fits(kind, &found) {
+            if !self.is_assignable(ty, &bound) {
                 return (false, true);
             }
-            let general = most_general(kind, &found);
+            let general = most_general(ty, &bound);
             if self.is_free_of(param, &general) {
                 self.set(param, general);
             }
             return (true, true);
         }
-        if self.is_free_of(param, kind) {
-            self.set(param, kind.clone());
+        if self.is_free_of(param, ty) {
+            self.set(param, ty.clone());
             return (true, false);
         }
         (false, false)
     }
 
-    /// Whether `param` does not occur within.
+    /// The occurs check: whether `param` does not appear in `within`.
     fn is_free_of(&self, param: &Type, within: &Type) -> bool {
         if param.is_exactly(within) {
             return false;
         }
         match within {
-            Type::Param(_) => self.find(within).is_none_or(|found| self.is_free_of(param, &found)),
-            Type::List(of) | Type::Type(of) => self.is_free_of(param, of),
+            Type::Param(_) => self.find(within).is_none_or(|bound| self.is_free_of(param, &bound)),
+            Type::List(inner) | Type::Type(inner) => self.is_free_of(param, inner),
             Type::Map(key, value) => self.is_free_of(param, key) && self.is_free_of(param, value),
-            Type::Opaque(_, params) => params.iter().all(|of| self.is_free_of(param, of)),
+            Type::Opaque(_, params) => params.iter().all(|inner| self.is_free_of(param, inner)),
             _ => true,
         }
     }
 
-    /// The type with what was found put in; `finally` makes what was not found anything.
-    pub(crate) fn resolve(&self, kind: &Type, finally: bool) -> Type {
-        match kind {
-            Type::Param(_) => match self.find(kind) {
-                Some(found) => self.resolve(&found, finally),
-                None if finally => Type::Dyn,
-                None => kind.clone(),
+    /// Substitutes the bound variables in a type. With `unbound_to_dyn`, the others become `dyn`.
+    pub(crate) fn resolve(&self, ty: &Type, unbound_to_dyn: bool) -> Type {
+        match ty {
+            Type::Param(_) => match self.find(ty) {
+                Some(bound) => self.resolve(&bound, unbound_to_dyn),
+                None if unbound_to_dyn => Type::Dyn,
+                None => ty.clone(),
             },
-            Type::List(of) => Type::List(Arc::new(self.resolve(of, finally))),
-            Type::Type(of) => Type::Type(Arc::new(self.resolve(of, finally))),
+            Type::List(inner) => Type::List(Arc::new(self.resolve(inner, unbound_to_dyn))),
+            Type::Type(inner) => Type::Type(Arc::new(self.resolve(inner, unbound_to_dyn))),
             Type::Map(key, value) => {
-                Type::Map(Arc::new(self.resolve(key, finally)), Arc::new(self.resolve(value, finally)))
+                Type::Map(Arc::new(self.resolve(key, unbound_to_dyn)), Arc::new(self.resolve(value, unbound_to_dyn)))
             }
             Type::Opaque(name, params) if !params.is_empty() => {
-                Type::Opaque(name.clone(), params.iter().map(|of| self.resolve(of, finally)).collect())
+                Type::Opaque(name.clone(), params.iter().map(|inner| self.resolve(inner, unbound_to_dyn)).collect())
             }
             other => other.clone(),
         }
     }
 }
 
-/// The more general of two that fit.
+/// Returns the more general of two types that unify.
 pub(crate) fn most_general(one: &Type, other: &Type) -> Type {
-    if is_no_more_special(one, other) { one.clone() } else { other.clone() }
+    if is_equal_or_more_general(one, other) { one.clone() } else { other.clone() }
 }
 
-fn is_no_more_special(one: &Type, other: &Type) -> bool {
+fn is_equal_or_more_general(one: &Type, other: &Type) -> bool {
     match (one, other) {
         (Type::Dyn | Type::Param(_), _) => true,
         (_, Type::Dyn | Type::Param(_)) => false,
-        (Type::List(one), Type::List(other)) => is_no_more_special(one, other),
+        (Type::List(one), Type::List(other)) => is_equal_or_more_general(one, other),
         (Type::Map(key, value), Type::Map(other_key, other_value)) => {
-            is_no_more_special(key, other_key) && is_no_more_special(value, other_value)
+            is_equal_or_more_general(key, other_key) && is_equal_or_more_general(value, other_value)
         }
         (Type::Opaque(one, params), Type::Opaque(other, others)) => {
             one == other
                 && params.len() == others.len()
-                && params.iter().zip(others.iter()).all(|(one, other)| is_no_more_special(one, other))
+                && params.iter().zip(others.iter()).all(|(one, other)| is_equal_or_more_general(one, other))
         }
         (Type::Type(_), Type::Type(_)) => true,
         (one, other) => one.is_exactly(other),

@@ -1,4 +1,4 @@
-//! Values of expressions, and objects of the API as values.
+//! Runtime values, and their conversion from and to JSON.
 
 use std::{cmp::Ordering, collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -14,97 +14,97 @@ use crate::{
     types::Type,
 };
 
-/// A value.
+/// A CEL runtime value. Clones are cheap.
 #[derive(Debug, Clone)]
 pub enum Value {
-    /// Nothing.
+    /// `null`.
     Null,
-    /// Yes or no.
+    /// `bool`.
     Bool(bool),
-    /// A whole number.
+    /// `int`.
     Int(i64),
-    /// A whole number that is not negative.
+    /// `uint`.
     Uint(u64),
-    /// A number.
+    /// `double`.
     Double(f64),
-    /// A text.
+    /// `string`.
     String(Arc<str>),
-    /// Bytes.
+    /// `bytes`.
     Bytes(Arc<[u8]>),
-    /// A list.
+    /// `list`.
     List(Arc<List>),
-    /// A map, or an object.
+    /// A `map`, or an object of a named type.
     Map(Arc<Map>),
-    /// A span of time, in nanoseconds.
+    /// `google.protobuf.Duration`, in nanoseconds.
     Duration(i64),
-    /// A moment.
+    /// `google.protobuf.Timestamp`.
     Timestamp(Timestamp),
-    /// A type.
+    /// A type used as a value, such as the result of `type(x)`.
     Type(Type),
-    /// A value, or none.
+    /// `optional_type`.
     Optional(Option<Arc<Value>>),
-    /// A value of a library.
+    /// A value of a library type.
     Opaque(Arc<Opaque>),
 }
 
-/// A list, and what its schema says of the order of its elements.
+/// A list with its list type, which determines equality and concatenation.
 #[derive(Debug, Clone, Default)]
 pub struct List {
     pub(crate) items: Vec<Value>,
     pub(crate) kind: ListKind,
 }
 
-/// What identifies the elements of a list.
+/// A list's `x-kubernetes-list-type`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum ListKind {
-    /// Where they stand.
+    /// Elements are identified by position.
     #[default]
     Atomic,
-    /// What they are.
+    /// Elements are identified by value.
     Set,
-    /// Some of their fields.
+    /// Elements are identified by these key fields.
     Map(Arc<[String]>),
 }
 
-/// A map, or an object of a type.
+/// A map, or an object of a named type.
 #[derive(Debug, Clone, Default)]
 pub struct Map {
     pub(crate) entries: BTreeMap<Key, Value>,
-    /// The type, of an object.
+    /// The type name, if this is an object.
     pub(crate) name: Option<Arc<str>>,
-    /// What stands for all that is not there, in maps that are never asked in vain.
+    /// The value of any absent key, for maps whose lookups never fail.
     pub(crate) missing: Option<Value>,
 }
 
-/// What a map has values for.
+/// A map key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Key {
-    /// Yes or no.
+    /// A `bool` key.
     Bool(bool),
-    /// A whole number.
+    /// An `int` key.
     Int(i64),
-    /// A whole number that is not negative.
+    /// A `uint` key.
     Uint(u64),
-    /// A text.
+    /// A `string` key.
     String(Arc<str>),
 }
 
-/// Values of libraries.
+/// A value of a Kubernetes library type.
 #[derive(Debug)]
 pub enum Opaque {
-    /// A quantity.
+    /// `kubernetes.Quantity`.
     Quantity(Quantity),
-    /// An address.
+    /// `net.IP`.
     Ip(IpAddr),
-    /// A range of addresses.
+    /// `net.CIDR`.
     Cidr(apimachinery::cidr::IpNet),
-    /// A URL.
+    /// `kubernetes.URL`.
     Url(Url),
-    /// A version.
+    /// `kubernetes.Semver`.
     Semver(semver::Version),
-    /// A format that texts may have.
+    /// `kubernetes.NamedFormat`.
     Format(&'static NamedFormat),
-    /// What asks whether something is allowed, and its answers.
+    /// An authorizer, a check under construction, or a decision.
     Authorizer(Check),
 }
 
@@ -115,16 +115,16 @@ impl From<Opaque> for Value {
 }
 
 impl Key {
-    pub(crate) fn of(value: &Value) -> Option<Self> {
+    pub(crate) fn from_value(value: &Value) -> Option<Self> {
         Some(match value {
             Value::Bool(value) => Self::Bool(*value),
             Value::Int(value) => Self::Int(*value),
             Value::Uint(value) => Self::Uint(*value),
             Value::String(value) => Self::String(value.clone()),
             Value::Double(value) => {
-                #[allow(clippy::cast_possible_truncation, reason = "a number that is not whole is no key")]
+                #[allow(clippy::cast_possible_truncation, reason = "the round trip is checked below")]
                 let whole = *value as i64;
-                #[allow(clippy::cast_precision_loss, reason = "as above")]
+                #[allow(clippy::cast_precision_loss, reason = "this is the round-trip check")]
                 let same = whole as f64 == *value;
                 return same.then_some(Self::Int(whole));
             }
@@ -132,7 +132,7 @@ impl Key {
         })
     }
 
-    /// The key as a value.
+    /// Converts the key back to a value.
     pub fn value(&self) -> Value {
         match self {
             Self::Bool(value) => Value::Bool(*value),
@@ -144,7 +144,7 @@ impl Key {
 }
 
 impl Map {
-    /// What is under a key; numbers are the same whatever their type.
+    /// Looks up a key. Equal `int` and `uint` keys match each other.
     pub(crate) fn get(&self, key: &Key) -> Option<&Value> {
         self.entries.get(key).or_else(|| match key {
             Key::Int(number) => self.entries.get(&Key::Uint(u64::try_from(*number).ok()?)),
@@ -159,23 +159,23 @@ impl Map {
 }
 
 impl Value {
-    /// A text.
+    /// Creates a string value.
     pub fn string(text: &str) -> Self {
         Self::String(text.into())
     }
 
-    /// A list of values.
+    /// Creates an atomic list.
     pub fn list(items: Vec<Self>) -> Self {
         Self::List(Arc::new(List { items, kind: ListKind::Atomic }))
     }
 
-    /// A map of values by name.
+    /// Creates a map with string keys.
     pub fn map(entries: impl IntoIterator<Item = (String, Self)>) -> Self {
         let entries = entries.into_iter().map(|(key, value)| (Key::String(key.into()), value)).collect();
         Self::Map(Arc::new(Map { entries, ..Map::default() }))
     }
 
-    /// A value that may be missing.
+    /// Creates an optional value.
     pub fn optional(value: Option<Self>) -> Self {
         Self::Optional(value.map(Arc::new))
     }
@@ -184,12 +184,12 @@ impl Value {
         Self::Optional(Some(Arc::new(value)))
     }
 
-    /// Whether it is `true`.
+    /// Whether this is the boolean `true`.
     pub fn is_true(&self) -> bool {
         matches!(self, Self::Bool(true))
     }
 
-    /// The type and the fields of an object that an expression made.
+    /// Returns the type name and fields if this is an object, such as one built by a message literal.
     pub fn message(&self) -> Option<(&str, impl Iterator<Item = (&Key, &Self)>)> {
         match self {
             Self::Map(map) => Some((map.name.as_deref()?, map.entries.iter())),
@@ -197,7 +197,7 @@ impl Value {
         }
     }
 
-    /// A list's elements.
+    /// Returns the elements if this is a list.
     pub fn items(&self) -> Option<&[Self]> {
         match self {
             Self::List(list) => Some(&list.items),
@@ -205,7 +205,7 @@ impl Value {
         }
     }
 
-    /// A text's text.
+    /// Returns the contents if this is a string.
     pub fn as_str(&self) -> Option<&str> {
         match self {
             Self::String(text) => Some(text),
@@ -213,7 +213,7 @@ impl Value {
         }
     }
 
-    /// An object of which no schema is known.
+    /// Converts JSON without a schema.
     pub fn from_json(json: &Json) -> Self {
         match json {
             Json::Null => Self::Null,
@@ -230,20 +230,20 @@ impl Value {
         }
     }
 
-    /// An object as its schema shows it; what is not in the schema is left out.
+    /// Converts JSON according to its schema. Fields that the schema does not declare are dropped.
     pub fn typed(json: &Json, decl: &Decl) -> Self {
         match (&decl.shape, json) {
             (_, Json::Null) => Self::Null,
-            (Shape::Object(fields), Json::Object(given)) => {
+            (Shape::Object(fields), Json::Object(object)) => {
                 let fields = fields.iter().filter_map(|(escaped, field)| {
-                    let value = given.get(&field.name)?;
+                    let value = object.get(&field.name)?;
                     Some((Key::String(escaped.as_str().into()), Self::typed(value, &field.decl)))
                 });
                 let name = decl.ty.name().into();
                 Self::Map(Arc::new(Map { entries: fields.collect(), name: Some(name), missing: None }))
             }
-            (Shape::Map(value), Json::Object(given)) => {
-                Self::map(given.iter().map(|(name, json)| (name.clone(), Self::typed(json, value))))
+            (Shape::Map(value), Json::Object(object)) => {
+                Self::map(object.iter().map(|(name, json)| (name.clone(), Self::typed(json, value))))
             }
             (Shape::List(element, kind), Json::Array(items)) => {
                 let items = items.iter().map(|item| Self::typed(item, element)).collect();
@@ -267,10 +267,10 @@ impl Value {
         }
     }
 
-    /// The value as JSON, where there is such.
+    /// Converts the value to JSON.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails for types and library values, which have no JSON form.
     pub fn to_json(&self) -> Result<Json, EvalError> {
         Ok(match self {
             Self::Null | Self::Optional(None) => Json::Null,
@@ -284,20 +284,23 @@ impl Value {
             Self::Map(map) => {
                 let entries = map.entries.iter().map(|(key, value)| match key {
                     Key::String(name) => Ok((name.to_string(), value.to_json()?)),
-                    other => Ok((crate::library::conversions::text(&other.value())?, value.to_json()?)),
+                    other => Ok((crate::library::conversions::stringify(&other.value())?, value.to_json()?)),
                 });
                 Json::Object(entries.collect::<Result<_, EvalError>>()?)
             }
             Self::Optional(Some(value)) => value.to_json()?,
-            Self::Duration(_) | Self::Timestamp(_) => crate::library::conversions::text(self)?.into(),
+            Self::Duration(_) | Self::Timestamp(_) => crate::library::conversions::stringify(self)?.into(),
             other => {
-                return Err(EvalError::other(format!("type conversion error from '{}' to JSON", other.kind().name())));
+                return Err(EvalError::other(format!(
+                    "type conversion error from '{}' to JSON",
+                    other.type_of().name()
+                )));
             }
         })
     }
 
-    /// Its type.
-    pub fn kind(&self) -> Type {
+    /// Returns the runtime type. Lists and maps have `dyn` parameters.
+    pub fn type_of(&self) -> Type {
         match self {
             Self::Null => Type::Null,
             Self::Bool(_) => Type::Bool,
@@ -323,7 +326,7 @@ impl Value {
         }
     }
 
-    /// How large it is, as costs are counted.
+    /// Returns the size that cost accounting uses.
     pub(crate) fn size(&self) -> u64 {
         match self {
             Self::String(text) => text.chars().count() as u64,
@@ -377,14 +380,14 @@ impl PartialEq for Value {
             (Self::List(one), Self::List(other)) => one == other,
             (Self::Map(one), Self::Map(other)) => {
                 one.entries.len() == other.entries.len()
-                    && one.entries.iter().all(|(key, value)| other.get(key).is_some_and(|found| found == value))
+                    && one.entries.iter().all(|(key, value)| other.get(key).is_some_and(|candidate| candidate == value))
             }
             (Self::Duration(one), Self::Duration(other)) => one == other,
             (Self::Timestamp(one), Self::Timestamp(other)) => one == other,
             (Self::Type(one), Self::Type(other)) => one.name() == other.name(),
             (Self::Optional(Some(one)), Self::Optional(Some(other))) => one == other,
             (Self::Opaque(one), Self::Opaque(other)) => one == other,
-            _ => self.numbers(other) == Some(Ordering::Equal),
+            _ => self.compare_numbers(other) == Some(Ordering::Equal),
         }
     }
 }
@@ -399,13 +402,13 @@ impl PartialEq for List {
             ListKind::Atomic => one == two,
             ListKind::Set => one.iter().all(|item| two.contains(item)) && two.iter().all(|item| one.contains(item)),
             ListKind::Map(keys) => {
-                one.iter().all(|item| two.iter().any(|found| same_keys(keys, item, found) && item == found))
+                one.iter().all(|item| two.iter().any(|candidate| same_keys(keys, item, candidate) && item == candidate))
             }
         }
     }
 }
 
-/// Whether two elements are the same one, by their keys.
+/// Whether two elements of a map list have equal key fields.
 pub(crate) fn same_keys(keys: &[String], one: &Value, other: &Value) -> bool {
     let (Value::Map(one), Value::Map(other)) = (one, other) else { return false };
     keys.iter().all(|key| {
@@ -428,10 +431,10 @@ impl PartialEq for Opaque {
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "numbers of different types are compared as CEL compares them")]
+#[allow(clippy::cast_precision_loss, reason = "CEL compares mixed numeric types as doubles")]
 impl Value {
-    /// How two numbers compare, whatever their types; none when one is not a number.
-    pub(crate) fn numbers(&self, other: &Self) -> Option<Ordering> {
+    /// Compares two numbers of any numeric type. Returns `None` for NaN and for non-numbers.
+    pub(crate) fn compare_numbers(&self, other: &Self) -> Option<Ordering> {
         let mixed = |int: i64, uint: u64| u64::try_from(int).map_or(Ordering::Less, |int| int.cmp(&uint));
         match (self, other) {
             (Self::Int(one), Self::Int(other)) => Some(one.cmp(other)),
@@ -447,10 +450,10 @@ impl Value {
         }
     }
 
-    /// How two values compare; none when one is no number though it is of that type.
+    /// Orders two values. Returns `None` if one is NaN.
     ///
     /// # Errors
-    /// When they do not.
+    /// Fails if the types are not comparable.
     pub(crate) fn compare(&self, other: &Self) -> Result<Option<Ordering>, EvalError> {
         Ok(match (self, other) {
             (Self::Bool(one), Self::Bool(other)) => Some(one.cmp(other)),
@@ -459,7 +462,7 @@ impl Value {
             (Self::Duration(one), Self::Duration(other)) => Some(one.cmp(other)),
             (Self::Timestamp(one), Self::Timestamp(other)) => Some(one.cmp(other)),
             (Self::Int(_) | Self::Uint(_) | Self::Double(_), Self::Int(_) | Self::Uint(_) | Self::Double(_)) => {
-                self.numbers(other)
+                self.compare_numbers(other)
             }
             _ => return Err(EvalError::NoSuchOverload),
         })

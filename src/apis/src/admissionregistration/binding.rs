@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicyBindings and MutatingAdmissionPolicyBindings.
+//! Defaulting and validation for ValidatingAdmissionPolicyBinding and MutatingAdmissionPolicyBinding.
 
 use std::collections::HashSet;
 
@@ -11,14 +11,14 @@ use serde_json::Value;
 use super::rules;
 use crate::{
     checks,
-    json::{field, has, list, text, with},
+    json::{field, has, list, text, with_field},
     kind::Kind,
     labels, metadata,
 };
 
-/// `ValidatingAdmissionPolicyBinding`.
+/// The strategy for ValidatingAdmissionPolicyBinding.
 pub(super) static VALIDATING: PolicyBinding = PolicyBinding { mutating: false };
-/// `MutatingAdmissionPolicyBinding`.
+/// The strategy for MutatingAdmissionPolicyBinding.
 pub(super) static MUTATING: PolicyBinding = PolicyBinding { mutating: true };
 
 pub(super) struct PolicyBinding {
@@ -31,10 +31,10 @@ impl Kind for PolicyBinding {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| with(spec, "matchResources", rules::match_defaults));
+        with_field(object, "spec", |spec| with_field(spec, "matchResources", rules::match_defaults));
     }
 
-    fn has_free_finalizers(&self) -> bool {
+    fn allows_unqualified_finalizers(&self) -> bool {
         true
     }
 
@@ -43,7 +43,7 @@ impl Kind for PolicyBinding {
     }
 
     fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
-        metadata::validate_free(&|name| self.check_name(name), new, errors);
+        metadata::validate_generic(&|name| self.check_name(name), new, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
@@ -54,18 +54,18 @@ impl Kind for PolicyBinding {
 impl PolicyBinding {
     fn validate(&self, spec: &Value, errors: &mut ErrorList) {
         let path = Path::new("spec");
-        let (at, policy) = (path.child("policyName"), text(spec, "policyName"));
-        if checks::required(errors, &at, policy) {
-            checks::dns_subdomain(errors, &at, policy);
+        let (field_path, policy) = (path.child("policyName"), text(spec, "policyName"));
+        if checks::required(errors, &field_path, policy) {
+            checks::dns_subdomain(errors, &field_path, policy);
         }
         if has(spec, "paramRef") {
-            check_params(field(spec, "paramRef"), &path.child("paramRef"), errors);
+            check_param_ref(field(spec, "paramRef"), &path.child("paramRef"), errors);
         }
         if has(spec, "matchResources") {
-            let (at, resources) = (path.child("matchResources"), field(spec, "matchResources"));
-            rules::check_match(resources, &at, errors);
+            let (field_path, resources) = (path.child("matchResources"), field(spec, "matchResources"));
+            rules::check_match(resources, &field_path, errors);
             if self.mutating {
-                rules::check_mutable(resources, &at, errors);
+                rules::check_mutating_operations(resources, &field_path, errors);
             }
         }
         if !self.mutating {
@@ -74,19 +74,19 @@ impl PolicyBinding {
     }
 }
 
-fn check_params(params: &Value, path: &Path, errors: &mut ErrorList) {
+fn check_param_ref(params: &Value, path: &Path, errors: &mut ErrorList) {
     let name = text(params, "name");
-    let both = "name and selector are mutually exclusive";
+    let detail = "name and selector are mutually exclusive";
     if !name.is_empty() {
         checks::invalid(errors, &path.child("name"), name, names::is_path_segment_name(name));
         if has(params, "selector") {
-            errors.push(FieldError::forbidden(&path.child("name"), both));
+            errors.push(FieldError::forbidden(&path.child("name"), detail));
         }
     }
     if has(params, "selector") {
         labels::check_selector(errors, &path.child("selector"), field(params, "selector"));
         if !name.is_empty() {
-            errors.push(FieldError::forbidden(&path.child("selector"), both));
+            errors.push(FieldError::forbidden(&path.child("selector"), detail));
         }
     } else if name.is_empty() {
         errors.push(FieldError::required(path, "one of name or selector must be specified"));
@@ -118,18 +118,21 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_binding_names_a_policy_and_what_follows() {
-        let said = |spec: serde_json::Value| {
+    fn binding_requires_policy_name_and_validation_actions() {
+        let errors_for = |spec: serde_json::Value| {
             let mut object = json!({"metadata": {"name": "b"}, "spec": spec});
             let (group, kind) = ("admissionregistration.k8s.io", "ValidatingAdmissionPolicyBinding");
             crate::set_defaults(group, "v1", kind, &mut object);
             let errors = crate::validate_create(group, kind, &object);
             errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect::<Vec<_>>()
         };
-        assert!(said(json!({"policyName": "p", "validationActions": ["Deny"]})).is_empty());
-        assert_eq!(said(json!({})), ["spec.policyName: Required value", "spec.validationActions: Required value"]);
+        assert!(errors_for(json!({"policyName": "p", "validationActions": ["Deny"]})).is_empty());
         assert_eq!(
-            said(json!({"policyName": "p", "validationActions": ["Deny", "Warn"], "paramRef": {"name": "n"}})),
+            errors_for(json!({})),
+            ["spec.policyName: Required value", "spec.validationActions: Required value"]
+        );
+        assert_eq!(
+            errors_for(json!({"policyName": "p", "validationActions": ["Deny", "Warn"], "paramRef": {"name": "n"}})),
             ["spec.paramRef.parameterNotFoundAction: Required value", "spec.validationActions: Invalid value"]
         );
     }

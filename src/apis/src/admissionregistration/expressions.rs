@@ -1,4 +1,4 @@
-//! Expressions of hooks and policies, and the conditions under which they apply.
+//! CEL environments and expression validation for admission webhooks and policies.
 
 use std::{collections::BTreeMap, collections::HashSet, sync::Arc};
 
@@ -16,8 +16,9 @@ use crate::{
 
 const CONDITIONS_MAX: usize = 64;
 
-/// What the expressions of hooks and policies can refer to: policies also to the namespace, and to parameters if they have some.
-pub fn environment(of_policy: bool, has_params: bool) -> Environment {
+/// Builds the CEL environment of an admission webhook or policy. Policies also get `namespaceObject`, and `params` if
+/// they have a `paramKind`.
+pub fn environment(is_policy: bool, has_params: bool) -> Environment {
     let resource = |name: &str| {
         Type::object(name, [("group", Type::String), ("version", Type::String), ("resource", Type::String)])
     };
@@ -59,7 +60,7 @@ pub fn environment(of_policy: bool, has_params: bool) -> Environment {
         ("authorizer", opaque("kubernetes.authorization.Authorizer")),
         ("authorizer.requestResource", opaque("kubernetes.authorization.ResourceCheck")),
     ]);
-    if of_policy {
+    if is_policy {
         env = env.with("namespaceObject", Type::Dyn);
     }
     if has_params {
@@ -68,55 +69,57 @@ pub fn environment(of_policy: bool, has_params: bool) -> Environment {
     env
 }
 
-/// The environment with `variables`: each may refer to those before it.
+/// Extends `env` with a policy's `variables`. Each variable may refer to the earlier ones.
 pub fn with_variables(env: &Environment, variables: &[Value]) -> Environment {
     let mut fields = BTreeMap::new();
-    let bound = |fields: &BTreeMap<String, Type>| {
-        let kind = Struct { name: "kubernetes.variables".into(), fields: fields.clone(), open: false };
-        env.clone().with("variables", Type::Struct(Arc::new(kind)))
+    let with_fields = |fields: &BTreeMap<String, Type>| {
+        let ty = Struct { name: "kubernetes.variables".into(), fields: fields.clone(), open: false };
+        env.clone().with("variables", Type::Struct(Arc::new(ty)))
     };
     for variable in variables {
-        let kind = Program::compile(text(variable, "expression").trim(), &bound(&fields))
-            .map_or(Type::Dyn, |program| program.kind().clone());
-        fields.insert(text(variable, "name").to_owned(), kind);
+        let ty = Program::compile(text(variable, "expression").trim(), &with_fields(&fields))
+            .map_or(Type::Dyn, |program| program.result_type().clone());
+        fields.insert(text(variable, "name").to_owned(), ty);
     }
-    bound(&fields)
+    with_fields(&fields)
 }
 
-/// What an expression has to come to.
+/// The result type that an expression must have.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Wanted {
-    /// One type.
-    One(&'static str),
-    /// One of several.
+pub(super) enum ResultType {
+    /// Exactly this type.
+    Exactly(&'static str),
+    /// Any of these types.
     Any(&'static [&'static str]),
-    /// Anything.
-    Free,
+    /// No constraint.
+    Unconstrained,
 }
 
-/// Checks an expression; its value is shown as it stands in the object.
-pub(super) fn check(expression: &str, env: &Environment, wanted: Wanted, path: &Path, errors: &mut ErrorList) {
-    let wrong = match Program::compile(expression.trim(), env) {
-        Err(why) => Some(format!("compilation failed: {why}")),
-        Ok(program) => mismatch(program.kind(), wanted),
+/// Compiles and type-checks an expression. Errors quote it untrimmed.
+pub(super) fn check(expression: &str, env: &Environment, expected: ResultType, path: &Path, errors: &mut ErrorList) {
+    let problem = match Program::compile(expression.trim(), env) {
+        Err(error) => Some(format!("compilation failed: {error}")),
+        Ok(program) => type_mismatch(program.result_type(), expected),
     };
-    if let Some(why) = wrong {
-        errors.push(FieldError::invalid(path, expression, why));
+    if let Some(detail) = problem {
+        errors.push(FieldError::invalid(path, expression, detail));
     }
 }
 
-fn mismatch(kind: &Type, wanted: Wanted) -> Option<String> {
-    let name = if matches!(kind, Type::List(_)) { kind.to_string() } else { kind.name().to_owned() };
-    match wanted {
-        Wanted::One(wanted) if name != wanted => Some(format!("must evaluate to {wanted} but got {name}")),
-        Wanted::Any(wanted) if !wanted.contains(&name.as_str()) => {
-            Some(format!("must evaluate to one of [{}] but got {name}", wanted.join(" ")))
+fn type_mismatch(ty: &Type, expected: ResultType) -> Option<String> {
+    let name = if matches!(ty, Type::List(_)) { ty.to_string() } else { ty.name().to_owned() };
+    match expected {
+        ResultType::Exactly(expected) if name != expected => {
+            Some(format!("must evaluate to {expected} but got {name}"))
+        }
+        ResultType::Any(expected) if !expected.contains(&name.as_str()) => {
+            Some(format!("must evaluate to one of [{}] but got {name}", expected.join(" ")))
         }
         _ => None,
     }
 }
 
-/// Checks `matchConditions`.
+/// Validates `matchConditions`.
 pub(super) fn check_conditions(object: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
     let path = path.child("matchConditions");
     let conditions = list(object, "matchConditions");
@@ -126,15 +129,15 @@ pub(super) fn check_conditions(object: &Value, env: &Environment, path: &Path, e
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
-        let (at, expression) = (path.child("expression"), text(condition, "expression"));
-        if checks::required(errors, &at, expression.trim()) {
-            check(expression, env, Wanted::One("bool"), &at, errors);
+        let (field_path, expression) = (path.child("expression"), text(condition, "expression"));
+        if checks::required(errors, &field_path, expression.trim()) {
+            check(expression, env, ResultType::Exactly("bool"), &field_path, errors);
         }
-        let (at, name) = (path.child("name"), text(condition, "name"));
-        if checks::required(errors, &at, name) {
-            checks::invalid(errors, &at, name, names::is_qualified_name(name));
+        let (field_path, name) = (path.child("name"), text(condition, "name"));
+        if checks::required(errors, &field_path, name) {
+            checks::invalid(errors, &field_path, name, names::is_qualified_name(name));
             if !seen.insert(name) {
-                errors.push(FieldError::duplicate(&at, name));
+                errors.push(FieldError::duplicate(&field_path, name));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Kinds of `admissionregistration.k8s.io`.
+//! The `admissionregistration.k8s.io` API group.
 
 mod binding;
 pub(crate) mod expressions;
@@ -8,7 +8,7 @@ mod webhook;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "ValidatingWebhookConfiguration" => &webhook::VALIDATING,

@@ -1,4 +1,4 @@
-//! ValidatingAdmissionPolicies and MutatingAdmissionPolicies.
+//! Defaulting and validation for ValidatingAdmissionPolicy and MutatingAdmissionPolicy.
 
 use std::collections::HashSet;
 
@@ -10,12 +10,12 @@ use cel::{Environment, Extension};
 use serde_json::Value;
 
 use super::{
-    expressions::{self, Wanted},
+    expressions::{self, ResultType},
     rules,
 };
 use crate::{
     checks, conditions,
-    json::{default, field, has, list, text, with},
+    json::{default, field, has, list, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -23,9 +23,9 @@ use crate::{
 const ANNOTATIONS_MAX: usize = 20;
 const REASONS: &[&str] = &["Forbidden", "Invalid", "RequestEntityTooLarge", "Unauthorized"];
 
-/// `ValidatingAdmissionPolicy`.
+/// The strategy for ValidatingAdmissionPolicy.
 pub(super) static VALIDATING: AdmissionPolicy = AdmissionPolicy { mutating: false };
-/// `MutatingAdmissionPolicy`.
+/// The strategy for MutatingAdmissionPolicy.
 pub(super) static MUTATING: AdmissionPolicy = AdmissionPolicy { mutating: true };
 
 pub(super) struct AdmissionPolicy {
@@ -42,13 +42,13 @@ impl Kind for AdmissionPolicy {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "failurePolicy", "Fail");
-            with(spec, "matchConstraints", rules::match_defaults);
+            with_field(spec, "matchConstraints", rules::match_defaults);
         });
     }
 
-    fn has_free_finalizers(&self) -> bool {
+    fn allows_unqualified_finalizers(&self) -> bool {
         true
     }
 
@@ -57,7 +57,7 @@ impl Kind for AdmissionPolicy {
     }
 
     fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
-        metadata::validate_free(&|name| self.check_name(name), new, errors);
+        metadata::validate_generic(&|name| self.check_name(name), new, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
@@ -70,10 +70,10 @@ impl Kind for AdmissionPolicy {
 }
 
 fn check_status(status: &Value, path: &Path, errors: &mut ErrorList) {
-    let at = path.child("typeChecking").child("expressionWarnings");
+    let field_path = path.child("typeChecking").child("expressionWarnings");
     for (index, warning) in list(field(status, "typeChecking"), "expressionWarnings").iter().enumerate() {
         for name in ["warning", "fieldRef"] {
-            checks::required(errors, &at.index(index).child(name), text(warning, name));
+            checks::required(errors, &field_path.index(index).child(name), text(warning, name));
         }
     }
     conditions::check(errors, &path.child("conditions"), list(status, "conditions"));
@@ -82,27 +82,27 @@ fn check_status(status: &Value, path: &Path, errors: &mut ErrorList) {
 impl AdmissionPolicy {
     fn validate(&self, object: &Value, errors: &mut ErrorList) {
         let (path, spec) = (Path::new("spec"), field(object, "spec"));
-        let at = path.child("failurePolicy");
+        let field_path = path.child("failurePolicy");
         if has(spec, "failurePolicy") {
-            checks::one_of(errors, &at, text(spec, "failurePolicy"), &["Fail", "Ignore"]);
+            checks::one_of(errors, &field_path, text(spec, "failurePolicy"), &["Fail", "Ignore"]);
         } else {
-            errors.push(FieldError::required(&at, ""));
+            errors.push(FieldError::required(&field_path, ""));
         }
         if has(spec, "paramKind") {
             check_param_kind(field(spec, "paramKind"), &path.child("paramKind"), errors);
         }
-        let at = path.child("matchConstraints");
+        let field_path = path.child("matchConstraints");
         if has(spec, "matchConstraints") {
             let constraints = field(spec, "matchConstraints");
-            rules::check_match(constraints, &at, errors);
+            rules::check_match(constraints, &field_path, errors);
             if self.mutating {
-                rules::check_mutable(constraints, &at, errors);
+                rules::check_mutating_operations(constraints, &field_path, errors);
             }
             if list(constraints, "resourceRules").is_empty() {
-                errors.push(FieldError::required(&at.child("resourceRules"), ""));
+                errors.push(FieldError::required(&field_path.child("resourceRules"), ""));
             }
         } else {
-            errors.push(FieldError::required(&at, ""));
+            errors.push(FieldError::required(&field_path, ""));
         }
         let env = expressions::environment(true, has(spec, "paramKind"));
         expressions::check_conditions(spec, &env, &path, errors);
@@ -118,55 +118,59 @@ impl AdmissionPolicy {
 }
 
 fn check_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
-    let (at, given) = (path.child("apiVersion"), text(kind, "apiVersion"));
-    if checks::required(errors, &at, given) {
-        let parts: Vec<&str> = given.split('/').collect();
+    let (field_path, api_version) = (path.child("apiVersion"), text(kind, "apiVersion"));
+    if checks::required(errors, &field_path, api_version) {
+        let parts: Vec<&str> = api_version.split('/').collect();
         let (group, version) = match parts.as_slice() {
             [version] => ("", *version),
             [group, version] => (*group, *version),
             _ => {
-                errors.push(FieldError::invalid(&at, given, format!("unexpected GroupVersion string: {given}")));
+                errors.push(FieldError::invalid(
+                    &field_path,
+                    api_version,
+                    format!("unexpected GroupVersion string: {api_version}"),
+                ));
                 ("", "v1")
             }
         };
-        let mut refuse = |value: &str, problems: Vec<String>| {
+        let mut reject = |value: &str, problems: Vec<String>| {
             if !problems.is_empty() {
-                errors.push(FieldError::invalid(&at, value, problems.join(",")));
+                errors.push(FieldError::invalid(&field_path, value, problems.join(",")));
             }
         };
         if !group.is_empty() {
-            refuse(group, names::is_dns1123_subdomain(group));
+            reject(group, names::is_dns1123_subdomain(group));
         }
         if version.is_empty() {
-            refuse(given, vec!["version must be specified".into()]);
+            reject(api_version, vec!["version must be specified".into()]);
         } else {
-            refuse(version, names::is_dns1035_label(version));
+            reject(version, names::is_dns1035_label(version));
         }
     }
-    let (at, kind) = (path.child("kind"), text(kind, "kind"));
-    if checks::required(errors, &at, kind) {
+    let (field_path, kind) = (path.child("kind"), text(kind, "kind"));
+    if checks::required(errors, &field_path, kind) {
         let problems = names::is_dns1035_label(&kind.to_lowercase());
         if !problems.is_empty() {
             let detail = format!("may have mixed case, but should otherwise match: {}", problems.join(","));
-            errors.push(FieldError::invalid(&at, kind, detail));
+            errors.push(FieldError::invalid(&field_path, kind, detail));
         }
     }
 }
 
-/// An expression that has to be given; `said` is what it is called when it is not.
+/// Validates the required expression in the field `name`.
 fn check_expression(
     object: &Value,
     name: &str,
     env: &Environment,
-    wanted: Wanted,
+    expected: ResultType,
     path: &Path,
     errors: &mut ErrorList,
 ) {
-    let (at, expression) = (path.child(name), text(object, name));
+    let (field_path, expression) = (path.child(name), text(object, name));
     if expression.trim().is_empty() {
-        errors.push(FieldError::required(&at, format!("{name} is not specified")));
+        errors.push(FieldError::required(&field_path, format!("{name} is not specified")));
     } else {
-        expressions::check(expression, env, wanted, &at, errors);
+        expressions::check(expression, env, expected, &field_path, errors);
     }
 }
 
@@ -174,13 +178,13 @@ fn check_variables(variables: &[Value], env: &Environment, path: &Path, errors: 
     for (index, variable) in variables.iter().enumerate() {
         let env = &expressions::with_variables(env, &variables[..index]);
         let path = path.index(index);
-        let (at, name) = (path.child("name"), text(variable, "name"));
+        let (field_path, name) = (path.child("name"), text(variable, "name"));
         if name.is_empty() {
-            errors.push(FieldError::required(&at, "name is not specified"));
+            errors.push(FieldError::required(&field_path, "name is not specified"));
         } else if !cel::is_identifier(name) {
-            errors.push(FieldError::invalid(&at, name, "must be a valid CEL identifier"));
+            errors.push(FieldError::invalid(&field_path, name, "must be a valid CEL identifier"));
         }
-        check_expression(variable, "expression", env, Wanted::Free, &path, errors);
+        check_expression(variable, "expression", env, ResultType::Unconstrained, &path, errors);
     }
 }
 
@@ -205,10 +209,10 @@ fn check_validations(object: &Value, spec: &Value, env: &Environment, path: &Pat
     for (index, annotation) in annotations.iter().enumerate() {
         let path = path.index(index);
         let key = text(annotation, "key");
-        let whole = format!("{}/{key}", meta::name(object));
-        checks::invalid(errors, &path.child("key"), whole.as_str(), names::is_qualified_name(&whole));
-        let wanted = Wanted::Any(&["string", "null_type"]);
-        check_expression(annotation, "valueExpression", env, wanted, &path, errors);
+        let qualified_key = format!("{}/{key}", meta::name(object));
+        checks::invalid(errors, &path.child("key"), qualified_key.as_str(), names::is_qualified_name(&qualified_key));
+        let expected = ResultType::Any(&["string", "null_type"]);
+        check_expression(annotation, "valueExpression", env, expected, &path, errors);
         if !seen.insert(key) {
             errors.push(FieldError::duplicate(&path.child("key"), key));
         }
@@ -216,23 +220,23 @@ fn check_validations(object: &Value, spec: &Value, env: &Environment, path: &Pat
 }
 
 fn check_validation(validation: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
-    check_expression(validation, "expression", env, Wanted::One("bool"), path, errors);
-    let (at, message) = (path.child("message"), text(validation, "message"));
-    let breaks = |text: &str| text.contains(['\n', '\r']);
+    check_expression(validation, "expression", env, ResultType::Exactly("bool"), path, errors);
+    let (field_path, message) = (path.child("message"), text(validation, "message"));
+    let has_line_break = |text: &str| text.contains(['\n', '\r']);
     if !message.is_empty() && message.trim().is_empty() {
-        errors.push(FieldError::invalid(&at, message, "message must be non-empty if specified"));
-    } else if breaks(message.trim()) {
-        errors.push(FieldError::invalid(&at, message, "message must not contain line breaks"));
-    } else if breaks(text(validation, "expression").trim()) && message.trim().is_empty() {
-        errors.push(FieldError::required(&at, "message must be specified if expression contains line breaks"));
+        errors.push(FieldError::invalid(&field_path, message, "message must be non-empty if specified"));
+    } else if has_line_break(message.trim()) {
+        errors.push(FieldError::invalid(&field_path, message, "message must not contain line breaks"));
+    } else if has_line_break(text(validation, "expression").trim()) && message.trim().is_empty() {
+        errors.push(FieldError::required(&field_path, "message must be specified if expression contains line breaks"));
     }
     let expression = text(validation, "messageExpression");
     if !expression.is_empty() {
-        let at = path.child("messageExpression");
+        let field_path = path.child("messageExpression");
         if expression.trim().is_empty() {
-            errors.push(FieldError::invalid(&at, expression, "must be non-empty if specified"));
+            errors.push(FieldError::invalid(&field_path, expression, "must be non-empty if specified"));
         } else {
-            expressions::check(expression, env, Wanted::One("string"), &at, errors);
+            expressions::check(expression, env, ResultType::Exactly("string"), &field_path, errors);
         }
     }
     if has(validation, "reason") {
@@ -241,13 +245,13 @@ fn check_validation(validation: &Value, env: &Environment, path: &Path, errors: 
 }
 
 fn check_mutations(spec: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
-    let at = path.child("mutations");
+    let field_path = path.child("mutations");
     let mutations = list(spec, "mutations");
     if mutations.is_empty() {
-        errors.push(FieldError::required(&at, "mutations must contain at least one item"));
+        errors.push(FieldError::required(&field_path, "mutations must contain at least one item"));
     }
     for (index, mutation) in mutations.iter().enumerate() {
-        check_mutation(mutation, env, &at.index(index), errors);
+        check_mutation(mutation, env, &field_path.index(index), errors);
     }
     let policy = text(spec, "reinvocationPolicy");
     checks::required_one_of(errors, &path.child("reinvocationPolicy"), policy, &["IfNeeded", "Never"]);
@@ -256,19 +260,20 @@ fn check_mutations(spec: &Value, env: &Environment, path: &Path, errors: &mut Er
 fn check_mutation(mutation: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
     let kind = text(mutation, "patchType");
     checks::required_one_of(errors, &path.child("patchType"), kind, &["ApplyConfiguration", "JSONPatch"]);
-    let (own, other, wanted) = match kind {
-        "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", Wanted::One("Object")),
-        "JSONPatch" => ("jsonPatch", "applyConfiguration", Wanted::Any(&["list(JSONPatch)", "list(dyn)"])),
+    let (patch_field, other, expected) = match kind {
+        "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", ResultType::Exactly("Object")),
+        "JSONPatch" => ("jsonPatch", "applyConfiguration", ResultType::Any(&["list(JSONPatch)", "list(dyn)"])),
         _ => return,
     };
-    if has(mutation, own) {
-        let (at, expression) = (path.child(own).child("expression"), text(field(mutation, own), "expression"));
-        if checks::required(errors, &at, expression.trim()) {
-            expressions::check(expression, env, wanted, &at, errors);
+    if has(mutation, patch_field) {
+        let (field_path, expression) =
+            (path.child(patch_field).child("expression"), text(field(mutation, patch_field), "expression"));
+        if checks::required(errors, &field_path, expression.trim()) {
+            expressions::check(expression, env, expected, &field_path, errors);
         }
     } else {
         let detail = format!("must be specified when patchType is {kind}");
-        errors.push(FieldError::required(&path.child(own), detail));
+        errors.push(FieldError::required(&path.child(patch_field), detail));
     }
     if has(mutation, other) {
         let detail = format!("must not be specified when patchType is {kind}");
@@ -282,7 +287,7 @@ mod tests {
 
     use super::*;
 
-    fn said(kind: &str, change: impl Fn(&mut Value)) -> Vec<String> {
+    fn errors_for(kind: &str, change: impl Fn(&mut Value)) -> Vec<String> {
         let rule = json!({"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]});
         let mut spec = json!({"matchConstraints": {"resourceRules": [rule]}});
         change(&mut spec);
@@ -293,12 +298,12 @@ mod tests {
     }
 
     #[test]
-    fn a_validating_policy_has_something_to_say() {
+    fn validating_policy_expressions_are_type_checked() {
         let kind = "ValidatingAdmissionPolicy";
-        assert_eq!(said(kind, |_| {}).len(), 2);
+        assert_eq!(errors_for(kind, |_| {}).len(), 2);
         let validation = |expression: &str| {
             let validations = json!([{"expression": expression}]);
-            said(kind, |spec| {
+            errors_for(kind, |spec| {
                 spec["validations"] = validations.clone();
                 spec["variables"] = json!([{"name": "a", "expression": "1"}]);
             })
@@ -310,20 +315,20 @@ mod tests {
         assert_eq!(
             validation("params.x > 1"),
             ["spec.validations[0].expression: Invalid value"],
-            "it has no parameters"
+            "params is undeclared without a paramKind"
         );
         assert_eq!(validation("true ||\ntrue"), ["spec.validations[0].message: Required value"]);
         assert_eq!(
-            said(kind, |spec| spec["auditAnnotations"] = json!([{"key": "k", "valueExpression": "true"}])),
+            errors_for(kind, |spec| spec["auditAnnotations"] = json!([{"key": "k", "valueExpression": "true"}])),
             ["spec.auditAnnotations[0].valueExpression: Invalid value"]
         );
     }
 
     #[test]
-    fn a_mutating_policy_changes_objects() {
+    fn mutating_policy_requires_mutations_matching_their_patch_type() {
         let kind = "MutatingAdmissionPolicy";
         let mutation = |mutation: Value| {
-            said(kind, |spec| {
+            errors_for(kind, |spec| {
                 spec["mutations"] = json!([mutation]);
                 spec["reinvocationPolicy"] = "Never".into();
             })
@@ -332,6 +337,9 @@ mod tests {
         assert!(mutation(apply.clone()).is_empty());
         assert_eq!(mutation(json!({"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}})).len(), 0);
         assert_eq!(mutation(json!({"patchType": "JSONPatch"})), ["spec.mutations[0].jsonPatch: Required value"]);
-        assert_eq!(said(kind, |_| {}), ["spec.mutations: Required value", "spec.reinvocationPolicy: Required value"]);
+        assert_eq!(
+            errors_for(kind, |_| {}),
+            ["spec.mutations: Required value", "spec.reinvocationPolicy: Required value"]
+        );
     }
 }

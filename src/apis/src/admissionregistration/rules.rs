@@ -1,4 +1,4 @@
-//! Which requests a hook or policy is about.
+//! Rules that select the requests to which an admission webhook or policy applies.
 
 use std::collections::HashSet;
 
@@ -10,18 +10,18 @@ use serde_json::{Value, json};
 
 use crate::{
     checks,
-    json::{default, each, field, has, list, text},
+    json::{default, field, for_each_item, has, list, text},
     labels,
 };
 
 const OPERATIONS: &[&str] = &["*", "CONNECT", "CREATE", "DELETE", "UPDATE"];
 
-/// Fills in the rules of the list `name`.
+/// Defaults each rule in the list field `name`.
 pub(super) fn rules_defaults(object: &mut Value, name: &str) {
-    each(object, name, |rule| default(rule, "scope", "*"));
+    for_each_item(object, name, |rule| default(rule, "scope", "*"));
 }
 
-/// Fills in `matchConstraints` or `matchResources`.
+/// Defaults `matchConstraints` or `matchResources`.
 pub(super) fn match_defaults(resources: &mut Value) {
     default(resources, "matchPolicy", "Equivalent");
     default(resources, "namespaceSelector", json!({}));
@@ -30,7 +30,7 @@ pub(super) fn match_defaults(resources: &mut Value) {
     rules_defaults(resources, "excludeResourceRules");
 }
 
-/// What is wrong with `matchConstraints` or `matchResources`.
+/// Validates `matchConstraints` or `matchResources`.
 pub(super) fn check_match(resources: &Value, path: &Path, errors: &mut ErrorList) {
     if has(resources, "matchPolicy") {
         let policy = text(resources, "matchPolicy");
@@ -54,8 +54,8 @@ pub(super) fn check_match(resources: &Value, path: &Path, errors: &mut ErrorList
     }
 }
 
-/// Operations that can change an object are the only ones that a mutating policy can be about.
-pub(super) fn check_mutable(resources: &Value, path: &Path, errors: &mut ErrorList) {
+/// Rejects `DELETE` in the rules of a mutating policy, because it has no object to mutate.
+pub(super) fn check_mutating_operations(resources: &Value, path: &Path, errors: &mut ErrorList) {
     let path = path.child("resourceRules").child("operations");
     for rule in list(resources, "resourceRules") {
         for operation in list(rule, "operations").iter().map(|operation| operation.as_str().unwrap_or_default()) {
@@ -75,12 +75,12 @@ fn check_names(rule: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// What is wrong with a rule.
+/// Validates a `RuleWithOperations`.
 pub(super) fn check(rule: &Value, path: &Path, errors: &mut ErrorList) {
-    let at = path.child("operations");
+    let field_path = path.child("operations");
     check_list(rule, "operations", "operations", path, errors);
     for (index, operation) in list(rule, "operations").iter().enumerate() {
-        checks::one_of(errors, &at.index(index), operation.as_str().unwrap_or_default(), OPERATIONS);
+        checks::one_of(errors, &field_path.index(index), operation.as_str().unwrap_or_default(), OPERATIONS);
     }
     check_list(rule, "apiGroups", "API groups", path, errors);
     check_list(rule, "apiVersions", "API versions", path, errors);
@@ -93,14 +93,14 @@ pub(super) fn check(rule: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// A list that has at least one value, and no other beside `*`.
-fn check_list(rule: &Value, name: &str, many: &str, path: &Path, errors: &mut ErrorList) {
+/// Validates a non-empty list in which `*` must be the only entry if present.
+fn check_list(rule: &Value, name: &str, plural: &str, path: &Path, errors: &mut ErrorList) {
     let (path, values) = (path.child(name), list(rule, name));
     if values.is_empty() {
         errors.push(FieldError::required(&path, ""));
     }
     if values.len() > 1 && values.iter().any(|value| value == "*") {
-        let detail = format!("if '*' is present, must not specify other {many}");
+        let detail = format!("if '*' is present, must not specify other {plural}");
         errors.push(FieldError::invalid(&path, values.to_vec(), detail));
     }
 }
@@ -109,39 +109,39 @@ fn check_resources(resources: &[Value], path: &Path, errors: &mut ErrorList) {
     if resources.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
-    let (mut all_of, mut of_all) = (HashSet::new(), HashSet::new());
-    let mut plain = false;
+    let (mut wildcard_resources, mut wildcard_subresources) = (HashSet::new(), HashSet::new());
+    let mut has_plain_resource = false;
     for (index, resource) in resources.iter().enumerate() {
-        let (path, whole) = (path.index(index), resource.as_str().unwrap_or_default());
-        if !checks::required(errors, &path, whole) || whole == "*/*" {
+        let (path, entry) = (path.index(index), resource.as_str().unwrap_or_default());
+        if !checks::required(errors, &path, entry) || entry == "*/*" {
             continue;
         }
-        let Some((resource, part)) = whole.split_once('/') else {
-            plain |= whole != "*";
+        let Some((resource, subresource)) = entry.split_once('/') else {
+            has_plain_resource |= entry != "*";
             continue;
         };
-        if all_of.contains(resource) {
-            let detail = format!("if '{resource}/*' is present, must not specify {whole}");
-            errors.push(FieldError::invalid(&path, whole, detail));
+        if wildcard_resources.contains(resource) {
+            let detail = format!("if '{resource}/*' is present, must not specify {entry}");
+            errors.push(FieldError::invalid(&path, entry, detail));
         }
-        if of_all.contains(part) {
-            let detail = format!("if '*/{part}' is present, must not specify {whole}");
-            errors.push(FieldError::invalid(&path, whole, detail));
+        if wildcard_subresources.contains(subresource) {
+            let detail = format!("if '*/{subresource}' is present, must not specify {entry}");
+            errors.push(FieldError::invalid(&path, entry, detail));
         }
-        if part == "*" {
-            all_of.insert(resource);
+        if subresource == "*" {
+            wildcard_resources.insert(resource);
         }
         if resource == "*" {
-            of_all.insert(part);
+            wildcard_subresources.insert(subresource);
         }
     }
     let has = |name: &str| resources.iter().any(|resource| resource == name);
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(path, resources.to_vec(), detail));
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(path, resources.to_vec(), detail));
     if resources.len() > 1 && has("*/*") {
-        refuse("if '*/*' is present, must not specify other resources");
+        reject("if '*/*' is present, must not specify other resources");
     }
-    if has("*") && plain {
-        refuse("if '*' is present, must not specify other resources without subresources");
+    if has("*") && has_plain_resource {
+        reject("if '*' is present, must not specify other resources without subresources");
     }
 }
 
@@ -150,17 +150,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wildcards_stand_alone() {
-        let said = |resources: &[&str]| {
+    fn wildcard_resources_reject_overlapping_entries() {
+        let errors_for = |resources: &[&str]| {
             let rule =
                 json!({"operations": ["CREATE"], "apiGroups": ["*"], "apiVersions": ["v1"], "resources": resources});
             let mut errors = ErrorList::new();
             check(&rule, &Path::new("r"), &mut errors);
             errors.into_iter().map(|error| error.detail).collect::<Vec<_>>()
         };
-        assert!(said(&["pods", "pods/status", "*/scale"]).is_empty());
-        assert_eq!(said(&["*/*", "pods"]), ["if '*/*' is present, must not specify other resources"]);
-        assert_eq!(said(&["pods/*", "pods/status"]), ["if 'pods/*' is present, must not specify pods/status"]);
-        assert_eq!(said(&["*", "pods"]).len(), 1);
+        assert!(errors_for(&["pods", "pods/status", "*/scale"]).is_empty());
+        assert_eq!(errors_for(&["*/*", "pods"]), ["if '*/*' is present, must not specify other resources"]);
+        assert_eq!(errors_for(&["pods/*", "pods/status"]), ["if 'pods/*' is present, must not specify pods/status"]);
+        assert_eq!(errors_for(&["*", "pods"]).len(), 1);
     }
 }

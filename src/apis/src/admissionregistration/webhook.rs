@@ -1,4 +1,4 @@
-//! ValidatingWebhookConfigurations and MutatingWebhookConfigurations.
+//! Defaulting and validation for ValidatingWebhookConfiguration and MutatingWebhookConfiguration.
 
 use std::collections::HashSet;
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{expressions, rules};
 use crate::{
     checks,
-    json::{default, each, field, has, int, list, text, with},
+    json::{default, field, for_each_item, has, int, list, text, with_field},
     kind::Kind,
     labels, metadata, url,
 };
@@ -19,9 +19,9 @@ use crate::{
 const VERSIONS: &[&str] = &["v1", "v1beta1"];
 const SIDE_EFFECTS: &[&str] = &["None", "NoneOnDryRun"];
 
-/// `ValidatingWebhookConfiguration`.
+/// The strategy for ValidatingWebhookConfiguration.
 pub(super) static VALIDATING: WebhookConfiguration = WebhookConfiguration { mutating: false };
-/// `MutatingWebhookConfiguration`.
+/// The strategy for MutatingWebhookConfiguration.
 pub(super) static MUTATING: WebhookConfiguration = WebhookConfiguration { mutating: true };
 
 pub(super) struct WebhookConfiguration {
@@ -34,21 +34,23 @@ impl Kind for WebhookConfiguration {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        each(object, "webhooks", |hook| {
-            default(hook, "failurePolicy", "Fail");
-            default(hook, "matchPolicy", "Equivalent");
-            default(hook, "namespaceSelector", json!({}));
-            default(hook, "objectSelector", json!({}));
-            default(hook, "timeoutSeconds", 10);
+        for_each_item(object, "webhooks", |webhook| {
+            default(webhook, "failurePolicy", "Fail");
+            default(webhook, "matchPolicy", "Equivalent");
+            default(webhook, "namespaceSelector", json!({}));
+            default(webhook, "objectSelector", json!({}));
+            default(webhook, "timeoutSeconds", 10);
             if self.mutating {
-                default(hook, "reinvocationPolicy", "Never");
+                default(webhook, "reinvocationPolicy", "Never");
             }
-            rules::rules_defaults(hook, "rules");
-            with(hook, "clientConfig", |config| with(config, "service", |service| default(service, "port", 443)));
+            rules::rules_defaults(webhook, "rules");
+            with_field(webhook, "clientConfig", |config| {
+                with_field(config, "service", |service| default(service, "port", 443))
+            });
         });
     }
 
-    fn has_free_finalizers(&self) -> bool {
+    fn allows_unqualified_finalizers(&self) -> bool {
         true
     }
 
@@ -57,7 +59,7 @@ impl Kind for WebhookConfiguration {
     }
 
     fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
-        metadata::validate_free(&|name| self.check_name(name), new, errors);
+        metadata::validate_generic(&|name| self.check_name(name), new, errors);
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
@@ -69,50 +71,50 @@ impl WebhookConfiguration {
     fn validate(&self, object: &Value, errors: &mut ErrorList) {
         let path = Path::new("webhooks");
         let mut seen = HashSet::new();
-        for (index, hook) in list(object, "webhooks").iter().enumerate() {
+        for (index, webhook) in list(object, "webhooks").iter().enumerate() {
             let path = path.index(index);
-            self.check_hook(hook, &path, errors);
-            check_versions(list(hook, "admissionReviewVersions"), &path.child("admissionReviewVersions"), errors);
-            let name = text(hook, "name");
+            self.check_webhook(webhook, &path, errors);
+            check_versions(list(webhook, "admissionReviewVersions"), &path.child("admissionReviewVersions"), errors);
+            let name = text(webhook, "name");
             if !name.is_empty() && !seen.insert(name) {
                 errors.push(FieldError::duplicate(&path.child("name"), name));
             }
         }
     }
 
-    fn check_hook(&self, hook: &Value, path: &Path, errors: &mut ErrorList) {
-        check_hook_name(text(hook, "name"), &path.child("name"), errors);
-        for (index, rule) in list(hook, "rules").iter().enumerate() {
+    fn check_webhook(&self, webhook: &Value, path: &Path, errors: &mut ErrorList) {
+        check_webhook_name(text(webhook, "name"), &path.child("name"), errors);
+        for (index, rule) in list(webhook, "rules").iter().enumerate() {
             rules::check(rule, &path.child("rules").index(index), errors);
         }
-        for (name, known) in [("failurePolicy", ["Fail", "Ignore"]), ("matchPolicy", ["Equivalent", "Exact"])] {
-            if has(hook, name) {
-                checks::one_of(errors, &path.child(name), text(hook, name), &known);
+        for (name, supported) in [("failurePolicy", ["Fail", "Ignore"]), ("matchPolicy", ["Equivalent", "Exact"])] {
+            if has(webhook, name) {
+                checks::one_of(errors, &path.child(name), text(webhook, name), &supported);
             }
         }
-        if has(hook, "sideEffects") {
-            checks::one_of(errors, &path.child("sideEffects"), text(hook, "sideEffects"), SIDE_EFFECTS);
+        if has(webhook, "sideEffects") {
+            checks::one_of(errors, &path.child("sideEffects"), text(webhook, "sideEffects"), SIDE_EFFECTS);
         } else {
             let detail = format!("must specify one of {}", SIDE_EFFECTS.join(", "));
             errors.push(FieldError::required(&path.child("sideEffects"), detail));
         }
-        if let Some(seconds) = int(hook, "timeoutSeconds").filter(|seconds| !(1..=30).contains(seconds)) {
+        if let Some(seconds) = int(webhook, "timeoutSeconds").filter(|seconds| !(1..=30).contains(seconds)) {
             let detail = "the timeout value must be between 1 and 30 seconds";
             errors.push(FieldError::invalid(&path.child("timeoutSeconds"), seconds, detail));
         }
         for name in ["namespaceSelector", "objectSelector"] {
-            labels::check_selector(errors, &path.child(name), field(hook, name));
+            labels::check_selector(errors, &path.child(name), field(webhook, name));
         }
-        if self.mutating && has(hook, "reinvocationPolicy") {
-            let policy = text(hook, "reinvocationPolicy");
+        if self.mutating && has(webhook, "reinvocationPolicy") {
+            let policy = text(webhook, "reinvocationPolicy");
             checks::one_of(errors, &path.child("reinvocationPolicy"), policy, &["IfNeeded", "Never"]);
         }
-        check_client(field(hook, "clientConfig"), &path.child("clientConfig"), errors);
-        expressions::check_conditions(hook, &expressions::environment(false, false), path, errors);
+        check_client_config(field(webhook, "clientConfig"), &path.child("clientConfig"), errors);
+        expressions::check_conditions(webhook, &expressions::environment(false, false), path, errors);
     }
 }
 
-fn check_hook_name(name: &str, path: &Path, errors: &mut ErrorList) {
+fn check_webhook_name(name: &str, path: &Path, errors: &mut ErrorList) {
     if !checks::required(errors, path, name) {
         return;
     }
@@ -145,7 +147,7 @@ fn check_versions(versions: &[Value], path: &Path, errors: &mut ErrorList) {
     }
 }
 
-fn check_client(config: &Value, path: &Path, errors: &mut ErrorList) {
+fn check_client_config(config: &Value, path: &Path, errors: &mut ErrorList) {
     match (has(config, "url"), has(config, "service")) {
         (true, false) => url::check(text(config, "url"), &path.child("url"), errors),
         (false, true) => url::check_service(field(config, "service"), &path.child("service"), errors),
@@ -157,7 +159,7 @@ fn check_client(config: &Value, path: &Path, errors: &mut ErrorList) {
 mod tests {
     use super::*;
 
-    fn said(change: impl Fn(&mut Value)) -> Vec<String> {
+    fn errors_for(change: impl Fn(&mut Value)) -> Vec<String> {
         let mut object = json!({"metadata": {"name": "w"}, "webhooks": [{
             "name": "a.b.example", "sideEffects": "None", "admissionReviewVersions": ["v1"], "clientConfig": {"url": "https://a.example/b"},
             "rules": [{"operations": ["CREATE"], "apiGroups": [""], "apiVersions": ["v1"], "resources": ["pods"]}],
@@ -169,14 +171,20 @@ mod tests {
     }
 
     #[test]
-    fn a_hook_is_called_by_url_or_as_a_service() {
-        assert!(said(|_| {}).is_empty());
-        assert_eq!(said(|hook| hook["clientConfig"] = json!({})), ["webhooks[0].clientConfig: Required value"]);
+    fn webhook_requires_valid_name_and_url_or_service() {
+        assert!(errors_for(|_| {}).is_empty());
+        assert_eq!(
+            errors_for(|webhook| webhook["clientConfig"] = json!({})),
+            ["webhooks[0].clientConfig: Required value"]
+        );
         let service = json!({"service": {"name": "s", "namespace": "n", "path": "/a"}});
-        assert!(said(|hook| hook["clientConfig"] = service.clone()).is_empty());
-        assert_eq!(said(|hook| hook["clientConfig"]["url"] = "http://a.example".into()).len(), 1);
-        assert_eq!(said(|hook| hook["name"] = "a.b".into()), ["webhooks[0].name: Invalid value"]);
-        assert_eq!(said(|hook| hook["admissionReviewVersions"] = json!(["v3"])).len(), 1);
-        assert_eq!(said(|hook| hook["matchConditions"] = json!([{"name": "n", "expression": "1 +"}])).len(), 1);
+        assert!(errors_for(|webhook| webhook["clientConfig"] = service.clone()).is_empty());
+        assert_eq!(errors_for(|webhook| webhook["clientConfig"]["url"] = "http://a.example".into()).len(), 1);
+        assert_eq!(errors_for(|webhook| webhook["name"] = "a.b".into()), ["webhooks[0].name: Invalid value"]);
+        assert_eq!(errors_for(|webhook| webhook["admissionReviewVersions"] = json!(["v3"])).len(), 1);
+        assert_eq!(
+            errors_for(|webhook| webhook["matchConditions"] = json!([{"name": "n", "expression": "1 +"}])).len(),
+            1
+        );
     }
 }

@@ -1,4 +1,5 @@
-//! Groups of Kubernetes' own: definitions in them say who has agreed to that.
+//! The `api-approved.kubernetes.io` annotation, which CRDs in the protected `k8s.io` and `kubernetes.io` groups must
+//! have.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,63 +9,70 @@ use serde_json::Value;
 
 use crate::json::{field, text};
 
-const APPROVED: &str = "api-approved.kubernetes.io";
+const APPROVAL_ANNOTATION: &str = "api-approved.kubernetes.io";
 
-/// What an annotation says of it.
+/// The approval state that the annotation expresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ApprovalState {
     Missing,
     Invalid,
     Approved,
     Unapproved,
 }
 
-/// The state, in words; `None` for definitions in groups that anybody may use.
-fn approval(definition: &Value) -> Option<(State, String)> {
-    let group = text(field(definition, "spec"), "group");
-    let within = |domain: &str| group.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
-    if !within("k8s.io") && !within("kubernetes.io") {
+/// Returns the approval state and its message, or `None` if the CRD's group is not protected.
+fn approval(crd: &Value) -> Option<(ApprovalState, String)> {
+    let group = text(field(crd, "spec"), "group");
+    let is_in_domain =
+        |domain: &str| group.strip_suffix(domain).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
+    if !is_in_domain("k8s.io") && !is_in_domain("kubernetes.io") {
         return None;
     }
-    let said = meta::annotation(definition, APPROVED).unwrap_or_default();
-    let is_url = said.split_once("://").is_some_and(|(scheme, rest)| {
+    let annotation = meta::annotation(crd, APPROVAL_ANNOTATION).unwrap_or_default();
+    let is_url = annotation.split_once("://").is_some_and(|(scheme, rest)| {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic()) && !rest.is_empty() && !rest.starts_with('/')
     });
-    let must = format!("protected groups must have approval annotation {}", gotext::quote(APPROVED));
+    let requirement = format!("protected groups must have approval annotation {}", gotext::quote(APPROVAL_ANNOTATION));
     let see = "see https://github.com/kubernetes/enhancements/pull/1111";
-    Some(match said {
-        "" => (State::Missing, format!("{must}, {see}")),
-        _ if said.starts_with("unapproved") => (State::Unapproved, format!("not approved: {}", gotext::quote(said))),
-        _ if is_url => (State::Approved, format!("approved in {said}")),
-        _ => (State::Invalid, format!("{must} with either a URL or a reason starting with \"unapproved\", {see}")),
+    Some(match annotation {
+        "" => (ApprovalState::Missing, format!("{requirement}, {see}")),
+        _ if annotation.starts_with("unapproved") => {
+            (ApprovalState::Unapproved, format!("not approved: {}", gotext::quote(annotation)))
+        }
+        _ if is_url => (ApprovalState::Approved, format!("approved in {annotation}")),
+        _ => (
+            ApprovalState::Invalid,
+            format!("{requirement} with either a URL or a reason starting with \"unapproved\", {see}"),
+        ),
     })
 }
 
-/// Refuses a definition that says nothing sensible of it, unless it did so before.
-pub(super) fn check(definition: &Value, old: Option<&Value>, errors: &mut ErrorList) {
-    let Some((state, why)) = approval(definition) else { return };
-    if old.and_then(approval).is_some_and(|(before, _)| before == state) {
+/// Rejects a missing or invalid annotation, unless the old CRD was in the same state.
+pub(super) fn check(crd: &Value, old: Option<&Value>, errors: &mut ErrorList) {
+    let Some((state, detail)) = approval(crd) else { return };
+    if old.and_then(approval).is_some_and(|(old_state, _)| old_state == state) {
         return;
     }
-    let path = Path::new("metadata").child("annotations").key(APPROVED);
+    let path = Path::new("metadata").child("annotations").key(APPROVAL_ANNOTATION);
     match state {
-        State::Missing => errors.push(FieldError::required(&path, why)),
-        State::Invalid => {
-            let said = meta::annotation(definition, APPROVED).unwrap_or_default();
-            errors.push(FieldError::invalid(&path, said, why));
+        ApprovalState::Missing => errors.push(FieldError::required(&path, detail)),
+        ApprovalState::Invalid => {
+            let annotation = meta::annotation(crd, APPROVAL_ANNOTATION).unwrap_or_default();
+            errors.push(FieldError::invalid(&path, annotation, detail));
         }
-        State::Approved | State::Unapproved => {}
+        ApprovalState::Approved | ApprovalState::Unapproved => {}
     }
 }
 
-/// The condition that a definition in such a group has: its status, reason and message.
-pub fn approval_condition(definition: &Value) -> Option<(&'static str, &'static str, String)> {
-    let (state, message) = approval(definition)?;
+/// Returns the status, reason and message of a CRD's `KubernetesAPIApprovalPolicyConformant` condition, or `None` if
+/// its group is not protected.
+pub fn approval_condition(crd: &Value) -> Option<(&'static str, &'static str, String)> {
+    let (state, message) = approval(crd)?;
     let (status, reason) = match state {
-        State::Missing => ("False", "MissingAnnotation"),
-        State::Invalid => ("False", "InvalidAnnotation"),
-        State::Approved => ("True", "ApprovedAnnotation"),
-        State::Unapproved => ("False", "UnapprovedAnnotation"),
+        ApprovalState::Missing => ("False", "MissingAnnotation"),
+        ApprovalState::Invalid => ("False", "InvalidAnnotation"),
+        ApprovalState::Approved => ("True", "ApprovedAnnotation"),
+        ApprovalState::Unapproved => ("False", "UnapprovedAnnotation"),
     };
     Some((status, reason, message))
 }
@@ -76,26 +84,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_of_kubernetes_are_for_what_was_agreed_on() {
-        let definition =
-            |group: &str, said: &str| json!({"metadata": {"annotations": {APPROVED: said}}, "spec": {"group": group}});
-        let count = |definition: &Value, old: Option<&Value>| {
+    fn protected_groups_require_approval_annotation() {
+        let crd = |group: &str, annotation: &str| json!({"metadata": {"annotations": {APPROVAL_ANNOTATION: annotation}}, "spec": {"group": group}});
+        let count = |crd: &Value, old: Option<&Value>| {
             let mut errors = ErrorList::new();
-            check(definition, old, &mut errors);
+            check(crd, old, &mut errors);
             errors.len()
         };
-        assert_eq!(count(&definition("a.example", ""), None), 0);
-        assert_eq!(count(&definition("myk8s.io", ""), None), 0);
-        for (said, wrong, reason) in [
+        assert_eq!(count(&crd("a.example", ""), None), 0);
+        assert_eq!(count(&crd("myk8s.io", ""), None), 0);
+        for (annotation, error_count, reason) in [
             ("", 1, "MissingAnnotation"),
             ("yes", 1, "InvalidAnnotation"),
             ("unapproved, for tests", 0, "UnapprovedAnnotation"),
             ("https://github.com/kubernetes/kubernetes/pull/1", 0, "ApprovedAnnotation"),
         ] {
-            let definition = definition("a.k8s.io", said);
-            assert_eq!(count(&definition, None), wrong, "{said}");
-            assert_eq!(count(&definition, Some(&definition)), 0);
-            assert_eq!(approval_condition(&definition).unwrap().1, reason);
+            let crd = crd("a.k8s.io", annotation);
+            assert_eq!(count(&crd, None), error_count, "{annotation}");
+            assert_eq!(count(&crd, Some(&crd)), 0);
+            assert_eq!(approval_condition(&crd).unwrap().1, reason);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Whether what a schema has as defaults is what it demands.
+//! Validates the `default` values in a CRD schema against that schema.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -7,26 +7,26 @@ use apimachinery::{
 use serde_json::Value;
 
 use super::embedded;
-use crate::json::{entries, flag, some};
+use crate::json::{entries, flag, non_null};
 
-/// What is wrong with the defaults of a schema at the root of an object.
+/// Validates every default in a root schema.
 pub(super) fn check(schema: &Value, path: &Path, errors: &mut ErrorList) {
-    check_at(schema, true, path, errors);
+    check_recursive(schema, true, path, errors);
 }
 
-fn check_at(schema: &Value, is_root: bool, path: &Path, errors: &mut ErrorList) {
+fn check_recursive(schema: &Value, is_root: bool, path: &Path, errors: &mut ErrorList) {
     let is_embedded = is_root || flag(schema, "x-kubernetes-embedded-resource");
-    if let Some(default) = some(schema, "default") {
+    if let Some(default) = non_null(schema, "default") {
         check_default(schema, default, is_embedded, &path.child("default"), errors);
     }
-    // Values of maps have no defaults.
-    if let Some(items) = some(schema, "items") {
-        check_at(items, false, &path.child("items"), errors);
+    // Defaults under `additionalProperties` are not checked.
+    if let Some(items) = non_null(schema, "items") {
+        check_recursive(items, false, &path.child("items"), errors);
     }
     for (name, property) in entries(schema, "properties") {
-        // An object's identity is its own; there is no default for it.
+        // The `metadata`, `apiVersion` and `kind` of a resource are not defaulted.
         if !(is_embedded && matches!(name.as_str(), "metadata" | "apiVersion" | "kind")) {
-            check_at(property, false, &path.child("properties").key(name), errors);
+            check_recursive(property, false, &path.child("properties").key(name), errors);
         }
     }
 }
@@ -52,23 +52,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn defaults_are_what_the_schema_demands() {
-        let said = |schema: Value| {
+    fn defaults_must_satisfy_their_schema() {
+        let errors_for = |schema: Value| {
             let mut errors = ErrorList::new();
             check(&json!({"type": "object", "properties": {"a": schema}}), &Path::new("s"), &mut errors);
             errors.iter().map(ToString::to_string).collect::<Vec<_>>()
         };
-        assert!(said(json!({"type": "integer", "default": 1})).is_empty());
+        assert!(errors_for(json!({"type": "integer", "default": 1})).is_empty());
         assert_eq!(
-            said(json!({"type": "integer", "default": "x"})),
+            errors_for(json!({"type": "integer", "default": "x"})),
             ["s.properties[a].default: Invalid value: \"string\":  in body must be of type integer: \"string\""]
         );
         assert_eq!(
-            said(json!({"type": "object", "default": {"b": 1}, "properties": {"c": {"type": "string"}}})),
+            errors_for(json!({"type": "object", "default": {"b": 1}, "properties": {"c": {"type": "string"}}})),
             ["s.properties[a].default: Invalid value: {\"b\":1}: must not have unknown fields"]
         );
         assert_eq!(
-            said(json!({"type": "string", "enum": ["a"], "default": "b"})),
+            errors_for(json!({"type": "string", "enum": ["a"], "default": "b"})),
             ["s.properties[a].default: Unsupported value: \"b\": supported values: \"a\""]
         );
     }

@@ -1,4 +1,4 @@
-//! Objects within custom resources, as their definitions mark them: they have an identity of their own.
+//! Validation of embedded resources (`x-kubernetes-embedded-resource`) in custom resources.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::metadata;
 
-/// What is wrong with the identities of the objects within a value.
+/// Validates the `apiVersion`, `kind` and `metadata` of every embedded resource in `value`.
 pub fn validate(schema: &Schema, value: &Value, path: &Path, errors: &mut ErrorList) {
     let Some(rules) = &schema.rules else { return };
     match value {
@@ -18,15 +18,15 @@ pub fn validate(schema: &Schema, value: &Value, path: &Path, errors: &mut ErrorL
                 check(value, path, errors);
             }
             for (name, value) in fields {
-                let Some(below) = schema.field(name) else { continue };
+                let Some(child_schema) = schema.field(name) else { continue };
                 let is_declared = matches!(&schema.kind, Kind::Struct(structure) if structure.field(name).is_some());
-                validate(below, value, &if is_declared { path.child(name) } else { path.key(name) }, errors);
+                validate(child_schema, value, &if is_declared { path.child(name) } else { path.key(name) }, errors);
             }
         }
         Value::Array(items) => {
-            if let Some(below) = schema.items() {
+            if let Some(child_schema) = schema.items() {
                 for (index, item) in items.iter().enumerate() {
-                    validate(below, item, &path.index(index), errors);
+                    validate(child_schema, item, &path.index(index), errors);
                 }
             }
         }
@@ -41,27 +41,27 @@ fn check(object: &Value, path: &Path, errors: &mut ErrorList) {
         }
     }
     for name in ["apiVersion", "kind"] {
-        let at = path.child(name);
+        let field_path = path.child(name);
         match object.get(name) {
             None => {}
             Some(Value::String(text)) if text.is_empty() => {
-                errors.push(FieldError::invalid(&at, "", "must not be empty"));
+                errors.push(FieldError::invalid(&field_path, "", "must not be empty"));
             }
             Some(Value::String(version)) if name == "apiVersion" => {
                 let slashes = version.matches('/').count();
                 if slashes > 1 {
-                    let why = format!("unexpected GroupVersion string: {version}");
-                    errors.push(FieldError::invalid(&at, version.as_str(), why));
+                    let detail = format!("unexpected GroupVersion string: {version}");
+                    errors.push(FieldError::invalid(&field_path, version.as_str(), detail));
                 }
             }
             Some(Value::String(kind)) => {
                 let problems = names::is_dns1035_label(&kind.to_lowercase());
                 if !problems.is_empty() {
-                    let why = format!("may have mixed case, but should otherwise match: {}", problems.join(","));
-                    errors.push(FieldError::invalid(&at, kind.as_str(), why));
+                    let detail = format!("may have mixed case, but should otherwise match: {}", problems.join(","));
+                    errors.push(FieldError::invalid(&field_path, kind.as_str(), detail));
                 }
             }
-            Some(other) => errors.push(FieldError::invalid(&at, other.clone(), "must be a string")),
+            Some(other) => errors.push(FieldError::invalid(&field_path, other.clone(), "must be a string")),
         }
     }
     if object.get("metadata").is_some() {
@@ -77,21 +77,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_object_within_another_says_what_it_is() {
+    fn embedded_resource_requires_valid_type_and_object_meta() {
         let schema = custom::compile(
             &json!({"type": "object", "properties": {"templates": {"type": "array", "items": {
                 "type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true}}}}),
             false,
         );
-        let said = |template: Value| {
+        let errors_for = |template: Value| {
             let mut errors = ErrorList::new();
             validate(&schema, &json!({"templates": [template]}), &Path::root(), &mut errors);
             errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect::<Vec<_>>()
         };
-        assert!(said(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"labels": {"a": "b"}}})).is_empty());
-        assert_eq!(said(json!({})), ["templates[0].apiVersion: Required value", "templates[0].kind: Required value"]);
+        assert!(errors_for(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"labels": {"a": "b"}}})).is_empty());
         assert_eq!(
-            said(json!({"apiVersion": "a/b/c", "kind": "P.d", "metadata": {"name": "a/b"}})),
+            errors_for(json!({})),
+            ["templates[0].apiVersion: Required value", "templates[0].kind: Required value"]
+        );
+        assert_eq!(
+            errors_for(json!({"apiVersion": "a/b/c", "kind": "P.d", "metadata": {"name": "a/b"}})),
             [
                 "templates[0].apiVersion: Invalid value",
                 "templates[0].kind: Invalid value",

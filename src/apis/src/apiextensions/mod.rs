@@ -1,8 +1,8 @@
-//! Kinds of `apiextensions.k8s.io`.
+//! The `apiextensions.k8s.io` API group.
 
 pub(crate) mod approval;
+mod crd;
 mod defaults;
-mod definition;
 pub(crate) mod embedded;
 pub(crate) mod expressions;
 pub(crate) mod paths;
@@ -12,10 +12,10 @@ mod versions;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
-        "CustomResourceDefinition" => &definition::CustomResourceDefinition,
+        "CustomResourceDefinition" => &crd::CustomResourceDefinition,
         _ => return None,
     })
 }

@@ -1,37 +1,37 @@
-//! Paths from a schema to its fields: `.spec.size`, `.labels['a.b']`.
+//! Resolves simple JSON paths such as `.spec.size` and `.labels['a.b']` against a CRD schema.
 
 use serde_json::Value;
 
-use crate::json::{entries, field, some};
+use crate::json::{entries, field, non_null};
 
-/// Where a path leads.
-pub(super) struct Place<'s> {
-    /// The path as errors write it: `spec.size`, `labels[a.b]`.
+/// The field that a path refers to.
+pub(super) struct FieldRef<'s> {
+    /// The path in field error notation: `spec.size`, `labels[a.b]`.
     pub(super) path: String,
-    /// The first name on it.
+    /// The first segment of the path.
     pub(super) root: String,
-    /// What is there.
+    /// The schema of the field.
     pub(super) schema: &'s Value,
 }
 
-/// A path as errors write it, if it leads to a field of a schema.
+/// Converts a rule's `fieldPath` to field error notation. Returns `None` if it does not refer to a field of `schema`.
 pub fn field_path(path: &str, schema: &Value) -> Option<String> {
-    find(path, schema, true).ok().map(|place| place.path)
+    find(path, schema, true).ok().map(|target| target.path)
 }
 
-/// Follows a path; `brackets` may name fields, too.
-pub(super) fn find<'s>(path: &str, schema: &'s Value, brackets: bool) -> Result<Place<'s>, String> {
-    let mut place = Place { path: String::new(), root: String::new(), schema };
-    let mut parts = split(path).into_iter();
+/// Resolves `path`. `allow_brackets` permits the `['name']` notation.
+pub(super) fn find<'s>(path: &str, schema: &'s Value, allow_brackets: bool) -> Result<FieldRef<'s>, String> {
+    let mut target = FieldRef { path: String::new(), root: String::new(), schema };
+    let mut parts = tokenize(path).into_iter();
     let end = || "unexpected end of JSON path".to_owned();
     while let Some(part) = parts.next() {
         match part {
-            "." => place.enter(parts.next().ok_or_else(end)?)?,
-            "[" if !brackets => return Err("array notation is not allowed".into()),
+            "." => target.descend(parts.next().ok_or_else(end)?)?,
+            "[" if !allow_brackets => return Err("array notation is not allowed".into()),
             "[" => {
                 let quoted = parts.next().ok_or_else(end)?;
                 let name = quoted.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\''));
-                place.enter(&unescape(
+                target.descend(&unescape(
                     name.ok_or_else(|| format!("expected single quoted string but got {quoted}"))?,
                 )?)?;
                 match parts.next().ok_or_else(end)? {
@@ -42,38 +42,40 @@ pub(super) fn find<'s>(path: &str, schema: &'s Value, brackets: bool) -> Result<
             other => return Err(format!("expected [ or . but got: {other}")),
         }
     }
-    Ok(place)
+    Ok(target)
 }
 
-impl Place<'_> {
-    fn enter(&mut self, name: &str) -> Result<(), String> {
+impl FieldRef<'_> {
+    fn descend(&mut self, name: &str) -> Result<(), String> {
         let missing = || "does not refer to a valid field".to_owned();
-        let written = if entries(self.schema, "properties").next().is_some() {
-            self.schema = some(field(self.schema, "properties"), name).ok_or_else(missing)?;
+        let segment = if entries(self.schema, "properties").next().is_some() {
+            self.schema = non_null(field(self.schema, "properties"), name).ok_or_else(missing)?;
             if self.path.is_empty() { name.to_owned() } else { format!(".{name}") }
         } else {
-            self.schema = some(self.schema, "additionalProperties").ok_or_else(missing)?;
+            self.schema = non_null(self.schema, "additionalProperties").ok_or_else(missing)?;
             format!("[{name}]")
         };
         if self.path.is_empty() {
-            self.root.clone_from(&written);
+            self.root.clone_from(&segment);
         }
-        self.path.push_str(&written);
+        self.path.push_str(&segment);
         Ok(())
     }
 }
 
-/// The delimiters of a path and what is between them; quotes hold delimiters, too.
-fn split(path: &str) -> Vec<&str> {
+/// Splits a path into delimiters and names. Delimiters inside single quotes belong to the name.
+fn tokenize(path: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     let mut rest = path;
     while !rest.is_empty() {
         let end = if rest.starts_with('\'') {
-            let closing =
-                rest.char_indices().skip(1).find(|(at, character)| *character == '\'' && !rest[..*at].ends_with('\\'));
-            closing.map_or(rest.len(), |(at, _)| at + 1)
+            let closing = rest
+                .char_indices()
+                .skip(1)
+                .find(|(index, character)| *character == '\'' && !rest[..*index].ends_with('\\'));
+            closing.map_or(rest.len(), |(index, _)| index + 1)
         } else {
-            rest.find(['.', '[', ']']).map_or(rest.len(), |at| at.max(1))
+            rest.find(['.', '[', ']']).map_or(rest.len(), |index| index.max(1))
         };
         let (part, after) = rest.split_at(end);
         parts.push(part);
@@ -115,10 +117,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_lead_to_fields_or_say_why_not() {
+    fn path_resolves_to_field_or_reports_error() {
         let schema = json!({"properties": {"a": {"properties": {"b.c": {"type": "string"}}}, "m": {"additionalProperties": {"type": "integer"}}}});
-        let said = |path: &str, brackets| find(path, &schema, brackets).map_or_else(|why| why, |place| place.path);
-        for (path, brackets, wanted) in [
+        let resolve_or_error = |path: &str, allow_brackets| {
+            find(path, &schema, allow_brackets).map_or_else(|detail| detail, |target| target.path)
+        };
+        for (path, allow_brackets, expected) in [
             (".a", false, "a"),
             (".a['b.c']", true, "a.b.c"),
             (".m['x']", true, "m[x]"),
@@ -129,7 +133,7 @@ mod tests {
             (".a.", false, "unexpected end of JSON path"),
             (".a[b]", true, "expected single quoted string but got b"),
         ] {
-            assert_eq!(said(path, brackets), wanted, "{path}");
+            assert_eq!(resolve_or_error(path, allow_brackets), expected, "{path}");
         }
     }
 }

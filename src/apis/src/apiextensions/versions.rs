@@ -1,6 +1,7 @@
-//! The versions of a custom resource, and what each has: a schema, subresources, columns.
+//! Validation of a CRD's versions: their schemas, subresources, printer columns and selectable fields.
 //!
-//! What all versions have alike is told as if it stood once for all, as kube-apiserver holds it.
+//! kube-apiserver's internal type moves a field that is identical in all versions to the top level of the spec. Errors
+//! in such a field are reported once, at that path.
 
 use std::collections::HashSet;
 
@@ -14,17 +15,17 @@ use super::{paths, schema};
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{entries, field, flag, has, list, some, text},
+    json::{entries, field, flag, has, list, non_null, text},
 };
 
 const COLUMN_TYPES: &[&str] = &["boolean", "date", "integer", "number", "string"];
 const COLUMN_FORMATS: &[&str] = &["byte", "date", "date-time", "double", "float", "int32", "int64", "password"];
-const FIELDS_MAX: usize = 8;
-/// Bytes of what a client of a deprecated version is told.
+const SELECTABLE_FIELDS_MAX: usize = 8;
+/// Maximum length of `deprecationWarning`, in bytes.
 const WARNING_MAX: usize = 256;
 
 static VERSION: Struct = Struct(&[
-    ("Name", "name", Shape::Text),
+    ("Name", "name", Shape::Str),
     ("Served", "served", Shape::Bool),
     ("Storage", "storage", Shape::Bool),
     ("Deprecated", "deprecated", Shape::Bool),
@@ -36,20 +37,20 @@ static VERSION: Struct = Struct(&[
 ]);
 static VERSIONS: Struct = Struct(&[("v", "versions", Shape::List(&VERSION))]);
 
-/// A field that all versions have alike.
+/// Returns the field `name` if it is identical in all versions.
 fn shared<'a>(versions: &'a [Value], name: &str) -> Option<&'a Value> {
     let (first, rest) = versions.split_first()?;
     let value = field(first, name);
     rest.iter().all(|other| field(other, name) == value).then_some(value)
 }
 
-/// What is wrong with the versions of a spec.
+/// Validates `spec.versions`, except for the fields that [`check_shared`] covers.
 pub(super) fn check(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let versions = list(spec, "versions");
-    let at = path.child("versions");
+    let field_path = path.child("versions");
     let has_schema = |version: &Value| has(field(version, "schema"), "openAPIV3Schema");
     for (index, _) in versions.iter().enumerate().filter(|(_, version)| !has_schema(version)) {
-        let path = at.index(index).child("schema").child("openAPIV3Schema");
+        let path = field_path.index(index).child("schema").child("openAPIV3Schema");
         errors.push(FieldError::required(&path, ""));
     }
     if flag(spec, "preserveUnknownFields")
@@ -61,49 +62,49 @@ pub(super) fn check(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     let mut unique = true;
     for (index, version) in versions.iter().enumerate() {
-        let path = at.index(index);
+        let path = field_path.index(index);
         let name = text(version, "name");
         unique &= seen.insert(name);
         let problems = names::is_dns1035_label(name);
         if !problems.is_empty() {
             errors.push(FieldError::invalid(&path.child("name"), name, problems.join(",")));
         }
-        check_own(versions, version, &path, errors);
+        check_version(versions, version, &path, errors);
     }
-    let mut refuse = |detail: &str| {
-        let shown = VERSIONS.show(spec);
-        let shown = shown.strip_prefix("{\"v\":").and_then(|rest| rest.strip_suffix('}')).unwrap_or_default();
-        errors.push(checks::shown(ErrorKind::Invalid, &at, shown, detail));
+    let mut reject = |detail: &str| {
+        let rendered = VERSIONS.render(spec);
+        let rendered = rendered.strip_prefix("{\"v\":").and_then(|rest| rest.strip_suffix('}')).unwrap_or_default();
+        errors.push(checks::rendered_error(ErrorKind::Invalid, &field_path, rendered, detail));
     };
     if !unique {
-        refuse("must contain unique version names");
+        reject("must contain unique version names");
     }
     if versions.iter().filter(|version| flag(version, "storage")).count() != 1 {
-        refuse("must have exactly one version marked as storage version");
+        reject("must have exactly one version marked as storage version");
     }
 }
 
-/// Whether a schema has a default anywhere.
+/// Whether a schema or any of its descendants has a default.
 fn has_defaults(schema: &Value) -> bool {
     has(schema, "default")
-        || ["items", "not", "additionalProperties"].iter().filter_map(|name| some(schema, name)).any(has_defaults)
+        || ["items", "not", "additionalProperties"].iter().filter_map(|name| non_null(schema, name)).any(has_defaults)
         || ["allOf", "anyOf", "oneOf"].iter().flat_map(|name| list(schema, name)).any(has_defaults)
         || entries(schema, "properties").any(|(_, property)| has_defaults(property))
 }
 
-/// Whether the status of a version is a side of its own.
+/// Whether a version enables the status subresource.
 fn has_status(version: &Value) -> bool {
     has(field(version, "subresources"), "status")
 }
 
-fn check_own(versions: &[Value], version: &Value, path: &Path, errors: &mut ErrorList) {
+fn check_version(versions: &[Value], version: &Value, path: &Path, errors: &mut ErrorList) {
     if has(version, "deprecationWarning") {
         let warning = text(version, "deprecationWarning");
         check_warning(flag(version, "deprecated"), warning, &path.child("deprecationWarning"), errors);
     }
     if shared(versions, "schema").is_none() {
-        let at = path.child("schema").child("openAPIV3Schema");
-        check_schema(field(version, "schema"), has_status(version), &at, errors);
+        let field_path = path.child("schema").child("openAPIV3Schema");
+        check_schema(field(version, "schema"), has_status(version), &field_path, errors);
     }
     if shared(versions, "subresources").is_none() {
         check_subresources(field(version, "subresources"), &path.child("subresources"), errors);
@@ -113,37 +114,39 @@ fn check_own(versions: &[Value], version: &Value, path: &Path, errors: &mut Erro
     }
     let fields = list(version, "selectableFields");
     if shared(versions, "selectableFields").is_none() && !fields.is_empty() {
-        let at = path.child("selectableFields");
+        let field_path = path.child("selectableFields");
         if shared(versions, "schema").is_some() {
-            // A schema that all versions have alike is none of this one.
+            // A shared schema has moved to the top level, so this version counts as having none.
             let detail = "may only be set when `version.schema.openAPIV3Schema` is not included";
-            errors.push(FieldError::invalid(&at, "", detail));
+            errors.push(FieldError::invalid(&field_path, "", detail));
         } else {
-            check_selectable(fields, field(field(version, "schema"), "openAPIV3Schema"), &at, errors);
+            check_selectable(fields, field(field(version, "schema"), "openAPIV3Schema"), &field_path, errors);
         }
     }
 }
 
 fn check_warning(deprecated: bool, warning: &str, path: &Path, errors: &mut ErrorList) {
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(path, warning, detail));
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(path, warning, detail));
     if !deprecated {
-        refuse("can only be set for deprecated versions");
+        reject("can only be set for deprecated versions");
         return;
     }
     if warning.len() > WARNING_MAX {
-        refuse(&format!("must be <= {WARNING_MAX} characters long"));
+        reject(&format!("must be <= {WARNING_MAX} characters long"));
     }
     if warning.is_empty() {
-        refuse("must not be an empty string");
+        reject("must not be an empty string");
     }
-    // Of all blanks, only the simplest is printed.
-    let is_hidden = |character: char| character.is_control() || character.is_whitespace() && character != ' ';
-    if let Some(at) = warning.find(is_hidden) {
-        refuse(&format!("must only contain printable UTF-8 characters; non-printable character found at index {at}"));
+    // The ASCII space is the only printable whitespace character.
+    let is_unprintable = |character: char| character.is_control() || character.is_whitespace() && character != ' ';
+    if let Some(index) = warning.find(is_unprintable) {
+        reject(&format!(
+            "must only contain printable UTF-8 characters; non-printable character found at index {index}"
+        ));
     }
 }
 
-/// What is wrong with what all versions have alike.
+/// Validates the fields that are identical in all versions.
 pub(super) fn check_shared(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let versions = list(spec, "versions");
     let schema = shared(versions, "schema");
@@ -162,12 +165,16 @@ pub(super) fn check_shared(spec: &Value, path: &Path, errors: &mut ErrorList) {
         check_columns(columns, &path.child("additionalPrinterColumns"), errors);
     }
     if let Some(Value::Array(fields)) = shared(versions, "selectableFields") {
-        let at = path.child("selectableFields");
+        let field_path = path.child("selectableFields");
         match schema {
-            Some(schema) => check_selectable(fields, field(schema, "openAPIV3Schema"), &at, errors),
+            Some(schema) => check_selectable(fields, field(schema, "openAPIV3Schema"), &field_path, errors),
             None if fields.is_empty() => {}
             None => {
-                errors.push(FieldError::invalid(&at, "", "may only be set when validations.schema is included"));
+                errors.push(FieldError::invalid(
+                    &field_path,
+                    "",
+                    "may only be set when validations.schema is included",
+                ));
             }
         }
     }
@@ -196,20 +203,20 @@ fn check_columns(columns: &[Value], path: &Path, errors: &mut ErrorList) {
             let detail = format!("must be one of {}", COLUMN_FORMATS.join(","));
             errors.push(FieldError::invalid(&path.child("format"), format, detail));
         }
-        let (at, place) = (path.child("JSONPath"), text(column, "jsonPath"));
-        if checks::required(errors, &at, place) {
-            check_place(place, &at, errors);
+        let (field_path, json_path) = (path.child("JSONPath"), text(column, "jsonPath"));
+        if checks::required(errors, &field_path, json_path) {
+            check_json_path(json_path, &field_path, errors);
         }
     }
 }
 
-/// A path to a field: `.spec.replicas`.
-fn check_place(place: &str, path: &Path, errors: &mut ErrorList) -> bool {
-    let fine = place.starts_with('.');
-    if !fine {
-        errors.push(FieldError::invalid(path, place, "must be a simple json path starting with ."));
+/// Validates a simple JSON path such as `.spec.replicas`, and returns whether it is valid.
+fn check_json_path(json_path: &str, path: &Path, errors: &mut ErrorList) -> bool {
+    let is_valid = json_path.starts_with('.');
+    if !is_valid {
+        errors.push(FieldError::invalid(path, json_path, "must be a simple json path starting with ."));
     }
-    fine
+    is_valid
 }
 
 fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList) {
@@ -218,52 +225,52 @@ fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList)
     }
     let (path, scale) = (path.child("scale"), field(subresources, "scale"));
     for (name, root) in [("specReplicasPath", "spec"), ("statusReplicasPath", "status")] {
-        let (at, place) = (path.child(name), text(scale, name));
-        if checks::required(errors, &at, place)
-            && check_place(place, &at, errors)
-            && !place.starts_with(&format!(".{root}."))
+        let (field_path, json_path) = (path.child(name), text(scale, name));
+        if checks::required(errors, &field_path, json_path)
+            && check_json_path(json_path, &field_path, errors)
+            && !json_path.starts_with(&format!(".{root}."))
         {
-            errors.push(FieldError::invalid(&at, place, format!("should be a json path under .{root}")));
+            errors.push(FieldError::invalid(&field_path, json_path, format!("should be a json path under .{root}")));
         }
     }
-    let (at, place) = (path.child("labelSelectorPath"), text(scale, "labelSelectorPath"));
-    if !place.is_empty()
-        && check_place(place, &at, errors)
-        && ![".spec.", ".status."].iter().any(|root| place.starts_with(root))
+    let (field_path, json_path) = (path.child("labelSelectorPath"), text(scale, "labelSelectorPath"));
+    if !json_path.is_empty()
+        && check_json_path(json_path, &field_path, errors)
+        && ![".spec.", ".status."].iter().any(|root| json_path.starts_with(root))
     {
         let detail = "should be a json path under either .spec or .status";
-        errors.push(FieldError::invalid(&at, place, detail));
+        errors.push(FieldError::invalid(&field_path, json_path, detail));
     }
 }
 
-/// Fields that lists can be selected by lead to something simple.
+/// Selectable fields must refer to a string, boolean or integer outside `metadata`.
 fn check_selectable(fields: &[Value], schema: &Value, path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
     for (index, selectable) in fields.iter().enumerate() {
-        let (at, given) = (path.index(index).child("jsonPath"), text(selectable, "jsonPath"));
-        if !checks::required(errors, &at, given) {
+        let (field_path, json_path) = (path.index(index).child("jsonPath"), text(selectable, "jsonPath"));
+        if !checks::required(errors, &field_path, json_path) {
             continue;
         }
-        let place = match paths::find(given, schema, false) {
-            Ok(place) => place,
-            Err(why) => {
-                errors.push(FieldError::invalid(&at, given, format!("is an invalid path: {why}")));
+        let target = match paths::find(json_path, schema, false) {
+            Ok(target) => target,
+            Err(detail) => {
+                errors.push(FieldError::invalid(&field_path, json_path, format!("is an invalid path: {detail}")));
                 continue;
             }
         };
-        if place.root == "metadata" {
-            errors.push(FieldError::invalid(&at, given, "must not point to fields in metadata"));
+        if target.root == "metadata" {
+            errors.push(FieldError::invalid(&field_path, json_path, "must not point to fields in metadata"));
         }
-        if !matches!(text(place.schema, "type"), "string" | "boolean" | "integer") {
+        if !matches!(text(target.schema, "type"), "string" | "boolean" | "integer") {
             let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
-            errors.push(FieldError::invalid(&at, given, detail));
+            errors.push(FieldError::invalid(&field_path, json_path, detail));
         }
-        if !seen.insert(place.path) {
-            errors.push(FieldError::duplicate(&at, given));
+        if !seen.insert(target.path) {
+            errors.push(FieldError::duplicate(&field_path, json_path));
         }
     }
-    if seen.len() > FIELDS_MAX {
-        errors.push(FieldError::too_many(path, seen.len(), FIELDS_MAX));
+    if seen.len() > SELECTABLE_FIELDS_MAX {
+        errors.push(FieldError::too_many(path, seen.len(), SELECTABLE_FIELDS_MAX));
     }
 }
 
@@ -273,7 +280,7 @@ mod tests {
 
     use super::*;
 
-    fn said(change: impl Fn(&mut Value)) -> Vec<String> {
+    fn errors_for(change: impl Fn(&mut Value)) -> Vec<String> {
         let schema = json!({"openAPIV3Schema": {"type": "object", "properties": {"spec": {"type": "object", "properties": {
             "size": {"type": "integer"}, "tags": {"type": "array", "items": {"type": "string"}}}}}}});
         let mut spec =
@@ -286,9 +293,9 @@ mod tests {
     }
 
     #[test]
-    fn a_deprecated_version_may_say_so_in_its_own_words() {
+    fn deprecation_warning_must_be_printable_and_on_deprecated_version() {
         let warn = |deprecated: bool, warning: &str| {
-            said(|versions| {
+            errors_for(|versions| {
                 versions[1]["deprecated"] = deprecated.into();
                 versions[1]["deprecationWarning"] = warning.into();
             })
@@ -297,31 +304,34 @@ mod tests {
         let path = "spec.versions[1].deprecationWarning: Invalid value";
         assert_eq!(warn(false, ""), [format!("{path}: \"\": can only be set for deprecated versions")]);
         assert_eq!(warn(true, ""), [format!("{path}: \"\": must not be an empty string")]);
-        let hidden = "must only contain printable UTF-8 characters; non-printable character found at index 1";
-        assert_eq!(warn(true, "a\nb"), [format!("{path}: \"a\\nb\": {hidden}")]);
+        let unprintable = "must only contain printable UTF-8 characters; non-printable character found at index 1";
+        assert_eq!(warn(true, "a\nb"), [format!("{path}: \"a\\nb\": {unprintable}")]);
     }
 
     #[test]
-    fn lists_are_selected_by_simple_fields() {
-        let both = |path: &str| {
-            said(|versions| {
+    fn selectable_fields_must_refer_to_scalars() {
+        let select_in_all_versions = |path: &str| {
+            errors_for(|versions| {
                 for version in versions.as_array_mut().unwrap() {
                     version["selectableFields"] = json!([{"jsonPath": path}]);
                 }
             })
         };
-        assert!(both(".spec.size").is_empty());
-        let wrong = |path: &str, why: &str| {
-            assert_eq!(both(path), [format!("spec.selectableFields[0].jsonPath: Invalid value: \"{path}\": {why}")]);
+        assert!(select_in_all_versions(".spec.size").is_empty());
+        let assert_rejected = |path: &str, detail: &str| {
+            assert_eq!(
+                select_in_all_versions(path),
+                [format!("spec.selectableFields[0].jsonPath: Invalid value: \"{path}\": {detail}")]
+            );
         };
-        wrong(".spec.none", "is an invalid path: does not refer to a valid field");
-        wrong("spec", "is an invalid path: expected [ or . but got: spec");
-        wrong(
+        assert_rejected(".spec.none", "is an invalid path: does not refer to a valid field");
+        assert_rejected("spec", "is an invalid path: expected [ or . but got: spec");
+        assert_rejected(
             ".spec.tags",
             "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.",
         );
         assert_eq!(
-            said(|versions| versions[0]["selectableFields"] = json!([{"jsonPath": ".spec.size"}])),
+            errors_for(|versions| versions[0]["selectableFields"] = json!([{"jsonPath": ".spec.size"}])),
             [
                 "spec.versions[0].selectableFields: Invalid value: \"\": may only be set when `version.schema.openAPIV3Schema` is not included"
             ]

@@ -1,4 +1,4 @@
-//! APIServices.
+//! Defaulting and validation for APIService.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::{
     checks,
     core::config_map::decoded_len,
-    json::{default, field, flag, has, int, list, text, with},
+    json::{default, field, flag, has, int, list, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -24,7 +24,7 @@ impl Kind for ApiService {
         true
     }
 
-    fn has_free_finalizers(&self) -> bool {
+    fn allows_unqualified_finalizers(&self) -> bool {
         true
     }
 
@@ -33,7 +33,7 @@ impl Kind for ApiService {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| with(spec, "service", |service| default(service, "port", 443)));
+        with_field(object, "spec", |spec| with_field(spec, "service", |service| default(service, "port", 443)));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -41,7 +41,7 @@ impl Kind for ApiService {
     }
 
     fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_free_change(new, old, errors);
+        metadata::validate_generic_change(new, old, errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, _old: &Value, errors: &mut ErrorList) {
@@ -52,7 +52,7 @@ impl Kind for ApiService {
                 checks::one_of(errors, &path, text(condition, "status"), &["True", "False", "Unknown"]);
             }
         } else {
-            metadata::validate_free(&|name| self.check_name(name), new, errors);
+            metadata::validate_generic(&|name| self.check_name(name), new, errors);
             validate(new, errors);
         }
     }
@@ -61,9 +61,9 @@ impl Kind for ApiService {
 fn validate(object: &Value, errors: &mut ErrorList) {
     let (path, spec) = (Path::new("spec"), field(object, "spec"));
     let (group, version, name) = (text(spec, "group"), text(spec, "version"), meta::name(object));
-    let wanted = format!("{version}.{group}");
-    if !name.is_empty() && name != wanted {
-        let detail = format!("must be `spec.version+\".\"+spec.group`: {wanted:?}");
+    let expected = format!("{version}.{group}");
+    if !name.is_empty() && name != expected {
+        let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         errors.push(FieldError::invalid(&Path::new("metadata").child("name"), name, detail));
     }
     if group.is_empty() && version != "v1" {
@@ -81,16 +81,16 @@ fn validate(object: &Value, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&path.child(name), priority, detail));
         }
     }
-    let authority = decoded_len(field(spec, "caBundle"));
+    let ca_bundle_len = decoded_len(field(spec, "caBundle"));
     let insecure = flag(spec, "insecureSkipTLSVerify");
-    let at = path.child("insecureSkipTLSVerify");
+    let field_path = path.child("insecureSkipTLSVerify");
     if !has(spec, "service") {
-        if authority > 0 {
+        if ca_bundle_len > 0 {
             let detail = "local APIServices may not have a caBundle";
-            errors.push(FieldError::invalid(&path.child("caBundle"), format!("{authority} bytes"), detail));
+            errors.push(FieldError::invalid(&path.child("caBundle"), format!("{ca_bundle_len} bytes"), detail));
         }
         if insecure {
-            errors.push(FieldError::invalid(&at, true, "local APIServices may not have insecureSkipTLSVerify"));
+            errors.push(FieldError::invalid(&field_path, true, "local APIServices may not have insecureSkipTLSVerify"));
         }
         return;
     }
@@ -104,8 +104,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         let detail = format!("port is not valid: {}", problems.join(", "));
         errors.push(FieldError::invalid(&path.child("port"), port, detail));
     }
-    if insecure && authority > 0 {
-        errors.push(FieldError::invalid(&at, true, "may not be true if caBundle is present"));
+    if insecure && ca_bundle_len > 0 {
+        errors.push(FieldError::invalid(&field_path, true, "may not be true if caBundle is present"));
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn it_is_named_by_version_and_group() {
+    fn api_service_is_named_after_version_and_group() {
         let count = |name: &str, service: serde_json::Value| {
             let spec = json!({"group": "a.example", "version": "v1", "groupPriorityMinimum": 1, "versionPriority": 1, "service": service});
             let mut object = json!({"metadata": {"name": name}, "spec": spec});

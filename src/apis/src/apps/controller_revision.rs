@@ -1,4 +1,4 @@
-//! ControllerRevisions.
+//! Validation for ControllerRevision.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;

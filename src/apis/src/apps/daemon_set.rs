@@ -1,4 +1,4 @@
-//! DaemonSets.
+//! Defaulting and validation for DaemonSet.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -11,7 +11,7 @@ use crate::{
     checks,
     core::pod_template,
     golang::{Shape, Struct},
-    json::{default, field, flag, has, list, some, text, with},
+    json::{default, field, flag, has, list, non_null, text, with_field},
     kind::Kind,
     labels,
 };
@@ -19,22 +19,23 @@ use crate::{
 static ROLLING: Struct =
     Struct(&[("MaxUnavailable", "maxUnavailable", Shape::Any), ("MaxSurge", "maxSurge", Shape::Any)]);
 static STRATEGY: Struct =
-    Struct(&[("Type", "type", Shape::Text), ("RollingUpdate", "rollingUpdate", Shape::Pointer(&ROLLING))]);
+    Struct(&[("Type", "type", Shape::Str), ("RollingUpdate", "rollingUpdate", Shape::Pointer(&ROLLING))]);
 
-/// Where `apps/v1` keeps the number of the template, for which it has no field.
-const GENERATION: &str = "deprecated.daemonset.template.generation";
+/// The annotation that holds the template generation, for which `apps/v1` has no field.
+const TEMPLATE_GENERATION_ANNOTATION: &str = "deprecated.daemonset.template.generation";
 
 fn template_generation(object: &Value) -> i64 {
-    let kept = field(field(object, "metadata"), "annotations").get(GENERATION).and_then(Value::as_str);
-    kept.and_then(|number| number.parse().ok()).unwrap_or_default()
+    let annotation =
+        field(field(object, "metadata"), "annotations").get(TEMPLATE_GENERATION_ANNOTATION).and_then(Value::as_str);
+    annotation.and_then(|number| number.parse().ok()).unwrap_or_default()
 }
 
-fn annotate(object: &mut Value, generation: i64) {
+fn set_template_generation(object: &mut Value, generation: i64) {
     default(object, "metadata", json!({}));
-    with(object, "metadata", |metadata| {
+    with_field(object, "metadata", |metadata| {
         default(metadata, "annotations", json!({}));
         if let Some(annotations) = metadata.get_mut("annotations").and_then(Value::as_object_mut) {
-            annotations.insert(GENERATION.to_owned(), generation.to_string().into());
+            annotations.insert(TEMPLATE_GENERATION_ANNOTATION.to_owned(), generation.to_string().into());
         }
     });
 }
@@ -50,15 +51,15 @@ impl Kind for DaemonSet {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"currentNumberScheduled": 0, "desiredNumberScheduled": 0, "numberMisscheduled": 0, "numberReady": 0})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         let generation = template_generation(object);
-        annotate(object, generation);
+        set_template_generation(object, generation);
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             let values = [("maxUnavailable", json!(1)), ("maxSurge", json!(0))];
             workload::rolling_defaults(spec, "updateStrategy", &values);
             default(spec, "revisionHistoryLimit", 10);
@@ -67,15 +68,15 @@ impl Kind for DaemonSet {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", |spec| pod_template::drop_disabled(spec, None));
-        annotate(object, 1);
+        with_field(object, "spec", |spec| pod_template::drop_disabled(spec, None));
+        set_template_generation(object, 1);
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
         let template = |object: &Value| field(field(object, "spec"), "template").clone();
         let changed = template(new) != template(old);
-        annotate(new, template_generation(old) + i64::from(changed));
-        with(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
+        set_template_generation(new, template_generation(old) + i64::from(changed));
+        with_field(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -92,7 +93,7 @@ impl Kind for DaemonSet {
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
-        workload::warn_of_template(object, old, warnings);
+        workload::warn_template(object, old, warnings);
     }
 }
 
@@ -102,30 +103,30 @@ fn check(errors: &mut ErrorList, spec: &Value) {
     labels::check_selector(errors, &path.child("selector"), selector);
     let template = field(spec, "template");
     let template_path = path.child("template");
-    if let Ok(read) = LabelSelector::from_value(selector)
-        && !read.is_empty()
+    if let Ok(parsed) = LabelSelector::from_value(selector)
+        && !parsed.is_empty()
     {
-        workload::check_match(errors, &template_path, template, &read);
+        workload::check_selector_matches(errors, &template_path, template, &parsed);
     }
     if !selector.is_null() && workload::is_empty(selector) {
-        let why = "empty selector is invalid for daemonset";
-        errors.push(workload::shown_selector(&path.child("selector"), selector, why));
+        let detail = "empty selector is invalid for daemonset";
+        errors.push(workload::invalid_selector(&path.child("selector"), selector, detail));
     }
     pod_template::check(errors, &template_path, template);
     check_disks(errors, &template_path.child("spec").child("volumes"), list(field(template, "spec"), "volumes"));
-    pod_template::check_endless(errors, &template_path, template, "DaemonSet");
+    pod_template::check_long_running(errors, &template_path, template, "DaemonSet");
     workload::check_counts(errors, &path, spec, &["minReadySeconds"]);
     check_strategy(errors, &path.child("updateStrategy"), field(spec, "updateStrategy"));
     workload::check_counts(errors, &path, spec, &["revisionHistoryLimit"]);
 }
 
-/// A disk that one node writes to cannot be on all of them.
+/// GCE persistent disks must be read-only, because every node mounts them.
 fn check_disks(errors: &mut ErrorList, path: &Path, volumes: &[Value]) {
     for (index, volume) in volumes.iter().enumerate() {
-        if some(volume, "gcePersistentDisk").is_some_and(|disk| !flag(disk, "readOnly")) {
+        if non_null(volume, "gcePersistentDisk").is_some_and(|disk| !flag(disk, "readOnly")) {
             let path = path.index(index).child("gcePersistentDisk").child("readOnly");
-            let why = "must be true for replicated pods > 1; GCE PD can only be mounted on multiple machines if it is read-only";
-            errors.push(FieldError::invalid(&path, false, why));
+            let detail = "must be true for replicated pods > 1; GCE PD can only be mounted on multiple machines if it is read-only";
+            errors.push(FieldError::invalid(&path, false, detail));
         }
     }
 }
@@ -143,21 +144,21 @@ fn check_strategy(errors: &mut ErrorList, path: &Path, strategy: &Value) {
                 workload::check_int_or_percent(errors, &path, rolling, name);
             }
             for name in ["maxUnavailable", "maxSurge"] {
-                workload::check_at_most_all(errors, &path, rolling, name);
+                workload::check_at_most_100_percent(errors, &path, rolling, name);
             }
             let [unavailable, surge] =
-                ["maxUnavailable", "maxSurge"].map(|name| workload::number_of(field(rolling, name)) != 0);
+                ["maxUnavailable", "maxSurge"].map(|name| workload::int_or_percent_value(field(rolling, name)) != 0);
             if unavailable && surge {
-                let why = "may not be set when maxUnavailable is non-zero";
-                errors.push(FieldError::invalid(&path.child("maxSurge"), field(rolling, "maxSurge").clone(), why));
+                let detail = "may not be set when maxUnavailable is non-zero";
+                errors.push(FieldError::invalid(&path.child("maxSurge"), field(rolling, "maxSurge").clone(), detail));
             }
             if !unavailable && !surge {
                 errors.push(FieldError::required(&path.child("maxUnavailable"), "cannot be 0 when maxSurge is 0"));
             }
         }
         _ => {
-            let shown = format!("{}: supported values: \"RollingUpdate\", \"OnDelete\"", STRATEGY.show(strategy));
-            errors.push(checks::shown(ErrorKind::NotSupported, path, &shown, ""));
+            let rendered = format!("{}: supported values: \"RollingUpdate\", \"OnDelete\"", STRATEGY.render(strategy));
+            errors.push(checks::rendered_error(ErrorKind::NotSupported, path, &rendered, ""));
         }
     }
 }
@@ -175,5 +176,5 @@ fn check_status(errors: &mut ErrorList, status: &Value, old: &Value) {
         "collisionCount",
     ];
     workload::check_counts(errors, &Path::new("status"), status, &counts);
-    workload::check_collisions(errors, status, old);
+    workload::check_collision_count(errors, status, old);
 }

@@ -1,4 +1,4 @@
-//! Deployments.
+//! Defaulting and validation for Deployment.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -11,7 +11,7 @@ use crate::{
     checks,
     core::pod_template,
     golang::{Shape, Struct},
-    json::{default, field, has, int, keep, text, with},
+    json::{copy_field, default, field, has, int, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -19,7 +19,7 @@ use crate::{
 static ROLLING: Struct =
     Struct(&[("MaxUnavailable", "maxUnavailable", Shape::Any), ("MaxSurge", "maxSurge", Shape::Any)]);
 static STRATEGY: Struct =
-    Struct(&[("Type", "type", Shape::Text), ("RollingUpdate", "rollingUpdate", Shape::Pointer(&ROLLING))]);
+    Struct(&[("Type", "type", Shape::Str), ("RollingUpdate", "rollingUpdate", Shape::Pointer(&ROLLING))]);
 
 pub(crate) struct Deployment;
 
@@ -29,7 +29,7 @@ impl Kind for Deployment {
     }
 
     fn is_new_generation(&self, new: &Value, old: &Value) -> bool {
-        metadata::is_changed(new, old) || meta::annotations(new) != meta::annotations(old)
+        metadata::is_desired_state_changed(new, old) || meta::annotations(new) != meta::annotations(old)
     }
 
     fn has_status(&self) -> bool {
@@ -38,10 +38,10 @@ impl Kind for Deployment {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "replicas", 1);
-            let share = json!("25%");
-            workload::rolling_defaults(spec, "strategy", &[("maxUnavailable", share.clone()), ("maxSurge", share)]);
+            let percent = json!("25%");
+            workload::rolling_defaults(spec, "strategy", &[("maxUnavailable", percent.clone()), ("maxSurge", percent)]);
             default(spec, "revisionHistoryLimit", 10);
             default(spec, "progressDeadlineSeconds", 600);
             pod_template::workload_defaults(spec);
@@ -49,15 +49,15 @@ impl Kind for Deployment {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", |spec| pod_template::drop_disabled(spec, None));
+        with_field(object, "spec", |spec| pod_template::drop_disabled(spec, None));
     }
 
     fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
         if workload::is_status(subresource) {
-            with(new, "metadata", |metadata| keep(metadata, field(old, "metadata"), "labels"));
+            with_field(new, "metadata", |metadata| copy_field(metadata, field(old, "metadata"), "labels"));
             return;
         }
-        with(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
+        with_field(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -104,8 +104,8 @@ fn check_strategy(errors: &mut ErrorList, path: &Path, strategy: &Value) {
     let rolling_path = path.child("rollingUpdate");
     match text(strategy, "type") {
         "Recreate" if has(strategy, "rollingUpdate") => {
-            let why = "may not be specified when strategy `type` is 'Recreate'";
-            errors.push(FieldError::forbidden(&rolling_path, why));
+            let detail = "may not be specified when strategy `type` is 'Recreate'";
+            errors.push(FieldError::forbidden(&rolling_path, detail));
         }
         "Recreate" => {}
         "RollingUpdate" => {
@@ -113,15 +113,17 @@ fn check_strategy(errors: &mut ErrorList, path: &Path, strategy: &Value) {
             workload::check_int_or_percent(errors, &rolling_path, rolling, "maxUnavailable");
             workload::check_int_or_percent(errors, &rolling_path, rolling, "maxSurge");
             let unavailable = field(rolling, "maxUnavailable");
-            if workload::number_of(unavailable) == 0 && workload::number_of(field(rolling, "maxSurge")) == 0 {
-                let why = "may not be 0 when `maxSurge` is 0";
-                errors.push(FieldError::invalid(&rolling_path.child("maxUnavailable"), unavailable.clone(), why));
+            if workload::int_or_percent_value(unavailable) == 0
+                && workload::int_or_percent_value(field(rolling, "maxSurge")) == 0
+            {
+                let detail = "may not be 0 when `maxSurge` is 0";
+                errors.push(FieldError::invalid(&rolling_path.child("maxUnavailable"), unavailable.clone(), detail));
             }
-            workload::check_at_most_all(errors, &rolling_path, rolling, "maxUnavailable");
+            workload::check_at_most_100_percent(errors, &rolling_path, rolling, "maxUnavailable");
         }
         _ => {
-            let shown = format!("{}: supported values: \"Recreate\", \"RollingUpdate\"", STRATEGY.show(strategy));
-            errors.push(checks::shown(ErrorKind::NotSupported, path, &shown, ""));
+            let rendered = format!("{}: supported values: \"Recreate\", \"RollingUpdate\"", STRATEGY.render(strategy));
+            errors.push(checks::rendered_error(ErrorKind::NotSupported, path, &rendered, ""));
         }
     }
 }
@@ -139,5 +141,5 @@ fn check_status(errors: &mut ErrorList, status: &Value, old: &Value) {
     ];
     workload::check_counts(errors, &Path::new("status"), status, &counts);
     workload::check_replica_counts(errors, status, &counts[2..5], "readyReplicas");
-    workload::check_collisions(errors, status, old);
+    workload::check_collision_count(errors, status, old);
 }

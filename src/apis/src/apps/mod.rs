@@ -1,4 +1,4 @@
-//! Kinds of `apps`.
+//! The `apps` API group.
 
 mod controller_revision;
 mod daemon_set;
@@ -9,7 +9,7 @@ pub(crate) mod workload;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Deployment" => &deployment::Deployment,

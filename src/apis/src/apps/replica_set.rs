@@ -1,4 +1,4 @@
-//! ReplicaSets.
+//! Defaulting and validation for ReplicaSet.
 
 use apimachinery::field::{ErrorList, Path};
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::workload;
 use crate::{
     core::pod_template,
-    json::{default, field, with},
+    json::{default, field, with_field},
     kind::Kind,
 };
 
@@ -21,24 +21,24 @@ impl Kind for ReplicaSet {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"replicas": 0})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "replicas", 1);
             pod_template::workload_defaults(spec);
         });
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", |spec| pod_template::drop_disabled(spec, None));
+        with_field(object, "spec", |spec| pod_template::drop_disabled(spec, None));
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
-        with(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
+        with_field(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {

@@ -1,4 +1,4 @@
-//! StatefulSets.
+//! Defaulting and validation for StatefulSet.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,10 @@ use crate::{
     checks,
     core::{claim_spec, pod, pod_template},
     golang::{Shape, Struct},
-    json::{default, default_text, each, field, has, int, list, object_at, set, some, take, text, with},
+    json::{
+        default, default_string, field, for_each_item, has, int, list, non_null, object_at, remove_field, set, text,
+        with_field,
+    },
     kind::Kind,
     metadata,
 };
@@ -18,10 +21,10 @@ use crate::{
 static ROLLING: Struct =
     Struct(&[("Partition", "partition", Shape::Int), ("MaxUnavailable", "maxUnavailable", Shape::Any)]);
 static STRATEGY: Struct =
-    Struct(&[("Type", "type", Shape::Text), ("RollingUpdate", "rollingUpdate", Shape::Pointer(&ROLLING))]);
+    Struct(&[("Type", "type", Shape::Str), ("RollingUpdate", "rollingUpdate", Shape::Pointer(&ROLLING))]);
 
-/// Fields of the spec that may change.
-const MUTABLE: &[&str] = &[
+/// The spec fields that an update may change.
+const MUTABLE_FIELDS: &[&str] = &[
     "replicas",
     "ordinals",
     "template",
@@ -42,37 +45,37 @@ impl Kind for StatefulSet {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"replicas": 0, "availableReplicas": 0})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "replicas", 1);
-            default_text(spec, "podManagementPolicy", "OrderedReady");
+            default_string(spec, "podManagementPolicy", "OrderedReady");
             workload::rolling_defaults(spec, "updateStrategy", &[("partition", json!(0))]);
             if let Some(policy) = object_at(spec, "persistentVolumeClaimRetentionPolicy") {
-                default_text(policy, "whenDeleted", "Retain");
-                default_text(policy, "whenScaled", "Retain");
+                default_string(policy, "whenDeleted", "Retain");
+                default_string(policy, "whenScaled", "Retain");
             }
             default(spec, "revisionHistoryLimit", 10);
             default(spec, "serviceName", "");
             pod_template::workload_defaults(spec);
-            each(spec, "volumeClaimTemplates", |claim| {
+            for_each_item(spec, "volumeClaimTemplates", |claim| {
                 set(claim, "apiVersion", "v1");
                 set(claim, "kind", "PersistentVolumeClaim");
                 default(claim, "metadata", json!({}));
                 default(claim, "spec", json!({}));
-                with(claim, "spec", pod::defaults::claim_defaults);
+                with_field(claim, "spec", pod::defaults::claim_defaults);
                 default(claim, "status", json!({}));
-                with(claim, "status", |status| default_text(status, "phase", "Pending"));
+                with_field(claim, "status", |status| default_string(status, "phase", "Pending"));
             });
         });
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             pod_template::drop_disabled(spec, None);
             drop_max_unavailable(spec, None);
         });
@@ -80,7 +83,7 @@ impl Kind for StatefulSet {
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
         let old = field(old, "spec");
-        with(new, "spec", |spec| {
+        with_field(new, "spec", |spec| {
             pod_template::drop_disabled(spec, Some(old));
             drop_max_unavailable(spec, Some(old));
         });
@@ -103,11 +106,11 @@ impl Kind for StatefulSet {
         let (spec, old) = (field(new, "spec"), field(old, "spec"));
         check(errors, spec, false);
         let names = [spec, old].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
-        let mut names = names.filter(|name| !MUTABLE.contains(&name.as_str()));
+        let mut names = names.filter(|name| !MUTABLE_FIELDS.contains(&name.as_str()));
         if names.any(|name| field(spec, name) != field(old, name)) {
-            let why = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
+            let detail = "updates to statefulset spec for fields other than 'replicas', 'ordinals', 'template', 'updateStrategy', \
                        'revisionHistoryLimit', 'persistentVolumeClaimRetentionPolicy' and 'minReadySeconds' are forbidden";
-            errors.push(FieldError::forbidden(&Path::new("spec"), why));
+            errors.push(FieldError::forbidden(&Path::new("spec"), detail));
         }
     }
 
@@ -119,24 +122,24 @@ impl Kind for StatefulSet {
             pod::claim_warnings(&path, field(claim, "spec"), warnings);
         }
         if int(spec, "revisionHistoryLimit").is_some_and(|limit| limit < 0) {
-            let why = "a negative value retains all historical revisions; a value >= 0 is recommended";
-            warnings.push(format!("spec.revisionHistoryLimit: {why}"));
+            let detail = "a negative value retains all historical revisions; a value >= 0 is recommended";
+            warnings.push(format!("spec.revisionHistoryLimit: {detail}"));
         }
     }
 }
 
-/// More than one pod at a time is not updated yet.
+/// Drops `maxUnavailable`, which the controller does not implement, unless the old object has it.
 fn drop_max_unavailable(spec: &mut Value, old: Option<&Value>) {
-    let kept = old.is_some_and(|old| has(field(field(old, "updateStrategy"), "rollingUpdate"), "maxUnavailable"));
-    if !kept {
-        with(spec, "updateStrategy", |strategy| {
-            with(strategy, "rollingUpdate", |rolling| take(rolling, "maxUnavailable"));
+    let in_use = old.is_some_and(|old| has(field(field(old, "updateStrategy"), "rollingUpdate"), "maxUnavailable"));
+    if !in_use {
+        with_field(spec, "updateStrategy", |strategy| {
+            with_field(strategy, "rollingUpdate", |rolling| remove_field(rolling, "maxUnavailable"));
         });
     }
 }
 
-/// Checks a spec; its claims cannot change, so that they are only checked when they are new.
-fn check(errors: &mut ErrorList, spec: &Value, is_new: bool) {
+/// Validates a spec. `volumeClaimTemplates` is immutable, so it is validated only on create.
+fn check(errors: &mut ErrorList, spec: &Value, is_create: bool) {
     let path = Path::new("spec");
     let policy_path = path.child("podManagementPolicy");
     match text(spec, "podManagementPolicy") {
@@ -151,63 +154,63 @@ fn check(errors: &mut ErrorList, spec: &Value, is_new: bool) {
         checks::one_of(errors, &retention.child(name), value, &["Retain", "Delete"]);
     }
     workload::check_counts(errors, &path, spec, &["replicas", "minReadySeconds"]);
-    if let Some(ordinals) = some(spec, "ordinals") {
+    if let Some(ordinals) = non_null(spec, "ordinals") {
         workload::check_counts(errors, &path.child("ordinals"), ordinals, &["start"]);
     }
     let claims = list(spec, "volumeClaimTemplates");
-    for (index, claim) in claims.iter().enumerate().filter(|_| is_new) {
+    for (index, claim) in claims.iter().enumerate().filter(|_| is_create) {
         let path = path.child("volumeClaimTemplates").index(index).child("spec");
         claim_spec::check(errors, &path, field(claim, "spec"));
     }
     let empty = "empty selector is invalid for statefulset";
     let Some(selector) = workload::check_selector(errors, &path, spec, empty, "") else { return };
     let (template_path, template) = (path.child("template"), field(spec, "template"));
-    workload::check_match(errors, &template_path, template, &selector);
-    // Said here and again of any template.
+    workload::check_selector_matches(errors, &template_path, template, &selector);
+    // Kubernetes reports these twice: here and in the generic template validation.
     let meta = field(template, "metadata");
-    metadata::labels(field(meta, "labels"), &template_path.child("labels"), errors);
-    metadata::annotations(field(meta, "annotations"), &template_path.child("annotations"), errors);
+    metadata::check_labels(field(meta, "labels"), &template_path.child("labels"), errors);
+    metadata::check_annotations(field(meta, "annotations"), &template_path.child("annotations"), errors);
     if claims.is_empty() {
         pod_template::check(errors, &template_path, template);
     } else {
         pod_template::check(errors, &template_path, &with_claims(template, claims));
     }
-    pod_template::check_endless(errors, &template_path, template, "StatefulSet");
+    pod_template::check_long_running(errors, &template_path, template, "StatefulSet");
 }
 
-/// The template as its pods will be: with a volume for each name of a claim.
+/// Returns the template with a volume added for each claim template, as the Pods will have.
 fn with_claims(template: &Value, claims: &[Value]) -> Value {
     let names: BTreeSet<_> = claims.iter().map(|claim| text(field(claim, "metadata"), "name")).collect();
     let volume = |name: &&str| json!({"name": name, "persistentVolumeClaim": {"claimName": name}});
     let mut volumes: Vec<_> = names.iter().map(volume).collect();
-    let own = list(field(template, "spec"), "volumes").iter();
-    volumes.extend(own.filter(|volume| !names.contains(text(volume, "name"))).cloned());
+    let declared = list(field(template, "spec"), "volumes").iter();
+    volumes.extend(declared.filter(|volume| !names.contains(text(volume, "name"))).cloned());
     let mut template = template.clone();
-    with(&mut template, "spec", |spec| set(spec, "volumes", volumes));
+    with_field(&mut template, "spec", |spec| set(spec, "volumes", volumes));
     template
 }
 
 fn check_strategy(errors: &mut ErrorList, path: &Path, strategy: &Value) {
-    let rolling = some(strategy, "rollingUpdate");
+    let rolling = non_null(strategy, "rollingUpdate");
     match (text(strategy, "type"), rolling) {
         ("", _) => errors.push(FieldError::required(path, "")),
         ("OnDelete", Some(rolling)) => {
-            let why = "only allowed for updateStrategy 'RollingUpdate'";
+            let detail = "only allowed for updateStrategy 'RollingUpdate'";
             let path = path.child("rollingUpdate");
-            errors.push(checks::shown(ErrorKind::Invalid, &path, &ROLLING.show(rolling), why));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &ROLLING.render(rolling), detail));
         }
         ("RollingUpdate", Some(rolling)) => {
             let path = path.child("rollingUpdate");
             checks::non_negative(errors, &path.child("partition"), int(rolling, "partition"));
             if has(rolling, "maxUnavailable") {
                 workload::check_int_or_percent(errors, &path, rolling, "maxUnavailable");
-                workload::check_at_most_all(errors, &path, rolling, "maxUnavailable");
+                workload::check_at_most_100_percent(errors, &path, rolling, "maxUnavailable");
             }
         }
         ("OnDelete" | "RollingUpdate", None) => {}
         _ => {
-            let why = "must be 'RollingUpdate' or 'OnDelete'";
-            errors.push(checks::shown(ErrorKind::Invalid, path, &STRATEGY.show(strategy), why));
+            let detail = "must be 'RollingUpdate' or 'OnDelete'";
+            errors.push(checks::rendered_error(ErrorKind::Invalid, path, &STRATEGY.render(strategy), detail));
         }
     }
 }
@@ -224,5 +227,5 @@ fn check_status(errors: &mut ErrorList, status: &Value, old: &Value) {
     ];
     workload::check_counts(errors, &Path::new("status"), status, &counts);
     workload::check_replica_counts(errors, status, &counts[1..5], "status.readyReplicas");
-    workload::check_collisions(errors, status, old);
+    workload::check_collision_count(errors, status, old);
 }

@@ -1,4 +1,4 @@
-//! What workloads that keep pods running have in common: a selector, a template of pods, and counts.
+//! Validation shared by the workload kinds: selectors, Pod templates, replica counts and rolling updates.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -15,24 +15,24 @@ use crate::{
     labels,
 };
 
-/// What is said of a template that its own workload would not find.
-const MISMATCH: &str = "`selector` does not match template `labels`";
+/// Error detail for a template whose labels the selector does not match.
+const SELECTOR_MISMATCH: &str = "`selector` does not match template `labels`";
 
-/// Numbers of a spec or status that may not be negative.
-pub(crate) fn check_counts(errors: &mut ErrorList, path: &Path, holder: &Value, names: &[&str]) {
+/// Requires the named integer fields to be non-negative.
+pub(crate) fn check_counts(errors: &mut ErrorList, path: &Path, parent: &Value, names: &[&str]) {
     for name in names {
-        checks::non_negative(errors, &path.child(name), int(holder, name));
+        checks::non_negative(errors, &path.child(name), int(parent, name));
     }
 }
 
-/// The selector of the spec at `path`, with the words for one that is empty and for one that cannot be read.
-/// Gives how it reads.
+/// Validates the selector of the spec at `path`, and returns it if it parses. The error details for an empty and for an
+/// unparsable selector differ by kind.
 pub(crate) fn check_selector(
     errors: &mut ErrorList,
     path: &Path,
     spec: &Value,
-    empty: &str,
-    unreadable: &str,
+    empty_detail: &str,
+    invalid_detail: &str,
 ) -> Option<LabelSelector> {
     let path = path.child("selector");
     let selector = field(spec, "selector");
@@ -41,94 +41,99 @@ pub(crate) fn check_selector(
     } else {
         labels::check_selector(errors, &path, selector);
         if is_empty(selector) {
-            errors.push(shown_selector(&path, selector, empty));
+            errors.push(invalid_selector(&path, selector, empty_detail));
         }
     }
-    let read = LabelSelector::from_value(selector).ok();
-    if read.is_none() {
-        errors.push(shown_selector(&path, selector, unreadable));
+    let parsed = LabelSelector::from_value(selector).ok();
+    if parsed.is_none() {
+        errors.push(invalid_selector(&path, selector, invalid_detail));
     }
-    read
+    parsed
 }
 
-/// Whether a selector has no conditions.
+/// Whether a selector has no requirements.
 pub(crate) fn is_empty(selector: &Value) -> bool {
     field(selector, "matchLabels").as_object().is_none_or(serde_json::Map::is_empty)
         && field(selector, "matchExpressions").as_array().is_none_or(Vec::is_empty)
 }
 
-/// An error about a selector.
-pub(crate) fn shown_selector(path: &Path, selector: &Value, why: &str) -> FieldError {
-    checks::shown(ErrorKind::Invalid, path, &LABEL_SELECTOR.show_pointer(selector), why)
+/// Returns an `Invalid` error that quotes the selector.
+pub(crate) fn invalid_selector(path: &Path, selector: &Value, detail: &str) -> FieldError {
+    checks::rendered_error(ErrorKind::Invalid, path, &LABEL_SELECTOR.render_pointer(selector), detail)
 }
 
-/// A selector that may not change; `path` is that of the spec.
+/// Rejects a change to the selector. `path` is the path of the spec.
 pub(crate) fn check_selector_unchanged(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value) {
     let selector = field(new, "selector");
     if selector != field(old, "selector") {
-        errors.push(shown_selector(&path.child("selector"), selector, checks::IMMUTABLE));
+        errors.push(invalid_selector(&path.child("selector"), selector, checks::IMMUTABLE));
     }
 }
 
-/// The labels of a template are those that its selector selects. An empty selector is wrong already.
-pub(crate) fn check_match(errors: &mut ErrorList, path: &Path, template: &Value, selector: &LabelSelector) {
-    let own = field(field(template, "metadata"), "labels");
-    if !selector.is_empty() && !selector.matches_by(|key| field(own, key).as_str()) {
-        errors.push(FieldError::invalid(&path.child("metadata").child("labels"), own.clone(), MISMATCH));
+/// Requires the selector to match the template's labels. An empty selector is reported elsewhere.
+pub(crate) fn check_selector_matches(errors: &mut ErrorList, path: &Path, template: &Value, selector: &LabelSelector) {
+    let template_labels = field(field(template, "metadata"), "labels");
+    if !selector.is_empty() && !selector.matches_by(|key| field(template_labels, key).as_str()) {
+        errors.push(FieldError::invalid(
+            &path.child("metadata").child("labels"),
+            template_labels.clone(),
+            SELECTOR_MISMATCH,
+        ));
     }
 }
 
-/// The template of a ReplicaSet or Deployment at `path`.
+/// Validates the Pod template of a ReplicaSet or Deployment.
 pub(crate) fn check_replicated(errors: &mut ErrorList, path: &Path, template: &Value, selector: &LabelSelector) {
-    check_match(errors, path, template, selector);
+    check_selector_matches(errors, path, template, selector);
     pod_template::check(errors, path, template);
-    pod_template::check_endless(errors, path, template, "ReplicaSet");
+    pod_template::check_long_running(errors, path, template, "ReplicaSet");
 }
 
-/// A number or a percentage.
-pub(crate) fn check_int_or_percent(errors: &mut ErrorList, path: &Path, holder: &Value, name: &str) {
+/// Validates a non-negative integer or a percentage.
+pub(crate) fn check_int_or_percent(errors: &mut ErrorList, path: &Path, parent: &Value, name: &str) {
     let path = path.child(name);
-    match field(holder, name) {
+    match field(parent, name) {
         Value::String(value) => checks::invalid(errors, &path, value.as_str(), names::is_valid_percent(value)),
         value => checks::non_negative(errors, &path, value.as_i64()),
     }
 }
 
-/// The number in a number or percentage; 0 for what is neither.
-pub(crate) fn number_of(value: &Value) -> i64 {
+/// Returns the numeric part of an integer or percentage, or 0 for any other value.
+pub(crate) fn int_or_percent_value(value: &Value) -> i64 {
     match value {
-        Value::String(text) => percent(text).unwrap_or_default(),
+        Value::String(text) => parse_percent(text).unwrap_or_default(),
         value => value.as_i64().unwrap_or_default(),
     }
 }
 
-fn percent(text: &str) -> Option<i64> {
+fn parse_percent(text: &str) -> Option<i64> {
     if names::is_valid_percent(text).is_empty() { text.trim_end_matches('%').parse().ok() } else { None }
 }
 
-/// A share of at most everything.
-pub(crate) fn check_at_most_all(errors: &mut ErrorList, path: &Path, holder: &Value, name: &str) {
-    let value = field(holder, name);
-    if value.as_str().and_then(percent).is_some_and(|share| share > 100) {
+/// Rejects a percentage above 100%.
+pub(crate) fn check_at_most_100_percent(errors: &mut ErrorList, path: &Path, parent: &Value, name: &str) {
+    let value = field(parent, name);
+    if value.as_str().and_then(parse_percent).is_some_and(|percent| percent > 100) {
         errors.push(FieldError::invalid(&path.child(name), value.clone(), "must not be greater than 100%"));
     }
 }
 
-/// Counts of pods in a status that are at most all of them; `ready` is how the count of ready pods is called.
-pub(crate) fn check_replica_counts(errors: &mut ErrorList, status: &Value, parts: &[&str], ready: &str) {
+/// Requires each count in `parts` to be at most `replicas`, and `availableReplicas` at most `readyReplicas`.
+/// `ready_name` is the name of the latter in the message.
+pub(crate) fn check_replica_counts(errors: &mut ErrorList, status: &Value, parts: &[&str], ready_name: &str) {
     let path = Path::new("status");
     let count = |name| int(status, name).unwrap_or_default();
     for name in parts.iter().filter(|name| count(name) > count("replicas")) {
         errors.push(FieldError::invalid(&path.child(name), count(name), "cannot be greater than status.replicas"));
     }
     if count("availableReplicas") > count("readyReplicas") {
-        let why = format!("cannot be greater than {ready}");
-        errors.push(FieldError::invalid(&path.child("availableReplicas"), count("availableReplicas"), why));
+        let detail = format!("cannot be greater than {ready_name}");
+        errors.push(FieldError::invalid(&path.child("availableReplicas"), count("availableReplicas"), detail));
     }
 }
 
-/// Collisions of names are never forgotten.
-pub(crate) fn check_collisions(errors: &mut ErrorList, new: &Value, old: &Value) {
+/// Rejects a decrease of `status.collisionCount`.
+pub(crate) fn check_collision_count(errors: &mut ErrorList, new: &Value, old: &Value) {
     let (Some(before), after) = (int(old, "collisionCount"), int(new, "collisionCount")) else { return };
     if after.is_none_or(|after| after < before) {
         let path = Path::new("status").child("collisionCount");
@@ -136,10 +141,10 @@ pub(crate) fn check_collisions(errors: &mut ErrorList, new: &Value, old: &Value)
     }
 }
 
-/// A rolling update with these defaults, unless the strategy in `field` is another.
+/// Defaults the strategy in the field `name` to `RollingUpdate`, and applies `values` if it has that type.
 pub(crate) fn rolling_defaults(spec: &mut Value, name: &str, values: &[(&str, Value)]) {
     let Some(strategy) = object_at(spec, name) else { return };
-    crate::json::default_text(strategy, "type", "RollingUpdate");
+    crate::json::default_string(strategy, "type", "RollingUpdate");
     if text(strategy, "type") != "RollingUpdate" {
         return;
     }
@@ -150,28 +155,28 @@ pub(crate) fn rolling_defaults(spec: &mut Value, name: &str, values: &[(&str, Va
     }
 }
 
-/// Warnings about a workload's name, when it is new, and about its template, when that or anything else that is wanted is.
+/// Adds warnings about the name on create, and about the template on create or when the generation changes.
 pub(crate) fn warn(object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
     if old.is_none() {
-        pod::names_warning(object, warnings);
+        pod::warn_workload_name(object, warnings);
     }
-    warn_of_template(object, old, warnings);
+    warn_template(object, old, warnings);
 }
 
-/// Whether anything that is wanted is new.
-pub(crate) fn is_news(object: &Value, old: Option<&Value>) -> bool {
+/// Whether this is a create or an update that changes the generation.
+pub(crate) fn is_generation_changed(object: &Value, old: Option<&Value>) -> bool {
     old.is_none_or(|old| meta::generation(old) != meta::generation(object))
 }
 
-/// Warnings about the template of a workload.
-pub(crate) fn warn_of_template(object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
-    if is_news(object, old) {
+/// Adds warnings about the Pod template on create or when the generation changes.
+pub(crate) fn warn_template(object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
+    if is_generation_changed(object, old) {
         let template = field(field(object, "spec"), "template");
         pod::spec_warnings(&Path::new("spec").child("template"), template, warnings);
     }
 }
 
-/// Whether a status update.
+/// Whether the request is for the status subresource.
 pub(crate) fn is_status(subresource: Option<&str>) -> bool {
     subresource == Some("status")
 }
@@ -182,31 +187,31 @@ mod tests {
 
     use super::*;
 
-    /// What is wrong with a workload of a kind whose spec is changed in one place.
-    fn wrong(kind: &str, place: &str, value: Value) -> Vec<String> {
+    /// Validates a minimal workload after replacing the value at a JSON pointer.
+    fn errors_for(kind: &str, pointer: &str, value: Value) -> Vec<String> {
         let template =
             json!({"metadata": {"labels": {"a": "b"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
         let spec = json!({"selector": {"matchLabels": {"a": "b"}}, "template": template});
         let mut object = json!({"metadata": {"name": "w"}, "spec": spec});
         crate::set_defaults("apps", "v1", kind, &mut object);
         crate::prepare_for_create("apps", kind, &mut object);
-        if let Some(at) = object.pointer_mut(place) {
-            *at = value;
+        if let Some(target) = object.pointer_mut(pointer) {
+            *target = value;
         }
         let errors = crate::validate_create("apps", kind, &object);
         errors.iter().map(|error| error.to_string().chars().take(110).collect()).collect()
     }
 
     #[test]
-    fn workloads_are_refused_in_kubernetes_words() {
+    fn workload_errors_match_kubernetes() {
         for kind in ["Deployment", "ReplicaSet", "StatefulSet", "DaemonSet"] {
-            assert!(wrong(kind, "/nowhere", Value::Null).is_empty(), "{kind}");
-            let errors = wrong(kind, "/spec/template/metadata/labels", json!({"a": "c"}));
-            let why = "spec.template.metadata.labels: Invalid value: {\"a\":\"c\"}: `selector` does not match template `labels`";
-            assert_eq!(errors, [why], "{kind}");
-            let errors = wrong(kind, "/spec/template/spec/restartPolicy", json!("Never"));
-            let why = "spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\"";
-            assert_eq!(errors, [why], "{kind}");
+            assert!(errors_for(kind, "/nowhere", Value::Null).is_empty(), "{kind}");
+            let errors = errors_for(kind, "/spec/template/metadata/labels", json!({"a": "c"}));
+            let detail = "spec.template.metadata.labels: Invalid value: {\"a\":\"c\"}: `selector` does not match template `labels`";
+            assert_eq!(errors, [detail], "{kind}");
+            let errors = errors_for(kind, "/spec/template/spec/restartPolicy", json!("Never"));
+            let detail = "spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\"";
+            assert_eq!(errors, [detail], "{kind}");
         }
         let cases = [
             (
@@ -234,13 +239,13 @@ mod tests {
                 "spec.podManagementPolicy: Invalid value: \"x\": must be 'OrderedReady' or 'Parallel'",
             ),
         ];
-        for (kind, place, value, why) in cases {
-            assert_eq!(wrong(kind, place, value), [why], "{kind} {place}");
+        for (kind, pointer, value, detail) in cases {
+            assert_eq!(errors_for(kind, pointer, value), [detail], "{kind} {pointer}");
         }
     }
 
     #[test]
-    fn what_selects_a_workloads_pods_does_not_change() {
+    fn selector_is_immutable() {
         let mut old = json!({"metadata": {"name": "w"}, "spec": {
             "selector": {"matchLabels": {"a": "b"}},
             "template": {"metadata": {"labels": {"a": "b", "c": "d"}}, "spec": {"containers": [{"name": "c", "image": "i"}]}},

@@ -1,10 +1,10 @@
-//! Kinds of `autoscaling`.
+//! The `autoscaling` API group.
 
 mod horizontal_pod_autoscaler;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "HorizontalPodAutoscaler" => &horizontal_pod_autoscaler::HorizontalPodAutoscaler,

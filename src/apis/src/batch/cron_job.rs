@@ -1,4 +1,4 @@
-//! CronJobs.
+//! Defaulting and validation for CronJob.
 
 use apimachinery::{
     cron,
@@ -12,12 +12,12 @@ use crate::{
     checks,
     core::{pod, pod_template},
     golang::LABEL_SELECTOR,
-    json::{default, default_text, field, flag, has, some, text, with},
+    json::{default, default_string, field, flag, has, non_null, text, with_field},
     kind::Kind,
     metadata,
 };
 
-/// Characters of a name: those of its Jobs are longer by the minute at which they run.
+/// Maximum name length, which leaves 11 characters for the timestamp suffix of its Jobs' names.
 const NAME_MAX: usize = 52;
 
 pub(crate) struct CronJob;
@@ -33,16 +33,16 @@ impl Kind for CronJob {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
-            default_text(spec, "concurrencyPolicy", "Allow");
+        with_field(object, "spec", |spec| {
+            default_string(spec, "concurrencyPolicy", "Allow");
             default(spec, "suspend", false);
             default(spec, "successfulJobsHistoryLimit", 3);
             default(spec, "failedJobsHistoryLimit", 1);
             default(spec, "jobTemplate", json!({}));
-            with(spec, "jobTemplate", |template| {
+            with_field(spec, "jobTemplate", |template| {
                 default(template, "metadata", json!({}));
                 default(template, "spec", json!({}));
-                with(template, "spec", |spec| {
+                with_field(template, "spec", |spec| {
                     job::failure_policy_defaults(spec);
                     pod_template::workload_defaults(spec);
                 });
@@ -51,20 +51,20 @@ impl Kind for CronJob {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with_job(object, |spec| pod_template::drop_disabled(spec, None));
+        with_job_spec(object, |spec| pod_template::drop_disabled(spec, None));
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
         let old = field(field(field(old, "spec"), "jobTemplate"), "spec");
-        with_job(new, |spec| pod_template::drop_disabled(spec, Some(old)));
+        with_job_spec(new, |spec| pod_template::drop_disabled(spec, Some(old)));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         check(errors, object, None);
         if apimachinery::meta::name(object).len() > NAME_MAX {
-            let why = format!("must be no more than {NAME_MAX} characters");
+            let detail = format!("must be no more than {NAME_MAX} characters");
             let path = Path::new("metadata").child("name");
-            errors.push(FieldError::invalid(&path, apimachinery::meta::name(object), why));
+            errors.push(FieldError::invalid(&path, apimachinery::meta::name(object), detail));
         }
     }
 
@@ -80,11 +80,11 @@ impl Kind for CronJob {
 
     fn warnings(&self, object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
         if old.is_none() {
-            pod::names_warning(object, warnings);
+            pod::warn_workload_name(object, warnings);
         }
         let spec = field(object, "spec");
         let path = Path::new("spec").child("jobTemplate").child("spec");
-        if workload::is_news(object, old) {
+        if workload::is_generation_changed(object, old) {
             job::spec_warnings(&path, field(field(spec, "jobTemplate"), "spec"), warnings);
         }
         if text(spec, "schedule").contains("TZ") {
@@ -97,8 +97,8 @@ impl Kind for CronJob {
     }
 }
 
-fn with_job(object: &mut Value, change: impl FnOnce(&mut Value)) {
-    with(object, "spec", |spec| with(spec, "jobTemplate", |template| with(template, "spec", change)));
+fn with_job_spec(object: &mut Value, change: impl FnOnce(&mut Value)) {
+    with_field(object, "spec", |spec| with_field(spec, "jobTemplate", |template| with_field(template, "spec", change)));
 }
 
 fn check(errors: &mut ErrorList, object: &Value, old: Option<&Value>) {
@@ -107,10 +107,10 @@ fn check(errors: &mut ErrorList, object: &Value, old: Option<&Value>) {
     let old = old.map(|old| field(old, "spec"));
     check_schedule(errors, &path, spec, old);
     check_counts(errors, &path, spec, &["startingDeadlineSeconds"]);
-    if let Some(zone) = some(spec, "timeZone").and_then(Value::as_str)
-        && old.is_none_or(|old| some(old, "timeZone").and_then(Value::as_str) != Some(zone))
+    if let Some(zone) = non_null(spec, "timeZone").and_then(Value::as_str)
+        && old.is_none_or(|old| non_null(old, "timeZone").and_then(Value::as_str) != Some(zone))
     {
-        check_zone(errors, &path.child("timeZone"), zone);
+        check_time_zone(errors, &path.child("timeZone"), zone);
     }
     let policy = text(spec, "concurrencyPolicy");
     checks::required_one_of(errors, &path.child("concurrencyPolicy"), policy, &["Allow", "Forbid", "Replace"]);
@@ -124,15 +124,15 @@ fn check_schedule(errors: &mut ErrorList, path: &Path, spec: &Value, old: Option
     if !checks::required(errors, &path, schedule) {
         return;
     }
-    let zoned = schedule.contains("TZ");
-    if zoned {
-        // A schedule of old that names its own zone may stay.
+    let has_time_zone = schedule.contains("TZ");
+    if has_time_zone {
+        // An existing CronJob may keep a time zone in its schedule.
         if has(spec, "timeZone") {
-            let why = "cannot use both timeZone field and TZ or CRON_TZ in schedule";
-            errors.push(FieldError::invalid(&path, schedule, why));
+            let detail = "cannot use both timeZone field and TZ or CRON_TZ in schedule";
+            errors.push(FieldError::invalid(&path, schedule, detail));
         } else if !old.is_some_and(|old| text(old, "schedule").contains("TZ")) {
-            let why = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
-            errors.push(FieldError::invalid(&path, schedule, why));
+            let detail = "cannot use TZ or CRON_TZ in schedule, use timeZone field instead";
+            errors.push(FieldError::invalid(&path, schedule, detail));
         }
     }
     let (_, expression) = cron::split_time_zone(schedule);
@@ -141,8 +141,8 @@ fn check_schedule(errors: &mut ErrorList, path: &Path, spec: &Value, old: Option
     }
 }
 
-fn check_zone(errors: &mut ErrorList, path: &Path, zone: &str) {
-    let why = if zone.is_empty() {
+fn check_time_zone(errors: &mut ErrorList, path: &Path, zone: &str) {
+    let detail = if zone.is_empty() {
         "timeZone must be nil or non-empty string".to_owned()
     } else if zone.eq_ignore_ascii_case("local") {
         "timeZone must be an explicit time zone as defined in https://www.iana.org/time-zones".to_owned()
@@ -153,16 +153,16 @@ fn check_zone(errors: &mut ErrorList, path: &Path, zone: &str) {
     } else {
         format!("unknown time zone {zone}")
     };
-    errors.push(FieldError::invalid(path, zone, why));
+    errors.push(FieldError::invalid(path, zone, detail));
 }
 
-/// The template of Jobs, which are all given selectors of their own.
+/// Validates the Job template, which must not have a selector because each Job gets a generated one.
 fn check_job(errors: &mut ErrorList, path: &Path, spec: &Value) {
     job_spec::check(errors, path, spec);
-    if let Some(selector) = some(spec, "selector") {
+    if let Some(selector) = non_null(spec, "selector") {
         let path = path.child("selector");
-        let why = "`selector` will be auto-generated";
-        errors.push(checks::shown(ErrorKind::Invalid, &path, &LABEL_SELECTOR.show(selector), why));
+        let detail = "`selector` will be auto-generated";
+        errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &LABEL_SELECTOR.render(selector), detail));
     }
     if flag(spec, "manualSelector") {
         errors.push(FieldError::not_supported(&path.child("manualSelector"), true, &["nil", "false"]));

@@ -1,4 +1,4 @@
-//! Jobs.
+//! Defaulting and validation for Job.
 
 use std::borrow::Cow;
 
@@ -15,12 +15,15 @@ use crate::{
     checks,
     core::{pod, pod_template},
     golang::Struct,
-    json::{default, default_text, each, field, flag, has, int, keep, list, object_at, set, some, take, text, with},
+    json::{
+        copy_field, default, default_string, field, flag, for_each_item, has, int, list, non_null, object_at,
+        remove_field, set, text, with_field,
+    },
     kind::Kind,
     labels, metadata,
 };
 
-/// The label that finds a Job's pods, and the one that names the Job; each also under its old name.
+/// The labels that hold a Job's UID and name on its Pods: the legacy key, then the prefixed one.
 const UID_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
 const NAME_LABELS: [&str; 2] = ["job-name", "batch.kubernetes.io/job-name"];
 
@@ -37,23 +40,23 @@ impl Kind for Job {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             if !has(spec, "completions") && !has(spec, "parallelism") {
                 default(spec, "completions", 1);
             }
             default(spec, "parallelism", 1);
-            // Where each index has a limit of its own, the one of all is none.
+            // With a per-index limit, the overall limit defaults to unlimited.
             default(spec, "backoffLimit", if has(spec, "backoffLimitPerIndex") { i32::MAX } else { 6 });
             default(spec, "completionMode", "NonIndexed");
             default(spec, "suspend", false);
             default(spec, "manualSelector", false);
-            let failed = has(spec, "podFailurePolicy");
-            default(spec, "podReplacementPolicy", if failed { "Failed" } else { "TerminatingOrFailed" });
+            let has_failure_policy = has(spec, "podFailurePolicy");
+            default(spec, "podReplacementPolicy", if has_failure_policy { "Failed" } else { "TerminatingOrFailed" });
             failure_policy_defaults(spec);
             pod_template::workload_defaults(spec);
         });
-        let of_template = template_labels(object).as_object();
-        if let Some(labels) = of_template.filter(|labels| !labels.is_empty()).cloned()
+        let from_template = template_labels(object).as_object();
+        if let Some(labels) = from_template.filter(|labels| !labels.is_empty()).cloned()
             && let Some(metadata) = object_at(object, "metadata")
             && field(metadata, "labels").as_object().is_none_or(Map::is_empty)
         {
@@ -63,16 +66,16 @@ impl Kind for Job {
 
     fn prepare_for_create(&self, object: &mut Value) {
         let (uid, name) = (meta::uid(object).to_owned(), meta::name(object).to_owned());
-        // Labels that are the template's go on being so.
-        let own = field(field(object, "metadata"), "labels");
-        let shared = own.as_object().is_none_or(Map::is_empty) || own == template_labels(object);
-        with(object, "spec", |spec| {
+        // Job labels that were copied from the template also get the generated labels.
+        let job_labels = field(field(object, "metadata"), "labels");
+        let inherits_labels = job_labels.as_object().is_none_or(Map::is_empty) || job_labels == template_labels(object);
+        with_field(object, "spec", |spec| {
             pod_template::drop_disabled(spec, None);
             if !flag(spec, "manualSelector") {
                 generate_selector(spec, &uid, &name);
             }
         });
-        if shared {
+        if inherits_labels {
             let labels = template_labels(object).clone();
             if labels.is_object() {
                 meta::set(object, "labels", labels);
@@ -81,7 +84,7 @@ impl Kind for Job {
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
-        with(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
+        with_field(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -105,14 +108,14 @@ impl Kind for Job {
         }
         let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
         check(errors, spec);
-        check_unchanged(errors, spec, old_spec, field(old, "status"));
+        check_immutable_fields(errors, spec, old_spec, field(old, "status"));
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
         if old.is_none() {
-            pod::names_warning(object, warnings);
+            pod::warn_workload_name(object, warnings);
         }
-        if workload::is_news(object, old) {
+        if workload::is_generation_changed(object, old) {
             spec_warnings(&Path::new("spec"), field(object, "spec"), warnings);
         }
     }
@@ -122,24 +125,24 @@ fn template_labels(job: &Value) -> &Value {
     field(field(field(field(job, "spec"), "template"), "metadata"), "labels")
 }
 
-/// Fills in what a rule about conditions of pods may leave out.
+/// Defaults the `onPodConditions` patterns of the Pod failure policy.
 pub(super) fn failure_policy_defaults(spec: &mut Value) {
-    with(spec, "podFailurePolicy", |policy| {
-        each(policy, "rules", |rule| {
-            each(rule, "onPodConditions", |condition| default_text(condition, "status", "True"));
+    with_field(spec, "podFailurePolicy", |policy| {
+        for_each_item(policy, "rules", |rule| {
+            for_each_item(rule, "onPodConditions", |condition| default_string(condition, "status", "True"));
         });
     });
 }
 
-/// Makes a Job find its own pods, by a label that no other Job has.
+/// Adds the UID and name labels to the template, and selects Pods by the UID label.
 fn generate_selector(spec: &mut Value, uid: &str, name: &str) {
     default(spec, "template", json!({}));
-    with(spec, "template", |template| {
+    with_field(spec, "template", |template| {
         if let Some(metadata) = object_at(template, "metadata")
             && let Some(labels) = object_at(metadata, "labels")
         {
             for (keys, value) in [(NAME_LABELS, name), (UID_LABELS, uid)] {
-                // What a client has set is left, and refused later if it is wrong.
+                // Values set by the client are kept; validation rejects them if they are wrong.
                 keys.iter().for_each(|key| default(labels, key, value));
             }
         }
@@ -151,7 +154,7 @@ fn generate_selector(spec: &mut Value, uid: &str, name: &str) {
     }
 }
 
-/// The labels and the selector that a Job without a selector of its own has been given.
+/// Validates the generated labels and selector of a Job without `manualSelector`.
 fn check_labels(errors: &mut ErrorList, job: &Value) {
     let spec = field(job, "spec");
     if flag(spec, "manualSelector") || !has(spec, "selector") {
@@ -162,11 +165,11 @@ fn check_labels(errors: &mut ErrorList, job: &Value) {
         errors.push(FieldError::required(&Path::new("metadata").child("uid"), ""));
     }
     let path = Path::new("spec").child("template").child("metadata").child("labels");
-    let own = field(field(field(spec, "template"), "metadata"), "labels");
+    let pod_labels = field(field(field(spec, "template"), "metadata"), "labels");
     let expected: Vec<_> =
         [0, 1].iter().flat_map(|form| [(UID_LABELS[*form], uid), (NAME_LABELS[*form], name)]).collect();
     for (key, value) in &expected {
-        match some(own, key).and_then(Value::as_str) {
+        match non_null(pod_labels, key).and_then(Value::as_str) {
             None => errors.push(FieldError::required(&path.key(key), format!("must be '{value}'"))),
             Some(other) if other != *value => {
                 errors.push(FieldError::invalid(&path.key(key), other, format!("must be '{value}'")));
@@ -175,11 +178,11 @@ fn check_labels(errors: &mut ErrorList, job: &Value) {
         }
     }
     let selector = field(spec, "selector");
-    if let Ok(read) = LabelSelector::from_value(selector)
-        && !read.matches_by(|key| expected.iter().find(|(other, _)| *other == key).map(|(_, value)| *value))
+    if let Ok(parsed) = LabelSelector::from_value(selector)
+        && !parsed.matches_by(|key| expected.iter().find(|(other, _)| *other == key).map(|(_, value)| *value))
     {
         let path = Path::new("spec").child("selector");
-        errors.push(workload::shown_selector(&path, selector, "`selector` not auto-generated"));
+        errors.push(workload::invalid_selector(&path, selector, "`selector` not auto-generated"));
     }
 }
 
@@ -192,30 +195,30 @@ fn check(errors: &mut ErrorList, spec: &Value) {
         errors.push(FieldError::required(&selector_path, ""));
     }
     labels::check_selector(errors, &selector_path, selector);
-    if let Ok(read) = LabelSelector::from_value(selector)
-        && !read.is_empty()
+    if let Ok(parsed) = LabelSelector::from_value(selector)
+        && !parsed.is_empty()
     {
-        workload::check_match(errors, &path.child("template"), field(spec, "template"), &read);
+        workload::check_selector_matches(errors, &path.child("template"), field(spec, "template"), &parsed);
     }
 }
 
-/// What a Job is made of stays as it is.
-fn check_unchanged(errors: &mut ErrorList, spec: &Value, old: &Value, status: &Value) {
+/// Rejects changes to immutable spec fields.
+fn check_immutable_fields(errors: &mut ErrorList, spec: &Value, old: &Value, status: &Value) {
     let path = Path::new("spec");
     check_completions(errors, &path.child("completions"), spec, old);
     workload::check_selector_unchanged(errors, &path, spec, old);
     check_template(errors, &path.child("template"), spec, old, status);
     checks::immutable(errors, &path.child("completionMode"), spec, old, "completionMode");
-    let structure = |errors: &mut ErrorList, name: &str, shape: &Struct| {
+    let check_struct = |errors: &mut ErrorList, name: &str, shape: &Struct| {
         checks::immutable_struct(errors, &path.child(name), field(spec, name), field(old, name), shape);
     };
-    structure(errors, "podFailurePolicy", &job_spec::FAILURE_POLICY);
+    check_struct(errors, "podFailurePolicy", &job_spec::FAILURE_POLICY);
     checks::immutable(errors, &path.child("backoffLimitPerIndex"), spec, old, "backoffLimitPerIndex");
     checks::immutable(errors, &path.child("managedBy"), spec, old, "managedBy");
-    structure(errors, "successPolicy", &job_spec::SUCCESS_POLICY);
+    check_struct(errors, "successPolicy", &job_spec::SUCCESS_POLICY);
 }
 
-/// An indexed Job can be made larger or smaller, together with how many of its pods run at a time.
+/// `completions` is immutable, except in an Indexed Job that changes it together with `parallelism`.
 fn check_completions(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Value) {
     if text(spec, "completionMode") != "Indexed" {
         checks::immutable(errors, path, spec, old, "completions");
@@ -226,57 +229,59 @@ fn check_completions(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Va
         return;
     }
     if completions != parallelism {
-        let why = "can only be modified in tandem with spec.parallelism";
-        errors.push(FieldError::invalid(path, completions.unwrap_or_default(), why));
+        let detail = "can only be modified in tandem with spec.parallelism";
+        errors.push(FieldError::invalid(path, completions.unwrap_or_default(), detail));
     }
 }
 
-/// The template, of which a Job that has not begun may still change where its pods go and what they ask for.
+/// The Pod spec is immutable, except for the scheduling directives and resources of a suspended Job that has not
+/// started.
 fn check_template(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Value, status: &Value) {
-    let of = |spec| field(field(spec, "template"), "spec");
-    let (new_pod, old_pod) = (of(spec), of(old));
+    let pod_spec = |spec| field(field(spec, "template"), "spec");
+    let (new_pod, old_pod) = (pod_spec(spec), pod_spec(old));
     if new_pod == old_pod {
         return;
     }
-    let waiting = flag(old, "suspend") && !has(status, "startTime");
-    let expected = if waiting { Cow::Owned(with_directives(old_pod, new_pod)) } else { Cow::Borrowed(old_pod) };
+    let never_started = flag(old, "suspend") && !has(status, "startTime");
+    let expected =
+        if never_started { Cow::Owned(with_mutable_fields(old_pod, new_pod)) } else { Cow::Borrowed(old_pod) };
     if *new_pod != *expected {
-        let shown = pod::golang::show(new_pod);
-        errors.push(checks::shown(ErrorKind::Invalid, &path.child("spec"), &shown, checks::IMMUTABLE));
+        let rendered = pod::golang::render(new_pod);
+        errors.push(checks::rendered_error(ErrorKind::Invalid, &path.child("spec"), &rendered, checks::IMMUTABLE));
     }
 }
 
-/// The old spec of a pod with what may change taken from the new one.
-fn with_directives(old: &Value, new: &Value) -> Value {
+/// Returns the old Pod spec with the mutable fields copied from the new one.
+fn with_mutable_fields(old: &Value, new: &Value) -> Value {
     let mut expected = old.clone();
     for name in ["nodeSelector", "tolerations", "schedulingGates"] {
-        keep(&mut expected, new, name);
+        copy_field(&mut expected, new, name);
     }
     let affinity = field(new, "affinity");
     if has(&expected, "affinity") || has(affinity, "nodeAffinity") {
-        if let Some(own) = object_at(&mut expected, "affinity") {
-            keep(own, affinity, "nodeAffinity");
+        if let Some(expected_affinity) = object_at(&mut expected, "affinity") {
+            copy_field(expected_affinity, affinity, "nodeAffinity");
         }
         if field(&expected, "affinity") == &json!({}) && affinity.is_null() {
-            take(&mut expected, "affinity");
+            remove_field(&mut expected, "affinity");
         }
     }
     for name in ["containers", "initContainers"] {
         let containers = list(new, name);
         for (index, container) in expected.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten().enumerate()
         {
-            if let Some(wanted) = containers.get(index) {
-                keep(container, wanted, "resources");
+            if let Some(new_container) = containers.get(index) {
+                copy_field(container, new_container, "resources");
             }
         }
     }
     expected
 }
 
-/// Warnings about the spec at `path`.
+/// Adds warnings about the Job spec at `path`.
 pub(super) fn spec_warnings(path: &Path, spec: &Value, warnings: &mut Vec<String>) {
-    let large = |name, most| int(spec, name).is_some_and(|value| value > most);
-    if text(spec, "completionMode") == "Indexed" && large("completions", 100_000) && large("parallelism", 10_000) {
+    let exceeds = |name, limit| int(spec, name).is_some_and(|value| value > limit);
+    if text(spec, "completionMode") == "Indexed" && exceeds("completions", 100_000) && exceeds("parallelism", 10_000) {
         warnings.push(
             "In Indexed Jobs with a number of completions higher than 10^5 and a parallelism higher than 10^4, \
              Kubernetes might not be able to track completedIndexes when a big number of indexes fail"
@@ -304,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_finds_its_own_pods() {
+    fn generated_selector_matches_template_labels() {
         let job = job();
         assert!(crate::validate_create("batch", "Job", &job).is_empty());
         assert_eq!(job["spec"]["selector"]["matchLabels"], json!({"batch.kubernetes.io/controller-uid": "u"}));
@@ -315,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_job_that_waits_may_send_its_pods_elsewhere() {
+    fn scheduling_directives_are_mutable_only_while_suspended() {
         let old = job();
         let mut new = old.clone();
         new["spec"]["template"]["spec"]["nodeSelector"] = json!({"zone": "a"});

@@ -1,4 +1,4 @@
-//! The specs of Jobs: those of Jobs themselves, and of the templates in CronJobs.
+//! Validation of `JobSpec`, shared by Jobs and the Job templates of CronJobs.
 
 use std::collections::HashSet;
 
@@ -14,20 +14,20 @@ use crate::{
     checks,
     core::pod_template,
     golang::{Shape, Struct},
-    json::{field, has, int, list, some, text},
+    json::{field, has, int, list, non_null, text},
 };
 
-/// Rules of a policy at most.
+/// Maximum rules in a policy, and maximum Pod condition patterns in a rule.
 const RULES_MAX: usize = 20;
-/// Values and patterns of a rule at most.
+/// Maximum exit codes in a rule.
 const VALUES_MAX: usize = 255;
-/// Bytes of a set of indexes.
+/// Maximum length of `succeededIndexes`, in bytes.
 const INDEXES_MAX: usize = 64 * 1024;
-/// Pods of an indexed Job at a time.
+/// Maximum `parallelism` and `maxFailedIndexes` of an Indexed Job.
 const PARALLELISM_MAX: i64 = 100_000;
-/// The same where failures are counted by index.
+/// The lower limit that applies to very large Jobs with `backoffLimitPerIndex`.
 const PARALLELISM_BY_INDEX_MAX: i64 = 10_000;
-/// Characters of the name of who manages a Job.
+/// Maximum length of `managedBy`.
 const MANAGED_BY_MAX: usize = 63;
 
 static SUCCESS_RULE: Struct =
@@ -35,18 +35,18 @@ static SUCCESS_RULE: Struct =
 pub(super) static SUCCESS_POLICY: Struct = Struct(&[("Rules", "rules", Shape::List(&SUCCESS_RULE))]);
 static ON_EXIT_CODES: Struct = Struct(&[
     ("ContainerName", "containerName", Shape::Any),
-    ("Operator", "operator", Shape::Text),
+    ("Operator", "operator", Shape::Str),
     ("Values", "values", Shape::Any),
 ]);
-static ON_CONDITION: Struct = Struct(&[("Type", "type", Shape::Text), ("Status", "status", Shape::Text)]);
+static ON_CONDITION: Struct = Struct(&[("Type", "type", Shape::Str), ("Status", "status", Shape::Str)]);
 static FAILURE_RULE: Struct = Struct(&[
-    ("Action", "action", Shape::Text),
+    ("Action", "action", Shape::Str),
     ("OnExitCodes", "onExitCodes", Shape::Pointer(&ON_EXIT_CODES)),
     ("OnPodConditions", "onPodConditions", Shape::List(&ON_CONDITION)),
 ]);
 pub(super) static FAILURE_POLICY: Struct = Struct(&[("Rules", "rules", Shape::List(&FAILURE_RULE))]);
 
-/// Checks all but the selector of the spec at `path`.
+/// Validates the spec at `path`, except for its selector.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
     let counts = [
         "parallelism",
@@ -62,27 +62,27 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
         let path = path.child("backoffLimitPerIndex");
         errors.push(FieldError::required(&path, "when maxFailedIndexes is specified"));
     }
-    if let Some(manager) = some(spec, "managedBy").and_then(Value::as_str) {
+    if let Some(manager) = non_null(spec, "managedBy").and_then(Value::as_str) {
         let path = path.child("managedBy");
         checks::invalid(errors, &path, manager, names::is_domain_prefixed_path(manager));
         if manager.len() > MANAGED_BY_MAX {
             errors.push(FieldError::too_long(&path, MANAGED_BY_MAX));
         }
     }
-    check_mode(errors, path, spec);
-    if let Some(policy) = some(spec, "podFailurePolicy") {
+    check_completion_mode(errors, path, spec);
+    if let Some(policy) = non_null(spec, "podFailurePolicy") {
         check_failure_policy(errors, &path.child("podFailurePolicy"), spec, policy);
     }
-    if let Some(policy) = some(spec, "successPolicy") {
+    if let Some(policy) = non_null(spec, "successPolicy") {
         let path = path.child("successPolicy");
         if text(spec, "completionMode") == "Indexed" {
             check_success_policy(errors, &path, spec, policy);
         } else {
-            let why = "requires indexed completion mode";
-            errors.push(checks::shown(ErrorKind::Invalid, &path, &SUCCESS_POLICY.show(policy), why));
+            let detail = "requires indexed completion mode";
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &SUCCESS_POLICY.render(policy), detail));
         }
     }
-    if let Some(policy) = some(spec, "podReplacementPolicy").and_then(Value::as_str) {
+    if let Some(policy) = non_null(spec, "podReplacementPolicy").and_then(Value::as_str) {
         let failed_only = has(spec, "podFailurePolicy");
         let supported: &[_] = if failed_only { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
         checks::one_of(errors, &path.child("podReplacementPolicy"), policy, supported);
@@ -97,14 +97,14 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
         checks::one_of(errors, &path, policy, &["OnFailure", "Never"]);
     }
     if has(spec, "podFailurePolicy") && policy != "Never" {
-        let why = "only \"Never\" is supported when podFailurePolicy is specified";
-        errors.push(FieldError::invalid(&path, policy, why));
+        let detail = "only \"Never\" is supported when podFailurePolicy is specified";
+        errors.push(FieldError::invalid(&path, policy, detail));
     }
 }
 
-/// What only one of the modes of completion takes.
-fn check_mode(errors: &mut ErrorList, path: &Path, spec: &Value) {
-    let mode = some(spec, "completionMode").and_then(Value::as_str);
+/// Validates `completionMode` and the fields that depend on it.
+fn check_completion_mode(errors: &mut ErrorList, path: &Path, spec: &Value) {
+    let mode = non_null(spec, "completionMode").and_then(Value::as_str);
     if let Some(mode) = mode {
         checks::one_of(errors, &path.child("completionMode"), mode, &["NonIndexed", "Indexed"]);
     }
@@ -128,35 +128,35 @@ fn check_indexed(errors: &mut ErrorList, path: &Path, spec: &Value) {
         errors.push(FieldError::required(&path.child("completions"), "when completion mode is Indexed"));
     }
     if let Some(pods) = parallelism.filter(|pods| *pods > PARALLELISM_MAX) {
-        let why = format!("must be less than or equal to {PARALLELISM_MAX} when completion mode is Indexed");
-        errors.push(FieldError::invalid(&path.child("parallelism"), pods, why));
+        let detail = format!("must be less than or equal to {PARALLELISM_MAX} when completion mode is Indexed");
+        errors.push(FieldError::invalid(&path.child("parallelism"), pods, detail));
     }
     if let Some(failed) = failed.filter(|failed| *failed > PARALLELISM_MAX) {
-        let why = format!("must be less than or equal to {PARALLELISM_MAX}");
-        errors.push(FieldError::invalid(&path.child("maxFailedIndexes"), failed, why));
+        let detail = format!("must be less than or equal to {PARALLELISM_MAX}");
+        errors.push(FieldError::invalid(&path.child("maxFailedIndexes"), failed, detail));
     }
     if let (Some(completions), Some(failed)) = (completions, failed)
         && failed > completions
     {
-        let why = "must be less than or equal to completions";
-        errors.push(FieldError::invalid(&path.child("maxFailedIndexes"), failed, why));
+        let detail = "must be less than or equal to completions";
+        errors.push(FieldError::invalid(&path.child("maxFailedIndexes"), failed, detail));
     }
     if completions.is_some_and(|count| count > PARALLELISM_MAX) && has(spec, "backoffLimitPerIndex") {
         let name = path.child("maxFailedIndexes");
         let above = format!("when completions are above {PARALLELISM_MAX} and used with backoff limit per index");
-        let most = format!("must be less than or equal to {PARALLELISM_BY_INDEX_MAX} {above}");
+        let limit_detail = format!("must be less than or equal to {PARALLELISM_BY_INDEX_MAX} {above}");
         match failed {
             None => {
-                let why = format!("must be specified when completions is above {PARALLELISM_MAX}");
-                errors.push(FieldError::required(&name, why));
+                let detail = format!("must be specified when completions is above {PARALLELISM_MAX}");
+                errors.push(FieldError::required(&name, detail));
             }
             Some(failed) if failed > PARALLELISM_BY_INDEX_MAX => {
-                errors.push(FieldError::invalid(&name, failed, most.clone()));
+                errors.push(FieldError::invalid(&name, failed, limit_detail.clone()));
             }
             Some(_) => {}
         }
         if let Some(pods) = parallelism.filter(|pods| *pods > PARALLELISM_BY_INDEX_MAX) {
-            errors.push(FieldError::invalid(&path.child("parallelism"), pods, most));
+            errors.push(FieldError::invalid(&path.child("parallelism"), pods, limit_detail));
         }
     }
 }
@@ -176,16 +176,16 @@ fn check_failure_rule(errors: &mut ErrorList, path: &Path, spec: &Value, rule: &
     let action_path = path.child("action");
     match text(rule, "action") {
         "" => {
-            let why = "valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]";
-            errors.push(FieldError::required(&action_path, why));
+            let detail = "valid values: [\"Count\" \"FailIndex\" \"FailJob\" \"Ignore\"]";
+            errors.push(FieldError::required(&action_path, detail));
         }
         "FailIndex" if !has(spec, "backoffLimitPerIndex") => {
-            let why = "requires the backoffLimitPerIndex to be set";
-            errors.push(FieldError::invalid(&action_path, "FailIndex", why));
+            let detail = "requires the backoffLimitPerIndex to be set";
+            errors.push(FieldError::invalid(&action_path, "FailIndex", detail));
         }
         action => checks::one_of(errors, &action_path, action, &["Count", "FailIndex", "FailJob", "Ignore"]),
     }
-    let codes = some(rule, "onExitCodes");
+    let codes = non_null(rule, "onExitCodes");
     if let Some(codes) = codes {
         check_exit_codes(errors, &path.child("onExitCodes"), spec, codes);
     }
@@ -203,12 +203,12 @@ fn check_failure_rule(errors: &mut ErrorList, path: &Path, spec: &Value, rule: &
             status => checks::one_of(errors, &path, status, &["False", "True", "Unknown"]),
         }
     }
-    let why = match (codes.is_some(), !conditions.is_empty()) {
+    let detail = match (codes.is_some(), !conditions.is_empty()) {
         (true, true) => "specifying both OnExitCodes and OnPodConditions is not supported",
         (false, false) => "specifying one of OnExitCodes and OnPodConditions is required",
         _ => return,
     };
-    errors.push(FieldError::new(ErrorKind::Invalid, path, None, why));
+    errors.push(FieldError::new(ErrorKind::Invalid, path, None, detail));
 }
 
 fn check_exit_codes(errors: &mut ErrorList, path: &Path, spec: &Value, codes: &Value) {
@@ -217,12 +217,12 @@ fn check_exit_codes(errors: &mut ErrorList, path: &Path, spec: &Value, codes: &V
         "" => errors.push(FieldError::required(&path.child("operator"), "valid values: [\"In\" \"NotIn\"]")),
         other => checks::one_of(errors, &path.child("operator"), other, &["In", "NotIn"]),
     }
-    if let Some(name) = some(codes, "containerName").and_then(Value::as_str) {
+    if let Some(name) = non_null(codes, "containerName").and_then(Value::as_str) {
         let pod = field(field(spec, "template"), "spec");
         let mut all = ["containers", "initContainers"].into_iter().flat_map(|name| list(pod, name));
         if !all.any(|container| text(container, "name") == name) {
-            let why = "must be one of the container or initContainer names in the pod template";
-            errors.push(FieldError::invalid(&path.child("containerName"), name, why));
+            let detail = "must be one of the container or initContainer names in the pod template";
+            errors.push(FieldError::invalid(&path.child("containerName"), name, detail));
         }
     }
     let values = list(codes, "values");
@@ -252,8 +252,8 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
     let path = path.child("rules");
     let rules = list(policy, "rules");
     if rules.is_empty() {
-        let why = "at least one rules must be specified when the successPolicy is specified";
-        errors.push(FieldError::required(&path, why));
+        let detail = "at least one rules must be specified when the successPolicy is specified";
+        errors.push(FieldError::required(&path, detail));
     }
     if rules.len() > RULES_MAX {
         errors.push(FieldError::too_many(&path, rules.len(), RULES_MAX));
@@ -261,23 +261,23 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
     let completions = int(spec, "completions");
     for (index, rule) in rules.iter().enumerate() {
         let path = path.index(index);
-        let named = some(rule, "succeededIndexes").and_then(Value::as_str);
+        let succeeded_indexes = non_null(rule, "succeededIndexes").and_then(Value::as_str);
         let count = int(rule, "succeededCount");
-        if named.is_none() && count.is_none() {
-            let why = "at least one of succeededCount or succeededIndexes must be specified";
-            errors.push(FieldError::required(&path, why));
+        if succeeded_indexes.is_none() && count.is_none() {
+            let detail = "at least one of succeededCount or succeededIndexes must be specified";
+            errors.push(FieldError::required(&path, detail));
         }
         let mut total = None;
-        if let Some(text) = named {
+        if let Some(text) = succeeded_indexes {
             let path = path.child("succeededIndexes");
             if text.len() > INDEXES_MAX {
                 errors.push(FieldError::too_long(&path, INDEXES_MAX));
             }
             match indexes::count(text, completions.unwrap_or_default()) {
                 Ok(count) => total = Some(count),
-                Err(why) => {
-                    let why = format!("error parsing succeededIndexes: {why}");
-                    errors.push(FieldError::invalid(&path, text, why));
+                Err(detail) => {
+                    let detail = format!("error parsing succeededIndexes: {detail}");
+                    errors.push(FieldError::invalid(&path, text, detail));
                 }
             }
         }
@@ -285,14 +285,14 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
         let path = path.child("succeededCount");
         checks::non_negative(errors, &path, Some(count));
         if let Some(all) = completions.filter(|all| count > *all) {
-            let why = format!("must be less than or equal to {all} (the number of specified completions)");
-            errors.push(FieldError::invalid(&path, count, why));
+            let detail = format!("must be less than or equal to {all} (the number of specified completions)");
+            errors.push(FieldError::invalid(&path, count, detail));
         }
         if let Some(all) = total.filter(|all| count > *all) {
-            let why = format!(
+            let detail = format!(
                 "must be less than or equal to {all} (the number of indexes in the specified succeededIndexes field)"
             );
-            errors.push(FieldError::invalid(&path, count, why));
+            errors.push(FieldError::invalid(&path, count, detail));
         }
     }
 }

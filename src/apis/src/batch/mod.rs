@@ -1,4 +1,4 @@
-//! Kinds of `batch`.
+//! The `batch` API group.
 
 mod cron_job;
 mod indexes;
@@ -8,7 +8,7 @@ mod job_status;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Job" => &job::Job,

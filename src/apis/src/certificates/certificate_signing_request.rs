@@ -1,4 +1,4 @@
-//! CertificateSigningRequests.
+//! Validation for CertificateSigningRequest.
 
 use std::collections::HashSet;
 
@@ -12,12 +12,12 @@ use serde_json::{Value, json};
 use crate::{
     checks,
     conditions::STATES,
-    json::{field, has, int, keep, list, set, take, text, with},
+    json::{copy_field, field, has, int, list, remove_field, set, text, with_field},
     kind::Kind,
     metadata,
 };
 
-const SECONDS_MIN: i64 = 600;
+const EXPIRATION_SECONDS_MIN: i64 = 600;
 const USAGES: &[&str] = &[
     "any",
     "cert sign",
@@ -56,30 +56,30 @@ impl Kind for CertificateSigningRequest {
     }
 
     fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
-        keep(new, old, "spec");
+        copy_field(new, old, "spec");
         match subresource {
-            // Who reports the certificate does not decide whether there is to be one, and the other way about.
-            Some("status") => keep_decisions(new, old),
-            Some("approval") => keep_all_but_conditions(new, old),
+            // The status subresource cannot approve or deny, and the approval subresource cannot set the certificate.
+            Some("status") => preserve_approval(new, old),
+            Some("approval") => preserve_all_but_conditions(new, old),
             _ => {}
         }
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         let (path, spec) = (Path::new("spec"), field(object, "spec"));
-        if let Some(why) = not_a_request(text(spec, "request")) {
-            errors.push(FieldError::invalid(&path.child("request"), field(spec, "request").clone(), why));
+        if let Some(detail) = request_error(text(spec, "request")) {
+            errors.push(FieldError::invalid(&path.child("request"), field(spec, "request").clone(), detail));
         }
         check_usages(list(spec, "usages"), &path.child("usages"), errors);
-        let (at, signer) = (path.child("signerName"), text(spec, "signerName"));
+        let (field_path, signer) = (path.child("signerName"), text(spec, "signerName"));
         if signer == "kubernetes.io/legacy-unknown" {
             let detail = "the legacy signerName is not allowed via this API version";
-            errors.push(FieldError::invalid(&at, signer, detail));
+            errors.push(FieldError::invalid(&field_path, signer, detail));
         } else {
-            check_signer(signer, &at, errors);
+            check_signer(signer, &field_path, errors);
         }
-        if let Some(seconds) = int(spec, "expirationSeconds").filter(|seconds| *seconds < SECONDS_MIN) {
-            let detail = format!("may not specify a duration less than {SECONDS_MIN} seconds (10 minutes)");
+        if let Some(seconds) = int(spec, "expirationSeconds").filter(|seconds| *seconds < EXPIRATION_SECONDS_MIN) {
+            let detail = format!("may not specify a duration less than {EXPIRATION_SECONDS_MIN} seconds (10 minutes)");
             errors.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, detail));
         }
     }
@@ -92,72 +92,80 @@ impl Kind for CertificateSigningRequest {
         if subresource.is_none() {
             return;
         }
-        let (path, status, before) = (Path::new("status"), field(new, "status"), field(old, "status"));
-        let (conditions, at) = (list(status, "conditions"), path.child("conditions"));
-        check_conditions(conditions, &at, errors);
-        let (certificate, issued) = (text(status, "certificate"), text(before, "certificate"));
-        let is_other = certificate != issued;
-        if is_other && let Some(why) = not_a_certificate(certificate) {
-            errors.push(FieldError::invalid(&path.child("certificate"), "<certificate data>", why));
+        let (path, status, old_status) = (Path::new("status"), field(new, "status"), field(old, "status"));
+        let (conditions, field_path) = (list(status, "conditions"), path.child("conditions"));
+        check_conditions(conditions, &field_path, errors);
+        let (certificate, issued) = (text(status, "certificate"), text(old_status, "certificate"));
+        let certificate_changed = certificate != issued;
+        if certificate_changed && let Some(detail) = certificate_error(certificate) {
+            errors.push(FieldError::invalid(&path.child("certificate"), "<certificate data>", detail));
         }
-        check_decisions(subresource == Some("approval"), conditions, list(before, "conditions"), &at, errors);
-        if is_other && !issued.is_empty() {
+        check_approval_change(
+            subresource == Some("approval"),
+            conditions,
+            list(old_status, "conditions"),
+            &field_path,
+            errors,
+        );
+        if certificate_changed && !issued.is_empty() {
             let detail = "updates may not modify existing certificate content";
             errors.push(FieldError::forbidden(&path.child("certificate"), detail));
         }
     }
 }
 
-/// The conditions of one type.
+/// Iterates over the conditions of type `kind`.
 fn of_type<'a>(conditions: &'a [Value], kind: &'a str) -> impl Iterator<Item = &'a Value> {
     conditions.iter().filter(move |condition| text(condition, "type") == kind)
 }
 
-/// What was decided stays as it was said. Where a decision is added or left out that is seen, and refused, later.
-fn keep_decisions(new: &mut Value, old: &Value) {
-    let before = list(field(old, "status"), "conditions");
+/// Restores the contents of the `Approved` and `Denied` conditions. Added or removed ones are left for validation to
+/// reject.
+fn preserve_approval(new: &mut Value, old: &Value) {
+    let old_conditions = list(field(old, "status"), "conditions");
     let Some(conditions) = new.pointer_mut("/status/conditions").and_then(Value::as_array_mut) else { return };
     for kind in ["Approved", "Denied"] {
-        if of_type(conditions, kind).count() != of_type(before, kind).count() {
+        if of_type(conditions, kind).count() != of_type(old_conditions, kind).count() {
             continue;
         }
         let same = conditions.iter_mut().filter(|condition| text(condition, "type") == kind);
-        same.zip(of_type(before, kind)).for_each(|(condition, decided)| condition.clone_from(decided));
+        same.zip(of_type(old_conditions, kind))
+            .for_each(|(condition, old_condition)| condition.clone_from(old_condition));
     }
 }
 
-fn keep_all_but_conditions(new: &mut Value, old: &Value) {
+fn preserve_all_but_conditions(new: &mut Value, old: &Value) {
     let conditions = new.pointer_mut("/status/conditions").map(Value::take);
-    keep(new, old, "status");
+    copy_field(new, old, "status");
     if new.get("status").is_none_or(Value::is_null) {
         set(new, "status", json!({}));
     }
-    with(new, "status", |status| match conditions {
+    with_field(new, "status", |status| match conditions {
         Some(conditions) if !conditions.is_null() => set(status, "conditions", conditions),
-        _ => take(status, "conditions"),
+        _ => remove_field(status, "conditions"),
     });
 }
 
-/// A decision is for good, as is a failure; and it is made through `approval` alone.
-fn check_decisions(may_decide: bool, new: &[Value], old: &[Value], path: &Path, errors: &mut ErrorList) {
+/// `Approved`, `Denied` and `Failed` conditions cannot be removed. Only the approval subresource may add the first two.
+fn check_approval_change(may_approve: bool, new: &[Value], old: &[Value], path: &Path, errors: &mut ErrorList) {
     let mut forbid = |verb: &str, kind: &str| {
         errors.push(FieldError::forbidden(path, format!("updates may not {verb} a condition of type {kind:?}")));
     };
-    let more = |kind: &str| of_type(new, kind).count().cmp(&of_type(old, kind).count());
+    let count_change = |kind: &str| of_type(new, kind).count().cmp(&of_type(old, kind).count());
     for kind in ["Approved", "Denied", "Failed"] {
-        if more(kind).is_lt() {
+        if count_change(kind).is_lt() {
             forbid("remove", kind);
         }
     }
     for kind in ["Approved", "Denied"] {
-        if !may_decide && more(kind).is_gt() {
+        if !may_approve && count_change(kind).is_gt() {
             forbid("add", kind);
         }
     }
 }
 
-/// Why bytes are no certificates; none at all are fine.
-fn not_a_certificate(encoded: &str) -> Option<&'static str> {
+/// Returns an error detail unless the base64 value is empty or contains a PEM certificate.
+fn certificate_error(encoded: &str) -> Option<&'static str> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
@@ -165,8 +173,8 @@ fn not_a_certificate(encoded: &str) -> Option<&'static str> {
         .then_some("must contain one or more CERTIFICATE PEM blocks")
 }
 
-/// Why bytes are no request for a certificate.
-fn not_a_request(encoded: &str) -> Option<&'static str> {
+/// Returns an error detail unless the base64 value contains a PEM certificate request.
+fn request_error(encoded: &str) -> Option<&'static str> {
     const BEGIN: &str = "-----BEGIN CERTIFICATE REQUEST-----";
     let bytes = STANDARD.decode(encoded).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
@@ -187,7 +195,7 @@ fn check_usages(usages: &[Value], path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// Who signs is named by a domain and a path: `example.com/signer`.
+/// Validates a signer name of the form `example.com/signer`.
 fn check_signer(signer: &str, path: &Path, errors: &mut ErrorList) {
     if !checks::required(errors, path, signer) {
         return;
@@ -206,16 +214,16 @@ fn check_signer(signer: &str, path: &Path, errors: &mut ErrorList) {
         let detail = "should be a domain with at least two segments separated by dots";
         errors.push(FieldError::invalid(path, *domain, detail));
     }
-    let mut say = |whole: &str, label: &str, problems: Vec<String>| {
+    let mut report = |value: &str, label: &str, problems: Vec<String>| {
         for problem in problems {
-            errors.push(FieldError::invalid(path, whole, format!("validating label {label:?}: {problem}")));
+            errors.push(FieldError::invalid(path, value, format!("validating label {label:?}: {problem}")));
         }
     };
     for label in labels {
-        say(domain, label, names::is_dns1123_label(label));
+        report(domain, label, names::is_dns1123_label(label));
     }
     for label in rest.split('.') {
-        say(rest, label, names::is_dns1123_subdomain(label));
+        report(rest, label, names::is_dns1123_subdomain(label));
     }
     let longest = names::SUBDOMAIN_MAX + names::LABEL_MAX + 1;
     if rest.len() > longest {
@@ -255,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_request_names_who_signs_and_what_for() {
+    fn csr_requires_valid_signer_name_and_usages() {
         let count =
             |object: &Value| crate::validate_create("certificates.k8s.io", "CertificateSigningRequest", object).len();
         assert_eq!(count(&request("kubernetes.io/kubelet-serving", &["server auth"])), 0);
@@ -265,27 +273,27 @@ mod tests {
         assert_eq!(count(&request("kubernetes.io/x", &[])), 1);
     }
 
-    /// What a request about one side of a stored request makes of it, and what is wrong with that.
-    fn changed(side: &str, old: &Value, status: Value) -> (Value, Vec<String>) {
+    /// Updates a subresource of `old`, and returns the resulting status and the validation errors.
+    fn update(subresource: &str, old: &Value, status: Value) -> (Value, Vec<String>) {
         const KIND: (&str, &str) = ("certificates.k8s.io", "CertificateSigningRequest");
         let mut new = old.clone();
         new["status"] = status;
-        crate::prepare_for_update(KIND.0, KIND.1, Some(side), &mut new, old);
-        let errors = crate::validate_update(KIND.0, KIND.1, Some(side), &new, old);
+        crate::prepare_for_update(KIND.0, KIND.1, Some(subresource), &mut new, old);
+        let errors = crate::validate_update(KIND.0, KIND.1, Some(subresource), &new, old);
         (new["status"].take(), errors.iter().map(ToString::to_string).collect())
     }
 
     #[test]
-    fn who_reports_does_not_decide() {
+    fn status_subresource_cannot_change_approval() {
         let approved = json!({"type": "Approved", "status": "True", "message": "by me"});
         let certificate = STANDARD.encode("-----BEGIN CERTIFICATE-----\nAA==\n-----END CERTIFICATE-----\n");
         let mut old = request("a.b/c", &["client auth"]);
         old["status"] = json!({"conditions": [approved]});
         let report = json!({"conditions": [{"type": "Approved", "status": "True"}], "certificate": certificate});
-        let (status, errors) = changed("status", &old, report);
+        let (status, errors) = update("status", &old, report);
         assert!(errors.is_empty(), "{errors:?}");
         assert_eq!(status, json!({"conditions": [approved], "certificate": certificate}));
-        let (_, errors) = changed("status", &old, json!({"conditions": [{"type": "Denied", "status": "True"}]}));
+        let (_, errors) = update("status", &old, json!({"conditions": [{"type": "Denied", "status": "True"}]}));
         assert_eq!(
             errors,
             [
@@ -293,27 +301,27 @@ mod tests {
                 "status.conditions: Forbidden: updates may not add a condition of type \"Denied\"",
             ]
         );
-        let (_, errors) = changed("status", &old, json!({"conditions": [approved], "certificate": "YQ=="}));
-        let told = "status.certificate: Invalid value: \"<certificate data>\": must contain one or more CERTIFICATE PEM blocks";
-        assert_eq!(errors, [told]);
+        let (_, errors) = update("status", &old, json!({"conditions": [approved], "certificate": "YQ=="}));
+        let expected = "status.certificate: Invalid value: \"<certificate data>\": must contain one or more CERTIFICATE PEM blocks";
+        assert_eq!(errors, [expected]);
         old["status"]["certificate"] = certificate.into();
-        let (_, errors) = changed("status", &old, json!({"conditions": [approved]}));
+        let (_, errors) = update("status", &old, json!({"conditions": [approved]}));
         assert_eq!(errors, ["status.certificate: Forbidden: updates may not modify existing certificate content"]);
     }
 
     #[test]
-    fn a_decision_is_for_good_and_changes_nothing_else() {
+    fn approval_is_permanent_and_changes_only_conditions() {
         let mut old = request("a.b/c", &["client auth"]);
         let approved = json!({"type": "Approved", "status": "True"});
-        let (status, errors) = changed("approval", &old, json!({"conditions": [approved], "certificate": "YQ=="}));
+        let (status, errors) = update("approval", &old, json!({"conditions": [approved], "certificate": "YQ=="}));
         assert!(errors.is_empty(), "{errors:?}");
         assert_eq!(status, json!({"conditions": [approved]}));
         old["status"] = status;
-        let (_, errors) = changed("approval", &old, json!({}));
+        let (_, errors) = update("approval", &old, json!({}));
         assert_eq!(errors, ["status.conditions: Forbidden: updates may not remove a condition of type \"Approved\""]);
         let both = json!({"conditions": [{"type": "Denied", "status": "True"}, approved]});
-        let told =
+        let expected =
             "status.conditions: Invalid value: \"Approved\": Approved and Denied conditions are mutually exclusive";
-        assert_eq!(changed("approval", &old, both).1, [told]);
+        assert_eq!(update("approval", &old, both).1, [expected]);
     }
 }

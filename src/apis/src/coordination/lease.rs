@@ -1,11 +1,11 @@
-//! Leases.
+//! Defaulting and validation for Lease.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::{Value, json};
 
 use crate::{
     checks,
-    json::{self, default, has, int, take, text},
+    json::{self, default, has, int, remove_field, text},
     kind::Kind,
     metadata,
 };
@@ -18,19 +18,19 @@ impl Kind for Lease {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        drop_coordinated(object, None);
+        drop_disabled_fields(object, None);
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
-        drop_coordinated(new, Some(old));
+        drop_disabled_fields(new, Some(old));
     }
 
-    fn has_free_finalizers(&self) -> bool {
+    fn allows_unqualified_finalizers(&self) -> bool {
         true
     }
 
     fn validate_metadata_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        metadata::validate_free_change(new, old, errors);
+        metadata::validate_generic_change(new, old, errors);
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -42,13 +42,13 @@ impl Kind for Lease {
     }
 }
 
-/// Coordinated leader election is not on, so that what it needs is only kept where it is stored.
-fn drop_coordinated(object: &mut Value, old: Option<&Value>) {
+/// Drops the coordinated leader election fields unless the old object has them, because that feature is disabled.
+fn drop_disabled_fields(object: &mut Value, old: Option<&Value>) {
     for name in ["strategy", "preferredHolder"] {
         if !old.is_some_and(|old| has(json::field(old, "spec"), name))
             && let Some(spec) = object.get_mut("spec")
         {
-            take(spec, name);
+            remove_field(spec, name);
         }
     }
 }
@@ -62,8 +62,8 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if has(spec, "strategy") {
         let path = path.child("strategy");
         let strategy = text(spec, "strategy");
-        let known = |strategy: &str| strategy == "OldestEmulationVersion";
-        if !strategy.contains('/') && !known(strategy) {
+        let is_builtin = |strategy: &str| strategy == "OldestEmulationVersion";
+        if !strategy.contains('/') && !is_builtin(strategy) {
             errors.push(FieldError::not_supported(&path, strategy, &["OldestEmulationVersion"]));
         }
     }
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lease_lasts_and_its_holders_are_counted() {
+    fn lease_duration_and_transitions_are_range_checked() {
         let lease = |spec: Value| json!({"metadata": {"name": "l"}, "spec": spec});
         let count = |spec| crate::validate_create("coordination.k8s.io", "Lease", &lease(spec)).len();
         assert_eq!(count(json!({})), 0);

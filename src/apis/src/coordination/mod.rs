@@ -1,10 +1,10 @@
-//! Kinds of `coordination.k8s.io`.
+//! The `coordination.k8s.io` API group.
 
 mod lease;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Lease" => &lease::Lease,

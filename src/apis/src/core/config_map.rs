@@ -1,4 +1,4 @@
-//! ConfigMaps.
+//! Validation for ConfigMap.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::{checks, json, kind::Kind, metadata};
 
-/// Bytes that the values of a ConfigMap or Secret may have in all.
+/// Maximum total size of the values of a ConfigMap or Secret, in bytes.
 pub(crate) const SIZE_MAX: usize = 1024 * 1024;
-/// What is said of a change of what was declared immutable.
-pub(crate) const FROZEN: &str = "field is immutable when `immutable` is set";
+/// Error detail for a change to an immutable ConfigMap or Secret.
+pub(crate) const IMMUTABLE_DETAIL: &str = "field is immutable when `immutable` is set";
 
 pub(crate) struct ConfigMap;
 
@@ -24,11 +24,11 @@ impl Kind for ConfigMap {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         if json::flag(old, "immutable") {
             if !json::flag(new, "immutable") {
-                errors.push(FieldError::forbidden(&Path::new("immutable"), FROZEN));
+                errors.push(FieldError::forbidden(&Path::new("immutable"), IMMUTABLE_DETAIL));
             }
             for name in ["data", "binaryData"] {
                 if !json::entries(new, name).eq(json::entries(old, name)) {
-                    errors.push(FieldError::forbidden(&Path::new(name), FROZEN));
+                    errors.push(FieldError::forbidden(&Path::new(name), IMMUTABLE_DETAIL));
                 }
             }
         }
@@ -61,13 +61,13 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     }
 }
 
-/// How many bytes a value in base64 stands for.
+/// Returns the decoded length of a base64 string, without decoding it.
 pub(crate) fn decoded_len(value: &Value) -> usize {
     let text = value.as_str().unwrap_or_default();
     text.len() / 4 * 3 - text.bytes().rev().take_while(|byte| *byte == b'=').count().min(text.len() / 4 * 3)
 }
 
-/// The bytes that a value in base64 stands for; none when it is no base64.
+/// Decodes a base64 string. Invalid input yields no bytes.
 pub(crate) fn decoded(value: &Value) -> Vec<u8> {
     STANDARD.decode(value.as_str().unwrap_or_default()).unwrap_or_default()
 }
@@ -76,7 +76,7 @@ pub(crate) fn decoded(value: &Value) -> Vec<u8> {
 mod tests {
     use serde_json::json;
 
-    fn said(new: &Value, old: Option<&Value>) -> Vec<String> {
+    fn errors_for(new: &Value, old: Option<&Value>) -> Vec<String> {
         let errors = match old {
             None => crate::validate_create("", "ConfigMap", new),
             Some(old) => crate::validate_update("", "ConfigMap", None, new, old),
@@ -87,29 +87,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_file_names_and_stand_in_one_of_the_maps_only() {
+    fn keys_must_be_valid_and_unique_across_data_and_binary_data() {
         let object =
             json!({"metadata": {"name": "c"}, "data": {"a": "", "..x": ""}, "binaryData": {"a": "", "b/c": ""}});
         assert_eq!(
-            said(&object, None),
+            errors_for(&object, None),
             ["data[..x]: Invalid value", "data[a]: Invalid value", "binaryData[b/c]: Invalid value"]
         );
     }
 
     #[test]
-    fn what_is_too_large_is_told_without_a_field() {
+    fn size_error_has_no_field_path() {
         let object = json!({"metadata": {"name": "c"}, "data": {"a": "x".repeat(SIZE_MAX + 1)}});
-        assert_eq!(said(&object, None), [": Too long"]);
+        assert_eq!(errors_for(&object, None), [": Too long"]);
     }
 
     #[test]
-    fn an_immutable_one_only_changes_its_metadata() {
+    fn immutable_config_map_allows_only_metadata_updates() {
         let old = json!({"metadata": {"name": "c", "resourceVersion": "1"}, "data": {"a": "1"}, "immutable": true});
         let mut new = old.clone();
         new["metadata"]["labels"] = json!({"a": "b"});
-        assert!(said(&new, Some(&old)).is_empty());
+        assert!(errors_for(&new, Some(&old)).is_empty());
         new["data"]["a"] = "2".into();
         new["immutable"] = false.into();
-        assert_eq!(said(&new, Some(&old)), ["immutable: Forbidden", "data: Forbidden"]);
+        assert_eq!(errors_for(&new, Some(&old)), ["immutable: Forbidden", "data: Forbidden"]);
     }
 }

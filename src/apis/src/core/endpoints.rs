@@ -1,4 +1,4 @@
-//! Endpoints.
+//! Defaulting and validation for Endpoints.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
@@ -6,7 +6,7 @@ use serde_json::Value;
 use super::service::validate::PROTOCOLS;
 use crate::{
     checks, ip,
-    json::{default_text, each, field, has, int, list, text},
+    json::{default_string, field, for_each_item, has, int, list, text},
     kind::Kind,
     metadata,
 };
@@ -15,7 +15,9 @@ pub(crate) struct Endpoints;
 
 impl Kind for Endpoints {
     fn defaults(&self, _version: &str, object: &mut Value) {
-        each(object, "subsets", |subset| each(subset, "ports", |port| default_text(port, "protocol", "TCP")));
+        for_each_item(object, "subsets", |subset| {
+            for_each_item(subset, "ports", |port| default_string(port, "protocol", "TCP"))
+        });
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -28,10 +30,10 @@ impl Kind for Endpoints {
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
-        for (number, subset) in list(object, "subsets").iter().enumerate() {
+        for (subset_index, subset) in list(object, "subsets").iter().enumerate() {
             for name in ["addresses", "notReadyAddresses"] {
                 for (index, address) in list(subset, name).iter().enumerate() {
-                    let path = Path::new("subsets").index(number).child(name).index(index).child("ip");
+                    let path = Path::new("subsets").index(subset_index).child(name).index(index).child("ip");
                     ip::warn(&path, text(address, "ip"), warnings);
                 }
             }
@@ -49,8 +51,8 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     let path = Path::new("subsets");
     let stored: Vec<&str> =
         list(old, "subsets").iter().flat_map(addresses).map(|(_, _, address)| text(address, "ip")).collect();
-    for (number, subset) in list(object, "subsets").iter().enumerate() {
-        let path = path.index(number);
+    for (subset_index, subset) in list(object, "subsets").iter().enumerate() {
+        let path = path.index(subset_index);
         if addresses(subset).next().is_none() {
             errors.push(FieldError::required(&path, "must specify `addresses` or `notReadyAddresses`"));
         }
@@ -65,23 +67,23 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
 }
 
 fn check_address(address: &Value, stored: &[&str], path: &Path, errors: &mut ErrorList) {
-    let at = path.child("ip");
+    let field_path = path.child("ip");
     let ip = text(address, "ip");
-    ip::check_legacy(errors, &at, ip, stored);
+    ip::check_legacy(errors, &field_path, ip, stored);
     if !text(address, "hostname").is_empty() {
         checks::dns_label(errors, &path.child("hostname"), text(address, "hostname"));
     }
     if has(address, "nodeName") {
         checks::dns_subdomain(errors, &path.child("nodeName"), text(address, "nodeName"));
     }
-    ip::check_not_special(errors, &at, ip);
+    ip::check_not_special(errors, &field_path, ip);
 }
 
-fn check_port(port: &Value, named: bool, path: &Path, errors: &mut ErrorList) {
+fn check_port(port: &Value, requires_name: bool, path: &Path, errors: &mut ErrorList) {
     let name = text(port, "name");
     if !name.is_empty() {
         checks::dns_label(errors, &path.child("name"), name);
-    } else if named {
+    } else if requires_name {
         errors.push(FieldError::required(&path.child("name"), ""));
     }
     checks::port_number(errors, &path.child("port"), int(port, "port").unwrap_or_default());
@@ -96,16 +98,16 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_subset_has_addresses_that_can_be_reached_and_ports_that_can_be_told_apart() {
+    fn subsets_require_routable_addresses_and_named_ports() {
         let object = json!({"metadata": {"name": "e"}, "subsets": [
             {"addresses": [{"ip": "10.0.0.1"}], "ports": [{"port": 80, "protocol": "TCP"}]},
             {},
             {"notReadyAddresses": [{"ip": "127.0.0.1", "nodeName": "A"}], "ports": [{"port": 0, "protocol": "x"}, {"name": "a", "port": 1, "protocol": "UDP"}]},
         ]});
         let errors = crate::validate_create("", "Endpoints", &object);
-        let said: Vec<_> = errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect();
+        let summaries: Vec<_> = errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect();
         assert_eq!(
-            said,
+            summaries,
             [
                 "subsets[1]: Required value",
                 "subsets[2].notReadyAddresses[0].nodeName: Invalid value",

@@ -1,5 +1,5 @@
-//! Events: of the core group, where almost anything is taken, and of `events.k8s.io`, where everything has to be there. Both are the same
-//! objects; errors name the fields as the core group does.
+//! Defaulting and validation for Event, which is lenient in the core group and strict in `events.k8s.io`. Both groups
+//! serve the same objects, and errors use the core group's field names.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -15,35 +15,35 @@ use crate::{
     metadata,
 };
 
-const TEXT_MAX: usize = 128;
+const FIELD_LENGTH_MAX: usize = 128;
 const NOTE_MAX: usize = 1024;
 
-/// Events of the core group.
+/// The strategy for core Events.
 pub(crate) static CORE: Event = Event { strict: false };
-/// Events of `events.k8s.io`.
+/// The strategy for `events.k8s.io` Events.
 pub(crate) static EVENTS: Event = Event { strict: true };
 
 pub(crate) struct Event {
-    /// Whether it is of `events.k8s.io`.
+    /// Whether this is the `events.k8s.io` representation.
     strict: bool,
 }
 
-static SOURCE: Struct = Struct(&[("Component", "component", Shape::Text), ("Host", "host", Shape::Text)]);
+static SOURCE: Struct = Struct(&[("Component", "component", Shape::Str), ("Host", "host", Shape::Str)]);
 
-/// `ObjectReference`.
+/// The Go layout of `ObjectReference`.
 pub(crate) static REFERENCE: Struct = Struct(&[
-    ("Kind", "kind", Shape::Text),
-    ("Namespace", "namespace", Shape::Text),
-    ("Name", "name", Shape::Text),
-    ("UID", "uid", Shape::Text),
-    ("APIVersion", "apiVersion", Shape::Text),
-    ("ResourceVersion", "resourceVersion", Shape::Text),
-    ("FieldPath", "fieldPath", Shape::Text),
+    ("Kind", "kind", Shape::Str),
+    ("Namespace", "namespace", Shape::Str),
+    ("Name", "name", Shape::Str),
+    ("UID", "uid", Shape::Str),
+    ("APIVersion", "apiVersion", Shape::Str),
+    ("ResourceVersion", "resourceVersion", Shape::Str),
+    ("FieldPath", "fieldPath", Shape::Str),
 ]);
 
 impl Event {
-    /// The name on the wire of a field that the core group calls so.
-    fn wire(&self, name: &'static str) -> &'static str {
+    /// Maps a core group field name to its JSON name in this representation.
+    fn json_name(&self, name: &'static str) -> &'static str {
         if !self.strict {
             return name;
         }
@@ -60,39 +60,39 @@ impl Event {
     }
 
     fn validate(&self, event: &Value, errors: &mut ErrorList) {
-        let get = |name| field(event, self.wire(name));
-        let own = meta::namespace(event);
-        let about = text(get("involvedObject"), "namespace");
-        let timed = has(event, "eventTime");
-        let allowed = match (about, timed) {
-            ("", false) => matches!(own, "" | "default"),
-            ("", true) => matches!(own, "" | "default" | "kube-system"),
+        let get = |name| field(event, self.json_name(name));
+        let namespace = meta::namespace(event);
+        let involved_namespace = text(get("involvedObject"), "namespace");
+        let has_event_time = has(event, "eventTime");
+        let allowed = match (involved_namespace, has_event_time) {
+            ("", false) => matches!(namespace, "" | "default"),
+            ("", true) => matches!(namespace, "" | "default" | "kube-system"),
             (_, true) => true,
-            (about, false) => about == own,
+            (involved_namespace, false) => involved_namespace == namespace,
         };
         if !allowed {
             let path = Path::new("involvedObject").child("namespace");
-            errors.push(FieldError::invalid(&path, about, "does not match event.namespace"));
+            errors.push(FieldError::invalid(&path, involved_namespace, "does not match event.namespace"));
         }
-        if timed {
-            self.validate_timed(event, errors);
+        if has_event_time {
+            self.validate_with_event_time(event, errors);
         }
-        let problems = if own.is_empty() { Vec::new() } else { names::is_dns1123_subdomain(own) };
-        checks::invalid(errors, &Path::new("namespace"), own, problems);
+        let problems = if namespace.is_empty() { Vec::new() } else { names::is_dns1123_subdomain(namespace) };
+        checks::invalid(errors, &Path::new("namespace"), namespace, problems);
     }
 
-    /// Whoever says when it happened says the rest too.
-    fn validate_timed(&self, event: &Value, errors: &mut ErrorList) {
-        let value = |name| text(event, self.wire(name));
-        let reporter = Path::new(self.wire("reportingComponent"));
-        let given = value("reportingComponent");
-        if checks::required(errors, &reporter, given) {
-            checks::label_name(errors, &reporter, given);
+    /// An Event with `eventTime` also needs a reporting controller and instance, an action and a reason.
+    fn validate_with_event_time(&self, event: &Value, errors: &mut ErrorList) {
+        let value = |name| text(event, self.json_name(name));
+        let reporter = Path::new(self.json_name("reportingComponent"));
+        let controller = value("reportingComponent");
+        if checks::required(errors, &reporter, controller) {
+            checks::label_name(errors, &reporter, controller);
         }
         for name in ["reportingInstance", "action", "reason"] {
             let path = Path::new(name);
-            if checks::required(errors, &path, value(name)) && value(name).len() > TEXT_MAX {
-                errors.push(FieldError::invalid(&path, "", format!("can have at most {TEXT_MAX} characters")));
+            if checks::required(errors, &path, value(name)) && value(name).len() > FIELD_LENGTH_MAX {
+                errors.push(FieldError::invalid(&path, "", format!("can have at most {FIELD_LENGTH_MAX} characters")));
             }
         }
         if value("message").len() > NOTE_MAX {
@@ -102,7 +102,7 @@ impl Event {
     }
 
     fn validate_strictly(&self, event: &Value, errors: &mut ErrorList) {
-        let get = |name| field(event, self.wire(name));
+        let get = |name| field(event, self.json_name(name));
         validate_series(event, errors);
         if !has(event, "eventTime") {
             errors.push(FieldError::required(&Path::new("eventTime"), ""));
@@ -111,51 +111,52 @@ impl Event {
         if !matches!(kind, "Normal" | "Warning") {
             errors.push(FieldError::invalid(&Path::new("type"), "", format!("has invalid value: {kind}")));
         }
-        let mut unset = |name: &str, is_set: bool| {
+        let mut require_unset = |name: &str, is_set: bool| {
             if is_set {
                 errors.push(FieldError::invalid(&Path::new(name), "", "needs to be unset"));
             }
         };
-        unset("firstTimestamp", !get("firstTimestamp").is_null());
-        unset("lastTimestamp", !get("lastTimestamp").is_null());
-        unset("count", int(event, self.wire("count")).unwrap_or_default() != 0);
+        require_unset("firstTimestamp", !get("firstTimestamp").is_null());
+        require_unset("lastTimestamp", !get("lastTimestamp").is_null());
+        require_unset("count", int(event, self.json_name("count")).unwrap_or_default() != 0);
         let source = get("source");
-        unset("source", !text(source, "component").is_empty() || !text(source, "host").is_empty());
+        require_unset("source", !text(source, "component").is_empty() || !text(source, "host").is_empty());
     }
 
-    fn validate_change(&self, new: &Value, old: &Value, errors: &mut ErrorList) {
-        self.stays(new, old, "involvedObject", |value| REFERENCE.show(value), errors);
-        self.texts_stay(new, old, &["reason", "message"], errors);
-        self.stays(new, old, "source", |value| SOURCE.show(value), errors);
+    fn validate_immutable_fields(&self, new: &Value, old: &Value, errors: &mut ErrorList) {
+        self.check_immutable_struct(new, old, "involvedObject", |value| REFERENCE.render(value), errors);
+        self.check_immutable_strings(new, old, &["reason", "message"], errors);
+        self.check_immutable_struct(new, old, "source", |value| SOURCE.render(value), errors);
         for name in ["firstTimestamp", "lastTimestamp", "count"] {
-            checks::immutable(errors, &Path::new(name), new, old, self.wire(name));
+            checks::immutable(errors, &Path::new(name), new, old, self.json_name(name));
         }
-        self.texts_stay(new, old, &["reason", "type"], errors);
+        self.check_immutable_strings(new, old, &["reason", "type"], errors);
         checks::immutable(errors, &Path::new("eventTime"), new, old, "eventTime");
-        self.texts_stay(new, old, &["action"], errors);
-        self.stays(new, old, "related", |value| REFERENCE.show_pointer(value), errors);
-        self.texts_stay(new, old, &["reportingComponent", "reportingInstance"], errors);
+        self.check_immutable_strings(new, old, &["action"], errors);
+        self.check_immutable_struct(new, old, "related", |value| REFERENCE.render_pointer(value), errors);
+        self.check_immutable_strings(new, old, &["reportingComponent", "reportingInstance"], errors);
     }
 
-    /// A structure, compared as Go shows it.
-    fn stays(
+    /// Rejects a change to a struct field, comparing the rendered Go values.
+    fn check_immutable_struct(
         &self,
         new: &Value,
         old: &Value,
         name: &'static str,
-        show: impl Fn(&Value) -> String,
+        render: impl Fn(&Value) -> String,
         errors: &mut ErrorList,
     ) {
-        let (now, before) = (show(field(new, self.wire(name))), show(field(old, self.wire(name))));
-        if now != before {
-            errors.push(checks::shown(ErrorKind::Invalid, &Path::new(name), &now, checks::IMMUTABLE));
+        let (new_value, old_value) =
+            (render(field(new, self.json_name(name))), render(field(old, self.json_name(name))));
+        if new_value != old_value {
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new(name), &new_value, checks::IMMUTABLE));
         }
     }
 
-    fn texts_stay(&self, new: &Value, old: &Value, names: &[&'static str], errors: &mut ErrorList) {
+    fn check_immutable_strings(&self, new: &Value, old: &Value, names: &[&'static str], errors: &mut ErrorList) {
         for name in names {
             let path = Path::new(if *name == "reportingComponent" { "reportingController" } else { name });
-            checks::immutable_text(errors, &path, new, old, self.wire(name));
+            checks::immutable_string(errors, &path, new, old, self.json_name(name));
         }
     }
 }
@@ -206,7 +207,7 @@ impl Kind for Event {
         if field(new, "series") != field(old, "series") {
             validate_series(new, errors);
         }
-        self.validate_change(new, old, errors);
+        self.validate_immutable_fields(new, old, errors);
     }
 }
 
@@ -214,34 +215,34 @@ impl Kind for Event {
 mod tests {
     use super::*;
 
-    fn said(group: &str, object: &Value) -> Vec<String> {
+    fn errors_for(group: &str, object: &Value) -> Vec<String> {
         let errors = crate::validate_create(group, "Event", object);
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn an_event_of_the_core_group_only_stands_beside_what_it_is_about() {
+    fn core_event_must_be_in_involved_object_namespace() {
         let mut event = json!({"metadata": {"name": "e", "namespace": "n"}, "involvedObject": {"namespace": "n"}});
-        assert!(said("", &event).is_empty());
+        assert!(errors_for("", &event).is_empty());
         event["involvedObject"] = json!({});
-        assert_eq!(said("", &event), ["involvedObject.namespace: Invalid value"]);
+        assert_eq!(errors_for("", &event), ["involvedObject.namespace: Invalid value"]);
         event["metadata"]["namespace"] = "default".into();
-        assert!(said("", &event).is_empty());
+        assert!(errors_for("", &event).is_empty());
     }
 
     #[test]
-    fn an_event_of_its_own_group_says_everything_and_never_something_else() {
+    fn events_api_requires_all_fields_and_is_immutable() {
         let mut event = json!({
             "metadata": {"name": "e", "namespace": "n"}, "regarding": {"namespace": "n"}, "eventTime": "2024-01-01T00:00:00.000000Z",
             "reportingController": "c", "reportingInstance": "i", "action": "A", "reason": "R", "type": "Normal",
         });
-        assert!(said("events.k8s.io", &event).is_empty());
+        assert!(errors_for("events.k8s.io", &event).is_empty());
         let old = event.clone();
         event["deprecatedCount"] = 1.into();
         event["type"] = "x".into();
         event["reason"] = "".into();
         assert_eq!(
-            said("events.k8s.io", &event),
+            errors_for("events.k8s.io", &event),
             ["reason: Required value", "type: Invalid value", "count: Invalid value"]
         );
         event["metadata"]["resourceVersion"] = "1".into();

@@ -1,4 +1,4 @@
-//! LimitRanges.
+//! Defaulting and validation for LimitRange.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::pod::resources;
 use crate::{
     checks,
-    json::{each, entries, field, list, map, object_at, text, with},
+    json::{entries, field, for_each_item, list, map, object_at, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -23,7 +23,7 @@ pub(crate) struct LimitRange;
 
 impl Kind for LimitRange {
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| each(spec, "limits", item_defaults));
+        with_field(object, "spec", |spec| for_each_item(spec, "limits", item_defaults));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -36,23 +36,23 @@ impl Kind for LimitRange {
     }
 }
 
-/// What containers may have at most they get, what they get they ask for; at least what they must ask for.
+/// For containers, `default` defaults to `max`, and `defaultRequest` to `default` and then `min`.
 fn item_defaults(item: &mut Value) {
     if text(item, "type") != "Container" {
         return;
     }
     for (to, from) in [("default", "max"), ("defaultRequest", "default"), ("defaultRequest", "min")] {
-        let amounts: Vec<(String, Value)> =
+        let quantities: Vec<(String, Value)> =
             entries(item, from).map(|(key, value)| (key.clone(), value.clone())).collect();
         if let Some(to) = object_at(item, to).and_then(Value::as_object_mut) {
-            for (key, value) in amounts {
+            for (key, value) in quantities {
                 to.entry(key).or_insert(value);
             }
         }
     }
     for name in ["default", "defaultRequest"] {
         if map(item, name).is_some_and(serde_json::Map::is_empty) {
-            crate::json::take(item, name);
+            crate::json::remove_field(item, name);
         }
     }
 }
@@ -112,25 +112,26 @@ fn check_names(errors: &mut ErrorList, path: &Path, item: &Value, kind: &str) {
     check(errors, "maxLimitRequestRatio");
 }
 
-/// min ≤ default request ≤ default ≤ max, and the ratio is within reach.
+/// Requires min ≤ default request ≤ default ≤ max, and a ratio of at most max/min.
 fn check_order(errors: &mut ErrorList, path: &Path, item: &Value, resource: &str) {
-    let amount = |name: &str| field(item, name).get(resource).and_then(|value| Quantity::from_json(value).ok());
-    let (min, max, default) = (amount("min"), amount("max"), amount("default"));
-    let (request, ratio) = (amount("defaultRequest"), amount("maxLimitRequestRatio"));
-    let mut order = |at: &str, low: &Option<Quantity>, low_name: &str, high: &Option<Quantity>, high_name: &str| {
-        if let (Some(low), Some(high)) = (low, high)
-            && low > high
-        {
-            let detail = format!("{low_name} value {low} is greater than {high_name} value {high}");
-            // Of the two the value that is shown is the one that kube-apiserver shows.
-            let shown = match (at, low_name) {
-                ("default", "default") => high,
-                _ if low_name == "min" && at == "defaultRequest" => high,
-                _ => low,
-            };
-            errors.push(FieldError::invalid(&path.child(at).key(resource), shown.to_string(), detail));
-        }
-    };
+    let quantity = |name: &str| field(item, name).get(resource).and_then(|value| Quantity::from_json(value).ok());
+    let (min, max, default) = (quantity("min"), quantity("max"), quantity("default"));
+    let (request, ratio) = (quantity("defaultRequest"), quantity("maxLimitRequestRatio"));
+    let mut order =
+        |field_name: &str, low: &Option<Quantity>, low_name: &str, high: &Option<Quantity>, high_name: &str| {
+            if let (Some(low), Some(high)) = (low, high)
+                && low > high
+            {
+                let detail = format!("{low_name} value {low} is greater than {high_name} value {high}");
+                // Quote the same one of the two values as kube-apiserver.
+                let rendered = match (field_name, low_name) {
+                    ("default", "default") => high,
+                    _ if low_name == "min" && field_name == "defaultRequest" => high,
+                    _ => low,
+                };
+                errors.push(FieldError::invalid(&path.child(field_name).key(resource), rendered.to_string(), detail));
+            }
+        };
     order("min", &min, "min", &max, "max");
     order("defaultRequest", &min, "min", &request, "default request");
     order("defaultRequest", &request, "default request", &max, "max");
@@ -149,15 +150,21 @@ fn check_order(errors: &mut ErrorList, path: &Path, item: &Value, resource: &str
     }
 }
 
-fn check_ratio(errors: &mut ErrorList, at: &Path, ratio: &Quantity, min: Option<Quantity>, max: Option<Quantity>) {
+fn check_ratio(
+    errors: &mut ErrorList,
+    field_path: &Path,
+    ratio: &Quantity,
+    min: Option<Quantity>,
+    max: Option<Quantity>,
+) {
     if *ratio < Quantity::from_i64(1, ratio.format()) {
-        errors.push(FieldError::invalid(at, ratio.to_string(), format!("ratio {ratio} is less than 1")));
+        errors.push(FieldError::invalid(field_path, ratio.to_string(), format!("ratio {ratio} is less than 1")));
     }
     if let (Some(min), Some(max)) = (min, max) {
-        let reach = max.as_f64() / min.as_f64();
-        if ratio.as_f64() > reach {
-            let detail = format!("ratio {ratio} is greater than max/min = {reach:.6}");
-            errors.push(FieldError::invalid(at, ratio.to_string(), detail));
+        let max_ratio = max.as_f64() / min.as_f64();
+        if ratio.as_f64() > max_ratio {
+            let detail = format!("ratio {ratio} is greater than max/min = {max_ratio:.6}");
+            errors.push(FieldError::invalid(field_path, ratio.to_string(), detail));
         }
     }
 }
@@ -168,53 +175,54 @@ mod tests {
 
     use super::*;
 
-    fn range(item: Value) -> Value {
+    fn limit_range(item: Value) -> Value {
         let mut object = json!({"metadata": {"name": "l"}, "spec": {"limits": [item]}});
         crate::set_defaults("", "v1", "LimitRange", &mut object);
         object
     }
 
     #[test]
-    fn containers_get_what_they_may_have_at_most() {
-        let item = range(json!({"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}}))["spec"]["limits"]
-            [0]
-        .clone();
+    fn container_defaults_come_from_max_and_min() {
+        let item =
+            limit_range(json!({"type": "Container", "max": {"cpu": "2"}, "min": {"memory": "1Mi"}}))["spec"]["limits"]
+                [0]
+            .clone();
         assert_eq!(item["default"], json!({"cpu": "2"}));
         assert_eq!(item["defaultRequest"], json!({"cpu": "2", "memory": "1Mi"}));
     }
 
     #[test]
-    fn amounts_are_in_order() {
-        let said = |item: Value| {
-            let errors = crate::validate_create("", "LimitRange", &range(item));
+    fn limits_must_be_ordered() {
+        let errors_for = |item: Value| {
+            let errors = crate::validate_create("", "LimitRange", &limit_range(item));
             errors.iter().map(|error| error.to_string()).collect::<Vec<_>>()
         };
         assert!(
-            said(
+            errors_for(
                 json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "2"}})
             )
             .is_empty()
         );
         assert_eq!(
-            said(json!({"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}})),
+            errors_for(json!({"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}})),
             ["spec.limits[0].min[cpu]: Invalid value: \"2\": min value 2 is greater than max value 1"]
         );
         assert_eq!(
-            said(
+            errors_for(
                 json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "3"}})
             )
             .len(),
             1
         );
-        assert_eq!(said(json!({"type": "PersistentVolumeClaim"})).len(), 1);
+        assert_eq!(errors_for(json!({"type": "PersistentVolumeClaim"})).len(), 1);
     }
 
     #[test]
-    fn what_is_not_shared_has_one_default() {
+    fn non_overcommittable_resource_needs_equal_defaults() {
         let item =
             json!({"type": "Container", "default": {"example.com/a": "2"}, "defaultRequest": {"example.com/a": "1"}});
         assert_eq!(
-            crate::validate_create("", "LimitRange", &range(item)).to_string(),
+            crate::validate_create("", "LimitRange", &limit_range(item)).to_string(),
             "spec.limits[0].defaultRequest[example.com/a]: Invalid value: \"1\": default value 2 must equal to defaultRequest value 1 in example.com/a"
         );
     }

@@ -1,4 +1,4 @@
-//! Kinds of the core group.
+//! The core API group.
 
 pub(crate) mod claim_spec;
 pub(crate) mod config_map;
@@ -19,7 +19,7 @@ mod service_account;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Pod" => &pod::Pod,

@@ -1,4 +1,4 @@
-//! Namespaces.
+//! Defaulting and validation for Namespace.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     checks,
-    json::{self, keep, object_at},
+    json::{self, copy_field, object_at},
     kind::Kind,
 };
 
@@ -19,7 +19,7 @@ impl Kind for Namespace {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"phase": "Active"})
     }
 
@@ -28,12 +28,12 @@ impl Kind for Namespace {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        label_with_name(object);
+        set_name_label(object);
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        // The name may have been generated since the defaults were set.
-        label_with_name(object);
+        // The name may have been generated after defaulting.
+        set_name_label(object);
         let Some(spec) = object_at(object, "spec") else { return };
         let Some(finalizers) = spec.as_object_mut().map(|spec| spec.entry("finalizers").or_insert_with(|| json!([])))
         else {
@@ -51,8 +51,8 @@ impl Kind for Namespace {
 
     fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
         match subresource {
-            Some("finalize") => keep(new, old, "status"),
-            _ => keep(new, old, "spec"),
+            Some("finalize") => copy_field(new, old, "status"),
+            _ => copy_field(new, old, "spec"),
         }
     }
 
@@ -67,10 +67,10 @@ impl Kind for Namespace {
         match subresource {
             Some("status") => {
                 let phase = json::text(json::field(new, "status"), "phase");
-                let (wanted, state) =
+                let (expected, state) =
                     if meta::is_deleting(new) { ("Terminating", "not empty") } else { ("Active", "empty") };
-                if phase != wanted {
-                    let detail = format!("may only be '{wanted}' if `deletionTimestamp` is {state}");
+                if phase != expected {
+                    let detail = format!("may only be '{expected}' if `deletionTimestamp` is {state}");
                     errors.push(FieldError::invalid(&Path::new("status").child("Phase"), phase, detail));
                 }
             }
@@ -85,8 +85,8 @@ impl Kind for Namespace {
     }
 }
 
-/// The label by which selectors find a namespace by name always says its name, whatever was written there.
-fn label_with_name(object: &mut Value) {
+/// Sets the `kubernetes.io/metadata.name` label, overwriting any value from the client.
+fn set_name_label(object: &mut Value) {
     let name = meta::name(object).to_owned();
     if !name.is_empty()
         && let Some(metadata) = object.get_mut("metadata")
@@ -96,7 +96,7 @@ fn label_with_name(object: &mut Value) {
     }
 }
 
-/// A finalizer is one that Kubernetes knows, or named by a domain.
+/// A finalizer name must be a standard one or have a domain prefix.
 pub(crate) fn check_finalizer(errors: &mut ErrorList, path: &Path, finalizer: &str) {
     checks::label_name(errors, path, finalizer);
     if !finalizer.contains('/') && !matches!(finalizer, "kubernetes" | "orphan" | "foregroundDeletion") {
@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_phase_says_whether_it_is_going() {
+    fn phase_must_match_deletion_timestamp() {
         let mut namespace = json!({"metadata": {"name": "n", "resourceVersion": "1"}, "status": {"phase": "Active"}});
         let check = |new: &Value| crate::validate_update("", "Namespace", Some("status"), new, new).len();
         assert_eq!(check(&namespace), 0);
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn the_label_with_the_name_cannot_be_changed() {
+    fn name_label_cannot_be_overridden() {
         let mut namespace =
             json!({"metadata": {"name": "n", "labels": {"kubernetes.io/metadata.name": "x", "a": "b"}}});
         crate::set_defaults("", "v1", "Namespace", &mut namespace);
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn finalizers_are_only_changed_through_their_own_endpoint() {
+    fn finalizers_change_only_through_finalize_subresource() {
         let old =
             json!({"metadata": {"name": "n"}, "spec": {"finalizers": ["kubernetes"]}, "status": {"phase": "Active"}});
         let mut new = old.clone();

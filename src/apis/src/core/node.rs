@@ -1,4 +1,4 @@
-//! Nodes.
+//! Defaulting and validation for Node.
 
 use std::collections::HashSet;
 
@@ -13,7 +13,7 @@ use crate::{
     checks,
     golang::{Shape, Struct},
     ip,
-    json::{entries, field, has, list, take, text, with},
+    json::{entries, field, has, list, remove_field, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -21,9 +21,9 @@ use crate::{
 const EFFECTS: &[&str] = &["NoSchedule", "PreferNoSchedule", "NoExecute"];
 
 static TAINT: Struct = Struct(&[
-    ("Key", "key", Shape::Text),
-    ("Value", "value", Shape::Text),
-    ("Effect", "effect", Shape::Text),
+    ("Key", "key", Shape::Str),
+    ("Value", "value", Shape::Str),
+    ("Effect", "effect", Shape::Str),
     ("TimeAdded", "timeAdded", Shape::Any),
 ]);
 
@@ -34,16 +34,16 @@ impl Kind for Node {
         true
     }
 
-    fn first_status(&self, object: &Value) -> Value {
+    fn initial_status(&self, object: &Value) -> Value {
         object.get("status").cloned().unwrap_or_else(|| json!({}))
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
-            take(spec, "configSource");
-            join_ranges(spec);
+        with_field(object, "spec", |spec| {
+            remove_field(spec, "configSource");
+            sync_pod_cidrs(spec);
         });
-        with(object, "status", |status| {
+        with_field(object, "status", |status| {
             if !has(status, "allocatable")
                 && let Some(capacity) = status.get("capacity").filter(|capacity| !capacity.is_null()).cloned()
             {
@@ -65,10 +65,10 @@ impl Kind for Node {
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         if subresource == Some("status") {
-            check_change(new, old, errors);
+            check_update(new, old, errors);
         } else {
             validate(new, old, errors);
-            check_change(new, old, errors);
+            check_update(new, old, errors);
         }
     }
 
@@ -80,38 +80,38 @@ impl Kind for Node {
         if !text(spec, "externalID").is_empty() {
             warnings.push("spec.externalID: this field is deprecated, and is unused by Kubernetes".into());
         }
-        for (index, range) in list(spec, "podCIDRs").iter().enumerate() {
+        for (index, cidr) in list(spec, "podCIDRs").iter().enumerate() {
             let path = path.child("podCIDRs").index(index);
-            ip::warn_range(&path, range.as_str().unwrap_or_default(), warnings);
+            ip::warn_cidr(&path, cidr.as_str().unwrap_or_default(), warnings);
         }
     }
 }
 
-/// `podCIDR` is the first of `podCIDRs`, whichever of them a client gives; where they disagree, the one that is older counts.
-fn join_ranges(spec: &mut Value) {
-    let one = text(spec, "podCIDR").to_owned();
+/// Keeps `podCIDR` equal to the first of `podCIDRs`. If they differ, the legacy `podCIDR` wins.
+fn sync_pod_cidrs(spec: &mut Value) {
+    let pod_cidr = text(spec, "podCIDR").to_owned();
     let first = list(spec, "podCIDRs").first().and_then(Value::as_str).unwrap_or_default().to_owned();
-    if one.is_empty() && !first.is_empty() {
+    if pod_cidr.is_empty() && !first.is_empty() {
         spec["podCIDR"] = first.into();
-    } else if !one.is_empty() && one != first {
-        spec["podCIDRs"] = json!([one]);
+    } else if !pod_cidr.is_empty() && pod_cidr != first {
+        spec["podCIDRs"] = json!([pod_cidr]);
     }
 }
 
 fn validate(node: &Value, old: &Value, errors: &mut ErrorList) {
     let spec = field(node, "spec");
     check_taints(list(spec, "taints"), errors);
-    check_amounts(field(node, "status"), errors);
+    check_resources(field(node, "status"), errors);
     check_features(field(node, "status"), errors);
     let path = Path::new("spec").child("podCIDRs");
-    let ranges: Vec<&str> = list(spec, "podCIDRs").iter().filter_map(Value::as_str).collect();
+    let cidrs: Vec<&str> = list(spec, "podCIDRs").iter().filter_map(Value::as_str).collect();
     let stored: Vec<&str> = list(field(old, "spec"), "podCIDRs").iter().filter_map(Value::as_str).collect();
     let before = errors.len();
-    for (index, range) in ranges.iter().enumerate() {
-        ip::check_range_legacy(errors, &path.index(index), range, &stored);
+    for (index, cidr) in cidrs.iter().enumerate() {
+        ip::check_cidr_legacy(errors, &path.index(index), cidr, &stored);
     }
-    let families: HashSet<bool> = ranges.iter().map(|range| ip::is_v6(range)).collect();
-    if errors.len() == before && ranges.len() > 1 && (ranges.len() > 2 || families.len() < 2) {
+    let families: HashSet<bool> = cidrs.iter().map(|cidr| ip::is_v6(cidr)).collect();
+    if errors.len() == before && cidrs.len() > 1 && (cidrs.len() > 2 || families.len() < 2) {
         let detail = "may specify no more than one CIDR for each IP family";
         errors.push(FieldError::invalid(&path, list(spec, "podCIDRs").to_vec(), detail));
     }
@@ -131,50 +131,50 @@ fn check_taints(taints: &[Value], errors: &mut ErrorList) {
         checks::required_one_of(errors, &path.child("effect"), effect, EFFECTS);
         if !seen.insert((effect, key)) {
             let detail = "taints must be unique by key and effect pair";
-            errors.push(checks::shown(ErrorKind::Duplicate, &path, &TAINT.show(taint), detail));
+            errors.push(checks::rendered_error(ErrorKind::Duplicate, &path, &TAINT.render(taint), detail));
         }
     }
 }
 
-fn check_amounts(status: &Value, errors: &mut ErrorList) {
+fn check_resources(status: &Value, errors: &mut ErrorList) {
     for name in ["capacity", "allocatable"] {
-        for (resource, amount) in entries(status, name) {
-            resources::check_amount(errors, &Path::new("status").child(name).child(resource), resource, amount);
+        for (resource, quantity) in entries(status, name) {
+            resources::check_quantity(errors, &Path::new("status").child(name).child(resource), resource, quantity);
         }
     }
 }
 
-/// What of a node stays once it is there.
-fn check_change(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let (spec, before) = (field(new, "spec"), field(old, "spec"));
+/// Validates a Node update. `podCIDRs` and `providerID` are immutable once set.
+fn check_update(new: &Value, old: &Value, errors: &mut ErrorList) {
+    let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
     let path = Path::new("spec");
     let status = field(new, "status");
-    check_amounts(status, errors);
+    check_resources(status, errors);
     check_features(status, errors);
     let mut seen = HashSet::new();
     for (index, address) in list(status, "addresses").iter().enumerate() {
         if !seen.insert((text(address, "type"), text(address, "address"))) {
             let path = Path::new("status").child("addresses").index(index);
-            let shown = Struct(&[("Type", "type", Shape::Text), ("Address", "address", Shape::Text)]).show(address);
-            errors.push(checks::shown(ErrorKind::Duplicate, &path, &shown, ""));
+            let rendered = Struct(&[("Type", "type", Shape::Str), ("Address", "address", Shape::Str)]).render(address);
+            errors.push(checks::rendered_error(ErrorKind::Duplicate, &path, &rendered, ""));
         }
     }
-    if !list(before, "podCIDRs").is_empty() && field(spec, "podCIDRs") != field(before, "podCIDRs") {
+    if !list(old_spec, "podCIDRs").is_empty() && field(spec, "podCIDRs") != field(old_spec, "podCIDRs") {
         let detail = "node updates may not change podCIDR except from \"\" to valid";
         errors.push(FieldError::forbidden(&path.child("podCIDRs"), detail));
     }
-    let kept = text(before, "providerID");
-    if !kept.is_empty() && kept != text(spec, "providerID") {
+    let old_provider_id = text(old_spec, "providerID");
+    if !old_provider_id.is_empty() && old_provider_id != text(spec, "providerID") {
         let detail = "node updates may not change providerID except from \"\" to valid";
         errors.push(FieldError::forbidden(&path.child("providerID"), detail));
     }
     check_taints(list(spec, "taints"), errors);
-    if text(spec, "externalID") != text(before, "externalID") {
+    if text(spec, "externalID") != text(old_spec, "externalID") {
         errors.push(FieldError::forbidden(&path.child("externalID"), "may not be updated"));
     }
 }
 
-/// Features that a kubelet declares are names in order.
+/// `declaredFeatures` must be a sorted list of unique feature names.
 fn check_features(status: &Value, errors: &mut ErrorList) {
     let path = Path::new("status").child("declaredFeatures");
     let features: Vec<&str> =
@@ -187,7 +187,7 @@ fn check_features(status: &Value, errors: &mut ErrorList) {
         if index > 0 && features[index - 1] == *name {
             errors.push(FieldError::duplicate(&path, *name));
         }
-        if !is_feature(name) {
+        if !is_feature_name(name) {
             let detail = format!(
                 "invalid feature name {name:?}: must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., \
                  MyFeature or MyFeature/mySubFeature), and contain only alphanumeric characters and slashes"
@@ -197,7 +197,7 @@ fn check_features(status: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn is_feature(name: &str) -> bool {
+fn is_feature_name(name: &str) -> bool {
     let part = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_alphanumeric());
     name.starts_with(|first: char| first.is_ascii_uppercase()) && name.split('/').all(part)
 }
@@ -213,13 +213,13 @@ mod tests {
     }
 
     #[test]
-    fn the_older_field_and_the_first_of_the_newer_are_the_same() {
+    fn pod_cidr_and_pod_cidrs_default_each_other() {
         assert_eq!(node(json!({"podCIDR": "10.0.0.0/8"}))["spec"]["podCIDRs"], json!(["10.0.0.0/8"]));
         assert_eq!(node(json!({"podCIDRs": ["10.0.0.0/8"]}))["spec"]["podCIDR"], "10.0.0.0/8");
     }
 
     #[test]
-    fn what_a_node_was_given_is_kept() {
+    fn pod_cidr_and_provider_id_are_immutable_once_set() {
         let old = node(json!({"podCIDR": "10.0.0.0/8", "providerID": "a"}));
         let new = node(json!({"podCIDR": "10.0.0.0/16", "providerID": "b"}));
         assert_eq!(crate::validate_update("", "Node", None, &new, &old).len(), 2);
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn taints_are_told_apart_by_key_and_effect() {
+    fn taints_must_be_unique_by_key_and_effect() {
         let taint = json!({"key": "a", "effect": "NoSchedule"});
         let errors = crate::validate_create("", "Node", &node(json!({"taints": [taint, taint]})));
         assert_eq!(
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_has_whole_devices() {
+    fn extended_resources_must_be_integers() {
         let mut node = node(json!({}));
         node["status"]["capacity"] = json!({"example.com/a": "500m", "cpu": "500m"});
         let errors = crate::validate_update("", "Node", Some("status"), &node, &node);

@@ -1,11 +1,11 @@
-//! Templates of pods, by themselves and in the specs of workloads.
+//! Defaulting and validation for PodTemplate and for the Pod templates in workloads.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::{Value, json};
 
 use crate::{
     core::pod,
-    json::{default, field, has, list, text, with},
+    json::{default, field, has, list, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -18,7 +18,7 @@ impl Kind for PodTemplate {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "template", template_defaults);
+        with_field(object, "template", template_defaults);
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
@@ -46,43 +46,43 @@ impl Kind for PodTemplate {
     }
 }
 
-/// Fills in a template.
+/// Defaults a `PodTemplateSpec`.
 pub(crate) fn template_defaults(template: &mut Value) {
     default(template, "metadata", json!({}));
     default(template, "spec", json!({}));
-    with(template, "spec", pod::spec_defaults);
+    with_field(template, "spec", pod::spec_defaults);
 }
 
-/// Fills in the template of a spec.
+/// Defaults the `template` field of a workload spec.
 pub(crate) fn workload_defaults(spec: &mut Value) {
     default(spec, "template", json!({}));
-    with(spec, "template", template_defaults);
+    with_field(spec, "template", template_defaults);
 }
 
-/// Drops from the template in `holder` what is switched off.
-pub(crate) fn drop_disabled(holder: &mut Value, old: Option<&Value>) {
+/// Drops the disabled fields from the `template` of `parent`.
+pub(crate) fn drop_disabled(parent: &mut Value, old: Option<&Value>) {
     let old = old.map(|old| field(field(old, "template"), "spec"));
-    with(holder, "template", |template| with(template, "spec", |spec| pod::drop_disabled(spec, old)));
+    with_field(parent, "template", |template| with_field(template, "spec", |spec| pod::drop_disabled(spec, old)));
 }
 
-/// Checks the template at `path`.
+/// Validates the template at `path`.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, template: &Value) {
     let spec = field(template, "spec");
     let meta = field(template, "metadata");
     let annotations = field(meta, "annotations");
-    metadata::labels(field(meta, "labels"), &path.child("labels"), errors);
-    metadata::annotations(annotations, &path.child("annotations"), errors);
+    metadata::check_labels(field(meta, "labels"), &path.child("labels"), errors);
+    metadata::check_annotations(annotations, &path.child("annotations"), errors);
     pod::check_annotations(errors, &path.child("annotations"), annotations, spec);
     pod::check_spec(errors, &path.child("spec"), spec, None, &pod::Options::default());
-    pod::check_fields_agree(errors, &path.child("spec"), template);
+    pod::check_profiles_match_annotations(errors, &path.child("spec"), template);
     if !list(spec, "ephemeralContainers").is_empty() {
         let path = path.child("spec").child("ephemeralContainers");
         errors.push(FieldError::forbidden(&path, "ephemeral containers not allowed in pod template"));
     }
 }
 
-/// Pods of a workload that never ends are always started again, and have no deadline.
-pub(crate) fn check_endless(errors: &mut ErrorList, path: &Path, template: &Value, kind: &str) {
+/// Pods of a long-running workload must have `restartPolicy: Always` and no `activeDeadlineSeconds`.
+pub(crate) fn check_long_running(errors: &mut ErrorList, path: &Path, template: &Value, kind: &str) {
     let path = path.child("spec");
     let spec = field(template, "spec");
     let policy = text(spec, "restartPolicy");
@@ -90,7 +90,7 @@ pub(crate) fn check_endless(errors: &mut ErrorList, path: &Path, template: &Valu
         errors.push(FieldError::not_supported(&path.child("restartPolicy"), policy, &["Always"]));
     }
     if has(spec, "activeDeadlineSeconds") {
-        let why = format!("activeDeadlineSeconds in {kind} is not Supported");
-        errors.push(FieldError::forbidden(&path.child("activeDeadlineSeconds"), why));
+        let detail = format!("activeDeadlineSeconds in {kind} is not Supported");
+        errors.push(FieldError::forbidden(&path.child("activeDeadlineSeconds"), detail));
     }
 }

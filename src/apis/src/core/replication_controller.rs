@@ -1,4 +1,4 @@
-//! ReplicationControllers.
+//! Defaulting and validation for ReplicationController.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::{
     apps::workload,
     core::pod_template,
-    json::{default, field, has, map, set, with},
+    json::{default, field, has, map, set, with_field},
     kind::Kind,
 };
 
@@ -24,7 +24,7 @@ impl Kind for ReplicationController {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"replicas": 0})
     }
 
@@ -32,30 +32,30 @@ impl Kind for ReplicationController {
         default(object, "spec", json!({}));
         let labels = object.pointer("/spec/template/metadata/labels").and_then(Value::as_object);
         if let Some(labels) = labels.filter(|labels| !labels.is_empty()).cloned() {
-            let absent = |holder: &Value, name| map(holder, name).is_none_or(serde_json::Map::is_empty);
-            with(object, "spec", |spec| {
+            let absent = |parent: &Value, name| map(parent, name).is_none_or(serde_json::Map::is_empty);
+            with_field(object, "spec", |spec| {
                 if absent(spec, "selector") {
                     set(spec, "selector", labels.clone());
                 }
             });
-            with(object, "metadata", |metadata| {
+            with_field(object, "metadata", |metadata| {
                 if absent(metadata, "labels") {
                     set(metadata, "labels", labels);
                 }
             });
         }
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "replicas", 1);
-            with(spec, "template", pod_template::template_defaults);
+            with_field(spec, "template", pod_template::template_defaults);
         });
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", |spec| pod_template::drop_disabled(spec, None));
+        with_field(object, "spec", |spec| pod_template::drop_disabled(spec, None));
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
-        with(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
+        with_field(new, "spec", |spec| pod_template::drop_disabled(spec, Some(field(old, "spec"))));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -92,7 +92,12 @@ fn check(errors: &mut ErrorList, spec: &Value) {
         return;
     }
     let template = field(spec, "template");
-    workload::check_match(errors, &template_path, template, &LabelSelector::from_map(field(spec, "selector")));
+    workload::check_selector_matches(
+        errors,
+        &template_path,
+        template,
+        &LabelSelector::from_map(field(spec, "selector")),
+    );
     pod_template::check(errors, &template_path, template);
-    pod_template::check_endless(errors, &template_path, template, "ReplicationController");
+    pod_template::check_long_running(errors, &template_path, template, "ReplicationController");
 }

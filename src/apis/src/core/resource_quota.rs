@@ -1,4 +1,4 @@
-//! ResourceQuotas.
+//! Validation for ResourceQuota.
 
 use std::collections::HashSet;
 
@@ -9,7 +9,7 @@ use super::pod::resources;
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{entries, field, has, keep, list, text},
+    json::{copy_field, entries, field, has, list, text},
     kind::Kind,
     metadata,
 };
@@ -23,10 +23,10 @@ const SCOPES: &[&str] = &[
     "CrossNamespacePodAffinity",
     "VolumeAttributesClass",
 ];
-/// Scopes that a pod is in or is not.
-const PLAIN_SCOPES: &[&str] =
+/// Scopes that support only the `Exists` operator.
+const EXISTS_ONLY_SCOPES: &[&str] =
     &["BestEffort", "NotBestEffort", "Terminating", "NotTerminating", "CrossNamespacePodAffinity"];
-/// Scopes that no object is in both of.
+/// Pairs of mutually exclusive scopes.
 const CONFLICTS: [[&str; 2]; 2] = [["BestEffort", "NotBestEffort"], ["Terminating", "NotTerminating"]];
 const RESOURCES: &[&str] = &[
     "cpu",
@@ -52,8 +52,8 @@ const RESOURCES: &[&str] = &[
 
 static SELECTOR: Struct = Struct(&[("MatchExpressions", "matchExpressions", Shape::List(&EXPRESSION))]);
 static EXPRESSION: Struct = Struct(&[
-    ("ScopeName", "scopeName", Shape::Text),
-    ("Operator", "operator", Shape::Text),
+    ("ScopeName", "scopeName", Shape::Str),
+    ("Operator", "operator", Shape::Str),
     ("Values", "values", Shape::Any),
 ]);
 
@@ -66,7 +66,7 @@ impl Kind for ResourceQuota {
 
     fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
         if subresource == Some("status") {
-            keep(new, old, "spec");
+            copy_field(new, old, "spec");
         }
     }
 
@@ -81,14 +81,14 @@ impl Kind for ResourceQuota {
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         if subresource == Some("status") {
             for name in ["hard", "used"] {
-                check_amounts(field(new, "status"), name, &Path::new("status").child(name), errors);
+                check_resources(field(new, "status"), name, &Path::new("status").child(name), errors);
             }
             return;
         }
-        let (spec, before) = (field(new, "spec"), field(old, "spec"));
+        let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
         validate_spec(spec, errors);
-        let set = |spec| list(spec, "scopes").iter().filter_map(Value::as_str).collect::<HashSet<_>>();
-        if set(spec) != set(before) {
+        let scopes = |spec| list(spec, "scopes").iter().filter_map(Value::as_str).collect::<HashSet<_>>();
+        if scopes(spec) != scopes(old_spec) {
             let path = Path::new("spec").child("scopes");
             errors.push(FieldError::invalid(&path, field(spec, "scopes").clone(), checks::IMMUTABLE));
         }
@@ -97,31 +97,31 @@ impl Kind for ResourceQuota {
 
 fn validate_spec(spec: &Value, errors: &mut ErrorList) {
     let path = Path::new("spec");
-    check_amounts(spec, "hard", &path.child("hard"), errors);
+    check_resources(spec, "hard", &path.child("hard"), errors);
     check_scopes(spec, &path.child("scopes"), errors);
     if has(spec, "scopeSelector") {
         check_selector(spec, &path.child("scopeSelector").child("matchExpressions"), errors);
     }
 }
 
-fn check_amounts(object: &Value, name: &str, path: &Path, errors: &mut ErrorList) {
-    for (resource, amount) in entries(object, name) {
+fn check_resources(object: &Value, name: &str, path: &Path, errors: &mut ErrorList) {
+    for (resource, quantity) in entries(object, name) {
         let path = path.key(resource);
         resources::check_standard_name(errors, &path, resource);
-        if !resource.contains('/') && !is_counted(resource) {
+        if !resource.contains('/') && !is_quota_resource(resource) {
             errors.push(FieldError::invalid(&path, resource.as_str(), "must be a standard resource for quota"));
         }
-        resources::check_amount(errors, &path, resource, amount);
+        resources::check_quantity(errors, &path, resource, quantity);
     }
 }
 
-/// Whether a quota can count a resource of this name.
-pub(crate) fn is_counted(resource: &str) -> bool {
+/// Whether a resource name is a standard quota resource.
+pub(crate) fn is_quota_resource(resource: &str) -> bool {
     RESOURCES.contains(&resource) || resource.starts_with("hugepages-") || resource.starts_with("requests.hugepages-")
 }
 
-/// Whether a scope can be asked of what a resource counts.
-fn fits(scope: &str, resource: &str) -> bool {
+/// Whether a quota with this scope may limit `resource`.
+fn scope_allows(scope: &str, resource: &str) -> bool {
     match scope {
         "BestEffort" => resource == "pods",
         "Terminating" | "NotTerminating" | "NotBestEffort" | "PriorityClass" | "CrossNamespacePodAffinity" => matches!(
@@ -133,45 +133,45 @@ fn fits(scope: &str, resource: &str) -> bool {
     }
 }
 
-fn unfit<'a>(spec: &'a Value, scope: &'a str) -> impl Iterator<Item = &'a String> {
+fn resources_outside_scope<'a>(spec: &'a Value, scope: &'a str) -> impl Iterator<Item = &'a String> {
     entries(spec, "hard")
         .map(|(resource, _)| resource)
-        .filter(move |resource| is_counted(resource) && !fits(scope, resource))
+        .filter(move |resource| is_quota_resource(resource) && !scope_allows(scope, resource))
 }
 
 fn check_scopes(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let scopes = list(spec, "scopes");
     let names: HashSet<&str> = scopes.iter().filter_map(Value::as_str).collect();
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(path, scopes.to_vec(), detail));
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(path, scopes.to_vec(), detail));
     for scope in scopes.iter().map(|scope| scope.as_str().unwrap_or_default()) {
         if !SCOPES.contains(&scope) {
-            refuse("unsupported scope");
+            reject("unsupported scope");
         }
-        unfit(spec, scope).for_each(|_| refuse("unsupported scope applied to resource"));
+        resources_outside_scope(spec, scope).for_each(|_| reject("unsupported scope applied to resource"));
     }
     for pair in CONFLICTS {
         if pair.iter().all(|scope| names.contains(scope)) {
-            refuse("conflicting scopes");
+            reject("conflicting scopes");
         }
     }
 }
 
 fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    const SCOPE_LIST: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
+    const EXISTS_ONLY_DETAIL: &str = "must be 'Exists' when scope is any of ResourceQuotaScopeTerminating, ResourceQuotaScopeNotTerminating, ResourceQuotaScopeBestEffort, ResourceQuotaScopeNotBestEffort or ResourceQuotaScopeCrossNamespacePodAffinity";
     let selector = field(spec, "scopeSelector");
     let mut seen = HashSet::new();
     for expression in list(selector, "matchExpressions") {
         let (scope, operator) = (text(expression, "scopeName"), text(expression, "operator"));
-        let (at, values) = (path.child("operator"), list(expression, "values"));
+        let (field_path, values) = (path.child("operator"), list(expression, "values"));
         if !SCOPES.contains(&scope) {
             errors.push(FieldError::invalid(&path.child("scopeName"), scope, "unsupported scope"));
         }
-        for _ in unfit(spec, scope) {
+        for _ in resources_outside_scope(spec, scope) {
             let detail = "unsupported scope applied to resource";
-            errors.push(checks::shown(ErrorKind::Invalid, path, &SELECTOR.show(selector), detail));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, path, &SELECTOR.render(selector), detail));
         }
-        if PLAIN_SCOPES.contains(&scope) && operator != "Exists" {
-            errors.push(FieldError::invalid(&at, operator, SCOPE_LIST));
+        if EXISTS_ONLY_SCOPES.contains(&scope) && operator != "Exists" {
+            errors.push(FieldError::invalid(&field_path, operator, EXISTS_ONLY_DETAIL));
         }
         match operator {
             "In" | "NotIn" if values.is_empty() => {
@@ -183,7 +183,7 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
                 errors.push(FieldError::invalid(&path.child("values"), values.to_vec(), detail));
             }
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
-            other => errors.push(FieldError::invalid(&at, other, "not a valid selector operator")),
+            other => errors.push(FieldError::invalid(&field_path, other, "not a valid selector operator")),
         }
         seen.insert(scope);
     }
@@ -198,20 +198,21 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
 mod tests {
     use serde_json::json;
 
-    fn said(spec: serde_json::Value) -> Vec<String> {
+    fn errors_for(spec: serde_json::Value) -> Vec<String> {
         let object = json!({"metadata": {"name": "q"}, "spec": spec});
         let errors = crate::validate_create("", "ResourceQuota", &object);
         errors.iter().map(|error| format!("{}: {}", error.field, error.detail)).collect()
     }
 
     #[test]
-    fn a_scope_is_asked_only_of_what_can_be_in_it() {
+    fn scopes_must_apply_to_the_limited_resources() {
         assert!(
-            said(json!({"hard": {"pods": "1", "count/jobs.batch": "2", "requests.nvidia.com/gpu": "1"}})).is_empty()
+            errors_for(json!({"hard": {"pods": "1", "count/jobs.batch": "2", "requests.nvidia.com/gpu": "1"}}))
+                .is_empty()
         );
-        assert!(said(json!({"hard": {"pods": "1"}, "scopes": ["BestEffort"]})).is_empty());
+        assert!(errors_for(json!({"hard": {"pods": "1"}, "scopes": ["BestEffort"]})).is_empty());
         assert_eq!(
-            said(json!({"hard": {"services": "1"}, "scopes": ["BestEffort", "NotBestEffort"]})),
+            errors_for(json!({"hard": {"services": "1"}, "scopes": ["BestEffort", "NotBestEffort"]})),
             [
                 "spec.scopes: unsupported scope applied to resource",
                 "spec.scopes: unsupported scope applied to resource",
@@ -219,7 +220,7 @@ mod tests {
             ]
         );
         assert_eq!(
-            said(json!({"hard": {"storage": "1"}})),
+            errors_for(json!({"hard": {"storage": "1"}})),
             ["spec.hard[storage]: must be a standard resource for quota"]
         );
     }

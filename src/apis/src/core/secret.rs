@@ -1,4 +1,4 @@
-//! Secrets.
+//! Defaulting and validation for Secret.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -7,22 +7,22 @@ use apimachinery::{
 use base64::{Engine, engine::general_purpose::STANDARD};
 use serde_json::Value;
 
-use super::config_map::{FROZEN, SIZE_MAX, decoded, decoded_len};
+use super::config_map::{IMMUTABLE_DETAIL, SIZE_MAX, decoded, decoded_len};
 use crate::{
     checks,
-    json::{self, default_text, object_at, take},
+    json::{self, default_string, object_at, remove_field},
     kind::Kind,
     metadata,
 };
 
-const ACCOUNT: &str = "kubernetes.io/service-account.name";
+const SERVICE_ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
 pub(crate) struct Secret;
 
 impl Kind for Secret {
     fn defaults(&self, _version: &str, object: &mut Value) {
-        default_text(object, "type", "Opaque");
-        encode_texts(object);
+        default_string(object, "type", "Opaque");
+        merge_string_data(object);
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -30,13 +30,13 @@ impl Kind for Secret {
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        checks::immutable_text(errors, &Path::new("type"), new, old, "type");
+        checks::immutable_string(errors, &Path::new("type"), new, old, "type");
         if json::flag(old, "immutable") {
             if !json::flag(new, "immutable") {
-                errors.push(FieldError::forbidden(&Path::new("immutable"), FROZEN));
+                errors.push(FieldError::forbidden(&Path::new("immutable"), IMMUTABLE_DETAIL));
             }
             if !json::entries(new, "data").eq(json::entries(old, "data")) {
-                errors.push(FieldError::forbidden(&Path::new("data"), FROZEN));
+                errors.push(FieldError::forbidden(&Path::new("data"), IMMUTABLE_DETAIL));
             }
         }
         metadata::validate(&|name| self.check_name(name), new, errors);
@@ -46,11 +46,11 @@ impl Kind for Secret {
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
         if json::text(object, "type") == "kubernetes.io/tls" {
             let data = json::field(object, "data");
-            let has_block = |name: &str, what: &str| {
+            let has_block = |name: &str, label: &str| {
                 let text = decoded(json::field(data, name));
                 String::from_utf8_lossy(&text)
                     .lines()
-                    .any(|line| line.starts_with("-----BEGIN ") && line.contains(what))
+                    .any(|line| line.starts_with("-----BEGIN ") && line.contains(label))
             };
             if !has_block("tls.crt", "CERTIFICATE") {
                 warnings.push("tls: failed to find any PEM data in certificate input".into());
@@ -61,15 +61,15 @@ impl Kind for Secret {
     }
 }
 
-/// Plain texts become base64, as the store keeps them.
-fn encode_texts(object: &mut Value) {
-    let texts = object.get_mut("stringData").map(Value::take);
-    take(object, "stringData");
-    if let Some(Value::Object(texts)) = texts
+/// Moves `stringData` into `data`, base64-encoded.
+fn merge_string_data(object: &mut Value) {
+    let string_data = object.get_mut("stringData").map(Value::take);
+    remove_field(object, "stringData");
+    if let Some(Value::Object(string_data)) = string_data
         && let Some(data) = object_at(object, "data").and_then(Value::as_object_mut)
     {
         data.extend(
-            texts.into_iter().map(|(key, text)| (key, STANDARD.encode(text.as_str().unwrap_or_default()).into())),
+            string_data.into_iter().map(|(key, text)| (key, STANDARD.encode(text.as_str().unwrap_or_default()).into())),
         );
     }
 }
@@ -85,24 +85,29 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         errors.push(FieldError::too_long(&path, SIZE_MAX));
     }
     let data = json::field(object, "data");
-    let mut require = |name: &str, there: bool| {
-        if !there {
+    let mut require = |name: &str, is_present: bool| {
+        if !is_present {
             errors.push(FieldError::required(&path.key(name), ""));
         }
     };
     let has = |name: &str| data.get(name).is_some();
     match json::text(object, "type") {
-        "kubernetes.io/service-account-token" if meta::annotation(object, ACCOUNT).is_none_or(str::is_empty) => {
-            errors.push(FieldError::required(&Path::new("metadata").child("annotations").key(ACCOUNT), ""));
+        "kubernetes.io/service-account-token"
+            if meta::annotation(object, SERVICE_ACCOUNT_ANNOTATION).is_none_or(str::is_empty) =>
+        {
+            errors.push(FieldError::required(
+                &Path::new("metadata").child("annotations").key(SERVICE_ACCOUNT_ANNOTATION),
+                "",
+            ));
         }
-        "kubernetes.io/dockercfg" => docker_config(errors, &path.key(".dockercfg"), data.get(".dockercfg")),
+        "kubernetes.io/dockercfg" => check_docker_config(errors, &path.key(".dockercfg"), data.get(".dockercfg")),
         "kubernetes.io/dockerconfigjson" => {
-            docker_config(errors, &path.key(".dockerconfigjson"), data.get(".dockerconfigjson"));
+            check_docker_config(errors, &path.key(".dockerconfigjson"), data.get(".dockerconfigjson"));
         }
         "kubernetes.io/basic-auth" => {
-            let either = has("username") || has("password");
-            require("username", either);
-            require("password", either);
+            let has_either = has("username") || has("password");
+            require("username", has_either);
+            require("password", has_either);
         }
         "kubernetes.io/ssh-auth" => {
             require("ssh-privatekey", data.get("ssh-privatekey").is_some_and(|key| decoded_len(key) > 0));
@@ -115,26 +120,26 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn docker_config(errors: &mut ErrorList, path: &Path, value: Option<&Value>) {
+fn check_docker_config(errors: &mut ErrorList, path: &Path, value: Option<&Value>) {
     const REDACTED: &str = "<secret contents redacted>";
     let Some(value) = value else {
         errors.push(FieldError::required(path, ""));
         return;
     };
-    let found = match serde_json::from_slice(&decoded(value)) {
+    let json_type = match serde_json::from_slice(&decoded(value)) {
         Ok(Value::Object(_) | Value::Null) => return,
         Ok(Value::Array(_)) => "array",
         Ok(Value::String(_)) => "string",
         Ok(Value::Number(_)) => "number",
         Ok(Value::Bool(_)) => "bool",
         Err(error) => {
-            let why = if error.is_eof() { "unexpected end of JSON input".to_owned() } else { error.to_string() };
-            errors.push(FieldError::invalid(path, REDACTED, why));
+            let detail = if error.is_eof() { "unexpected end of JSON input".to_owned() } else { error.to_string() };
+            errors.push(FieldError::invalid(path, REDACTED, detail));
             return;
         }
     };
-    let why = format!("json: cannot unmarshal {found} into Go value of type map[string]interface {{}}");
-    errors.push(FieldError::invalid(path, REDACTED, why));
+    let detail = format!("json: cannot unmarshal {json_type} into Go value of type map[string]interface {{}}");
+    errors.push(FieldError::invalid(path, REDACTED, detail));
 }
 
 #[cfg(test)]
@@ -144,14 +149,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_of_a_secret_are_encoded() {
+    fn string_data_is_encoded_into_data() {
         let mut object = json!({"metadata": {}, "stringData": {"k": "v"}});
         crate::set_defaults("", "v1", "Secret", &mut object);
         assert_eq!(object, json!({"metadata": {}, "type": "Opaque", "data": {"k": "dg=="}}));
     }
 
     #[test]
-    fn a_type_asks_for_its_keys() {
+    fn secret_type_requires_its_keys() {
         let cases: &[(&str, Value, &[&str])] = &[
             ("Opaque", json!({}), &[]),
             ("kubernetes.io/tls", json!({"tls.key": ""}), &["data[tls.crt]: Required value"]),

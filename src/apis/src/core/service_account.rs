@@ -1,45 +1,45 @@
-//! ServiceAccounts.
+//! Preparation and warnings for ServiceAccount.
 
 use apimachinery::meta;
 use serde_json::Value;
 
 use crate::{
-    json::{self, each},
+    json::{self, for_each_item},
     kind::Kind,
 };
 
-const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
+const ENFORCE_MOUNTABLE_SECRETS: &str = "kubernetes.io/enforce-mountable-secrets";
 
 pub(crate) struct ServiceAccount;
 
 impl Kind for ServiceAccount {
     fn prepare_for_create(&self, object: &mut Value) {
-        keep_only_names(object);
+        strip_secret_references(object);
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, _old: &Value) {
-        keep_only_names(new);
+        strip_secret_references(new);
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
-        let before = old.is_some_and(|old| meta::annotation(old, ENFORCE) == Some("true"));
-        if !before && meta::annotation(object, ENFORCE) == Some("true") {
+        let was_enforced = old.is_some_and(|old| meta::annotation(old, ENFORCE_MOUNTABLE_SECRETS) == Some("true"));
+        if !was_enforced && meta::annotation(object, ENFORCE_MOUNTABLE_SECRETS) == Some("true") {
             warnings.push(format!(
-                "metadata.annotations[{ENFORCE}]: deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets"
+                "metadata.annotations[{ENFORCE_MOUNTABLE_SECRETS}]: deprecated in v1.32+; prefer separate namespaces to isolate access to mounted secrets"
             ));
         }
     }
 }
 
-/// Of the secrets it names, an account keeps nothing but the names.
-fn keep_only_names(object: &mut Value) {
-    each(object, "secrets", |secret| {
+/// Strips every field but `name` from the references in `secrets`.
+fn strip_secret_references(object: &mut Value) {
+    for_each_item(object, "secrets", |secret| {
         if let Some(fields) = secret.as_object_mut() {
             fields.retain(|name, _| name == "name");
         }
     });
     debug_assert!(
-        json::list(object, "secrets").iter().all(|secret| secret.as_object().is_none_or(|one| one.len() <= 1))
+        json::list(object, "secrets").iter().all(|secret| secret.as_object().is_none_or(|fields| fields.len() <= 1))
     );
 }
 
@@ -48,7 +48,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn of_secrets_only_names_are_kept() {
+    fn secret_references_keep_only_their_name() {
         let mut object = json!({"metadata": {"name": "a"}, "secrets": [{"name": "s", "kind": "Secret"}, {"uid": "u"}]});
         crate::prepare_for_create("", "ServiceAccount", &mut object);
         assert_eq!(object["secrets"], json!([{"name": "s"}, {}]));

@@ -1,4 +1,4 @@
-//! EndpointSlices.
+//! Defaulting and validation for EndpointSlice.
 
 use std::collections::HashSet;
 
@@ -12,7 +12,7 @@ use crate::{
     checks,
     core::service::validate::PROTOCOLS,
     ip,
-    json::{default, each, entries, field, has, list, text},
+    json::{default, entries, field, for_each_item, has, list, text},
     kind::Kind,
     labels, metadata,
 };
@@ -32,12 +32,12 @@ impl Kind for EndpointSlice {
     }
 
     fn is_new_generation(&self, new: &Value, old: &Value) -> bool {
-        metadata::is_changed(new, old) || meta::labels(new) != meta::labels(old)
+        metadata::is_desired_state_changed(new, old) || meta::labels(new) != meta::labels(old)
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        each(object, "endpoints", |endpoint| default(endpoint, "conditions", json!({})));
-        each(object, "ports", |port| {
+        for_each_item(object, "endpoints", |endpoint| default(endpoint, "conditions", json!({})));
+        for_each_item(object, "ports", |port| {
             default(port, "name", "");
             default(port, "protocol", "TCP");
         });
@@ -50,7 +50,7 @@ impl Kind for EndpointSlice {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         metadata::validate(&|name| self.check_name(name), new, errors);
         validate(new, old, errors);
-        checks::immutable_text(errors, &Path::new("addressType"), new, old, "addressType");
+        checks::immutable_string(errors, &Path::new("addressType"), new, old, "addressType");
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
@@ -58,13 +58,13 @@ impl Kind for EndpointSlice {
             warnings.push("spec.addressType: FQDN endpoints are deprecated".into());
             return;
         }
-        // What the controller writes it writes in the right form, and in large numbers.
+        // Skip slices from the EndpointSlice controller, which are numerous and already canonical.
         if meta::label(object, "endpointslice.kubernetes.io/managed-by") == Some("endpointslice-controller.k8s.io") {
             return;
         }
-        for (number, endpoint) in list(object, "endpoints").iter().enumerate() {
+        for (endpoint_index, endpoint) in list(object, "endpoints").iter().enumerate() {
             for (index, address) in list(endpoint, "addresses").iter().enumerate() {
-                let path = Path::new("endpoints").index(number).child("addresses").index(index);
+                let path = Path::new("endpoints").index(endpoint_index).child("addresses").index(index);
                 ip::warn(&path, address.as_str().unwrap_or_default(), warnings);
             }
         }
@@ -92,23 +92,23 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
 }
 
 fn check_endpoint(endpoint: &Value, kind: &str, stored: &[&str], path: &Path, errors: &mut ErrorList) {
-    let at = path.child("addresses");
+    let field_path = path.child("addresses");
     let addresses = list(endpoint, "addresses");
     if addresses.is_empty() {
-        errors.push(FieldError::required(&at, "must contain at least 1 address"));
+        errors.push(FieldError::required(&field_path, "must contain at least 1 address"));
     } else if addresses.len() > ADDRESSES_MAX {
-        errors.push(FieldError::too_many(&at, addresses.len(), ADDRESSES_MAX));
+        errors.push(FieldError::too_many(&field_path, addresses.len(), ADDRESSES_MAX));
     }
     for (index, address) in addresses.iter().enumerate() {
-        check_address(address.as_str().unwrap_or_default(), kind, stored, &at, index, errors);
+        check_address(address.as_str().unwrap_or_default(), kind, stored, &field_path, index, errors);
     }
     if has(endpoint, "nodeName") {
         checks::dns_subdomain(errors, &path.child("nodeName"), text(endpoint, "nodeName"));
     }
-    let at = path.child("deprecatedTopology");
-    labels::check(errors, &at, field(endpoint, "deprecatedTopology"));
+    let field_path = path.child("deprecatedTopology");
+    labels::check(errors, &field_path, field(endpoint, "deprecatedTopology"));
     if entries(endpoint, "deprecatedTopology").any(|(key, _)| key == NODE_LABEL) {
-        errors.push(FieldError::invalid(&at.key(NODE_LABEL), "", "may not be set; use nodeName"));
+        errors.push(FieldError::invalid(&field_path.key(NODE_LABEL), "", "may not be set; use nodeName"));
     }
     if has(endpoint, "hostname") {
         checks::dns_label(errors, &path.child("hostname"), text(endpoint, "hostname"));
@@ -117,40 +117,40 @@ fn check_endpoint(endpoint: &Value, kind: &str, stored: &[&str], path: &Path, er
 }
 
 fn check_address(address: &str, kind: &str, stored: &[&str], path: &Path, index: usize, errors: &mut ErrorList) {
-    let at = path.index(index);
+    let field_path = path.index(index);
     match kind {
         "IPv4" | "IPv6" => {
             let before = errors.len();
-            ip::check_legacy(errors, &at, address, stored);
+            ip::check_legacy(errors, &field_path, address, stored);
             if errors.len() > before {
                 return;
             }
             if ip::is_v6(address) != (kind == "IPv6") {
                 errors.push(FieldError::invalid(path, address, format!("must be an {kind} address")));
             }
-            ip::check_not_special(errors, &at, address);
+            ip::check_not_special(errors, &field_path, address);
         }
-        "FQDN" => checks::dns_subdomain(errors, &at, address.strip_suffix('.').unwrap_or(address)),
+        "FQDN" => checks::dns_subdomain(errors, &field_path, address.strip_suffix('.').unwrap_or(address)),
         _ => {}
     }
 }
 
 fn check_hints(hints: &Value, path: &Path, errors: &mut ErrorList) {
-    for (name, of_node) in [("forZones", false), ("forNodes", true)] {
-        let (at, hints) = (path.child(name), list(hints, name));
+    for (name, is_node_hint) in [("forZones", false), ("forNodes", true)] {
+        let (field_path, hints) = (path.child(name), list(hints, name));
         if hints.len() > HINTS_MAX {
-            errors.push(FieldError::too_many(&at, hints.len(), HINTS_MAX));
+            errors.push(FieldError::too_many(&field_path, hints.len(), HINTS_MAX));
             continue;
         }
         let mut seen = HashSet::new();
         for (index, hint) in hints.iter().enumerate() {
-            let (at, name) = (at.index(index).child("name"), text(hint, "name"));
+            let (field_path, name) = (field_path.index(index).child("name"), text(hint, "name"));
             if !seen.insert(name) {
-                errors.push(FieldError::duplicate(&at, name));
-            } else if of_node {
-                checks::dns_subdomain(errors, &at, name);
+                errors.push(FieldError::duplicate(&field_path, name));
+            } else if is_node_hint {
+                checks::dns_subdomain(errors, &field_path, name);
             } else {
-                checks::invalid(errors, &at, name, names::is_label_value(name));
+                checks::invalid(errors, &field_path, name, names::is_label_value(name));
             }
         }
     }
@@ -185,26 +185,26 @@ fn check_ports(ports: &[Value], path: &Path, errors: &mut ErrorList) {
 mod tests {
     use super::*;
 
-    fn said(object: &Value) -> Vec<String> {
+    fn errors_for(object: &Value) -> Vec<String> {
         let errors = crate::validate_create("discovery.k8s.io", "EndpointSlice", object);
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn addresses_are_of_the_type_that_the_slice_names() {
+    fn addresses_must_match_address_type() {
         let slice = |kind: &str, address: &str| json!({"metadata": {"name": "e"}, "addressType": kind, "endpoints": [{"addresses": [address]}]});
-        assert!(said(&slice("IPv4", "10.0.0.1")).is_empty());
-        assert!(said(&slice("FQDN", "a.example")).is_empty());
-        assert_eq!(said(&slice("IPv6", "10.0.0.1")), ["endpoints[0].addresses: Invalid value"]);
-        assert_eq!(said(&slice("IPv4", "fe80::1")).len(), 2);
-        assert_eq!(said(&slice("", "10.0.0.1")), ["addressType: Required value"]);
+        assert!(errors_for(&slice("IPv4", "10.0.0.1")).is_empty());
+        assert!(errors_for(&slice("FQDN", "a.example")).is_empty());
+        assert_eq!(errors_for(&slice("IPv6", "10.0.0.1")), ["endpoints[0].addresses: Invalid value"]);
+        assert_eq!(errors_for(&slice("IPv4", "fe80::1")).len(), 2);
+        assert_eq!(errors_for(&slice("", "10.0.0.1")), ["addressType: Required value"]);
     }
 
     #[test]
-    fn ports_are_told_apart_by_name() {
+    fn port_names_must_be_unique() {
         let object = json!({"metadata": {"name": "e"}, "addressType": "IPv4", "ports": [
             {"name": "", "protocol": "TCP"}, {"name": "", "protocol": "x"},
         ]});
-        assert_eq!(said(&object), ["ports[1].name: Duplicate value", "ports[1].protocol: Unsupported value"]);
+        assert_eq!(errors_for(&object), ["ports[1].name: Duplicate value", "ports[1].protocol: Unsupported value"]);
     }
 }

@@ -1,8 +1,8 @@
-//! Kinds of `events.k8s.io`: the events of the core group under other names.
+//! The `events.k8s.io` API group, which serves core Events under different field names.
 
 use crate::{core::event, kind::Kind};
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Event" => &event::EVENTS,

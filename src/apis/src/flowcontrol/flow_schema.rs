@@ -1,4 +1,4 @@
-//! FlowSchemas.
+//! Defaulting and validation for FlowSchema.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -10,17 +10,17 @@ use super::check_status;
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{default, default_int, field, flag, has, int, list, text, with},
+    json::{default, default_int, field, flag, has, int, list, text, with_field},
     kind::Kind,
     metadata,
 };
 
 const PRECEDENCE_MAX: i64 = 10_000;
 const VERBS: &[&str] = &["create", "delete", "deletecollection", "get", "list", "patch", "proxy", "update", "watch"];
-/// Kinds of subjects, and the field of each.
+/// Each subject kind and the field that describes it.
 const SUBJECTS: [(&str, &str); 3] = [("Group", "group"), ("ServiceAccount", "serviceAccount"), ("User", "user")];
 
-static DISTINGUISHER: Struct = Struct(&[("Type", "type", Shape::Text)]);
+static DISTINGUISHER: Struct = Struct(&[("Type", "type", Shape::Str)]);
 
 pub(crate) struct FlowSchema;
 
@@ -35,7 +35,7 @@ impl Kind for FlowSchema {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| default_int(spec, "matchingPrecedence", 1000));
+        with_field(object, "spec", |spec| default_int(spec, "matchingPrecedence", 1000));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -59,33 +59,39 @@ impl Kind for FlowSchema {
 
 fn validate(object: &Value, errors: &mut ErrorList) {
     let (path, spec) = (Path::new("spec"), field(object, "spec"));
-    let (at, precedence) = (path.child("matchingPrecedence"), int(spec, "matchingPrecedence").unwrap_or_default());
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(&at, precedence, detail));
+    let (field_path, precedence) =
+        (path.child("matchingPrecedence"), int(spec, "matchingPrecedence").unwrap_or_default());
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(&field_path, precedence, detail));
     if precedence <= 0 {
-        refuse("must be a positive value");
+        reject("must be a positive value");
     }
     if precedence > PRECEDENCE_MAX {
-        refuse(&format!("must not be greater than {PRECEDENCE_MAX}"));
+        reject(&format!("must not be greater than {PRECEDENCE_MAX}"));
     }
     if precedence == 1 && meta::name(object) != "exempt" {
-        refuse("only the schema named 'exempt' may have matchingPrecedence 1");
+        reject("only the schema named 'exempt' may have matchingPrecedence 1");
     }
     if has(spec, "distinguisherMethod") {
         let method = field(spec, "distinguisherMethod");
         if !matches!(text(method, "type"), "ByNamespace" | "ByUser") {
-            let words = "supported values: \"ByNamespace\", \"ByUser\"";
-            let shown = DISTINGUISHER.show(method);
-            errors.push(checks::shown(ErrorKind::NotSupported, &path.child("distinguisherMethod"), &shown, words));
+            let detail = "supported values: \"ByNamespace\", \"ByUser\"";
+            let rendered = DISTINGUISHER.render(method);
+            errors.push(checks::rendered_error(
+                ErrorKind::NotSupported,
+                &path.child("distinguisherMethod"),
+                &rendered,
+                detail,
+            ));
         }
     }
-    let (at, level) = (
+    let (field_path, level) = (
         path.child("priorityLevelConfiguration").child("name"),
         text(field(spec, "priorityLevelConfiguration"), "name"),
     );
     if level.is_empty() {
-        errors.push(FieldError::required(&at, "must reference a priority level"));
+        errors.push(FieldError::required(&field_path, "must reference a priority level"));
     } else {
-        checks::dns_subdomain(errors, &at, level);
+        checks::dns_subdomain(errors, &field_path, level);
     }
     for (index, rule) in list(spec, "rules").iter().enumerate() {
         check_rule(rule, &path.child("rules").index(index), errors);
@@ -94,13 +100,13 @@ fn validate(object: &Value, errors: &mut ErrorList) {
 }
 
 fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
-    let at = path.child("subjects");
+    let field_path = path.child("subjects");
     let subjects = list(rule, "subjects");
     if subjects.is_empty() {
-        errors.push(FieldError::required(&at, "subjects must contain at least one value"));
+        errors.push(FieldError::required(&field_path, "subjects must contain at least one value"));
     }
     for (index, subject) in subjects.iter().enumerate() {
-        check_subject(subject, &at.index(index), errors);
+        check_subject(subject, &field_path.index(index), errors);
     }
     let (resources, urls) = (list(rule, "resourceRules"), list(rule, "nonResourceRules"));
     if resources.is_empty() && urls.is_empty() {
@@ -117,25 +123,28 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_subject(subject: &Value, path: &Path, errors: &mut ErrorList) {
     let kind = text(subject, "kind");
-    let Some((_, own)) = SUBJECTS.iter().find(|(known, _)| *known == kind) else {
+    let Some((_, subject_field)) = SUBJECTS.iter().find(|(supported, _)| *supported == kind) else {
         let kinds = SUBJECTS.map(|(kind, _)| kind);
         errors.push(FieldError::not_supported(&path.child("kind"), kind, &kinds));
         return;
     };
-    let (at, who) = (path.child(own), field(subject, own));
-    if who.is_null() {
-        errors.push(FieldError::required(&at, format!("{own} is required when subject kind is '{kind}'")));
+    let (field_path, details) = (path.child(subject_field), field(subject, subject_field));
+    if details.is_null() {
+        errors.push(FieldError::required(
+            &field_path,
+            format!("{subject_field} is required when subject kind is '{kind}'"),
+        ));
     } else {
-        let (at, name) = (at.child("name"), text(who, "name"));
-        if checks::required(errors, &at, name) && kind == "ServiceAccount" && name != "*" {
-            checks::dns_subdomain(errors, &at, name);
+        let (field_path, name) = (field_path.child("name"), text(details, "name"));
+        if checks::required(errors, &field_path, name) && kind == "ServiceAccount" && name != "*" {
+            checks::dns_subdomain(errors, &field_path, name);
         }
         if kind == "ServiceAccount" {
-            let (at, namespace) = (path.child(own).child("namespace"), text(who, "namespace"));
+            let (field_path, namespace) = (path.child(subject_field).child("namespace"), text(details, "namespace"));
             if namespace.is_empty() {
-                errors.push(FieldError::required(&at, "must specify namespace for service account"));
+                errors.push(FieldError::required(&field_path, "must specify namespace for service account"));
             } else {
-                checks::dns_label(errors, &at, namespace);
+                checks::dns_label(errors, &field_path, namespace);
             }
         }
     }
@@ -145,39 +154,39 @@ fn check_subject(subject: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// A list that has at least one value, and no other beside `*`.
-fn check_list(rule: &Value, name: &str, none: &str, many: &str, path: &Path, errors: &mut ErrorList) {
+/// Validates a non-empty list in which `*` must be the only entry if present.
+fn check_list(rule: &Value, name: &str, empty_detail: &str, plural: &str, path: &Path, errors: &mut ErrorList) {
     let values = list(rule, name);
     let path = path.child(name);
     if values.is_empty() {
-        errors.push(FieldError::required(&path, none));
+        errors.push(FieldError::required(&path, empty_detail));
     } else if values.len() > 1 && values.iter().any(|value| value == "*") {
-        let detail = format!("if '*' is present, must not specify other {many}");
+        let detail = format!("if '*' is present, must not specify other {plural}");
         errors.push(FieldError::invalid(&path, values.to_vec(), detail));
     }
 }
 
-fn check_verbs(rule: &Value, known: &[&str], path: &Path, errors: &mut ErrorList) {
+fn check_verbs(rule: &Value, supported: &[&str], path: &Path, errors: &mut ErrorList) {
     check_list(rule, "verbs", "verbs must contain at least one value", "verbs", path, errors);
     let verbs = list(rule, "verbs");
-    let is_known = |verb: &Value| verb == "*" || known.contains(&verb.as_str().unwrap_or_default());
-    if !verbs.iter().all(is_known) {
-        errors.push(FieldError::not_supported(&path.child("verbs"), verbs.to_vec(), known));
+    let is_supported = |verb: &Value| verb == "*" || supported.contains(&verb.as_str().unwrap_or_default());
+    if !verbs.iter().all(is_supported) {
+        errors.push(FieldError::not_supported(&path.child("verbs"), verbs.to_vec(), supported));
     }
 }
 
 fn check_resources(rule: &Value, path: &Path, errors: &mut ErrorList) {
     check_verbs(rule, VERBS, path, errors);
-    let none = "resource rules must supply at least one api group";
-    check_list(rule, "apiGroups", none, "api groups", path, errors);
-    let none = "resource rules must supply at least one resource";
-    check_list(rule, "resources", none, "resources", path, errors);
+    let empty_detail = "resource rules must supply at least one api group";
+    check_list(rule, "apiGroups", empty_detail, "api groups", path, errors);
+    let empty_detail = "resource rules must supply at least one resource";
+    check_list(rule, "resources", empty_detail, "resources", path, errors);
     let namespaces = list(rule, "namespaces");
     if namespaces.is_empty() && flag(rule, "clusterScope") {
         return;
     }
-    let none = "resource rules that are not cluster scoped must supply at least one namespace";
-    check_list(rule, "namespaces", none, "namespaces", path, errors);
+    let empty_detail = "resource rules that are not cluster scoped must supply at least one namespace";
+    check_list(rule, "namespaces", empty_detail, "namespaces", path, errors);
     let path = path.child("namespaces");
     let named = namespaces.iter().enumerate().filter(|(_, namespace)| *namespace != "*");
     for (index, namespace) in named {
@@ -186,10 +195,10 @@ fn check_resources(rule: &Value, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_urls(rule: &Value, path: &Path, errors: &mut ErrorList) {
-    let known = ["delete", "get", "head", "options", "patch", "post", "put"];
-    check_verbs(rule, &known, path, errors);
-    let none = "nonResourceURLs must contain at least one value";
-    check_list(rule, "nonResourceURLs", none, "non-resource URLs", path, errors);
+    let supported = ["delete", "get", "head", "options", "patch", "post", "put"];
+    check_verbs(rule, &supported, path, errors);
+    let empty_detail = "nonResourceURLs must contain at least one value";
+    check_list(rule, "nonResourceURLs", empty_detail, "non-resource URLs", path, errors);
     let path = path.child("nonResourceURLs");
     let urls = list(rule, "nonResourceURLs");
     if matches!(urls, [only] if only == "*") {
@@ -228,7 +237,7 @@ fn url_problem(url: &str) -> Option<&'static str> {
 mod tests {
     use super::*;
 
-    fn said(spec: Value) -> Vec<String> {
+    fn errors_for(spec: Value) -> Vec<String> {
         let mut object = json!({"metadata": {"name": "f"}, "spec": spec});
         crate::set_defaults("flowcontrol.apiserver.k8s.io", "v1", "FlowSchema", &mut object);
         let errors = crate::validate_create("flowcontrol.apiserver.k8s.io", "FlowSchema", &object);
@@ -236,23 +245,25 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_says_who_and_what() {
-        let schema = |rule: Value| said(json!({"priorityLevelConfiguration": {"name": "l"}, "rules": [rule]}));
-        let who = json!([{"kind": "User", "user": {"name": "u"}}]);
-        let what = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "namespaces": ["*"]}]);
-        assert!(schema(json!({"subjects": who, "resourceRules": what})).is_empty());
+    fn rule_requires_valid_subjects_and_resources() {
+        let schema = |rule: Value| errors_for(json!({"priorityLevelConfiguration": {"name": "l"}, "rules": [rule]}));
+        let subjects = json!([{"kind": "User", "user": {"name": "u"}}]);
+        let resource_rules = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"], "namespaces": ["*"]}]);
+        assert!(schema(json!({"subjects": subjects, "resourceRules": resource_rules})).is_empty());
         assert!(
-            schema(json!({"subjects": who, "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/a/*"]}]}))
-                .is_empty()
+            schema(
+                json!({"subjects": subjects, "nonResourceRules": [{"verbs": ["get"], "nonResourceURLs": ["/a/*"]}]})
+            )
+            .is_empty()
         );
         assert_eq!(
-            schema(json!({"subjects": [{"kind": "Group", "user": {"name": "u"}}], "resourceRules": what})),
+            schema(json!({"subjects": [{"kind": "Group", "user": {"name": "u"}}], "resourceRules": resource_rules})),
             [
                 "spec.rules[0].subjects[0].group: group is required when subject kind is 'Group'",
                 "spec.rules[0].subjects[0].user: user is forbidden when subject kind is not 'User'",
             ]
         );
         let urls = json!([{"verbs": ["get"], "nonResourceURLs": ["/a*/b"]}]);
-        assert_eq!(schema(json!({"subjects": who, "nonResourceRules": urls})).len(), 1);
+        assert_eq!(schema(json!({"subjects": subjects, "nonResourceRules": urls})).len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Kinds of `flowcontrol.apiserver.k8s.io`.
+//! The `flowcontrol.apiserver.k8s.io` API group.
 
 mod flow_schema;
 mod priority_level_configuration;
@@ -14,7 +14,7 @@ use crate::{
     kind::Kind,
 };
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "FlowSchema" => &flow_schema::FlowSchema,
@@ -23,7 +23,7 @@ pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     })
 }
 
-/// What is wrong with the status of either kind.
+/// Validates the status conditions of a FlowSchema or PriorityLevelConfiguration.
 fn check_status(object: &Value, errors: &mut ErrorList) {
     let path = Path::new("status").child("conditions");
     let mut seen = HashSet::new();

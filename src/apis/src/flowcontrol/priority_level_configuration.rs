@@ -1,4 +1,4 @@
-//! PriorityLevelConfigurations.
+//! Defaulting and validation for PriorityLevelConfiguration.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::{Value, json};
@@ -6,13 +6,13 @@ use serde_json::{Value, json};
 use super::check_status;
 use crate::{
     checks,
-    json::{default, default_int, field, has, int, text, with},
+    json::{default, default_int, field, has, int, text, with_field},
     kind::Kind,
     metadata,
 };
 
 const QUEUES_MAX: i64 = 10_000_000;
-/// Bits that dealing a hand may take.
+/// Maximum bits of hash entropy that shuffle sharding may need.
 const ENTROPY_MAX: f64 = 60.0;
 
 pub(crate) struct PriorityLevelConfiguration;
@@ -27,19 +27,19 @@ impl Kind for PriorityLevelConfiguration {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             if text(spec, "type") == "Exempt" {
                 default(spec, "exempt", json!({}));
             }
-            with(spec, "exempt", |exempt| {
+            with_field(spec, "exempt", |exempt| {
                 default(exempt, "nominalConcurrencyShares", 0);
                 default(exempt, "lendablePercent", 0);
             });
-            with(spec, "limited", |limited| {
+            with_field(spec, "limited", |limited| {
                 default(limited, "nominalConcurrencyShares", 30);
                 default(limited, "lendablePercent", 0);
-                with(limited, "limitResponse", |response| {
-                    with(response, "queuing", |queuing| {
+                with_field(limited, "limitResponse", |response| {
+                    with_field(response, "queuing", |queuing| {
                         default_int(queuing, "queues", 64);
                         default_int(queuing, "handSize", 8);
                         default_int(queuing, "queueLengthLimit", 50);
@@ -115,20 +115,20 @@ fn check_lendable(level: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_limited(limited: &Value, path: &Path, errors: &mut ErrorList) {
     check_shares(limited, path, errors);
-    let (at, response) = (path.child("limitResponse"), field(limited, "limitResponse"));
-    let queuing_at = at.child("queuing");
+    let (field_path, response) = (path.child("limitResponse"), field(limited, "limitResponse"));
+    let queuing_path = field_path.child("queuing");
     match text(response, "type") {
         "Reject" if has(response, "queuing") => {
             let detail = "must be nil if limited.limitResponse.type is not Limited";
-            errors.push(FieldError::forbidden(&queuing_at, detail));
+            errors.push(FieldError::forbidden(&queuing_path, detail));
         }
         "Reject" => {}
-        "Queue" if has(response, "queuing") => check_queuing(field(response, "queuing"), &queuing_at, errors),
+        "Queue" if has(response, "queuing") => check_queuing(field(response, "queuing"), &queuing_path, errors),
         "Queue" => {
             let detail = "must not be empty if limited.limitResponse.type is Limited";
-            errors.push(FieldError::required(&queuing_at, detail));
+            errors.push(FieldError::required(&queuing_path, detail));
         }
-        other => checks::one_of(errors, &at.child("type"), other, &["Queue", "Reject"]),
+        other => checks::one_of(errors, &field_path.child("type"), other, &["Queue", "Reject"]),
     }
     check_lendable(limited, path, errors);
     if let Some(percent) = int(limited, "borrowingLimitPercent").filter(|percent| *percent < 0) {
@@ -139,35 +139,35 @@ fn check_limited(limited: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_queuing(queuing: &Value, path: &Path, errors: &mut ErrorList) {
     let number = |name: &str| int(queuing, name).unwrap_or_default();
-    let mut refuse = |name: &str, detail: String| {
+    let mut reject = |name: &str, detail: String| {
         errors.push(FieldError::invalid(&path.child(name), number(name), detail));
     };
     if number("queueLengthLimit") <= 0 {
-        refuse("queueLengthLimit", "must be positive".into());
+        reject("queueLengthLimit", "must be positive".into());
     }
     let (queues, hand) = (number("queues"), number("handSize"));
     if queues <= 0 {
-        refuse("queues", "must be positive".into());
+        reject("queues", "must be positive".into());
     } else if queues > QUEUES_MAX {
-        refuse("queues", format!("must not be greater than {QUEUES_MAX}"));
+        reject("queues", format!("must not be greater than {QUEUES_MAX}"));
     }
     if hand <= 0 {
-        refuse("handSize", "must be positive".into());
+        reject("handSize", "must be positive".into());
     } else if hand > queues {
-        refuse("handSize", format!("should not be greater than queues ({queues})"));
+        reject("handSize", format!("should not be greater than queues ({queues})"));
     } else if entropy(queues, hand) > ENTROPY_MAX {
         let detail = format!(
             "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {ENTROPY_MAX}"
         );
-        refuse("handSize", detail);
+        reject("handSize", detail);
     }
 }
 
-/// Bits that it takes to deal a hand of that many of so many queues.
+/// Returns the bits of entropy needed to deal `hand` out of `queues` queues.
 fn entropy(queues: i64, hand: i64) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "there are at most ten million queues")]
     let bits = |left: i64| (left as f64).log2();
-    // A larger hand needs more than is allowed in any case.
+    // A hand of more than 64 exceeds the limit anyway.
     (0..hand.min(64)).map(|dealt| bits(queues - dealt)).sum::<f64>().ceil()
 }
 
@@ -176,21 +176,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_level_is_limited_or_exempt() {
-        let said = |spec: Value| {
+    fn priority_level_is_limited_or_exempt() {
+        let errors_for = |spec: Value| {
             let mut object = json!({"metadata": {"name": "p"}, "spec": spec});
             crate::set_defaults("flowcontrol.apiserver.k8s.io", "v1", "PriorityLevelConfiguration", &mut object);
             let errors = crate::validate_create("flowcontrol.apiserver.k8s.io", "PriorityLevelConfiguration", &object);
             errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect::<Vec<_>>()
         };
-        assert!(said(json!({"type": "Exempt"})).is_empty());
+        assert!(errors_for(json!({"type": "Exempt"})).is_empty());
         assert!(
-            said(json!({"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}}})).is_empty()
+            errors_for(json!({"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": {}}}}))
+                .is_empty()
         );
-        assert_eq!(said(json!({"type": "Limited"})), ["spec.limited: Required value"]);
+        assert_eq!(errors_for(json!({"type": "Limited"})), ["spec.limited: Required value"]);
         let queuing = json!({"queues": 2, "handSize": 3});
         assert_eq!(
-            said(json!({"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": queuing}}})),
+            errors_for(json!({"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": queuing}}})),
             ["spec.limited.limitResponse.queuing.handSize: Invalid value"]
         );
         assert!(entropy(QUEUES_MAX, 3) > ENTROPY_MAX && entropy(64, 8) < ENTROPY_MAX);

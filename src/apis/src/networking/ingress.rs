@@ -1,4 +1,4 @@
-//! Ingresses.
+//! Validation for Ingress.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,14 +8,13 @@ use serde_json::{Value, json};
 
 use crate::{
     checks,
-    core::service::validate::load_balancer_status,
-    ip,
-    json::{field, has, int, list, some, text},
+    core::service::validate::check_load_balancer_status,
+    json::{field, has, int, list, non_null, text},
     kind::Kind,
     metadata,
 };
 
-const CLASS: &str = "kubernetes.io/ingress.class";
+const CLASS_ANNOTATION: &str = "kubernetes.io/ingress.class";
 const PATH_TYPES: &[&str] = &["Exact", "ImplementationSpecific", "Prefix"];
 
 pub(crate) struct Ingress;
@@ -29,17 +28,18 @@ impl Kind for Ingress {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"loadBalancer": {}})
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         validate(object, errors);
         let spec = field(object, "spec");
-        if let (Some(annotation), Some(class)) = (meta::annotation(object, CLASS), some(spec, "ingressClassName"))
+        if let (Some(annotation), Some(class)) =
+            (meta::annotation(object, CLASS_ANNOTATION), non_null(spec, "ingressClassName"))
             && class != annotation
         {
-            let path = Path::new("annotations").child(CLASS);
+            let path = Path::new("annotations").child(CLASS_ANNOTATION);
             errors.push(FieldError::invalid(
                 &path,
                 annotation,
@@ -57,19 +57,27 @@ impl Kind for Ingress {
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         if subresource == Some("status") {
-            let of = |object| field(field(object, "status"), "loadBalancer");
-            load_balancer_status(of(new), of(old), None, &Path::new("status").child("loadBalancer"), errors);
+            let load_balancer = |object| field(field(object, "status"), "loadBalancer");
+            check_load_balancer_status(
+                load_balancer(new),
+                load_balancer(old),
+                None,
+                &Path::new("status").child("loadBalancer"),
+                errors,
+            );
         } else {
             validate(new, errors);
         }
     }
 
     fn warnings(&self, object: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
-        if old.is_none() && meta::annotation(object, CLASS).is_some() && !has(field(object, "spec"), "ingressClassName")
+        if old.is_none()
+            && meta::annotation(object, CLASS_ANNOTATION).is_some()
+            && !has(field(object, "spec"), "ingressClassName")
         {
             warnings.push(format!(
                 "annotation {} is deprecated, please use 'spec.ingressClassName' instead",
-                quoted(CLASS)
+                quoted(CLASS_ANNOTATION)
             ));
         }
     }
@@ -128,43 +136,43 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
         if paths.is_empty() {
             errors.push(FieldError::required(&path, ""));
         }
-        for (index, one) in paths.iter().enumerate() {
-            check_path(one, &path.index(index), errors);
+        for (index, http_path) in paths.iter().enumerate() {
+            check_path(http_path, &path.index(index), errors);
         }
     }
 }
 
-fn check_path(one: &Value, path: &Path, errors: &mut ErrorList) {
-    let (given, at) = (text(one, "path"), path.child("path"));
-    let mut refuse = |detail: &str| errors.push(FieldError::invalid(&at, given, detail));
-    if !has(one, "pathType") {
+fn check_path(http_path: &Value, path: &Path, errors: &mut ErrorList) {
+    let (url_path, field_path) = (text(http_path, "path"), path.child("path"));
+    let mut reject = |detail: &str| errors.push(FieldError::invalid(&field_path, url_path, detail));
+    if !has(http_path, "pathType") {
         errors.push(FieldError::required(&path.child("pathType"), "pathType must be specified"));
         return;
     }
-    match text(one, "pathType") {
+    match text(http_path, "pathType") {
         "Exact" | "Prefix" => {
-            if !given.starts_with('/') {
-                refuse("must be an absolute path");
+            if !url_path.starts_with('/') {
+                reject("must be an absolute path");
             }
             for part in ["//", "/./", "/../", "%2f", "%2F"] {
-                if given.contains(part) {
-                    refuse(&format!("must not contain '{part}'"));
+                if url_path.contains(part) {
+                    reject(&format!("must not contain '{part}'"));
                 }
             }
             for end in ["/..", "/."] {
-                if given.ends_with(end) {
-                    refuse(&format!("cannot end with '{end}'"));
+                if url_path.ends_with(end) {
+                    reject(&format!("cannot end with '{end}'"));
                 }
             }
         }
         "ImplementationSpecific" => {
-            if !given.is_empty() && !given.starts_with('/') {
-                refuse("must be an absolute path");
+            if !url_path.is_empty() && !url_path.starts_with('/') {
+                reject("must be an absolute path");
             }
         }
         other => errors.push(FieldError::not_supported(&path.child("pathType"), other, PATH_TYPES)),
     }
-    check_backend(field(one, "backend"), &path.child("backend"), errors);
+    check_backend(field(http_path, "backend"), &path.child("backend"), errors);
 }
 
 fn check_backend(backend: &Value, path: &Path, errors: &mut ErrorList) {
@@ -192,7 +200,7 @@ fn check_service(service: &Value, backend: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// A reference to an object of any kind.
+/// Validates a `TypedLocalObjectReference`.
 pub(crate) fn check_reference(reference: &Value, path: &Path, errors: &mut ErrorList) {
     if has(reference, "apiGroup") {
         checks::dns_subdomain(errors, &path.child("apiGroup"), text(reference, "apiGroup"));
@@ -209,16 +217,16 @@ pub(crate) fn check_reference(reference: &Value, path: &Path, errors: &mut Error
 mod tests {
     use super::*;
 
-    fn said(spec: Value) -> Vec<String> {
+    fn errors_for(spec: Value) -> Vec<String> {
         let object = json!({"metadata": {"name": "i"}, "spec": spec});
         let errors = crate::validate_create("networking.k8s.io", "Ingress", &object);
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn a_path_leads_to_one_backend() {
+    fn ingress_path_must_be_valid_and_have_one_backend() {
         let path = |path: &str, kind: &str, backend: Value| {
-            said(
+            errors_for(
                 json!({"rules": [{"host": "*.a.example", "http": {"paths": [{"path": path, "pathType": kind, "backend": backend}]}}]}),
             )
         };
@@ -229,6 +237,6 @@ mod tests {
         assert_eq!(path("/", "x", service).len(), 1);
         assert_eq!(path("/", "Exact", json!({})), ["spec.rules[0].http.paths[0].backend: Invalid value"]);
         assert_eq!(path("/", "Exact", json!({"resource": {"kind": "K"}})).len(), 1);
-        assert_eq!(said(json!({})), ["spec: Invalid value"]);
+        assert_eq!(errors_for(json!({})), ["spec: Invalid value"]);
     }
 }

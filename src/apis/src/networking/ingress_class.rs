@@ -1,4 +1,4 @@
-//! IngressClasses.
+//! Defaulting and validation for IngressClass.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::ingress::check_reference;
 use crate::{
     checks,
-    json::{default, field, has, text, with},
+    json::{default, field, has, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -24,7 +24,9 @@ impl Kind for IngressClass {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| with(spec, "parameters", |parameters| default(parameters, "scope", "Cluster")));
+        with_field(object, "spec", |spec| {
+            with_field(spec, "parameters", |parameters| default(parameters, "scope", "Cluster"))
+        });
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -36,21 +38,21 @@ impl Kind for IngressClass {
     }
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
-        let (spec, before) = (field(new, "spec"), field(old, "spec"));
-        checks::immutable_text(errors, &Path::new("spec").child("controller"), spec, before, "controller");
+        let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
+        checks::immutable_string(errors, &Path::new("spec").child("controller"), spec, old_spec, "controller");
         validate(spec, errors);
     }
 }
 
 fn validate(spec: &Value, errors: &mut ErrorList) {
     let path = Path::new("spec");
-    let at = path.child("controller");
+    let field_path = path.child("controller");
     let controller = text(spec, "controller");
     if controller.len() > CONTROLLER_MAX {
-        errors.push(FieldError::too_long(&at, CONTROLLER_MAX));
+        errors.push(FieldError::too_long(&field_path, CONTROLLER_MAX));
     }
-    if checks::required(errors, &at, controller) {
-        checks::invalid(errors, &at, controller, names::is_domain_prefixed_path(controller));
+    if checks::required(errors, &field_path, controller) {
+        checks::invalid(errors, &field_path, controller, names::is_domain_prefixed_path(controller));
     }
     check_parameters(spec, &path, errors);
 }
@@ -61,12 +63,16 @@ fn check_parameters(spec: &Value, path: &Path, errors: &mut ErrorList) {
         return;
     }
     check_reference(parameters, &path, errors);
-    let at = path.child("namespace");
+    let field_path = path.child("namespace");
     let namespace = has(parameters, "namespace").then(|| text(parameters, "namespace"));
     match (text(parameters, "scope"), namespace) {
-        ("Cluster", Some(_)) => errors.push(FieldError::forbidden(&at, "`parameters.scope` is set to 'Cluster'")),
-        ("Namespace", None) => errors.push(FieldError::required(&at, "`parameters.scope` is set to 'Namespace'")),
-        ("Namespace", Some(namespace)) => checks::dns_label(errors, &at, namespace),
+        ("Cluster", Some(_)) => {
+            errors.push(FieldError::forbidden(&field_path, "`parameters.scope` is set to 'Cluster'"))
+        }
+        ("Namespace", None) => {
+            errors.push(FieldError::required(&field_path, "`parameters.scope` is set to 'Namespace'"))
+        }
+        ("Namespace", Some(namespace)) => checks::dns_label(errors, &field_path, namespace),
         ("Cluster", None) => {}
         (other, _) => checks::one_of(errors, &path.child("scope"), other, &["Cluster", "Namespace"]),
     }
@@ -77,7 +83,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn parameters_are_in_a_namespace_or_not() {
+    fn parameters_namespace_must_match_scope() {
         let count = |parameters: serde_json::Value| {
             let mut object =
                 json!({"metadata": {"name": "i"}, "spec": {"controller": "a.example/b", "parameters": parameters}});

@@ -1,4 +1,4 @@
-//! IPAddresses: which address belongs to what.
+//! Validation for IPAddress, which records the object that an IP is allocated to.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -15,10 +15,10 @@ use crate::{
 };
 
 static PARENT: Struct = Struct(&[
-    ("Group", "group", Shape::Text),
-    ("Resource", "resource", Shape::Text),
-    ("Namespace", "namespace", Shape::Text),
-    ("Name", "name", Shape::Text),
+    ("Group", "group", Shape::Str),
+    ("Resource", "resource", Shape::Str),
+    ("Namespace", "namespace", Shape::Str),
+    ("Name", "name", Shape::Str),
 ]);
 
 pub(crate) struct IpAddress;
@@ -52,11 +52,11 @@ impl Kind for IpAddress {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         self.validate_create(new, errors);
-        let of = |object| PARENT.show_pointer(field(field(object, "spec"), "parentRef"));
-        let (now, before) = (of(new), of(old));
-        if now != before {
+        let render_parent = |object| PARENT.render_pointer(field(field(object, "spec"), "parentRef"));
+        let (new_parent, old_parent) = (render_parent(new), render_parent(old));
+        if new_parent != old_parent {
             let path = Path::new("spec").child("parentRef");
-            errors.push(checks::shown(ErrorKind::Invalid, &path, &now, checks::IMMUTABLE));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &new_parent, checks::IMMUTABLE));
         }
     }
 }
@@ -66,7 +66,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn it_is_named_by_its_address_in_canonical_form() {
+    fn name_must_be_canonical_ip() {
         let count = |name: &str| {
             let spec = json!({"parentRef": {"resource": "services", "name": "s"}});
             let object = json!({"metadata": {"name": name}, "spec": spec});

@@ -1,4 +1,4 @@
-//! Kinds of `networking.k8s.io`.
+//! The `networking.k8s.io` API group.
 
 pub(crate) mod ingress;
 mod ingress_class;
@@ -8,7 +8,7 @@ mod service_cidr;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Ingress" => &ingress::Ingress,

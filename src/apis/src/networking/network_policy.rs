@@ -1,4 +1,4 @@
-//! NetworkPolicies.
+//! Defaulting and validation for NetworkPolicy.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::{
     checks, ip,
-    json::{default, each, field, has, int, list, text, with},
+    json::{default, field, for_each_item, has, int, list, text, with_field},
     kind::Kind,
     labels::{self, Values},
     metadata,
@@ -22,9 +22,9 @@ impl Kind for NetworkPolicy {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             for name in ["ingress", "egress"] {
-                each(spec, name, |rule| each(rule, "ports", |port| default(port, "protocol", "TCP")));
+                for_each_item(spec, name, |rule| for_each_item(rule, "ports", |port| default(port, "protocol", "TCP")));
             }
             default(spec, "podSelector", json!({}));
             if list(spec, "policyTypes").is_empty() {
@@ -50,15 +50,15 @@ impl Kind for NetworkPolicy {
         let spec = field(object, "spec");
         for (path, peer) in peers(spec) {
             let (path, block) = (path.child("ipBlock"), field(peer, "ipBlock"));
-            ip::warn_range(&path.child("cidr"), text(block, "cidr"), warnings);
-            for (index, range) in list(block, "except").iter().enumerate() {
-                ip::warn_range(&path.child("except").index(index), range.as_str().unwrap_or_default(), warnings);
+            ip::warn_cidr(&path.child("cidr"), text(block, "cidr"), warnings);
+            for (index, cidr) in list(block, "except").iter().enumerate() {
+                ip::warn_cidr(&path.child("except").index(index), cidr.as_str().unwrap_or_default(), warnings);
             }
         }
     }
 }
 
-/// Both directions: the rules, and who they are about.
+/// For each direction, the field with its rules and the field with a rule's peers.
 const DIRECTIONS: [(&str, &str); 2] = [("ingress", "from"), ("egress", "to")];
 
 fn peers(spec: &Value) -> impl Iterator<Item = (Path, &Value)> {
@@ -71,12 +71,13 @@ fn peers(spec: &Value) -> impl Iterator<Item = (Path, &Value)> {
 }
 
 fn selectors(spec: &Value) -> impl Iterator<Item = &Value> {
-    let of_peers = peers(spec).flat_map(|(_, peer)| [field(peer, "podSelector"), field(peer, "namespaceSelector")]);
-    of_peers.chain([field(spec, "podSelector")])
+    let peer_selectors =
+        peers(spec).flat_map(|(_, peer)| [field(peer, "podSelector"), field(peer, "namespaceSelector")]);
+    peer_selectors.chain([field(spec, "podSelector")])
 }
 
 fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
-    // What was stored before values were checked may be written again.
+    // An object stored with invalid label values may keep them.
     let values = if selectors(old).any(labels::has_invalid_value) { Values::Any } else { Values::Checked };
     let stored: Vec<&str> = peers(old)
         .map(|(_, peer)| field(peer, "ipBlock"))
@@ -110,29 +111,29 @@ fn check_port(port: &Value, path: &Path, errors: &mut ErrorList) {
     if has(port, "protocol") {
         checks::one_of(errors, &path.child("protocol"), text(port, "protocol"), &["TCP", "UDP", "SCTP"]);
     }
-    let (at, end_at) = (path.child("port"), path.child("endPort"));
+    let (field_path, end_path) = (path.child("port"), path.child("endPort"));
     let end = int(port, "endPort");
-    let given = field(port, "port");
-    let refuse_end = |detail: &str, errors: &mut ErrorList| {
+    let value = field(port, "port");
+    let reject_end_port = |detail: &str, errors: &mut ErrorList| {
         if let Some(end) = end {
-            errors.push(FieldError::invalid(&end_at, end, detail));
+            errors.push(FieldError::invalid(&end_path, end, detail));
         }
     };
-    if given.is_null() {
-        refuse_end("may not be specified when `port` is not specified", errors);
-    } else if let Some(name) = given.as_str() {
-        refuse_end("may not be specified when `port` is non-numeric", errors);
-        checks::invalid(errors, &at, name, names::is_valid_port_name(name));
+    if value.is_null() {
+        reject_end_port("may not be specified when `port` is not specified", errors);
+    } else if let Some(name) = value.as_str() {
+        reject_end_port("may not be specified when `port` is non-numeric", errors);
+        checks::invalid(errors, &field_path, name, names::is_valid_port_name(name));
     } else {
-        let number = given.as_i64().unwrap_or_default();
+        let number = value.as_i64().unwrap_or_default();
         if let Some(end) = end {
             if end < number {
-                // The value that is shown is the port's, as in kube-apiserver.
-                errors.push(FieldError::invalid(&end_at, number, "must be greater than or equal to `port`"));
+                // kube-apiserver quotes `port` here, not `endPort`.
+                errors.push(FieldError::invalid(&end_path, number, "must be greater than or equal to `port`"));
             }
-            checks::port_number(errors, &end_at, end);
+            checks::port_number(errors, &end_path, end);
         }
-        checks::port_number(errors, &at, number);
+        checks::port_number(errors, &field_path, number);
     }
 }
 
@@ -145,7 +146,7 @@ fn check_peer(peer: &Value, values: Values, stored: &[&str], path: &Path, errors
         }
     }
     if has(peer, "ipBlock") {
-        check_block(field(peer, "ipBlock"), stored, &path.child("ipBlock"), errors);
+        check_ip_block(field(peer, "ipBlock"), stored, &path.child("ipBlock"), errors);
         if selected {
             errors.push(FieldError::forbidden(path, "may not specify both ipBlock and another peer"));
         }
@@ -154,24 +155,24 @@ fn check_peer(peer: &Value, values: Values, stored: &[&str], path: &Path, errors
     }
 }
 
-fn check_block(block: &Value, stored: &[&str], path: &Path, errors: &mut ErrorList) {
-    let at = path.child("cidr");
-    let range = text(block, "cidr");
-    if !checks::required(errors, &at, range) {
+fn check_ip_block(block: &Value, stored: &[&str], path: &Path, errors: &mut ErrorList) {
+    let field_path = path.child("cidr");
+    let cidr = text(block, "cidr");
+    if !checks::required(errors, &field_path, cidr) {
         return;
     }
     let before = errors.len();
-    ip::check_range_legacy(errors, &at, range, stored);
+    ip::check_cidr_legacy(errors, &field_path, cidr, stored);
     if errors.len() > before {
         return;
     }
-    let at = path.child("except");
+    let field_path = path.child("except");
     for (index, except) in list(block, "except").iter().enumerate() {
-        let (at, except) = (at.index(index), except.as_str().unwrap_or_default());
+        let (field_path, except) = (field_path.index(index), except.as_str().unwrap_or_default());
         let before = errors.len();
-        ip::check_range_legacy(errors, &at, except, stored);
-        if errors.len() == before && !ip::contains_strictly(range, except) {
-            errors.push(FieldError::invalid(&at, except, "must be a strict subset of `cidr`"));
+        ip::check_cidr_legacy(errors, &field_path, except, stored);
+        if errors.len() == before && !ip::contains_strictly(cidr, except) {
+            errors.push(FieldError::invalid(&field_path, except, "must be a strict subset of `cidr`"));
         }
     }
 }
@@ -180,7 +181,7 @@ fn check_block(block: &Value, stored: &[&str], path: &Path, errors: &mut ErrorLi
 mod tests {
     use super::*;
 
-    fn said(spec: Value) -> Vec<String> {
+    fn errors_for(spec: Value) -> Vec<String> {
         let mut object = json!({"metadata": {"name": "p"}, "spec": spec});
         crate::set_defaults("networking.k8s.io", "v1", "NetworkPolicy", &mut object);
         let errors = crate::validate_create("networking.k8s.io", "NetworkPolicy", &object);
@@ -188,8 +189,8 @@ mod tests {
     }
 
     #[test]
-    fn ports_and_peers_are_whole() {
-        let rule = |rule: Value| said(json!({"ingress": [rule]}));
+    fn ports_and_peers_must_be_complete() {
+        let rule = |rule: Value| errors_for(json!({"ingress": [rule]}));
         assert!(rule(json!({"ports": [{"port": 80, "endPort": 81}, {"port": "http"}, {}]})).is_empty());
         assert_eq!(rule(json!({"ports": [{"endPort": 81}]})), ["spec.ingress[0].ports[0].endPort: Invalid value"]);
         assert_eq!(rule(json!({"ports": [{"port": 80, "endPort": 79}]})).len(), 1);
@@ -201,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn a_policy_is_of_the_directions_that_it_has_rules_for() {
+    fn policy_types_default_from_rules() {
         let types = |spec: Value| {
             let mut object = json!({"spec": spec});
             crate::set_defaults("networking.k8s.io", "v1", "NetworkPolicy", &mut object);

@@ -1,4 +1,4 @@
-//! ServiceCIDRs: ranges from which Services get addresses.
+//! Validation for ServiceCIDR, which defines the ranges that cluster IPs are allocated from.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
@@ -17,7 +17,7 @@ impl Kind for ServiceCidr {
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
-        check_ranges(list(field(object, "spec"), "cidrs"), &Path::new("spec").child("cidrs"), errors);
+        check_cidrs(list(field(object, "spec"), "cidrs"), &Path::new("spec").child("cidrs"), errors);
     }
 
     fn validate_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
@@ -25,42 +25,42 @@ impl Kind for ServiceCidr {
             return;
         }
         let path = Path::new("spec").child("cidrs");
-        let (now, before) = (list(field(new, "spec"), "cidrs"), list(field(old, "spec"), "cidrs"));
-        // A second family may be added and taken away; nothing else changes.
-        if now.is_empty() {
+        let (new_cidrs, old_cidrs) = (list(field(new, "spec"), "cidrs"), list(field(old, "spec"), "cidrs"));
+        // A second IP family may be added or removed. Existing entries are immutable.
+        if new_cidrs.is_empty() {
             errors.push(FieldError::required(&path, "at least one CIDR required"));
             return;
         }
-        for (index, (range, stored)) in now.iter().zip(before).enumerate() {
-            if range != stored {
-                errors.push(FieldError::invalid(&path.index(index), range.clone(), checks::IMMUTABLE));
+        for (index, (cidr, stored)) in new_cidrs.iter().zip(old_cidrs).enumerate() {
+            if cidr != stored {
+                errors.push(FieldError::invalid(&path.index(index), cidr.clone(), checks::IMMUTABLE));
             }
         }
-        if now.len() != before.len() {
-            check_ranges(now, &path, errors);
+        if new_cidrs.len() != old_cidrs.len() {
+            check_cidrs(new_cidrs, &path, errors);
         }
     }
 }
 
-fn check_ranges(ranges: &[Value], path: &Path, errors: &mut ErrorList) {
-    let texts: Vec<&str> = ranges.iter().map(|range| range.as_str().unwrap_or_default()).collect();
-    match texts.as_slice() {
+fn check_cidrs(cidrs: &[Value], path: &Path, errors: &mut ErrorList) {
+    let strings: Vec<&str> = cidrs.iter().map(|cidr| cidr.as_str().unwrap_or_default()).collect();
+    match strings.as_slice() {
         [] => errors.push(FieldError::required(path, "at least one CIDR required")),
         [one, other]
             if ip::is_v6(one) == ip::is_v6(other)
-                && texts.iter().all(|range| apimachinery::cidr::parse_sloppy(range).is_some()) =>
+                && strings.iter().all(|cidr| apimachinery::cidr::parse_sloppy(cidr).is_some()) =>
         {
             let detail = "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/96";
-            errors.push(FieldError::invalid(path, ranges.to_vec(), detail));
+            errors.push(FieldError::invalid(path, cidrs.to_vec(), detail));
         }
         [_, _, _, ..] => {
-            errors.push(FieldError::invalid(path, ranges.to_vec(), "may only hold up to 2 values"));
+            errors.push(FieldError::invalid(path, cidrs.to_vec(), "may only hold up to 2 values"));
             return;
         }
         _ => {}
     }
-    for (index, range) in texts.iter().enumerate() {
-        ip::check_range(errors, &path.index(index), range);
+    for (index, cidr) in strings.iter().enumerate() {
+        ip::check_cidr(errors, &path.index(index), cidr);
     }
 }
 
@@ -69,9 +69,9 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn there_is_one_range_a_family() {
-        let count = |ranges: &[&str]| {
-            let object = json!({"metadata": {"name": "s"}, "spec": {"cidrs": ranges}});
+    fn at_most_one_cidr_per_ip_family() {
+        let count = |cidrs: &[&str]| {
+            let object = json!({"metadata": {"name": "s"}, "spec": {"cidrs": cidrs}});
             crate::validate_create("networking.k8s.io", "ServiceCIDR", &object).len()
         };
         assert_eq!(count(&["10.0.0.0/24"]), 0);

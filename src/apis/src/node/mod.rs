@@ -1,10 +1,10 @@
-//! Kinds of `node.k8s.io`.
+//! The `node.k8s.io` API group.
 
 mod runtime_class;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "RuntimeClass" => &runtime_class::RuntimeClass,

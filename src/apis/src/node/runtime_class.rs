@@ -1,4 +1,4 @@
-//! RuntimeClasses.
+//! Validation for RuntimeClass.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +9,16 @@ use crate::{
     checks,
     core::pod::{resources, scheduling},
     golang::{Shape, Struct},
-    json::{field, has, list, some, text},
+    json::{field, has, list, non_null, text},
     kind::Kind,
     labels, metadata,
 };
 
 static TOLERATION: Struct = Struct(&[
-    ("Key", "key", Shape::Text),
-    ("Operator", "operator", Shape::Text),
-    ("Value", "value", Shape::Text),
-    ("Effect", "effect", Shape::Text),
+    ("Key", "key", Shape::Str),
+    ("Operator", "operator", Shape::Str),
+    ("Value", "value", Shape::Str),
+    ("Effect", "effect", Shape::Str),
     ("TolerationSeconds", "tolerationSeconds", Shape::Any),
 ]);
 
@@ -35,7 +35,7 @@ impl Kind for RuntimeClass {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         validate(new, errors);
-        checks::immutable_text(errors, &Path::new("handler"), new, old, "handler");
+        checks::immutable_string(errors, &Path::new("handler"), new, old, "handler");
     }
 }
 
@@ -44,7 +44,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if checks::required(errors, &path, handler) {
         checks::dns_label(errors, &path, handler);
     }
-    if let Some(fixed) = some(field(object, "overhead"), "podFixed") {
+    if let Some(fixed) = non_null(field(object, "overhead"), "podFixed") {
         let path = Path::new("overhead").child("podFixed");
         let limits = json!({"limits": fixed});
         resources::check(errors, &path, &limits, &BTreeSet::new(), resources::check_container_name);
@@ -57,7 +57,12 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         scheduling::check_tolerations(errors, &path, tolerations);
         for (index, toleration) in tolerations.iter().enumerate() {
             if tolerations[..index].contains(toleration) {
-                errors.push(checks::shown(ErrorKind::Duplicate, &path.index(index), &TOLERATION.show(toleration), ""));
+                errors.push(checks::rendered_error(
+                    ErrorKind::Duplicate,
+                    &path.index(index),
+                    &TOLERATION.render(toleration),
+                    "",
+                ));
             }
         }
     }
@@ -68,18 +73,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_class_has_a_handler_and_what_pods_of_it_cost() {
-        let said = |object: Value| {
+    fn handler_overhead_and_tolerations_are_validated() {
+        let errors_for = |object: Value| {
             let errors = crate::validate_create("node.k8s.io", "RuntimeClass", &object);
             errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect::<Vec<_>>()
         };
         let mut object = json!({"metadata": {"name": "r"}, "handler": "wasm", "overhead": {"podFixed": {"cpu": "1m"}}});
-        assert!(said(object.clone()).is_empty());
+        assert!(errors_for(object.clone()).is_empty());
         object["overhead"]["podFixed"] = json!({"x": "1"});
         object["handler"] = "A b".into();
-        assert_eq!(said(object)[0], "handler: Invalid value");
+        assert_eq!(errors_for(object)[0], "handler: Invalid value");
         let tolerations = json!([{"operator": "Exists"}, {"operator": "Exists"}]);
         let object = json!({"metadata": {"name": "r"}, "handler": "w", "scheduling": {"tolerations": tolerations}});
-        assert_eq!(said(object), ["scheduling.tolerations[1]: Duplicate value"]);
+        assert_eq!(errors_for(object), ["scheduling.tolerations[1]: Duplicate value"]);
     }
 }

@@ -1,10 +1,10 @@
-//! Kinds of `policy`.
+//! The `policy` API group.
 
 mod pod_disruption_budget;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "PodDisruptionBudget" => &pod_disruption_budget::PodDisruptionBudget,

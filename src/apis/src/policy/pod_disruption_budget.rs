@@ -1,4 +1,4 @@
-//! PodDisruptionBudgets.
+//! Defaulting and validation for PodDisruptionBudget.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -33,7 +33,7 @@ impl Kind for PodDisruptionBudget {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"disruptionsAllowed": 0, "currentHealthy": 0, "desiredHealthy": 0, "expectedPods": 0})
     }
 
@@ -70,15 +70,15 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
     let path = Path::new("spec");
     if has(spec, "minAvailable") && has(spec, "maxUnavailable") {
         let detail = "minAvailable and maxUnavailable cannot be both set";
-        errors.push(checks::shown(ErrorKind::Invalid, &path, &SPEC.show(spec), detail));
+        errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &SPEC.render(spec), detail));
     }
     for name in ["minAvailable", "maxUnavailable"] {
         if has(spec, name) {
-            check_share(field(spec, name), &path.child(name), errors);
+            check_int_or_percent(field(spec, name), &path.child(name), errors);
         }
     }
-    let stored = labels::has_invalid_value(field(old, "selector"));
-    let values = if stored { Values::Any } else { Values::Checked };
+    let has_stored_invalid_value = labels::has_invalid_value(field(old, "selector"));
+    let values = if has_stored_invalid_value { Values::Any } else { Values::Checked };
     labels::check_selector_with(errors, &path.child("selector"), field(spec, "selector"), values);
     if has(spec, "unhealthyPodEvictionPolicy") {
         let policy = text(spec, "unhealthyPodEvictionPolicy");
@@ -86,14 +86,15 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
     }
 }
 
-/// A number of pods, or their share.
-fn check_share(value: &Value, path: &Path, errors: &mut ErrorList) {
+/// Validates a non-negative integer or a percentage of at most 100%.
+fn check_int_or_percent(value: &Value, path: &Path, errors: &mut ErrorList) {
     match value.as_str() {
-        Some(share) => {
-            checks::invalid(errors, path, share, names::is_valid_percent(share));
-            let over = share.strip_suffix('%').and_then(|digits| digits.parse::<u64>().ok()).is_some_and(|n| n > 100);
-            if over && names::is_valid_percent(share).is_empty() {
-                errors.push(FieldError::invalid(path, share, "must not be greater than 100%"));
+        Some(percent) => {
+            checks::invalid(errors, path, percent, names::is_valid_percent(percent));
+            let exceeds_100 =
+                percent.strip_suffix('%').and_then(|digits| digits.parse::<u64>().ok()).is_some_and(|n| n > 100);
+            if exceeds_100 && names::is_valid_percent(percent).is_empty() {
+                errors.push(FieldError::invalid(path, percent, "must not be greater than 100%"));
             }
         }
         None => checks::non_negative(errors, path, value.as_i64()),
@@ -105,17 +106,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_budget_says_how_many_stay_or_how_many_go() {
-        let said = |spec: Value| {
+    fn min_available_and_max_unavailable_are_exclusive_and_in_range() {
+        let errors_for = |spec: Value| {
             let object = json!({"metadata": {"name": "p"}, "spec": spec});
             crate::validate_create("policy", "PodDisruptionBudget", &object).to_string()
         };
-        assert_eq!(said(json!({"minAvailable": "50%", "selector": {}})), "");
+        assert_eq!(errors_for(json!({"minAvailable": "50%", "selector": {}})), "");
         assert_eq!(
-            said(json!({"minAvailable": 1, "maxUnavailable": 2})),
+            errors_for(json!({"minAvailable": 1, "maxUnavailable": 2})),
             "spec: Invalid value: {\"MinAvailable\":1,\"Selector\":null,\"MaxUnavailable\":2,\"UnhealthyPodEvictionPolicy\":null}: minAvailable and maxUnavailable cannot be both set"
         );
-        assert!(said(json!({"minAvailable": "101%"})).ends_with("must not be greater than 100%"));
-        assert!(said(json!({"maxUnavailable": -1})).ends_with("must be greater than or equal to 0"));
+        assert!(errors_for(json!({"minAvailable": "101%"})).ends_with("must not be greater than 100%"));
+        assert!(errors_for(json!({"maxUnavailable": -1})).ends_with("must be greater than or equal to 0"));
     }
 }

@@ -1,11 +1,11 @@
-//! Kinds of `rbac.authorization.k8s.io`.
+//! The `rbac.authorization.k8s.io` API group.
 
 mod role;
 mod role_binding;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "Role" => &role::ROLE,

@@ -1,4 +1,4 @@
-//! Roles and ClusterRoles.
+//! Defaulting and validation for Role and ClusterRole.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -14,9 +14,9 @@ use crate::{
     labels, metadata,
 };
 
-/// `Role`.
+/// The strategy for Role.
 pub(crate) static ROLE: Role = Role { namespaced: true };
-/// `ClusterRole`.
+/// The strategy for ClusterRole.
 pub(crate) static CLUSTER_ROLE: Role = Role { namespaced: false };
 
 pub(crate) struct Role {
@@ -62,7 +62,7 @@ impl Role {
                 let path = path.index(index);
                 labels::check_selector(errors, &path, selector);
                 if LabelSelector::from_value(selector).is_err() {
-                    errors.push(checks::shown(ErrorKind::Invalid, &path, "null", "invalid label selector."));
+                    errors.push(checks::rendered_error(ErrorKind::Invalid, &path, "null", "invalid label selector."));
                 }
             }
         }
@@ -81,14 +81,14 @@ impl Role {
             require("resources", "resource rules must supply at least one resource");
             return;
         }
-        let mut refuse = |detail: &str| {
+        let mut reject = |detail: &str| {
             errors.push(FieldError::invalid(&path.child("nonResourceURLs"), urls.to_vec(), detail));
         };
         if self.namespaced {
-            refuse("namespaced rules cannot apply to non-resource URLs");
+            reject("namespaced rules cannot apply to non-resource URLs");
         }
         if ["apiGroups", "resources", "resourceNames"].iter().any(|name| !list(rule, name).is_empty()) {
-            refuse("rules cannot apply to both regular resources and non-resource URLs");
+            reject("rules cannot apply to both regular resources and non-resource URLs");
         }
     }
 }
@@ -97,17 +97,20 @@ impl Role {
 mod tests {
     use serde_json::json;
 
-    fn said(kind: &str, rules: serde_json::Value) -> Vec<String> {
+    fn errors_for(kind: &str, rules: serde_json::Value) -> Vec<String> {
         let object = json!({"metadata": {"name": "r:x"}, "rules": rules});
         let errors = crate::validate_create("rbac.authorization.k8s.io", kind, &object);
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn a_rule_is_about_resources_or_about_urls() {
-        assert!(said("Role", json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}])).is_empty());
-        assert!(said("ClusterRole", json!([{"nonResourceURLs": ["/x"], "verbs": ["get"]}])).is_empty());
-        assert_eq!(said("Role", json!([{"nonResourceURLs": ["/x"], "verbs": ["get"], "apiGroups": [""]}])).len(), 2);
-        assert_eq!(said("Role", json!([{}])).len(), 3);
+    fn rule_covers_either_resources_or_non_resource_urls() {
+        assert!(errors_for("Role", json!([{"apiGroups": [""], "resources": ["pods"], "verbs": ["get"]}])).is_empty());
+        assert!(errors_for("ClusterRole", json!([{"nonResourceURLs": ["/x"], "verbs": ["get"]}])).is_empty());
+        assert_eq!(
+            errors_for("Role", json!([{"nonResourceURLs": ["/x"], "verbs": ["get"], "apiGroups": [""]}])).len(),
+            2
+        );
+        assert_eq!(errors_for("Role", json!([{}])).len(), 3);
     }
 }

@@ -1,4 +1,4 @@
-//! RoleBindings and ClusterRoleBindings.
+//! Defaulting and validation for RoleBinding and ClusterRoleBinding.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{default_text, each, field, list, text, with},
+    json::{default_string, field, for_each_item, list, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -17,11 +17,11 @@ use crate::{
 const GROUP: &str = "rbac.authorization.k8s.io";
 
 static ROLE_REF: Struct =
-    Struct(&[("APIGroup", "apiGroup", Shape::Text), ("Kind", "kind", Shape::Text), ("Name", "name", Shape::Text)]);
+    Struct(&[("APIGroup", "apiGroup", Shape::Str), ("Kind", "kind", Shape::Str), ("Name", "name", Shape::Str)]);
 
-/// `RoleBinding`.
+/// The strategy for RoleBinding.
 pub(crate) static ROLE_BINDING: RoleBinding = RoleBinding { namespaced: true };
-/// `ClusterRoleBinding`.
+/// The strategy for ClusterRoleBinding.
 pub(crate) static CLUSTER_ROLE_BINDING: RoleBinding = RoleBinding { namespaced: false };
 
 pub(crate) struct RoleBinding {
@@ -34,10 +34,10 @@ impl Kind for RoleBinding {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "roleRef", |role| default_text(role, "apiGroup", GROUP));
-        each(object, "subjects", |subject| {
+        with_field(object, "roleRef", |role| default_string(role, "apiGroup", GROUP));
+        for_each_item(object, "subjects", |subject| {
             if matches!(text(subject, "kind"), "User" | "Group") {
-                default_text(subject, "apiGroup", GROUP);
+                default_string(subject, "apiGroup", GROUP);
             }
         });
     }
@@ -53,9 +53,14 @@ impl Kind for RoleBinding {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         self.validate(new, errors);
-        let (now, before) = (ROLE_REF.show(field(new, "roleRef")), ROLE_REF.show(field(old, "roleRef")));
-        if now != before {
-            errors.push(checks::shown(ErrorKind::Invalid, &Path::new("roleRef"), &now, "cannot change roleRef"));
+        let (new_ref, old_ref) = (ROLE_REF.render(field(new, "roleRef")), ROLE_REF.render(field(old, "roleRef")));
+        if new_ref != old_ref {
+            errors.push(checks::rendered_error(
+                ErrorKind::Invalid,
+                &Path::new("roleRef"),
+                &new_ref,
+                "cannot change roleRef",
+            ));
         }
     }
 }
@@ -78,20 +83,20 @@ impl RoleBinding {
     fn check_subject(&self, subject: &Value, path: &Path, errors: &mut ErrorList) {
         let name = text(subject, "name");
         checks::required(errors, &path.child("name"), name);
-        let (group, at) = (text(subject, "apiGroup"), path.child("apiGroup"));
+        let (group, field_path) = (text(subject, "apiGroup"), path.child("apiGroup"));
         match text(subject, "kind") {
             "ServiceAccount" => {
                 if !name.is_empty() {
                     checks::dns_subdomain(errors, &path.child("name"), name);
                 }
                 if !group.is_empty() {
-                    errors.push(FieldError::not_supported(&at, group, &[""]));
+                    errors.push(FieldError::not_supported(&field_path, group, &[""]));
                 }
                 if !self.namespaced {
                     checks::required(errors, &path.child("namespace"), text(subject, "namespace"));
                 }
             }
-            "User" | "Group" => checks::one_of(errors, &at, group, &[GROUP]),
+            "User" | "Group" => checks::one_of(errors, &field_path, group, &[GROUP]),
             other => {
                 let kinds = ["ServiceAccount", "User", "Group"];
                 errors.push(FieldError::not_supported(&path.child("kind"), other, &kinds));
@@ -115,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_are_of_three_kinds() {
+    fn subject_must_be_user_group_or_service_account() {
         let count = |subject: Value| crate::validate_create(GROUP, "ClusterRoleBinding", &binding(&subject)).len();
         assert_eq!(count(json!({"kind": "User", "name": "u"})), 0);
         assert_eq!(count(json!({"kind": "ServiceAccount", "name": "u", "namespace": "n"})), 0);
@@ -124,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_bound_does_not_change() {
+    fn role_ref_is_immutable() {
         let old = binding(&json!({"kind": "User", "name": "u"}));
         let mut new = old.clone();
         new["roleRef"]["name"] = "other".into();

@@ -1,4 +1,4 @@
-//! ResourceClaims and the templates they are made from.
+//! Defaulting and validation for ResourceClaim and ResourceClaimTemplate.
 
 use std::collections::HashSet;
 
@@ -14,7 +14,7 @@ use crate::{
     core::pod::affinity::check_node_selector,
     golang::{Shape, Struct},
     ip,
-    json::{default, field, has, list, some, text, with},
+    json::{default, field, has, list, non_null, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -27,14 +27,14 @@ const BINDING_MAX: usize = 4;
 const INTERFACE_MAX: usize = 256;
 const HARDWARE_MAX: usize = 128;
 const ADDRESSES_MAX: usize = 16;
-const BOTH_LISTS: [(&str, &str); 2] =
+const BINDING_CONDITION_FIELDS: [(&str, &str); 2] =
     [("bindingConditions", "bindingFailureConditions"), ("bindingFailureConditions", "bindingConditions")];
 
 static DEVICE: Struct = Struct(&[
-    ("Driver", "driver", Shape::Text),
-    ("Pool", "pool", Shape::Text),
-    ("Device", "device", Shape::Text),
-    ("ShareID", "shareID", Shape::Text),
+    ("Driver", "driver", Shape::Str),
+    ("Pool", "pool", Shape::Str),
+    ("Device", "device", Shape::Str),
+    ("ShareID", "shareID", Shape::Str),
 ]);
 static METADATA: Struct = Struct(&[
     ("name", "name", Shape::Omit(&Shape::Any)),
@@ -52,10 +52,10 @@ static METADATA: Struct = Struct(&[
     ("finalizers", "finalizers", Shape::Omit(&Shape::Any)),
 ]);
 static OWNER: Struct = Struct(&[
-    ("apiVersion", "apiVersion", Shape::Text),
-    ("kind", "kind", Shape::Text),
-    ("name", "name", Shape::Text),
-    ("uid", "uid", Shape::Text),
+    ("apiVersion", "apiVersion", Shape::Str),
+    ("kind", "kind", Shape::Str),
+    ("name", "name", Shape::Str),
+    ("uid", "uid", Shape::Str),
     ("controller", "controller", Shape::Omit(&Shape::Any)),
     ("blockOwnerDeletion", "blockOwnerDeletion", Shape::Omit(&Shape::Any)),
 ]);
@@ -68,7 +68,7 @@ impl Kind for ResourceClaim {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", request::defaults);
+        with_field(object, "spec", request::defaults);
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -81,9 +81,9 @@ impl Kind for ResourceClaim {
             check_status(new, old, errors);
             return;
         }
-        let (now, before) = (request::SPEC.show(field(new, "spec")), request::SPEC.show(field(old, "spec")));
-        if now != before {
-            errors.push(checks::shown(ErrorKind::Invalid, &Path::new("spec"), &now, checks::IMMUTABLE));
+        let (new_spec, old_spec) = (request::SPEC.render(field(new, "spec")), request::SPEC.render(field(old, "spec")));
+        if new_spec != old_spec {
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new("spec"), &new_spec, checks::IMMUTABLE));
         }
     }
 }
@@ -92,9 +92,9 @@ pub(super) struct ResourceClaimTemplate;
 
 impl Kind for ResourceClaimTemplate {
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "metadata", json!({}));
-            with(spec, "spec", request::defaults);
+            with_field(spec, "spec", request::defaults);
         });
     }
 
@@ -106,18 +106,18 @@ impl Kind for ResourceClaimTemplate {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         self.validate_create(new, errors);
-        let (now, before) = (shown(field(new, "spec")), shown(field(old, "spec")));
-        if now != before {
-            errors.push(checks::shown(ErrorKind::Invalid, &Path::new("spec"), &now, checks::IMMUTABLE));
+        let (new_spec, old_spec) = (render_template_spec(field(new, "spec")), render_template_spec(field(old, "spec")));
+        if new_spec != old_spec {
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new("spec"), &new_spec, checks::IMMUTABLE));
         }
     }
 }
 
-/// A template gives its claims labels and annotations, and nothing else.
+/// A template's metadata may contain only labels and annotations.
 fn check_template_metadata(meta: &Value, path: &Path, errors: &mut ErrorList) {
-    metadata::annotations(field(meta, "annotations"), &path.child("annotations"), errors);
-    metadata::labels(field(meta, "labels"), &path.child("labels"), errors);
-    for (name, told) in [
+    metadata::check_annotations(field(meta, "annotations"), &path.child("annotations"), errors);
+    metadata::check_labels(field(meta, "labels"), &path.child("labels"), errors);
+    for (name, error_name) in [
         ("name", "name"),
         ("generateName", "generateName"),
         ("namespace", "namespace"),
@@ -133,32 +133,32 @@ fn check_template_metadata(meta: &Value, path: &Path, errors: &mut ErrorList) {
         let value = field(meta, name);
         let empty = value.is_null() || value == "" || value == 0 || value.as_array().is_some_and(Vec::is_empty);
         if !empty {
-            errors.push(FieldError::forbidden(&path.child(told), "cannot be set"));
+            errors.push(FieldError::forbidden(&path.child(error_name), "cannot be set"));
         }
     }
 }
 
-/// The spec of a template, in which metadata has no name of its own.
-fn shown(spec: &Value) -> String {
-    let metadata = METADATA.show(field(spec, "metadata"));
-    let open = metadata.strip_suffix('}').unwrap_or(&metadata);
-    let comma = if open.len() > 1 { "," } else { "" };
-    format!("{open}{comma}\"Spec\":{}}}", request::SPEC.show(field(spec, "spec")))
+/// Renders a template's spec, in which Go embeds the metadata fields.
+fn render_template_spec(spec: &Value) -> String {
+    let metadata = METADATA.render(field(spec, "metadata"));
+    let unclosed = metadata.strip_suffix('}').unwrap_or(&metadata);
+    let comma = if unclosed.len() > 1 { "," } else { "" };
+    format!("{unclosed}{comma}\"Spec\":{}}}", request::SPEC.render(field(spec, "spec")))
 }
 
 fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
-    let (path, status, before) = (Path::new("status"), field(new, "status"), field(old, "status"));
-    let known = request::names(field(field(new, "spec"), "devices"));
-    check_reserved(list(status, "reservedFor"), &path.child("reservedFor"), errors);
+    let (path, status, old_status) = (Path::new("status"), field(new, "status"), field(old, "status"));
+    let request_names = request::names(field(field(new, "spec"), "devices"));
+    check_reserved_for(list(status, "reservedFor"), &path.child("reservedFor"), errors);
     let allocation = field(status, "allocation");
     check_devices(list(status, "devices"), allocation, &path.child("devices"), errors);
-    if let (Some(_), true) = (some(before, "allocation"), !allocation.is_null()) {
-        if field(before, "allocation") != allocation {
-            let at = path.child("allocation");
-            errors.push(FieldError::invalid(&at, allocation.clone(), checks::IMMUTABLE));
+    if let (Some(_), true) = (non_null(old_status, "allocation"), !allocation.is_null()) {
+        if field(old_status, "allocation") != allocation {
+            let field_path = path.child("allocation");
+            errors.push(FieldError::invalid(&field_path, allocation.clone(), checks::IMMUTABLE));
         }
     } else if !allocation.is_null() {
-        check_allocation(allocation, &known, &path.child("allocation"), errors);
+        check_allocation(allocation, &request_names, &path.child("allocation"), errors);
     }
     if allocation.is_null() && !list(status, "reservedFor").is_empty() {
         let detail = "may not be specified when `allocated` is not set";
@@ -166,33 +166,33 @@ fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
     }
 }
 
-fn check_reserved(users: &[Value], path: &Path, errors: &mut ErrorList) {
-    request::check_size(users, RESERVED_MAX, path, errors);
+fn check_reserved_for(consumers: &[Value], path: &Path, errors: &mut ErrorList) {
+    request::check_size(consumers, RESERVED_MAX, path, errors);
     let mut seen = HashSet::new();
-    for (index, user) in users.iter().enumerate() {
+    for (index, consumer) in consumers.iter().enumerate() {
         let path = path.index(index);
         for name in ["resource", "name", "uid"] {
-            checks::required(errors, &path.child(name), text(user, name));
+            checks::required(errors, &path.child(name), text(consumer, name));
         }
-        if !seen.insert(text(user, "uid")) {
-            errors.push(FieldError::duplicate(&path, text(user, "uid")));
+        if !seen.insert(text(consumer, "uid")) {
+            errors.push(FieldError::duplicate(&path, text(consumer, "uid")));
         }
     }
 }
 
-fn check_allocation(allocation: &Value, known: &request::Names<'_>, path: &Path, errors: &mut ErrorList) {
-    let (at, devices) = (path.child("devices"), field(allocation, "devices"));
+fn check_allocation(allocation: &Value, request_names: &request::Names<'_>, path: &Path, errors: &mut ErrorList) {
+    let (field_path, devices) = (path.child("devices"), field(allocation, "devices"));
     let results = list(devices, "results");
-    request::check_size(results, RESULTS_MAX, &at.child("results"), errors);
+    request::check_size(results, RESULTS_MAX, &field_path.child("results"), errors);
     for (index, result) in results.iter().enumerate() {
-        check_result(result, known, &at.child("results").index(index), errors);
+        check_result(result, request_names, &field_path.child("results").index(index), errors);
     }
     let configs = list(devices, "config");
-    request::check_size(configs, CONFIGS_MAX, &at.child("config"), errors);
+    request::check_size(configs, CONFIGS_MAX, &field_path.child("config"), errors);
     for (index, config) in configs.iter().enumerate() {
-        let path = at.child("config").index(index);
+        let path = field_path.child("config").index(index);
         checks::required_one_of(errors, &path.child("source"), text(config, "source"), &["FromClaim", "FromClass"]);
-        request::check_names(list(config, "requests"), known, &path.child("requests"), errors);
+        request::check_names(list(config, "requests"), request_names, &path.child("requests"), errors);
         request::check_config(config, &path, errors);
     }
     if has(allocation, "nodeSelector") {
@@ -200,8 +200,8 @@ fn check_allocation(allocation: &Value, known: &request::Names<'_>, path: &Path,
     }
 }
 
-fn check_result(result: &Value, known: &request::Names<'_>, path: &Path, errors: &mut ErrorList) {
-    request::check_name(text(result, "request"), known, &path.child("request"), errors);
+fn check_result(result: &Value, request_names: &request::Names<'_>, path: &Path, errors: &mut ErrorList) {
+    request::check_name(text(result, "request"), request_names, &path.child("request"), errors);
     check_device_name(result, path, errors);
     check_binding(result, path, errors);
     if has(result, "shareID") {
@@ -210,33 +210,32 @@ fn check_result(result: &Value, known: &request::Names<'_>, path: &Path, errors:
 }
 
 fn check_uid(uid: &str, path: &Path, errors: &mut ErrorList) {
-    let form = uid.len() == 36
-        && uid
-            .bytes()
-            .enumerate()
-            .all(|(at, byte)| if matches!(at, 8 | 13 | 18 | 23) { byte == b'-' } else { byte.is_ascii_hexdigit() });
-    let why = if uid.len() != 36 {
+    let is_well_formed = uid.len() == 36
+        && uid.bytes().enumerate().all(|(index, byte)| {
+            if matches!(index, 8 | 13 | 18 | 23) { byte == b'-' } else { byte.is_ascii_hexdigit() }
+        });
+    let detail = if uid.len() != 36 {
         format!("error validating uid: invalid UUID length: {}", uid.len())
-    } else if !form {
+    } else if !is_well_formed {
         "error validating uid: invalid UUID format".into()
     } else if uid.bytes().any(|byte| byte.is_ascii_uppercase()) {
         "uid must be in RFC 4122 normalized form, `xxxxxxxx-xxxx-xxxx-xxxx-xxxxxxxxxxxx` with lowercase hexadecimal characters".into()
     } else {
         return;
     };
-    errors.push(FieldError::invalid(path, uid, why));
+    errors.push(FieldError::invalid(path, uid, detail));
 }
 
-/// Driver, pool and device.
+/// Validates the `driver`, `pool` and `device` that identify a device.
 fn check_device_name(device: &Value, path: &Path, errors: &mut ErrorList) {
     request::check_driver(text(device, "driver"), &path.child("driver"), errors);
     super::slice::check_pool_name(text(device, "pool"), &path.child("pool"), errors);
     checks::dns_label(errors, &path.child("device"), text(device, "device"));
 }
 
-/// Conditions that have to hold before a device can be used, and those that say that it never will.
+/// Validates `bindingConditions` and `bindingFailureConditions`, each of which requires the other.
 pub(super) fn check_binding(device: &Value, path: &Path, errors: &mut ErrorList) {
-    for (name, _) in BOTH_LISTS {
+    for (name, _) in BINDING_CONDITION_FIELDS {
         let (path, conditions) = (path.child(name), list(device, name));
         request::check_size(conditions, BINDING_MAX, &path, errors);
         let mut seen = HashSet::new();
@@ -248,7 +247,7 @@ pub(super) fn check_binding(device: &Value, path: &Path, errors: &mut ErrorList)
             }
         }
     }
-    for (name, other) in BOTH_LISTS {
+    for (name, other) in BINDING_CONDITION_FIELDS {
         if !list(device, name).is_empty() && list(device, other).is_empty() {
             let detail = format!("{other} are required to use {name}");
             errors.push(FieldError::invalid(&path.child(other), Value::Null, detail));
@@ -279,11 +278,11 @@ fn check_devices(devices: &[Value], allocation: &Value, path: &Path, errors: &mu
     let mut seen = HashSet::new();
     for (index, device) in devices.iter().enumerate() {
         let path = path.index(index);
-        let shown = DEVICE.show(device);
+        let rendered = DEVICE.render(device);
         check_device_name(device, &path, errors);
-        if !results.iter().any(|result| DEVICE.show(result) == shown) {
+        if !results.iter().any(|result| DEVICE.render(result) == rendered) {
             let detail = "must be an allocated device in the claim";
-            errors.push(checks::shown(ErrorKind::Invalid, &path, &shown, detail));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &rendered, detail));
         }
         let conditions = list(device, "conditions");
         request::check_size(conditions, CONDITIONS_MAX, &path.child("conditions"), errors);
@@ -292,8 +291,8 @@ fn check_devices(devices: &[Value], allocation: &Value, path: &Path, errors: &mu
         if has(device, "data") {
             request::check_parameters(field(device, "data"), &path.child("data"), errors);
         }
-        if !seen.insert(shown.clone()) {
-            errors.push(checks::shown(ErrorKind::Duplicate, &path, &shown, ""));
+        if !seen.insert(rendered.clone()) {
+            errors.push(checks::rendered_error(ErrorKind::Duplicate, &path, &rendered, ""));
         }
     }
 }
@@ -309,13 +308,14 @@ mod tests {
         object
     }
 
-    fn said(errors: &ErrorList) -> Vec<String> {
+    fn errors_for(errors: &ErrorList) -> Vec<String> {
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn a_request_is_exact_or_a_list_of_alternatives() {
-        let check = |requests| said(&crate::validate_create("resource.k8s.io", "ResourceClaim", &claim(requests)));
+    fn request_requires_either_exactly_or_first_available() {
+        let check =
+            |requests| errors_for(&crate::validate_create("resource.k8s.io", "ResourceClaim", &claim(requests)));
         let exact = json!({"deviceClassName": "a", "selectors": [{"cel": {"expression": "device.driver == 'a'"}}]});
         assert!(check(json!([{"name": "r", "exactly": exact}])).is_empty());
         assert_eq!(check(json!([{"name": "r"}])), ["spec.devices.requests[0]: Required value"]);
@@ -326,28 +326,29 @@ mod tests {
     }
 
     #[test]
-    fn what_was_asked_for_stays_and_what_was_given_was_asked_for() {
+    fn spec_is_immutable_and_allocation_must_name_a_request() {
         let old = claim(json!([{"name": "r", "exactly": {"deviceClassName": "a"}}]));
         let new = claim(json!([{"name": "r", "exactly": {"deviceClassName": "b"}}]));
         let errors = crate::validate_update("resource.k8s.io", "ResourceClaim", None, &new, &old);
-        assert_eq!(said(&errors), ["spec: Invalid value"]);
+        assert_eq!(errors_for(&errors), ["spec: Invalid value"]);
         let mut new = old.clone();
         let result = json!({"request": "r", "driver": "d.example", "pool": "p", "device": "v"});
         new["status"] = json!({"allocation": {"devices": {"results": [result]}}});
-        let check =
-            |new: &Value| said(&crate::validate_update("resource.k8s.io", "ResourceClaim", Some("status"), new, &old));
+        let check = |new: &Value| {
+            errors_for(&crate::validate_update("resource.k8s.io", "ResourceClaim", Some("status"), new, &old))
+        };
         assert!(check(&new).is_empty());
         new["status"]["allocation"]["devices"]["results"][0]["request"] = "other".into();
         assert_eq!(check(&new), ["status.allocation.devices.results[0].request: Invalid value"]);
     }
 
     #[test]
-    fn a_template_shows_its_metadata_beside_its_spec() {
+    fn template_spec_renders_with_inline_metadata() {
         let spec = json!({"metadata": {"labels": {"a": "}"}}, "spec": {}});
         assert_eq!(
-            shown(&spec),
+            render_template_spec(&spec),
             "{\"labels\":{\"a\":\"}\"},\"Spec\":{\"Devices\":{\"Requests\":null,\"Constraints\":null,\"Config\":null}}}"
         );
-        assert!(shown(&json!({})).starts_with("{\"Spec\":"));
+        assert!(render_template_spec(&json!({})).starts_with("{\"Spec\":"));
     }
 }

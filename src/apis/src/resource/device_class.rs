@@ -1,4 +1,4 @@
-//! DeviceClasses.
+//! Validation for DeviceClass.
 
 use apimachinery::field::{ErrorList, Path};
 use serde_json::Value;
@@ -37,10 +37,10 @@ impl Kind for DeviceClass {
 fn validate(object: &Value, errors: &mut ErrorList) {
     let (path, spec) = (Path::new("spec"), field(object, "spec"));
     request::check_selectors(list(spec, "selectors"), &path.child("selectors"), errors);
-    let (at, configs) = (path.child("config"), list(spec, "config"));
-    request::check_size(configs, CONFIGS_MAX, &at, errors);
+    let (field_path, configs) = (path.child("config"), list(spec, "config"));
+    request::check_size(configs, CONFIGS_MAX, &field_path, errors);
     for (index, config) in configs.iter().enumerate() {
-        request::check_config(config, &at.index(index), errors);
+        request::check_config(config, &field_path.index(index), errors);
     }
     let name = text(spec, "extendedResourceName");
     if has(spec, "extendedResourceName") && !is_extended(name) {

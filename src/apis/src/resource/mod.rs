@@ -1,4 +1,4 @@
-//! Kinds of `resource.k8s.io`.
+//! The `resource.k8s.io` API group.
 
 mod claim;
 mod device_class;
@@ -7,7 +7,7 @@ mod slice;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "ResourceClaim" => &claim::ResourceClaim,

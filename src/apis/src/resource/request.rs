@@ -1,4 +1,5 @@
-//! What a claim asks for: requests, constraints between them, configuration. Claims, templates of claims and classes share it.
+//! Validation of device requests, constraints and configuration, shared by ResourceClaim, ResourceClaimTemplate and
+//! DeviceClass.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -12,18 +13,18 @@ use serde_json::Value;
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{default, default_int, default_text, each, field, has, int, list, some, text, with},
+    json::{default, default_int, default_string, field, for_each_item, has, int, list, non_null, text, with_field},
 };
 
 const REQUESTS_MAX: usize = 32;
-const ALTERNATIVES_MAX: usize = 8;
+const SUBREQUESTS_MAX: usize = 8;
 const EXPRESSION_MAX: usize = 10 * 1024;
 const PARAMETERS_MAX: usize = 10 * 1024;
 const TOLERATIONS_MAX: usize = 16;
-const NO_REQUEST: &str =
+const UNKNOWN_REQUEST: &str =
     "must be the name of a request in the claim or the name of a request and a subrequest separated by '/'";
 
-/// `ResourceClaimSpec`.
+/// The Go layout of `ResourceClaimSpec`.
 pub(super) static SPEC: Struct = Struct(&[("Devices", "devices", Shape::Struct(&CLAIM))]);
 static CLAIM: Struct = Struct(&[
     ("Requests", "requests", Shape::List(&REQUEST)),
@@ -31,35 +32,35 @@ static CLAIM: Struct = Struct(&[
     ("Config", "config", Shape::List(&CONFIG)),
 ]);
 static REQUEST: Struct = Struct(&[
-    ("Name", "name", Shape::Text),
+    ("Name", "name", Shape::Str),
     ("Exactly", "exactly", Shape::Pointer(&EXACT)),
-    ("FirstAvailable", "firstAvailable", Shape::List(&ALTERNATIVE)),
+    ("FirstAvailable", "firstAvailable", Shape::List(&SUBREQUEST)),
 ]);
 static EXACT: Struct = Struct(&[
-    ("DeviceClassName", "deviceClassName", Shape::Text),
+    ("DeviceClassName", "deviceClassName", Shape::Str),
     ("Selectors", "selectors", Shape::List(&SELECTOR)),
-    ("AllocationMode", "allocationMode", Shape::Text),
+    ("AllocationMode", "allocationMode", Shape::Str),
     ("Count", "count", Shape::Int),
     ("AdminAccess", "adminAccess", Shape::Any),
     ("Tolerations", "tolerations", Shape::List(&TOLERATION)),
     ("Capacity", "capacity", Shape::Pointer(&CAPACITY)),
 ]);
-static ALTERNATIVE: Struct = Struct(&[
-    ("Name", "name", Shape::Text),
-    ("DeviceClassName", "deviceClassName", Shape::Text),
+static SUBREQUEST: Struct = Struct(&[
+    ("Name", "name", Shape::Str),
+    ("DeviceClassName", "deviceClassName", Shape::Str),
     ("Selectors", "selectors", Shape::List(&SELECTOR)),
-    ("AllocationMode", "allocationMode", Shape::Text),
+    ("AllocationMode", "allocationMode", Shape::Str),
     ("Count", "count", Shape::Int),
     ("Tolerations", "tolerations", Shape::List(&TOLERATION)),
     ("Capacity", "capacity", Shape::Pointer(&CAPACITY)),
 ]);
 static SELECTOR: Struct = Struct(&[("CEL", "cel", Shape::Pointer(&CEL))]);
-static CEL: Struct = Struct(&[("Expression", "expression", Shape::Text)]);
+static CEL: Struct = Struct(&[("Expression", "expression", Shape::Str)]);
 static TOLERATION: Struct = Struct(&[
-    ("Key", "key", Shape::Text),
-    ("Operator", "operator", Shape::Text),
-    ("Value", "value", Shape::Text),
-    ("Effect", "effect", Shape::Text),
+    ("Key", "key", Shape::Str),
+    ("Operator", "operator", Shape::Str),
+    ("Value", "value", Shape::Str),
+    ("Effect", "effect", Shape::Str),
     ("TolerationSeconds", "tolerationSeconds", Shape::Any),
 ]);
 static CAPACITY: Struct = Struct(&[("Requests", "requests", Shape::Quantities)]);
@@ -69,48 +70,49 @@ static CONSTRAINT: Struct = Struct(&[
     ("DistinctAttribute", "distinctAttribute", Shape::Any),
 ]);
 static CONFIG: Struct = Struct(&[("Requests", "requests", Shape::Any), ("Opaque", "opaque", Shape::Pointer(&OPAQUE))]);
-static OPAQUE: Struct = Struct(&[("Driver", "driver", Shape::Text), ("Parameters", "parameters", Shape::Any)]);
+static OPAQUE: Struct = Struct(&[("Driver", "driver", Shape::Str), ("Parameters", "parameters", Shape::Any)]);
 
-/// Fills in the spec of a claim.
+/// Defaults a ResourceClaim spec.
 pub(super) fn defaults(spec: &mut Value) {
-    with(spec, "devices", |devices| {
-        each(devices, "requests", |request| {
-            with(request, "exactly", request_defaults);
-            each(request, "firstAvailable", request_defaults);
+    with_field(spec, "devices", |devices| {
+        for_each_item(devices, "requests", |request| {
+            with_field(request, "exactly", request_defaults);
+            for_each_item(request, "firstAvailable", request_defaults);
         });
     });
 }
 
 fn request_defaults(request: &mut Value) {
-    default_text(request, "allocationMode", "ExactCount");
+    default_string(request, "allocationMode", "ExactCount");
     if text(request, "allocationMode") == "ExactCount" {
         default_int(request, "count", 1);
     }
-    each(request, "tolerations", |toleration| default(toleration, "operator", "Equal"));
-    each(request, "tolerations", |toleration| default_text(toleration, "operator", "Equal"));
+    for_each_item(request, "tolerations", |toleration| default(toleration, "operator", "Equal"));
+    for_each_item(request, "tolerations", |toleration| default_string(toleration, "operator", "Equal"));
 }
 
-/// The names of a claim's requests, each with those of its alternatives.
+/// The names of a claim's requests, each with the names of its subrequests.
 pub(super) type Names<'a> = BTreeMap<&'a str, HashSet<&'a str>>;
 
 pub(super) fn names(devices: &Value) -> Names<'_> {
     list(devices, "requests")
         .iter()
         .map(|request| {
-            let alternatives = list(request, "firstAvailable").iter().map(|one| text(one, "name")).collect();
-            (text(request, "name"), alternatives)
+            let subrequests =
+                list(request, "firstAvailable").iter().map(|subrequest| text(subrequest, "name")).collect();
+            (text(request, "name"), subrequests)
         })
         .collect()
 }
 
-/// A list with at most so many elements.
+/// Rejects a list of more than `max` items.
 pub(super) fn check_size(items: &[Value], max: usize, path: &Path, errors: &mut ErrorList) {
     if items.len() > max {
         errors.push(FieldError::too_many(path, items.len(), max));
     }
 }
 
-/// A list of names of requests.
+/// Validates a list of unique request references.
 pub(super) fn check_names(requests: &[Value], names: &Names<'_>, path: &Path, errors: &mut ErrorList) {
     check_size(requests, REQUESTS_MAX, path, errors);
     let mut seen = HashSet::new();
@@ -123,87 +125,87 @@ pub(super) fn check_names(requests: &[Value], names: &Names<'_>, path: &Path, er
     }
 }
 
-/// A name of a request, or of one of its alternatives.
+/// Validates a reference of the form `REQUEST` or `REQUEST/SUBREQUEST`.
 pub(super) fn check_name(name: &str, names: &Names<'_>, path: &Path, errors: &mut ErrorList) {
     let parts: Vec<&str> = name.split('/').collect();
     if parts.len() > 2 {
-        errors.push(FieldError::invalid(path, name, NO_REQUEST));
+        errors.push(FieldError::invalid(path, name, UNKNOWN_REQUEST));
         return;
     }
     for part in &parts {
         checks::dns_label(errors, path, part);
     }
-    let known = match parts.as_slice() {
+    let exists = match parts.as_slice() {
         [request] => names.contains_key(request),
-        [request, alternative] => names.get(request).is_some_and(|known| known.contains(alternative)),
+        [request, subrequest] => names.get(request).is_some_and(|subrequests| subrequests.contains(subrequest)),
         _ => false,
     };
-    if !known {
-        errors.push(FieldError::invalid(path, name, NO_REQUEST));
+    if !exists {
+        errors.push(FieldError::invalid(path, name, UNKNOWN_REQUEST));
     }
 }
 
-/// What is wrong with the devices that a claim asks for.
+/// Validates a claim's `spec.devices`.
 pub(super) fn check(devices: &Value, path: &Path, errors: &mut ErrorList) {
-    let known = names(devices);
-    let (at, requests) = (path.child("requests"), list(devices, "requests"));
-    check_size(requests, REQUESTS_MAX, &at, errors);
+    let request_names = names(devices);
+    let (field_path, requests) = (path.child("requests"), list(devices, "requests"));
+    check_size(requests, REQUESTS_MAX, &field_path, errors);
     let mut seen = HashSet::new();
     for (index, request) in requests.iter().enumerate() {
-        let path = at.index(index);
+        let path = field_path.index(index);
         check_request(request, &path, errors);
         if !seen.insert(text(request, "name")) {
             errors.push(FieldError::duplicate(&path, text(request, "name")));
         }
     }
-    let (at, constraints) = (path.child("constraints"), list(devices, "constraints"));
-    check_size(constraints, REQUESTS_MAX, &at, errors);
+    let (field_path, constraints) = (path.child("constraints"), list(devices, "constraints"));
+    check_size(constraints, REQUESTS_MAX, &field_path, errors);
     for (index, constraint) in constraints.iter().enumerate() {
-        check_constraint(constraint, &known, &at.index(index), errors);
+        check_constraint(constraint, &request_names, &field_path.index(index), errors);
     }
-    let (at, configs) = (path.child("config"), list(devices, "config"));
-    check_size(configs, REQUESTS_MAX, &at, errors);
+    let (field_path, configs) = (path.child("config"), list(devices, "config"));
+    check_size(configs, REQUESTS_MAX, &field_path, errors);
     for (index, config) in configs.iter().enumerate() {
-        let path = at.index(index);
-        check_names(list(config, "requests"), &known, &path.child("requests"), errors);
+        let path = field_path.index(index);
+        check_names(list(config, "requests"), &request_names, &path.child("requests"), errors);
         check_config(config, &path, errors);
     }
 }
 
 fn check_request(request: &Value, path: &Path, errors: &mut ErrorList) {
     checks::dns_label(errors, &path.child("name"), text(request, "name"));
-    let (at, alternatives) = (path.child("firstAvailable"), list(request, "firstAvailable"));
+    let (field_path, subrequests) = (path.child("firstAvailable"), list(request, "firstAvailable"));
     let detail = "exactly one of `exactly` or `firstAvailable` is required";
-    match (has(request, "exactly"), !alternatives.is_empty()) {
+    match (has(request, "exactly"), !subrequests.is_empty()) {
         (false, false) => errors.push(FieldError::required(path, detail)),
         (true, true) => {
             let detail = format!("{detail}, but multiple fields are set");
             errors.push(FieldError::invalid(path, Value::Null, detail));
         }
         (true, false) => check_devices(field(request, "exactly"), &path.child("exactly"), errors),
-        (false, true) => check_alternatives(alternatives, &at, errors),
+        (false, true) => check_subrequests(subrequests, &field_path, errors),
     }
 }
 
-fn check_alternatives(alternatives: &[Value], path: &Path, errors: &mut ErrorList) {
-    check_size(alternatives, ALTERNATIVES_MAX, path, errors);
+fn check_subrequests(subrequests: &[Value], path: &Path, errors: &mut ErrorList) {
+    check_size(subrequests, SUBREQUESTS_MAX, path, errors);
     let mut seen = HashSet::new();
-    for (index, alternative) in alternatives.iter().enumerate() {
+    for (index, subrequest) in subrequests.iter().enumerate() {
         let path = path.index(index);
-        let name = text(alternative, "name");
+        let name = text(subrequest, "name");
         checks::dns_label(errors, &path.child("name"), name);
-        check_devices(alternative, &path, errors);
+        check_devices(subrequest, &path, errors);
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path, name));
         }
     }
 }
 
-/// Which devices, and how many.
+/// Validates the device class, selectors, count and tolerations of an exact request or a subrequest.
 fn check_devices(request: &Value, path: &Path, errors: &mut ErrorList) {
-    let (at, class) = (path.child("deviceClassName"), text(request, "deviceClassName"));
-    if checks::required(errors, &at, class) {
-        checks::dns_subdomain(errors, &at, class);
+    let (field_path, class) = (path.child("deviceClassName"), text(request, "deviceClassName"));
+    if checks::required(errors, &field_path, class) {
+        checks::dns_subdomain(errors, &field_path, class);
     }
     check_selectors(list(request, "selectors"), &path.child("selectors"), errors);
     let count = int(request, "count").unwrap_or_default();
@@ -218,14 +220,14 @@ fn check_devices(request: &Value, path: &Path, errors: &mut ErrorList) {
         "All" | "ExactCount" => {}
         other => checks::one_of(errors, &path.child("allocationMode"), other, &["All", "ExactCount"]),
     }
-    let (at, tolerations) = (path.child("tolerations"), list(request, "tolerations"));
-    check_size(tolerations, TOLERATIONS_MAX, &at, errors);
+    let (field_path, tolerations) = (path.child("tolerations"), list(request, "tolerations"));
+    check_size(tolerations, TOLERATIONS_MAX, &field_path, errors);
     for (index, toleration) in tolerations.iter().enumerate() {
-        check_toleration(toleration, &at.index(index), errors);
+        check_toleration(toleration, &field_path.index(index), errors);
     }
 }
 
-/// Expressions that choose devices.
+/// Compiles and type-checks CEL device selectors.
 pub(super) fn check_selectors(selectors: &[Value], path: &Path, errors: &mut ErrorList) {
     check_size(selectors, REQUESTS_MAX, path, errors);
     for (index, selector) in selectors.iter().enumerate() {
@@ -239,14 +241,14 @@ pub(super) fn check_selectors(selectors: &[Value], path: &Path, errors: &mut Err
             errors.push(FieldError::too_long(&path, EXPRESSION_MAX));
             continue;
         }
-        let wrong = match cel::Program::compile(expression, &cel::device::environment()) {
-            Err(why) => Some(format!("compilation failed: {why}")),
-            Ok(program) => Some(program.kind())
-                .filter(|kind| !matches!(kind, Type::Bool | Type::Dyn))
-                .map(|kind| format!("must evaluate to bool or the unknown type, not {}", kind.name())),
+        let problem = match cel::Program::compile(expression, &cel::device::environment()) {
+            Err(error) => Some(format!("compilation failed: {error}")),
+            Ok(program) => Some(program.result_type())
+                .filter(|ty| !matches!(ty, Type::Bool | Type::Dyn))
+                .map(|ty| format!("must evaluate to bool or the unknown type, not {}", ty.name())),
         };
-        if let Some(why) = wrong {
-            errors.push(FieldError::invalid(&path, expression, why));
+        if let Some(detail) = problem {
+            errors.push(FieldError::invalid(&path, expression, detail));
         }
     }
 }
@@ -256,13 +258,13 @@ fn check_toleration(toleration: &Value, path: &Path, errors: &mut ErrorList) {
     if !key.is_empty() {
         checks::label_name(errors, &path.child("key"), key);
     }
-    let at = path.child("value");
+    let field_path = path.child("value");
     match operator {
         "Exists" if !value.is_empty() => {
-            errors.push(FieldError::invalid(&at, value, "must be empty for operator `Exists`"));
+            errors.push(FieldError::invalid(&field_path, value, "must be empty for operator `Exists`"));
         }
         "Exists" => {}
-        "Equal" => checks::invalid(errors, &at, value, names::is_label_value(value)),
+        "Equal" => checks::invalid(errors, &field_path, value, names::is_label_value(value)),
         other => checks::required_one_of(errors, &path.child("operator"), other, &["Equal", "Exists"]),
     }
     if !effect.is_empty() {
@@ -270,11 +272,11 @@ fn check_toleration(toleration: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-fn check_constraint(constraint: &Value, known: &Names<'_>, path: &Path, errors: &mut ErrorList) {
-    check_names(list(constraint, "requests"), known, &path.child("requests"), errors);
-    let given: Vec<&str> =
+fn check_constraint(constraint: &Value, request_names: &Names<'_>, path: &Path, errors: &mut ErrorList) {
+    check_names(list(constraint, "requests"), request_names, &path.child("requests"), errors);
+    let set_fields: Vec<&str> =
         ["matchAttribute", "distinctAttribute"].into_iter().filter(|name| has(constraint, name)).collect();
-    match given.as_slice() {
+    match set_fields.as_slice() {
         [name] => check_attribute(text(constraint, name), &path.child(name), errors),
         _ => {
             let detail =
@@ -284,7 +286,7 @@ fn check_constraint(constraint: &Value, known: &Names<'_>, path: &Path, errors: 
     }
 }
 
-/// A name of an attribute with its domain.
+/// Validates a fully qualified attribute name.
 fn check_attribute(name: &str, path: &Path, errors: &mut ErrorList) {
     check_qualified(name, path, errors);
     if !name.contains('/') {
@@ -293,7 +295,7 @@ fn check_attribute(name: &str, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// A name of an attribute or amount, with or without its domain.
+/// Validates an attribute or capacity name, whose domain is optional.
 pub(super) fn check_qualified(name: &str, path: &Path, errors: &mut ErrorList) {
     let Some((domain, id)) = name.split_once('/') else {
         check_id(name, path, errors);
@@ -319,9 +321,9 @@ fn check_id(id: &str, path: &Path, errors: &mut ErrorList) {
     checks::invalid(errors, path, id, names::is_c_identifier(id));
 }
 
-/// Configuration for the driver.
+/// Validates an opaque driver configuration.
 pub(super) fn check_config(config: &Value, path: &Path, errors: &mut ErrorList) {
-    let Some(opaque) = some(config, "opaque") else {
+    let Some(opaque) = non_null(config, "opaque") else {
         errors.push(FieldError::required(&path.child("opaque"), ""));
         return;
     };
@@ -330,7 +332,7 @@ pub(super) fn check_config(config: &Value, path: &Path, errors: &mut ErrorList) 
     check_parameters(field(opaque, "parameters"), &path.child("parameters"), errors);
 }
 
-/// A name of a driver.
+/// Validates a DRA driver name.
 pub(super) fn check_driver(name: &str, path: &Path, errors: &mut ErrorList) {
     if checks::required(errors, path, name) {
         if name.len() > names::LABEL_MAX {
@@ -340,14 +342,19 @@ pub(super) fn check_driver(name: &str, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// Anything that is an object.
+/// Opaque parameters must be a JSON object of limited size.
 pub(super) fn check_parameters(parameters: &Value, path: &Path, errors: &mut ErrorList) {
     if parameters.is_null() {
         errors.push(FieldError::required(path, ""));
         return;
     }
     if !parameters.is_object() {
-        errors.push(checks::shown(ErrorKind::Invalid, path, "\"<value omitted>\"", "must be a valid JSON object"));
+        errors.push(checks::rendered_error(
+            ErrorKind::Invalid,
+            path,
+            "\"<value omitted>\"",
+            "must be a valid JSON object",
+        ));
     }
     if parameters.to_string().len() > PARAMETERS_MAX {
         errors.push(FieldError::too_long(path, PARAMETERS_MAX));

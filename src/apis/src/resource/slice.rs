@@ -1,4 +1,4 @@
-//! ResourceSlices: which devices a driver has on a node.
+//! Defaulting and validation for ResourceSlice, in which a DRA driver publishes its devices.
 
 use std::collections::{HashMap, HashSet};
 
@@ -12,7 +12,7 @@ use super::{claim, request};
 use crate::{
     checks,
     core::{persistent_volume::NODE_SELECTOR, pod::affinity::check_node_selector},
-    json::{each, entries, field, flag, has, int, list, take, text, with},
+    json::{entries, field, flag, for_each_item, has, int, list, remove_field, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -20,18 +20,19 @@ use crate::{
 const DEVICES_MAX: usize = 128;
 const COUNTERS_MAX: usize = 32;
 const ATTRIBUTES_MAX: usize = 32;
-const TEXT_MAX: usize = 64;
+const ATTRIBUTE_LENGTH_MAX: usize = 64;
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
-const NODE: &str = "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
+const NODE_SELECTION_DETAIL: &str =
+    "exactly one of `nodeName`, `nodeSelector`, `allNodes`, `perDeviceNodeSelection` is required";
 
 pub(super) struct ResourceSlice;
 
 impl Kind for ResourceSlice {
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
-            each(spec, "devices", |device| {
+        with_field(object, "spec", |spec| {
+            for_each_item(spec, "devices", |device| {
                 if list(device, "taints").is_empty() {
-                    take(device, "taints");
+                    remove_field(device, "taints");
                 }
             });
         });
@@ -50,7 +51,7 @@ impl Kind for ResourceSlice {
     }
 }
 
-/// A name of a pool: parts that are subdomains.
+/// Validates a pool name: DNS subdomains separated by slashes.
 pub(super) fn check_pool_name(name: &str, path: &Path, errors: &mut ErrorList) {
     if !checks::required(errors, path, name) {
         return;
@@ -65,23 +66,23 @@ pub(super) fn check_pool_name(name: &str, path: &Path, errors: &mut ErrorList) {
 
 fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorList) {
     request::check_driver(text(spec, "driver"), &path.child("driver"), errors);
-    let (at, pool) = (path.child("pool"), field(spec, "pool"));
-    check_pool_name(text(pool, "name"), &at.child("name"), errors);
+    let (field_path, pool) = (path.child("pool"), field(spec, "pool"));
+    check_pool_name(text(pool, "name"), &field_path.child("name"), errors);
     let count = int(pool, "resourceSliceCount").unwrap_or_default();
     if count <= 0 {
-        errors.push(FieldError::invalid(&at.child("resourceSliceCount"), count, "must be greater than zero"));
+        errors.push(FieldError::invalid(&field_path.child("resourceSliceCount"), count, "must be greater than zero"));
     }
     if let Some(generation) = int(pool, "generation").filter(|generation| *generation < 0) {
         let detail = "must be greater than or equal to zero";
-        errors.push(FieldError::invalid(&at.child("generation"), generation, detail));
+        errors.push(FieldError::invalid(&field_path.child("generation"), generation, detail));
     }
     if let Some(old) = old {
         let (pool, old_pool) = (field(spec, "pool"), field(old, "pool"));
-        checks::immutable_text(errors, &path.child("pool").child("name"), pool, old_pool, "name");
-        checks::immutable_text(errors, &path.child("driver"), spec, old, "driver");
+        checks::immutable_string(errors, &path.child("pool").child("name"), pool, old_pool, "name");
+        checks::immutable_string(errors, &path.child("driver"), spec, old, "driver");
         checks::immutable(errors, &path.child("nodeName"), spec, old, "nodeName");
     }
-    check_nodes(spec, path, errors);
+    check_node_selection(spec, path, errors);
     let (devices, counters) = (list(spec, "devices"), list(spec, "sharedCounters"));
     if !devices.is_empty() && !counters.is_empty() {
         errors.push(FieldError::invalid(path, "", "only one of `sharedCounters` or `devices` is allowed"));
@@ -99,8 +100,8 @@ fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorLi
     check_counters(counters, &path.child("sharedCounters"), errors);
 }
 
-/// Which nodes can use the devices; gives what is set.
-fn check_nodes(object: &Value, path: &Path, errors: &mut ErrorList) {
+/// Requires exactly one way of selecting the nodes that can use the devices.
+fn check_node_selection(object: &Value, path: &Path, errors: &mut ErrorList) {
     let mut set = Vec::new();
     if has(object, "nodeName") {
         let (path, name) = (path.child("nodeName"), text(object, "nodeName"));
@@ -116,11 +117,11 @@ fn check_nodes(object: &Value, path: &Path, errors: &mut ErrorList) {
         let (path, selector) = (path.child("nodeSelector"), field(object, "nodeSelector"));
         check_node_selector(errors, &path, selector);
         if list(selector, "nodeSelectorTerms").len() != 1 {
-            let shown = NODE_SELECTOR.show(selector);
-            let terms = shown.strip_prefix("{\"NodeSelectorTerms\":").and_then(|rest| rest.strip_suffix('}'));
+            let rendered = NODE_SELECTOR.render(selector);
+            let terms = rendered.strip_prefix("{\"NodeSelectorTerms\":").and_then(|rest| rest.strip_suffix('}'));
             let detail = "must have exactly one node selector term";
             let path = path.child("nodeSelectorTerms");
-            errors.push(checks::shown(ErrorKind::Invalid, &path, terms.unwrap_or_default(), detail));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, terms.unwrap_or_default(), detail));
         }
     }
     for name in ["allNodes", "perDeviceNodeSelection"] {
@@ -134,11 +135,15 @@ fn check_nodes(object: &Value, path: &Path, errors: &mut ErrorList) {
         }
     }
     match set.as_slice() {
-        [] => errors.push(FieldError::required(path, NODE)),
+        [] => errors.push(FieldError::required(path, NODE_SELECTION_DETAIL)),
         [_] => {}
-        many => {
-            let shown = format!("{{{}}}", many.join(", "));
-            errors.push(FieldError::invalid(path, shown, format!("{NODE}, but multiple fields are set")));
+        multiple => {
+            let rendered = format!("{{{}}}", multiple.join(", "));
+            errors.push(FieldError::invalid(
+                path,
+                rendered,
+                format!("{NODE_SELECTION_DETAIL}, but multiple fields are set"),
+            ));
         }
     }
 }
@@ -155,11 +160,11 @@ fn check_device(device: &Value, per_device: bool, path: &Path, errors: &mut Erro
         request::check_qualified(name, &path, errors);
         check_attribute(attribute, &path, errors);
     }
-    let many = flag(device, "allowMultipleAllocations");
+    let allows_multiple = flag(device, "allowMultipleAllocations");
     for (name, capacity) in entries(device, "capacity") {
         let path = path.child("capacity").key(name);
         request::check_qualified(name, &path, errors);
-        if has(capacity, "requestPolicy") && !many {
+        if has(capacity, "requestPolicy") && !allows_multiple {
             let detail = "allowMultipleAllocations must be true";
             errors.push(FieldError::forbidden(&path.child("requestPolicy"), detail));
         }
@@ -169,11 +174,11 @@ fn check_device(device: &Value, per_device: bool, path: &Path, errors: &mut Erro
     }
     check_consumed(list(device, "consumesCounters"), &path.child("consumesCounters"), errors);
     claim::check_binding(device, path, errors);
-    let own = ["nodeName", "nodeSelector", "allNodes"].into_iter().filter(|name| has(device, name));
-    let own: Vec<String> = own.map(|name| format!("`{name}`")).collect();
+    let node_fields = ["nodeName", "nodeSelector", "allNodes"].into_iter().filter(|name| has(device, name));
+    let node_fields: Vec<String> = node_fields.map(|name| format!("`{name}`")).collect();
     if per_device {
-        check_nodes(device, path, errors);
-    } else if !own.is_empty() {
+        check_node_selection(device, path, errors);
+    } else if !node_fields.is_empty() {
         let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
         errors.push(FieldError::invalid(path, Value::Null, detail));
     }
@@ -183,8 +188,8 @@ fn check_attribute(attribute: &Value, path: &Path, errors: &mut ErrorList) {
     let set: Vec<&str> = ["bool", "int", "string", "version"].into_iter().filter(|name| has(attribute, name)).collect();
     for name in ["string", "version"] {
         let value = text(attribute, name);
-        if value.len() > TEXT_MAX {
-            errors.push(FieldError::too_long(&path.child(name), TEXT_MAX));
+        if value.len() > ATTRIBUTE_LENGTH_MAX {
+            errors.push(FieldError::too_long(&path.child(name), ATTRIBUTE_LENGTH_MAX));
         }
     }
     match set.as_slice() {
@@ -204,13 +209,13 @@ fn check_taint(taint: &Value, path: &Path, errors: &mut ErrorList) {
 
 fn check_consumed(consumed: &[Value], path: &Path, errors: &mut ErrorList) {
     let mut seen = HashSet::new();
-    for (index, one) in consumed.iter().enumerate() {
+    for (index, consumption) in consumed.iter().enumerate() {
         let path = path.index(index);
-        let set = text(one, "counterSet");
+        let set = text(consumption, "counterSet");
         if checks::required(errors, &path.child("counterSet"), set) {
             checks::dns_label(errors, &path.child("counterSet"), set);
         }
-        if entries(one, "counters").next().is_none() {
+        if entries(consumption, "counters").next().is_none() {
             errors.push(FieldError::required(&path.child("counters"), ""));
         }
         if !seen.insert(set) {
@@ -247,8 +252,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slice_is_of_one_kind_of_node_and_its_devices_are_told_apart() {
-        let said = |change: &dyn Fn(&mut Value)| {
+    fn slice_requires_one_node_selection_and_unique_devices() {
+        let errors_for = |change: &dyn Fn(&mut Value)| {
             let pool = json!({"name": "p", "generation": 1, "resourceSliceCount": 1});
             let mut spec = json!({"driver": "d.example", "pool": pool, "nodeName": "n", "devices": [{"name": "a"}]});
             change(&mut spec);
@@ -256,12 +261,12 @@ mod tests {
             let errors = crate::validate_create("resource.k8s.io", "ResourceSlice", &object);
             errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect::<Vec<_>>()
         };
-        assert!(said(&|_| {}).is_empty());
-        assert_eq!(said(&|spec| spec["allNodes"] = true.into()), ["spec: Invalid value"]);
-        assert_eq!(said(&|spec| spec["nodeName"] = Value::Null), ["spec: Required value"]);
-        let twice = |spec: &mut Value| spec["devices"] = json!([{"name": "a"}, {"name": "a"}]);
-        assert_eq!(said(&twice), ["spec.devices[1]: Duplicate value"]);
+        assert!(errors_for(&|_| {}).is_empty());
+        assert_eq!(errors_for(&|spec| spec["allNodes"] = true.into()), ["spec: Invalid value"]);
+        assert_eq!(errors_for(&|spec| spec["nodeName"] = Value::Null), ["spec: Required value"]);
+        let duplicate_devices = |spec: &mut Value| spec["devices"] = json!([{"name": "a"}, {"name": "a"}]);
+        assert_eq!(errors_for(&duplicate_devices), ["spec.devices[1]: Duplicate value"]);
         let attributes = |spec: &mut Value| spec["devices"][0]["attributes"] = json!({"k": {"int": 1, "bool": true}});
-        assert_eq!(said(&attributes), ["spec.devices[0].attributes[k]: Invalid value"]);
+        assert_eq!(errors_for(&attributes), ["spec.devices[0].attributes[k]: Invalid value"]);
     }
 }

@@ -1,10 +1,10 @@
-//! Kinds of `scheduling.k8s.io`.
+//! The `scheduling.k8s.io` API group.
 
 mod priority_class;
 
 use crate::kind::Kind;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "PriorityClass" => &priority_class::PriorityClass,

@@ -1,4 +1,4 @@
-//! PriorityClasses.
+//! Defaulting and validation for PriorityClass.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -13,11 +13,12 @@ use crate::{
     metadata,
 };
 
-/// The highest priority that a user may give.
+/// The highest priority of a user-defined class.
 const USER_MAX: i64 = 1_000_000_000;
 const POLICIES: &[&str] = &["PreemptLowerPriority", "Never"];
-/// Classes that every cluster has, and what they are worth.
-const SYSTEM: &[(&str, i64)] = &[("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
+/// The built-in classes and their values.
+const SYSTEM_CLASSES: &[(&str, i64)] =
+    &[("system-node-critical", 2_000_001_000), ("system-cluster-critical", 2_000_000_000)];
 
 pub(crate) struct PriorityClass;
 
@@ -26,7 +27,7 @@ impl Kind for PriorityClass {
         true
     }
 
-    /// It has a generation, and it stays the first.
+    /// The generation stays at 1.
     fn is_new_generation(&self, _new: &Value, _old: &Value) -> bool {
         false
     }
@@ -39,9 +40,9 @@ impl Kind for PriorityClass {
         let name = meta::name(object);
         let value = int(object, "value").unwrap_or_default();
         if name.starts_with("system-") {
-            if let Some(why) = not_a_system_class(name, value, flag(object, "globalDefault")) {
+            if let Some(cause) = system_class_error(name, value, flag(object, "globalDefault")) {
                 let detail = format!(
-                    "priority class names with 'system-' prefix are reserved for system use only. error: {why}"
+                    "priority class names with 'system-' prefix are reserved for system use only. error: {cause}"
                 );
                 errors.push(FieldError::forbidden(&Path::new("metadata").child("name"), detail));
             }
@@ -60,16 +61,16 @@ impl Kind for PriorityClass {
         if int(new, "value").unwrap_or_default() != int(old, "value").unwrap_or_default() {
             errors.push(FieldError::forbidden(&Path::new("value"), "may not be changed in an update."));
         }
-        checks::immutable_text(errors, &Path::new("preemptionPolicy"), new, old, "preemptionPolicy");
+        checks::immutable_string(errors, &Path::new("preemptionPolicy"), new, old, "preemptionPolicy");
     }
 }
 
-fn not_a_system_class(name: &str, value: i64, is_default: bool) -> Option<String> {
-    let Some((_, known)) = SYSTEM.iter().find(|(known, _)| *known == name) else {
+fn system_class_error(name: &str, value: i64, is_default: bool) -> Option<String> {
+    let Some((_, expected)) = SYSTEM_CLASSES.iter().find(|(system_name, _)| *system_name == name) else {
         return Some(format!("{name} is not a known system priority class"));
     };
-    if value != *known {
-        Some(format!("value of {name} PriorityClass must be {known}"))
+    if value != *expected {
+        Some(format!("value of {name} PriorityClass must be {expected}"))
     } else if is_default {
         Some(format!("globalDefault of {name} PriorityClass must be false"))
     } else {
@@ -84,15 +85,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_highest_classes_are_the_systems_own() {
-        let said = |name: &str, value: i64| {
+    fn high_priorities_are_reserved_for_system_classes() {
+        let errors_for = |name: &str, value: i64| {
             let mut object = json!({"metadata": {"name": name}, "value": value});
             crate::set_defaults("scheduling.k8s.io", "v1", "PriorityClass", &mut object);
             crate::validate_create("scheduling.k8s.io", "PriorityClass", &object).to_string()
         };
-        assert_eq!(said("a", USER_MAX), "");
-        assert_eq!(said("system-node-critical", 2_000_001_000), "");
-        assert!(said("a", USER_MAX + 1).contains("maximum allowed value"));
-        assert!(said("system-x", 1).ends_with("system-x is not a known system priority class"));
+        assert_eq!(errors_for("a", USER_MAX), "");
+        assert_eq!(errors_for("system-node-critical", 2_000_001_000), "");
+        assert!(errors_for("a", USER_MAX + 1).contains("maximum allowed value"));
+        assert!(errors_for("system-x", 1).ends_with("system-x is not a known system priority class"));
     }
 }

@@ -1,4 +1,4 @@
-//! CSIDrivers.
+//! Defaulting and validation for CSIDriver.
 
 use std::collections::HashSet;
 
@@ -11,13 +11,13 @@ use serde_json::{Value, json};
 use super::check_driver_name;
 use crate::{
     checks,
-    json::{default, field, has, int, list, take, text, with},
+    json::{default, field, has, int, list, remove_field, text, with_field},
     kind::Kind,
     metadata,
 };
 
-const SECONDS_MIN: i64 = 600;
-const SECONDS_MAX: i64 = 1 << 32;
+const TOKEN_SECONDS_MIN: i64 = 600;
+const TOKEN_SECONDS_MAX: i64 = 1 << 32;
 const PERIOD_MIN: i64 = 10;
 
 pub(crate) struct CsiDriver;
@@ -29,7 +29,7 @@ impl Kind for CsiDriver {
 
     fn defaults(&self, _version: &str, object: &mut Value) {
         default(object, "spec", json!({}));
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             for (name, value) in [
                 ("attachRequired", json!(true)),
                 ("podInfoOnMount", json!(false)),
@@ -43,13 +43,13 @@ impl Kind for CsiDriver {
             if list(spec, "volumeLifecycleModes").is_empty() {
                 spec["volumeLifecycleModes"] = json!(["Persistent"]);
             }
-            // Not on in this version.
-            take(spec, "preventPodSchedulingIfMissing");
+            // This field's feature gate is disabled.
+            remove_field(spec, "preventPodSchedulingIfMissing");
         });
     }
 
     fn prepare_for_update(&self, _subresource: Option<&str>, new: &mut Value, old: &Value) {
-        // Its generation begins with its first change.
+        // The generation is unset until the first spec change.
         if field(new, "spec") != field(old, "spec") {
             let generation = meta::generation(old) + 1;
             meta::set(new, "generation", generation);
@@ -67,9 +67,9 @@ impl Kind for CsiDriver {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         validate(new, errors);
-        let (path, spec, before) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
-        checks::immutable(errors, &path.child("attachedRequired"), spec, before, "attachRequired");
-        checks::immutable(errors, &path.child("volumeLifecycleModes"), spec, before, "volumeLifecycleModes");
+        let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
+        checks::immutable(errors, &path.child("attachedRequired"), spec, old_spec, "attachRequired");
+        checks::immutable(errors, &path.child("volumeLifecycleModes"), spec, old_spec, "volumeLifecycleModes");
     }
 
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
@@ -86,19 +86,19 @@ impl Kind for CsiDriver {
 
 fn validate(object: &Value, errors: &mut ErrorList) {
     let (path, spec) = (Path::new("spec"), field(object, "spec"));
-    for (name, told) in [
+    for (name, error_name) in [
         ("attachRequired", "attachedRequired"),
         ("podInfoOnMount", "podInfoOnMount"),
         ("storageCapacity", "storageCapacity"),
     ] {
         if !has(spec, name) {
-            errors.push(FieldError::required(&path.child(told), ""));
+            errors.push(FieldError::required(&path.child(error_name), ""));
         }
     }
     let policy = text(spec, "fsGroupPolicy");
     if has(spec, "fsGroupPolicy") {
-        let known = ["File", "None", "ReadWriteOnceWithFSType"];
-        checks::one_of(errors, &path.child("fsGroupPolicy"), policy, &known);
+        let supported = ["File", "None", "ReadWriteOnceWithFSType"];
+        checks::one_of(errors, &path.child("fsGroupPolicy"), policy, &supported);
     } else {
         errors.push(FieldError::required(&path.child("fsGroupPolicy"), ""));
     }
@@ -127,13 +127,13 @@ fn check_tokens(requests: &[Value], path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::duplicate(&path.child("audience"), audience));
         }
         let Some(seconds) = int(request, "expirationSeconds") else { continue };
-        let mut refuse =
+        let mut reject =
             |detail: &str| errors.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, detail));
-        if seconds < SECONDS_MIN {
-            refuse("may not specify a duration less than 10 minutes");
+        if seconds < TOKEN_SECONDS_MIN {
+            reject("may not specify a duration less than 10 minutes");
         }
-        if seconds > SECONDS_MAX {
-            refuse("may not specify a duration larger than 2^32 seconds");
+        if seconds > TOKEN_SECONDS_MAX {
+            reject("may not specify a duration larger than 2^32 seconds");
         }
     }
 }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_driver_says_how_it_is_used() {
+    fn policies_modes_and_token_requests_are_validated() {
         let count = |spec| crate::validate_create("storage.k8s.io", "CSIDriver", &driver(spec)).len();
         assert_eq!(count(json!({})), 0);
         assert_eq!(count(json!({"fsGroupPolicy": "x", "volumeLifecycleModes": ["y"]})), 2);
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn its_generation_begins_with_its_first_change() {
+    fn generation_starts_at_first_spec_change() {
         let old = driver(json!({}));
         let mut new = driver(json!({"seLinuxMount": true}));
         crate::prepare_for_update("storage.k8s.io", "CSIDriver", None, &mut new, &old);

@@ -1,4 +1,4 @@
-//! CSINodes: which drivers run on a node.
+//! Validation for CSINode, which lists the CSI drivers on a node.
 
 use std::collections::HashSet;
 
@@ -21,8 +21,8 @@ const ID_MAX: usize = 192;
 
 static ALLOCATABLE: Struct = Struct(&[("Count", "count", Shape::Any)]);
 static DRIVER: Struct = Struct(&[
-    ("Name", "name", Shape::Text),
-    ("NodeID", "nodeID", Shape::Text),
+    ("Name", "name", Shape::Str),
+    ("NodeID", "nodeID", Shape::Str),
     ("TopologyKeys", "topologyKeys", Shape::Any),
     ("Allocatable", "allocatable", Shape::Pointer(&ALLOCATABLE)),
 ]);
@@ -37,14 +37,20 @@ impl Kind for CsiNode {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         metadata::validate(&|name| self.check_name(name), new, errors);
         validate(new, errors);
-        // A driver may come and go; one that stays is the same, but for how many volumes it takes.
-        let fixed = |driver: &Value| [text(driver, "nodeID").to_owned(), field(driver, "topologyKeys").to_string()];
+        // Drivers may be added and removed. Of an existing driver, only `allocatable` may change.
+        let immutable_fields =
+            |driver: &Value| [text(driver, "nodeID").to_owned(), field(driver, "topologyKeys").to_string()];
         let drivers = |object| list(field(object, "spec"), "drivers");
         for driver in drivers(new) {
-            let before = drivers(old).iter().find(|before| text(before, "name") == text(driver, "name"));
-            if before.is_some_and(|before| fixed(before) != fixed(driver)) {
+            let old_driver = drivers(old).iter().find(|old_driver| text(old_driver, "name") == text(driver, "name"));
+            if old_driver.is_some_and(|old_driver| immutable_fields(old_driver) != immutable_fields(driver)) {
                 let path = Path::new("CSINodeDriver");
-                errors.push(checks::shown(ErrorKind::Invalid, &path, &DRIVER.show(driver), checks::IMMUTABLE));
+                errors.push(checks::rendered_error(
+                    ErrorKind::Invalid,
+                    &path,
+                    &DRIVER.render(driver),
+                    checks::IMMUTABLE,
+                ));
             }
         }
     }
@@ -83,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_that_stays_is_the_same() {
+    fn existing_driver_is_immutable_except_for_allocatable() {
         let node = |id: &str, count: i64| {
             let driver = json!({"name": "a", "nodeID": id, "allocatable": {"count": count}});
             json!({"metadata": {"name": "n", "resourceVersion": "1"}, "spec": {"drivers": [driver]}})

@@ -1,4 +1,4 @@
-//! CSIStorageCapacities: how much room there is for volumes of a class.
+//! Validation for CSIStorageCapacity, which reports the capacity available to a StorageClass.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -24,13 +24,13 @@ impl Kind for CsiStorageCapacity {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         metadata::validate(&|name| self.check_name(name), new, errors);
         validate(new, errors);
-        let (now, before) = (field(new, "nodeTopology"), field(old, "nodeTopology"));
-        if now != before {
-            let shown = LABEL_SELECTOR.show_pointer(now);
+        let (new_topology, old_topology) = (field(new, "nodeTopology"), field(old, "nodeTopology"));
+        if new_topology != old_topology {
+            let rendered = LABEL_SELECTOR.render_pointer(new_topology);
             let path = Path::new("nodeTopology");
-            errors.push(checks::shown(ErrorKind::Invalid, &path, &shown, checks::IMMUTABLE));
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &rendered, checks::IMMUTABLE));
         }
-        checks::immutable_text(errors, &Path::new("storageClassName"), new, old, "storageClassName");
+        checks::immutable_string(errors, &Path::new("storageClassName"), new, old, "storageClassName");
     }
 }
 
@@ -39,11 +39,11 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     checks::dns_subdomain(errors, &Path::new("storageClassName"), text(object, "storageClassName"));
     for name in ["capacity", "maximumVolumeSize"] {
         if has(object, name)
-            && let Ok(amount) = Quantity::from_json(field(object, name))
-            && amount.sign() < 0
+            && let Ok(quantity) = Quantity::from_json(field(object, name))
+            && quantity.sign() < 0
         {
             let detail = "must be greater than or equal to 0";
-            errors.push(FieldError::invalid(&Path::new(name), amount.to_string(), detail));
+            errors.push(FieldError::invalid(&Path::new(name), quantity.to_string(), detail));
         }
     }
 }
@@ -53,7 +53,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn room_is_told_of_a_class_and_a_part_of_the_cluster() {
+    fn class_and_topology_are_immutable_and_capacity_is_non_negative() {
         let old = json!({"metadata": {"name": "c", "resourceVersion": "1"}, "storageClassName": "s", "nodeTopology": {}, "capacity": "1Gi"});
         assert!(crate::validate_create("storage.k8s.io", "CSIStorageCapacity", &old).is_empty());
         let mut new = old.clone();

@@ -1,4 +1,4 @@
-//! Kinds of `storage.k8s.io`.
+//! The `storage.k8s.io` API group.
 
 mod csi_driver;
 mod csi_node;
@@ -19,7 +19,7 @@ const DRIVER_NAME_MAX: usize = 63;
 const PARAMETERS_MAX: usize = 512;
 const PARAMETERS_BYTES_MAX: usize = 256 * 1024;
 
-/// The kind of that name.
+/// Returns the strategy for a kind in this group.
 pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     Some(match kind {
         "StorageClass" => &storage_class::StorageClass,
@@ -32,7 +32,7 @@ pub(crate) fn find(kind: &str) -> Option<&'static dyn Kind> {
     })
 }
 
-/// A name of a driver.
+/// Validates a CSI driver name.
 fn check_driver_name(errors: &mut ErrorList, path: &Path, name: &str) {
     checks::required(errors, path, name);
     if name.len() > DRIVER_NAME_MAX {
@@ -43,7 +43,7 @@ fn check_driver_name(errors: &mut ErrorList, path: &Path, name: &str) {
     }
 }
 
-/// What a class tells its driver.
+/// Validates the driver `parameters` of a StorageClass or VolumeAttributesClass.
 fn check_parameters(object: &Value, may_be_empty: bool, errors: &mut ErrorList) {
     let path = Path::new("parameters");
     let (mut count, mut bytes) = (0, 0);

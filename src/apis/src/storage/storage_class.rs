@@ -1,4 +1,4 @@
-//! StorageClasses.
+//! Defaulting and validation for StorageClass.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +36,7 @@ impl Kind for StorageClass {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         validate(new, errors);
         checks::immutable(errors, &Path::new("parameters"), new, old, "parameters");
-        checks::immutable_text(errors, &Path::new("provisioner"), new, old, "provisioner");
+        checks::immutable_string(errors, &Path::new("provisioner"), new, old, "provisioner");
         checks::immutable(errors, &Path::new("reclaimPolicy"), new, old, "reclaimPolicy");
         checks::immutable(errors, &Path::new("volumeBindingMode"), new, old, "volumeBindingMode");
     }
@@ -64,7 +64,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
 
 fn check_topologies(terms: &[Value], errors: &mut ErrorList) {
     let path = Path::new("allowedTopologies");
-    // Kubernetes compares each term with those before it, and with as many empty ones as there are terms.
+    // Kubernetes compares each term with the earlier ones, and also with one empty term per term in the list.
     let mut seen: Vec<BTreeMap<&str, BTreeSet<&str>>> = vec![BTreeMap::new(); terms.len()];
     for (index, term) in terms.iter().enumerate() {
         let path = path.index(index).child("matchLabelExpressions");
@@ -86,16 +86,16 @@ fn check_topologies(terms: &[Value], errors: &mut ErrorList) {
 }
 
 fn check_topology<'a>(expression: &'a Value, path: &Path, errors: &mut ErrorList) -> BTreeSet<&'a str> {
-    let at = path.child("values");
+    let field_path = path.child("values");
     let values = list(expression, "values");
     if values.is_empty() {
-        errors.push(FieldError::required(&at, ""));
+        errors.push(FieldError::required(&field_path, ""));
     }
     let mut seen = BTreeSet::new();
     for (index, value) in values.iter().enumerate() {
         let value = value.as_str().unwrap_or_default();
         if !seen.insert(value) {
-            errors.push(FieldError::duplicate(&at.index(index), value));
+            errors.push(FieldError::duplicate(&field_path.index(index), value));
         }
     }
     let key = text(expression, "key");
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_class_says_who_makes_volumes_and_where() {
+    fn provisioner_is_required_and_topologies_are_unique() {
         let count = |object: &Value| crate::validate_create("storage.k8s.io", "StorageClass", object).len();
         assert_eq!(count(&class(|_| {})), 0);
         assert_eq!(count(&class(|object| object["provisioner"] = "".into())), 1);
@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn who_makes_volumes_does_not_change() {
+    fn provisioner_is_immutable() {
         let (old, new) = (class(|_| {}), class(|object| object["provisioner"] = "b.example/p".into()));
         assert_eq!(crate::validate_update("storage.k8s.io", "StorageClass", None, &new, &old).len(), 1);
     }

@@ -1,4 +1,4 @@
-//! VolumeAttachments.
+//! Defaulting and validation for VolumeAttachment.
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -10,7 +10,7 @@ use crate::{
     checks,
     core::persistent_volume::{self, check_spec, spec_defaults},
     golang::{Shape, Struct},
-    json::{entries, field, has, int, text, with},
+    json::{entries, field, has, int, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -19,9 +19,9 @@ const MESSAGE_MAX: usize = 1024;
 const METADATA_MAX: usize = 256 * 1024;
 
 static SPEC: Struct = Struct(&[
-    ("Attacher", "attacher", Shape::Text),
+    ("Attacher", "attacher", Shape::Str),
     ("Source", "source", Shape::Struct(&SOURCE)),
-    ("NodeName", "nodeName", Shape::Text),
+    ("NodeName", "nodeName", Shape::Str),
 ]);
 static SOURCE: Struct = Struct(&[
     ("PersistentVolumeName", "persistentVolumeName", Shape::Any),
@@ -35,12 +35,14 @@ impl Kind for VolumeAttachment {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"attached": false})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| with(spec, "source", |source| with(source, "inlineVolumeSpec", spec_defaults)));
+        with_field(object, "spec", |spec| {
+            with_field(spec, "source", |source| with_field(source, "inlineVolumeSpec", spec_defaults))
+        });
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -54,8 +56,9 @@ impl Kind for VolumeAttachment {
         );
         let source = field(spec, "source");
         if has(source, "persistentVolumeName") {
-            let (at, name) = (path.child("source").child("persistentVolumeName"), text(source, "persistentVolumeName"));
-            checks::dns_subdomain(errors, &at, name);
+            let (field_path, name) =
+                (path.child("source").child("persistentVolumeName"), text(source, "persistentVolumeName"));
+            checks::dns_subdomain(errors, &field_path, name);
         }
     }
 
@@ -69,9 +72,9 @@ impl Kind for VolumeAttachment {
 
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         validate(new, errors);
-        let (now, before) = (SPEC.show(field(new, "spec")), SPEC.show(field(old, "spec")));
-        if now != before {
-            errors.push(checks::shown(ErrorKind::Invalid, &Path::new("spec"), &now, checks::IMMUTABLE));
+        let (new_spec, old_spec) = (SPEC.render(field(new, "spec")), SPEC.render(field(old, "spec")));
+        if new_spec != old_spec {
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &Path::new("spec"), &new_spec, checks::IMMUTABLE));
         }
     }
 }
@@ -79,17 +82,17 @@ impl Kind for VolumeAttachment {
 fn validate(object: &Value, errors: &mut ErrorList) {
     let (path, spec) = (Path::new("spec"), field(object, "spec"));
     checks::required(errors, &path.child("attacher"), text(spec, "attacher"));
-    let (at, source) = (path.child("source"), field(spec, "source"));
+    let (field_path, source) = (path.child("source"), field(spec, "source"));
     let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (has(source, "inlineVolumeSpec"), has(source, "persistentVolumeName")) {
-        (false, false) => errors.push(FieldError::required(&at, detail)),
-        (true, true) => errors.push(FieldError::forbidden(&at, detail)),
+        (false, false) => errors.push(FieldError::required(&field_path, detail)),
+        (true, true) => errors.push(FieldError::forbidden(&field_path, detail)),
         (true, false) => {
-            check_spec(field(source, "inlineVolumeSpec"), None, &at.child("inlineVolumeSpec"), errors);
+            check_spec(field(source, "inlineVolumeSpec"), None, &field_path.child("inlineVolumeSpec"), errors);
         }
         (false, true) if text(source, "persistentVolumeName").is_empty() => {
             let detail = "must specify non empty persistentVolumeName";
-            errors.push(FieldError::required(&at.child("persistentVolumeName"), detail));
+            errors.push(FieldError::required(&field_path.child("persistentVolumeName"), detail));
         }
         (false, true) => {}
     }
@@ -114,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_volume_is_attached_to_one_node() {
+    fn attachment_requires_one_source_and_is_immutable() {
         let attachment = |source: Value, node: &str| json!({"metadata": {"name": "a", "resourceVersion": "1"}, "spec": {"attacher": "d", "source": source, "nodeName": node}});
         let old = attachment(json!({"persistentVolumeName": "v"}), "n");
         assert!(crate::validate_create("storage.k8s.io", "VolumeAttachment", &old).is_empty());

@@ -1,4 +1,4 @@
-//! VolumeAttributesClasses.
+//! Validation for VolumeAttributesClass.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
@@ -43,7 +43,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn nothing_of_it_changes() {
+    fn driver_name_and_parameters_are_immutable() {
         let old =
             json!({"metadata": {"name": "v", "resourceVersion": "1"}, "driverName": "a", "parameters": {"k": "v"}});
         assert!(crate::validate_create("storage.k8s.io", "VolumeAttributesClass", &old).is_empty());

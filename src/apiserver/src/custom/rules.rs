@@ -33,7 +33,7 @@ struct Node {
 
 #[derive(Debug)]
 struct Rule {
-    program: Result<Program, String>,
+    program: Result<Program, cel::CompileError>,
     text: String,
     message: String,
     message_program: Option<Program>,
@@ -53,7 +53,7 @@ impl Rules {
         if !mentions_rules(schema) {
             return None;
         }
-        let decl = Decl::of_schema(schema, true, "selfType").map(std::sync::Arc::new);
+        let decl = Decl::from_schema(schema, true, "selfType").map(std::sync::Arc::new);
         Node::build(schema, decl).map(Self)
     }
 

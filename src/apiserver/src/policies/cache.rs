@@ -22,7 +22,7 @@ impl fmt::Debug for ExpressionCache {
 }
 
 /// A compiled expression, or its compilation error.
-pub type Expression = Result<Program, String>;
+pub type Expression = Result<Program, cel::CompileError>;
 
 /// The compiled expressions of one policy or webhook.
 #[derive(Debug, Default)]

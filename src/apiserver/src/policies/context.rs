@@ -4,8 +4,8 @@ use std::{cell::RefCell, collections::BTreeMap, sync::Arc};
 
 use auth::Attributes;
 use cel::{
-    Activation, Asked as AccessCheck, Authorizer, Decision, EvalError, PER_CALL_LIMIT, PER_OBJECT_LIMIT,
-    Value as CelValue,
+    Activation, AuthorizationAttributes as AccessCheck, Authorizer, Decision, EvalError, PER_CALL_LIMIT,
+    PER_OBJECT_LIMIT, Value as CelValue,
 };
 use serde_json::{Value, json};
 

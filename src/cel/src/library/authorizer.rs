@@ -1,10 +1,10 @@
-//! Asking whether somebody may do something.
+//! The Kubernetes authorizer library, with which expressions run authorization checks.
 
 use std::{fmt, sync::Arc};
 
 use apimachinery::names;
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{
     functions::Declaration,
     value::{Opaque, Value},
@@ -19,11 +19,23 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
         &["kubernetes.authorization.Authorizer.(string, string) kubernetes.authorization.Authorizer"],
     ),
     ("resource", resource, &["kubernetes.authorization.GroupCheck.(string) kubernetes.authorization.ResourceCheck"]),
-    ("subresource", |args| set(args, |asked, text| asked.subresource = text), OF_RESOURCE),
-    ("namespace", |args| set(args, |asked, text| asked.namespace = text), OF_RESOURCE),
-    ("name", |args| set(args, |asked, text| asked.name = text), OF_RESOURCE),
-    ("fieldSelector", |args| set(args, |asked, text| asked.field_selector = text), OF_RESOURCE),
-    ("labelSelector", |args| set(args, |asked, text| asked.label_selector = text), OF_RESOURCE),
+    (
+        "subresource",
+        |args| set_attribute(args, |attributes, text| attributes.subresource = text),
+        RESOURCE_CHECK_SETTER,
+    ),
+    ("namespace", |args| set_attribute(args, |attributes, text| attributes.namespace = text), RESOURCE_CHECK_SETTER),
+    ("name", |args| set_attribute(args, |attributes, text| attributes.name = text), RESOURCE_CHECK_SETTER),
+    (
+        "fieldSelector",
+        |args| set_attribute(args, |attributes, text| attributes.field_selector = text),
+        RESOURCE_CHECK_SETTER,
+    ),
+    (
+        "labelSelector",
+        |args| set_attribute(args, |attributes, text| attributes.label_selector = text),
+        RESOURCE_CHECK_SETTER,
+    ),
     (
         "check",
         check,
@@ -34,70 +46,70 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ),
     (
         "allowed",
-        |args| decision(args, |given| Value::Bool(given.allowed)),
+        |args| decision(args, |decision| Value::Bool(decision.allowed)),
         &["kubernetes.authorization.Decision.() bool"],
     ),
     (
         "reason",
-        |args| decision(args, |given| Value::string(&given.reason)),
+        |args| decision(args, |decision| Value::string(&decision.reason)),
         &["kubernetes.authorization.Decision.() string"],
     ),
     (
         "errored",
-        |args| decision(args, |given| Value::Bool(!given.error.is_empty())),
+        |args| decision(args, |decision| Value::Bool(!decision.error.is_empty())),
         &["kubernetes.authorization.Decision.() bool"],
     ),
     (
         "error",
-        |args| decision(args, |given| Value::string(&given.error)),
+        |args| decision(args, |decision| Value::string(&decision.error)),
         &["kubernetes.authorization.Decision.() string"],
     ),
 ];
 
-const OF_RESOURCE: &[&str] =
+const RESOURCE_CHECK_SETTER: &[&str] =
     &["kubernetes.authorization.ResourceCheck.(string) kubernetes.authorization.ResourceCheck"];
 
-/// Who knows whether something is allowed.
+/// Answers the authorization checks that expressions make.
 pub trait Authorizer: Send + Sync {
-    /// Whether the request's user, or a service account (namespace and name), may do something.
-    fn authorize(&self, account: Option<(&str, &str)>, asked: &Asked) -> Decision;
+    /// Authorizes the requesting user, or the ServiceAccount `account` (namespace, name) if given.
+    fn authorize(&self, account: Option<(&str, &str)>, attributes: &AuthorizationAttributes) -> Decision;
 }
 
-/// What is to be allowed.
+/// The attributes of an authorization check. Unset attributes are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Asked {
-    /// The verb.
+pub struct AuthorizationAttributes {
+    /// The API verb, such as `get`.
     pub verb: String,
-    /// A path that is no resource's; empty for a resource.
+    /// The URL path of a non-resource request; empty for a resource request.
     pub path: String,
-    /// API group.
+    /// The API group; empty for the core group.
     pub group: String,
-    /// The resource.
+    /// The plural resource name, such as `pods`.
     pub resource: String,
-    /// A part of it.
+    /// The subresource, such as `status`.
     pub subresource: String,
-    /// Where.
+    /// The namespace; empty for cluster-scoped or cluster-wide requests.
     pub namespace: String,
-    /// Which.
+    /// The object name.
     pub name: String,
-    /// Of which fields, as a selector.
+    /// The unparsed field selector.
     pub field_selector: String,
-    /// Of which labels, as a selector.
+    /// The unparsed label selector.
     pub label_selector: String,
 }
 
-/// Whether it is allowed.
+/// The result of an authorization check.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Decision {
-    /// It is.
+    /// Whether the request is allowed.
     pub allowed: bool,
-    /// Why.
+    /// The authorizer's explanation, if any.
     pub reason: String,
-    /// What went wrong; empty when nothing did.
+    /// The authorizer's error message; empty on success.
     pub error: String,
 }
 
-/// A question on its way to an answer.
+/// An authorization check under construction, or its decision.
 #[derive(Clone)]
 pub struct Check {
     authorizer: Arc<dyn Authorizer>,
@@ -110,7 +122,7 @@ enum Stage {
     Authorizer,
     Path(String),
     Group(String),
-    Resource(Box<Asked>),
+    Resource(Box<AuthorizationAttributes>),
     Decision(Decision),
 }
 
@@ -131,24 +143,24 @@ impl Check {
         }
     }
 
-    fn at(&self, stage: Stage) -> Outcome {
+    fn advance(&self, stage: Stage) -> EvalResult {
         Ok(Opaque::Authorizer(Self { stage, ..self.clone() }).into())
     }
 }
 
 impl Value {
-    /// `authorizer`: asks about the user of the request.
+    /// Creates the `authorizer` variable, whose checks apply to the requesting user.
     pub fn authorizer(authorizer: Arc<dyn Authorizer>) -> Self {
         Opaque::Authorizer(Check { authorizer, account: None, stage: Stage::Authorizer }).into()
     }
 
-    /// `authorizer.requestResource`: asks about what the request is about.
-    pub fn resource_check(authorizer: Arc<dyn Authorizer>, asked: Asked) -> Self {
-        Opaque::Authorizer(Check { authorizer, account: None, stage: Stage::Resource(Box::new(asked)) }).into()
+    /// Creates `authorizer.requestResource`, a check preset to the resource of the request.
+    pub fn resource_check(authorizer: Arc<dyn Authorizer>, attributes: AuthorizationAttributes) -> Self {
+        Opaque::Authorizer(Check { authorizer, account: None, stage: Stage::Resource(Box::new(attributes)) }).into()
     }
 }
 
-fn given(args: &[Value]) -> Option<(&Check, Option<&str>)> {
+fn check_and_argument(args: &[Value]) -> Option<(&Check, Option<&str>)> {
     match args.first() {
         Some(Value::Opaque(opaque)) => match &**opaque {
             Opaque::Authorizer(check) => Some((check, args.get(1).and_then(Value::as_str))),
@@ -158,24 +170,28 @@ fn given(args: &[Value]) -> Option<(&Check, Option<&str>)> {
     }
 }
 
-fn path(args: &[Value]) -> Outcome {
-    match given(args) {
+fn path(args: &[Value]) -> EvalResult {
+    match check_and_argument(args) {
         Some((_, Some(path))) if path.trim().is_empty() => fail("path must not be empty"),
-        Some((check @ Check { stage: Stage::Authorizer, .. }, Some(path))) => check.at(Stage::Path(path.to_owned())),
+        Some((check @ Check { stage: Stage::Authorizer, .. }, Some(path))) => {
+            check.advance(Stage::Path(path.to_owned()))
+        }
         _ => no_overload(),
     }
 }
 
-fn group(args: &[Value]) -> Outcome {
-    match given(args) {
-        Some((check @ Check { stage: Stage::Authorizer, .. }, Some(group))) => check.at(Stage::Group(group.to_owned())),
+fn group(args: &[Value]) -> EvalResult {
+    match check_and_argument(args) {
+        Some((check @ Check { stage: Stage::Authorizer, .. }, Some(group))) => {
+            check.advance(Stage::Group(group.to_owned()))
+        }
         _ => no_overload(),
     }
 }
 
-fn service_account(args: &[Value]) -> Outcome {
+fn service_account(args: &[Value]) -> EvalResult {
     let (Some((check @ Check { stage: Stage::Authorizer, .. }, Some(namespace))), Some(name)) =
-        (given(args), args.get(2).and_then(Value::as_str))
+        (check_and_argument(args), args.get(2).and_then(Value::as_str))
     else {
         return no_overload();
     };
@@ -189,42 +205,48 @@ fn service_account(args: &[Value]) -> Outcome {
     Ok(Opaque::Authorizer(Check { account, ..check.clone() }).into())
 }
 
-fn resource(args: &[Value]) -> Outcome {
-    match given(args) {
+fn resource(args: &[Value]) -> EvalResult {
+    match check_and_argument(args) {
         Some((_, Some(resource))) if resource.trim().is_empty() => fail("resource must not be empty"),
         Some((check @ Check { stage: Stage::Group(group), .. }, Some(resource))) => {
-            let asked = Asked { group: group.clone(), resource: resource.to_owned(), ..Asked::default() };
-            check.at(Stage::Resource(Box::new(asked)))
+            let attributes = AuthorizationAttributes {
+                group: group.clone(),
+                resource: resource.to_owned(),
+                ..AuthorizationAttributes::default()
+            };
+            check.advance(Stage::Resource(Box::new(attributes)))
         }
         _ => no_overload(),
     }
 }
 
-fn set(args: &[Value], put: fn(&mut Asked, String)) -> Outcome {
-    match given(args) {
-        Some((check @ Check { stage: Stage::Resource(asked), .. }, Some(text))) => {
-            let mut asked = asked.clone();
-            put(&mut asked, text.to_owned());
-            check.at(Stage::Resource(asked))
+fn set_attribute(args: &[Value], assign: fn(&mut AuthorizationAttributes, String)) -> EvalResult {
+    match check_and_argument(args) {
+        Some((check @ Check { stage: Stage::Resource(attributes), .. }, Some(text))) => {
+            let mut attributes = attributes.clone();
+            assign(&mut attributes, text.to_owned());
+            check.advance(Stage::Resource(attributes))
         }
         _ => no_overload(),
     }
 }
 
-fn check(args: &[Value]) -> Outcome {
-    let Some((check, Some(verb))) = given(args) else { return no_overload() };
-    let asked = match &check.stage {
-        Stage::Path(path) => Asked { verb: verb.to_owned(), path: path.clone(), ..Asked::default() },
-        Stage::Resource(asked) => Asked { verb: verb.to_owned(), ..(**asked).clone() },
+fn check(args: &[Value]) -> EvalResult {
+    let Some((check, Some(verb))) = check_and_argument(args) else { return no_overload() };
+    let attributes = match &check.stage {
+        Stage::Path(path) => {
+            AuthorizationAttributes { verb: verb.to_owned(), path: path.clone(), ..AuthorizationAttributes::default() }
+        }
+        Stage::Resource(attributes) => AuthorizationAttributes { verb: verb.to_owned(), ..(**attributes).clone() },
         _ => return no_overload(),
     };
     let account = check.account.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
-    check.at(Stage::Decision(check.authorizer.authorize(account, &asked)))
+    check.advance(Stage::Decision(check.authorizer.authorize(account, &attributes)))
 }
 
-fn decision(args: &[Value], take: fn(&Decision) -> Value) -> Outcome {
-    match given(args) {
-        Some((Check { stage: Stage::Decision(decision), .. }, _)) => Ok(take(decision)),
+fn decision(args: &[Value], getter: fn(&Decision) -> Value) -> EvalResult {
+    match check_and_argument(args) {
+        Some((Check { stage: Stage::Decision(decision), .. }, _)) => Ok(getter(decision)),
         _ => no_overload(),
     }
 }

@@ -1,12 +1,12 @@
-//! From one type to another.
+//! Type conversion functions.
 
 use jiff::{Timestamp, tz::TimeZone};
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{error::EvalError, functions::Declaration, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
-    ("type", |args| Ok(Value::Type(args[0].kind())), &["(A) type(A)"]),
+    ("type", |args| Ok(Value::Type(args[0].type_of())), &["(A) type(A)"]),
     ("dyn", |args| Ok(args[0].clone()), &["(A) dyn"]),
     ("bool", to_bool, &["(bool) bool", "(string) bool"]),
     ("bytes", to_bytes, &["(bytes) bytes", "(string) bytes"]),
@@ -15,7 +15,7 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("int", to_int, &["(int) int", "(double) int", "(duration) int", "(string) int", "(timestamp) int", "(uint) int"]),
     (
         "string",
-        |args| Ok(Value::string(&text(&args[0])?)),
+        |args| Ok(Value::string(&stringify(&args[0])?)),
         &[
             "(string) string",
             "(bool) string",
@@ -33,23 +33,23 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("uint", to_uint, &["(uint) uint", "(double) uint", "(int) uint", "(string) uint"]),
 ];
 
-fn unconvertible(from: &str, to: &str) -> Outcome {
+fn conversion_error(from: &str, to: &str) -> EvalResult {
     fail(format!("type conversion error from '{from}' to '{to}'"))
 }
 
-fn to_bool(args: &[Value]) -> Outcome {
+fn to_bool(args: &[Value]) -> EvalResult {
     match args {
         [Value::Bool(_)] => Ok(args[0].clone()),
         [Value::String(text)] => match &**text {
             "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(Value::Bool(true)),
             "0" | "f" | "F" | "FALSE" | "false" | "False" => Ok(Value::Bool(false)),
-            _ => unconvertible("string", "bool"),
+            _ => conversion_error("string", "bool"),
         },
         _ => no_overload(),
     }
 }
 
-fn to_bytes(args: &[Value]) -> Outcome {
+fn to_bytes(args: &[Value]) -> EvalResult {
     match args {
         [Value::Bytes(_)] => Ok(args[0].clone()),
         [Value::String(text)] => Ok(Value::Bytes(text.as_bytes().into())),
@@ -57,47 +57,47 @@ fn to_bytes(args: &[Value]) -> Outcome {
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "as CEL converts")]
-fn to_double(args: &[Value]) -> Outcome {
+#[allow(clippy::cast_precision_loss, reason = "CEL specifies a lossy conversion")]
+fn to_double(args: &[Value]) -> EvalResult {
     match args {
         [Value::Double(_)] => Ok(args[0].clone()),
         [Value::Int(value)] => Ok(Value::Double(*value as f64)),
         [Value::Uint(value)] => Ok(Value::Double(*value as f64)),
         [Value::String(text)] => match text.parse() {
             Ok(value) => Ok(Value::Double(value)),
-            Err(_) => unconvertible("string", "double"),
+            Err(_) => conversion_error("string", "double"),
         },
         _ => no_overload(),
     }
 }
 
-fn to_duration(args: &[Value]) -> Outcome {
+fn to_duration(args: &[Value]) -> EvalResult {
     match args {
         [Value::Duration(_)] => Ok(args[0].clone()),
         [Value::Int(value)] => Ok(Value::Duration(*value)),
         [Value::String(text)] => match apimachinery::duration::parse_go(text) {
             Some(nanos) => Ok(Value::Duration(nanos)),
-            None => unconvertible("string", "google.protobuf.Duration"),
+            None => conversion_error("string", "google.protobuf.Duration"),
         },
         _ => no_overload(),
     }
 }
 
-#[allow(clippy::cast_possible_truncation, clippy::cast_precision_loss, reason = "looked at before")]
-fn to_int(args: &[Value]) -> Outcome {
+#[allow(clippy::cast_possible_truncation, clippy::cast_precision_loss, reason = "the range is checked first")]
+fn to_int(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(_)] => Ok(args[0].clone()),
         [Value::Double(value)] if *value > i64::MIN as f64 && *value < i64::MAX as f64 => Ok(Value::Int(*value as i64)),
         [Value::Double(_)] => fail("integer overflow"),
         [Value::Duration(nanos)] => Ok(Value::Int(*nanos)),
-        [Value::Timestamp(at)] => Ok(Value::Int(at.as_second())),
+        [Value::Timestamp(timestamp)] => Ok(Value::Int(timestamp.as_second())),
         [Value::Uint(value)] => match i64::try_from(*value) {
             Ok(value) => Ok(Value::Int(value)),
             Err(_) => fail("integer overflow"),
         },
         [Value::String(text)] => match text.parse() {
             Ok(value) => Ok(Value::Int(value)),
-            Err(_) => unconvertible("string", "int"),
+            Err(_) => conversion_error("string", "int"),
         },
         _ => no_overload(),
     }
@@ -107,9 +107,9 @@ fn to_int(args: &[Value]) -> Outcome {
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
     clippy::cast_precision_loss,
-    reason = "looked at before"
+    reason = "the range is checked first"
 )]
-fn to_uint(args: &[Value]) -> Outcome {
+fn to_uint(args: &[Value]) -> EvalResult {
     match args {
         [Value::Uint(_)] => Ok(args[0].clone()),
         [Value::Int(value)] => match u64::try_from(*value) {
@@ -120,47 +120,47 @@ fn to_uint(args: &[Value]) -> Outcome {
         [Value::Double(_)] => fail("unsigned integer overflow"),
         [Value::String(text)] => match text.parse() {
             Ok(value) => Ok(Value::Uint(value)),
-            Err(_) => unconvertible("string", "uint"),
+            Err(_) => conversion_error("string", "uint"),
         },
         _ => no_overload(),
     }
 }
 
-/// Whether a moment is in a year that has four digits.
-pub(crate) fn is_year(at: Timestamp) -> bool {
-    (1..=9999).contains(&at.to_zoned(TimeZone::UTC).year())
+/// Whether a timestamp is within CEL's range, the years 1 to 9999.
+pub(crate) fn is_in_range(timestamp: Timestamp) -> bool {
+    (1..=9999).contains(&timestamp.to_zoned(TimeZone::UTC).year())
 }
 
-fn to_timestamp(args: &[Value]) -> Outcome {
-    let made = match args {
+fn to_timestamp(args: &[Value]) -> EvalResult {
+    let parsed = match args {
         [Value::Timestamp(_)] => return Ok(args[0].clone()),
         [Value::Int(seconds)] => Timestamp::from_second(*seconds).ok(),
         [Value::String(text)] => match text.parse::<Timestamp>() {
-            Ok(at) if text.contains('T') => Some(at),
-            _ => return unconvertible("string", "google.protobuf.Timestamp"),
+            Ok(timestamp) if text.contains('T') => Some(timestamp),
+            _ => return conversion_error("string", "google.protobuf.Timestamp"),
         },
         _ => return no_overload(),
     };
-    match made.filter(|at| is_year(*at)) {
-        Some(at) => Ok(Value::Timestamp(at)),
+    match parsed.filter(|timestamp| is_in_range(*timestamp)) {
+        Some(timestamp) => Ok(Value::Timestamp(timestamp)),
         None => fail("timestamp overflow"),
     }
 }
 
-/// A value as `string` shows it.
-pub(crate) fn text(value: &Value) -> Result<String, EvalError> {
+/// Converts a value to a string, as `string()` does.
+pub(crate) fn stringify(value: &Value) -> Result<String, EvalError> {
     Ok(match value {
         Value::String(text) => text.to_string(),
         Value::Bool(value) => value.to_string(),
         Value::Int(value) => value.to_string(),
         Value::Uint(value) => value.to_string(),
-        Value::Double(value) => double(*value),
+        Value::Double(value) => format_double(*value),
         Value::Bytes(bytes) => std::str::from_utf8(bytes)
             .map_err(|_| EvalError::other("invalid UTF-8 in bytes, cannot convert to string"))?
             .to_owned(),
-        Value::Duration(nanos) => seconds(*nanos),
-        Value::Timestamp(at) => at.to_string(),
-        Value::Type(kind) => kind.name().to_owned(),
+        Value::Duration(nanos) => format_duration(*nanos),
+        Value::Timestamp(timestamp) => timestamp.to_string(),
+        Value::Type(ty) => ty.name().to_owned(),
         Value::Opaque(opaque) => match &**opaque {
             crate::value::Opaque::Ip(ip) => ip.to_string(),
             crate::value::Opaque::Cidr(cidr) => cidr.to_string(),
@@ -170,8 +170,8 @@ pub(crate) fn text(value: &Value) -> Result<String, EvalError> {
     })
 }
 
-/// A number as Go's `%g` shows it.
-fn double(value: f64) -> String {
+/// Formats a double like Go's `%g`.
+fn format_double(value: f64) -> String {
     if value.is_nan() {
         "NaN".into()
     } else if value.is_infinite() {
@@ -181,8 +181,8 @@ fn double(value: f64) -> String {
     }
 }
 
-/// A span as seconds: `1.5s`.
-fn seconds(nanos: i64) -> String {
+/// Formats a duration in seconds, such as `1.5s`.
+fn format_duration(nanos: i64) -> String {
     let (whole, rest) = (nanos / 1_000_000_000, (nanos % 1_000_000_000).unsigned_abs());
     let sign = if nanos < 0 && whole == 0 { "-" } else { "" };
     let fraction = format!("{rest:09}");

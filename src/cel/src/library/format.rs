@@ -1,4 +1,4 @@
-//! Formats that texts may have, by name.
+//! The Kubernetes format library, which validates strings against named formats.
 
 use std::sync::LazyLock;
 
@@ -7,18 +7,18 @@ use base64::Engine;
 use jiff::{Timestamp, civil::Date};
 use regex::Regex;
 
-use super::{Outcome, no_overload, url::Url};
+use super::{EvalResult, no_overload, url::Url};
 use crate::{
     functions::Declaration,
     value::{Opaque, Value},
 };
 
-/// A format.
+/// A named string format, such as `dns1123Label`.
 #[derive(Debug)]
 pub struct NamedFormat {
     pub(crate) name: &'static str,
     check: fn(&str) -> Vec<String>,
-    /// How long the pattern is that it would take to check it.
+    /// Length of the equivalent regex, which determines the cost of a check.
     pub(crate) pattern_size: u64,
 }
 
@@ -72,22 +72,25 @@ static FORMATS: [NamedFormat; 13] = [
     NamedFormat { name: "uri", check: |text| Url::parse(text).err().into_iter().collect(), pattern_size: 4156 },
     NamedFormat {
         name: "uuid",
-        check: |text| unless(is_uuid(text), "does not match the UUID format"),
+        check: |text| error_unless(is_uuid(text), "does not match the UUID format"),
         pattern_size: 75,
     },
-    NamedFormat { name: "byte", check: |text| unless(is_base64(text), "invalid base64"), pattern_size: 88 },
-    NamedFormat { name: "date", check: |text| unless(is_date(text), "invalid date"), pattern_size: 123 },
-    NamedFormat { name: "datetime", check: |text| unless(is_datetime(text), "invalid datetime"), pattern_size: 123 },
+    NamedFormat { name: "byte", check: |text| error_unless(is_base64(text), "invalid base64"), pattern_size: 88 },
+    NamedFormat { name: "date", check: |text| error_unless(is_date(text), "invalid date"), pattern_size: 123 },
+    NamedFormat {
+        name: "datetime",
+        check: |text| error_unless(is_datetime(text), "invalid datetime"),
+        pattern_size: 123,
+    },
 ];
 
-fn unless(holds: bool, why: &str) -> Vec<String> {
-    if holds { Vec::new() } else { vec![why.to_owned()] }
+fn error_unless(is_valid: bool, message: &str) -> Vec<String> {
+    if is_valid { Vec::new() } else { vec![message.to_owned()] }
 }
 
 fn is_uuid(text: &str) -> bool {
     static UUID: LazyLock<Regex> = LazyLock::new(|| {
-        Regex::new("(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$")
-            .expect("a constant pattern")
+        Regex::new("(?i)^[0-9a-f]{8}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{4}-?[0-9a-f]{12}$").expect("valid regex")
     });
     UUID.is_match(text)
 }
@@ -104,18 +107,18 @@ fn is_datetime(text: &str) -> bool {
     text.get(10..11).is_some_and(|separator| separator.eq_ignore_ascii_case("t")) && text.parse::<Timestamp>().is_ok()
 }
 
-fn named(args: &[Value]) -> Outcome {
+fn named(args: &[Value]) -> EvalResult {
     let [Value::String(name)] = args else { return no_overload() };
-    let found = FORMATS.iter().find(|format| format.name == &**name);
-    Ok(found.map_or(Value::Optional(None), |format| Value::some(Opaque::Format(format).into())))
+    let format_by_name = FORMATS.iter().find(|format| format.name == &**name);
+    Ok(format_by_name.map_or(Value::Optional(None), |format| Value::some(Opaque::Format(format).into())))
 }
 
-fn validate(args: &[Value]) -> Outcome {
+fn validate(args: &[Value]) -> EvalResult {
     let [Value::Opaque(opaque), Value::String(text)] = args else { return no_overload() };
     let Opaque::Format(format) = &**opaque else { return no_overload() };
-    let problems = (format.check)(text);
-    if problems.is_empty() {
+    let issues = (format.check)(text);
+    if issues.is_empty() {
         return Ok(Value::Optional(None));
     }
-    Ok(Value::some(Value::list(problems.iter().map(|problem| Value::string(problem)).collect())))
+    Ok(Value::some(Value::list(issues.iter().map(|issue| Value::string(issue)).collect())))
 }

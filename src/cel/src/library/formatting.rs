@@ -2,7 +2,7 @@
 
 use apimachinery::gotext;
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{
     error::EvalError,
     functions::Declaration,
@@ -14,19 +14,19 @@ pub(super) const FUNCTIONS: &[Declaration] = &[("format", format, &["string.(lis
 const PRECISION: usize = 6;
 const PRECISION_MAX: usize = 1000;
 
-fn wrong(why: impl Into<String>) -> EvalError {
-    EvalError::other(why)
+fn format_error(message: impl Into<String>) -> EvalError {
+    EvalError::other(message)
 }
 
-fn format(args: &[Value]) -> Outcome {
+fn format(args: &[Value]) -> EvalResult {
     let [Value::String(pattern), Value::List(operands)] = args else { return no_overload() };
     let mut operands = operands.items.iter().enumerate();
     let mut count = 0;
     let mut out = String::new();
     let mut rest = &**pattern;
-    while let Some(at) = rest.find('%') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at + 1..];
+    while let Some(index) = rest.find('%') {
+        out.push_str(&rest[..index]);
+        rest = &rest[index + 1..];
         if let Some(after) = rest.strip_prefix('%') {
             out.push('%');
             rest = after;
@@ -44,20 +44,22 @@ fn format(args: &[Value]) -> Outcome {
             let Some(digits) = digits else {
                 return fail("error while parsing precision: could not find end of precision specifier");
             };
-            let given: usize = after[..digits].parse().map_err(|error| {
-                wrong(format!("error while parsing precision: error while converting precision to integer: {error}"))
+            let requested: usize = after[..digits].parse().map_err(|error| {
+                format_error(format!(
+                    "error while parsing precision: error while converting precision to integer: {error}"
+                ))
             })?;
-            if given > PRECISION_MAX {
-                let why = format!("precision {given} exceeds maximum allowed precision {PRECISION_MAX}");
-                return fail(format!("error while parsing precision: {why}"));
+            if requested > PRECISION_MAX {
+                let message = format!("precision {requested} exceeds maximum allowed precision {PRECISION_MAX}");
+                return fail(format!("error while parsing precision: {message}"));
             }
-            precision = Some(given);
+            precision = Some(requested);
             rest = &after[digits..];
         }
         let Some(clause) = rest.chars().next() else { return fail("unexpected end of string") };
         rest = &rest[clause.len_utf8()..];
         match clause {
-            's' => out.push_str(&shown(operand)?),
+            's' => out.push_str(&format_string(operand)?),
             'd' => out.push_str(&decimal(operand)?),
             'f' => out.push_str(&fixed(operand, precision.unwrap_or(PRECISION))?),
             'e' => out.push_str(&scientific(operand, precision.unwrap_or(PRECISION))?),
@@ -65,8 +67,8 @@ fn format(args: &[Value]) -> Outcome {
             'o' => out.push_str(&octal(operand)?),
             'x' | 'X' => out.push_str(&hexadecimal(operand, clause == 'X')?),
             other => {
-                let why = format!("could not parse formatting clause: unrecognized formatting clause \"{other}\"");
-                return fail(why);
+                let message = format!("could not parse formatting clause: unrecognized formatting clause \"{other}\"");
+                return fail(message);
             }
         }
     }
@@ -74,16 +76,19 @@ fn format(args: &[Value]) -> Outcome {
     Ok(Value::string(&out))
 }
 
-fn unfit(clause: &str, wanted: &str, value: &Value) -> EvalError {
-    let kind = value.kind();
-    wrong(format!("error during formatting: {clause} clause can only be used on {wanted}, was given {}", kind.name()))
+fn unsupported_operand(clause: &str, supported: &str, value: &Value) -> EvalError {
+    let ty = value.type_of();
+    format_error(format!(
+        "error during formatting: {clause} clause can only be used on {supported}, was given {}",
+        ty.name()
+    ))
 }
 
-fn shown(value: &Value) -> Result<String, EvalError> {
+fn format_string(value: &Value) -> Result<String, EvalError> {
     match value {
         Value::Null => Ok("null".into()),
         Value::List(list) => {
-            let parts: Vec<String> = list.items.iter().map(nested).collect::<Result<_, _>>()?;
+            let parts: Vec<String> = list.items.iter().map(format_element).collect::<Result<_, _>>()?;
             Ok(format!("[{}]", parts.join(", ")))
         }
         Value::Map(map) => {
@@ -91,32 +96,32 @@ fn shown(value: &Value) -> Result<String, EvalError> {
             for (key, value) in &map.entries {
                 let key = match key {
                     Key::String(text) => gotext::quote(text),
-                    other => super::conversions::text(&other.value())?,
+                    other => super::conversions::stringify(&other.value())?,
                 };
-                parts.push(format!("{key}:{}", nested(value)?));
+                parts.push(format!("{key}:{}", format_element(value)?));
             }
             parts.sort();
             Ok(format!("{{{}}}", parts.join(", ")))
         }
         Value::Optional(_) | Value::Opaque(_) => {
-            let wanted = "strings, bools, bytes, ints, doubles, maps, lists, types, durations, and timestamps";
-            Err(unfit("string", wanted, value))
+            let supported = "strings, bools, bytes, ints, doubles, maps, lists, types, durations, and timestamps";
+            Err(unsupported_operand("string", supported, value))
         }
-        other => super::conversions::text(other),
+        other => super::conversions::stringify(other),
     }
 }
 
-/// As it stands within a list or a map: as a literal.
-fn nested(value: &Value) -> Result<String, EvalError> {
+/// Formats an element of a list or map, which is written as a CEL literal.
+fn format_element(value: &Value) -> Result<String, EvalError> {
     Ok(match value {
         Value::String(text) => gotext::quote(text),
         Value::Bytes(bytes) => format!("b{}", gotext::quote(&String::from_utf8_lossy(bytes))),
         Value::Double(number) if !number.is_finite() => gotext::quote(&fixed(value, PRECISION)?),
         Value::Double(number) => format!("{number:.PRECISION$}"),
-        Value::Timestamp(_) => format!("timestamp({})", gotext::quote(&super::conversions::text(value)?)),
-        Value::Duration(_) => format!("duration({})", gotext::quote(&super::conversions::text(value)?)),
-        Value::Type(kind) => format!("type({})", kind.name()),
-        other => shown(other)?,
+        Value::Timestamp(_) => format!("timestamp({})", gotext::quote(&super::conversions::stringify(value)?)),
+        Value::Duration(_) => format!("duration({})", gotext::quote(&super::conversions::stringify(value)?)),
+        Value::Type(ty) => format!("type({})", ty.name()),
+        other => format_string(other)?,
     })
 }
 
@@ -124,7 +129,7 @@ fn decimal(value: &Value) -> Result<String, EvalError> {
     match value {
         Value::Int(number) => Ok(number.to_string()),
         Value::Uint(number) => Ok(number.to_string()),
-        _ => Err(unfit("decimal", "integers", value)),
+        _ => Err(unsupported_operand("decimal", "integers", value)),
     }
 }
 
@@ -141,8 +146,8 @@ fn number(value: &Value) -> Option<f64> {
     }
 }
 
-/// Numbers that have no digits.
-fn special(number: f64) -> Option<String> {
+/// Formats NaN and the infinities.
+fn format_non_finite(number: f64) -> Option<String> {
     if number.is_nan() {
         return Some("NaN".into());
     }
@@ -150,14 +155,14 @@ fn special(number: f64) -> Option<String> {
 }
 
 fn fixed(value: &Value, precision: usize) -> Result<String, EvalError> {
-    let number = number(value).ok_or_else(|| unfit("fixed-point", "doubles", value))?;
-    Ok(special(number).unwrap_or_else(|| format!("{number:.precision$}")))
+    let number = number(value).ok_or_else(|| unsupported_operand("fixed-point", "doubles", value))?;
+    Ok(format_non_finite(number).unwrap_or_else(|| format!("{number:.precision$}")))
 }
 
 fn scientific(value: &Value, precision: usize) -> Result<String, EvalError> {
-    let number = number(value).ok_or_else(|| unfit("scientific", "doubles", value))?;
-    if let Some(special) = special(number) {
-        return Ok(special);
+    let number = number(value).ok_or_else(|| unsupported_operand("scientific", "doubles", value))?;
+    if let Some(format_non_finite) = format_non_finite(number) {
+        return Ok(format_non_finite);
     }
     let text = format!("{number:.precision$e}");
     let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
@@ -175,7 +180,11 @@ fn binary(value: &Value) -> Result<String, EvalError> {
         Value::Int(number) => Ok(signed(*number, &format!("{:b}", number.unsigned_abs()))),
         Value::Uint(number) => Ok(format!("{number:b}")),
         Value::Bool(value) => Ok(u8::from(*value).to_string()),
-        _ => Err(unfit("only integers and bools can be formatted as binary; binary", "integers and bools", value)),
+        _ => Err(unsupported_operand(
+            "only integers and bools can be formatted as binary; binary",
+            "integers and bools",
+            value,
+        )),
     }
 }
 
@@ -183,18 +192,18 @@ fn octal(value: &Value) -> Result<String, EvalError> {
     match value {
         Value::Int(number) => Ok(signed(*number, &format!("{:o}", number.unsigned_abs()))),
         Value::Uint(number) => Ok(format!("{number:o}")),
-        _ => Err(unfit("octal", "integers", value)),
+        _ => Err(unsupported_operand("octal", "integers", value)),
     }
 }
 
 fn hexadecimal(value: &Value, upper: bool) -> Result<String, EvalError> {
-    let of_bytes = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    let hex = |bytes: &[u8]| bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     let text = match value {
         Value::Int(number) => signed(*number, &format!("{:x}", number.unsigned_abs())),
         Value::Uint(number) => format!("{number:x}"),
-        Value::String(text) => of_bytes(text.as_bytes()),
-        Value::Bytes(bytes) => of_bytes(bytes),
-        _ => return Err(unfit("hex", "integers, byte buffers, and strings", value)),
+        Value::String(text) => hex(text.as_bytes()),
+        Value::Bytes(bytes) => hex(bytes),
+        _ => return Err(unsupported_operand("hex", "integers, byte buffers, and strings", value)),
     };
     Ok(if upper { text.to_uppercase() } else { text })
 }

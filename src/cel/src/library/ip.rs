@@ -1,10 +1,10 @@
-//! Addresses and their ranges.
+//! The Kubernetes IP and CIDR libraries.
 
 use std::net::IpAddr;
 
 use apimachinery::cidr::IpNet;
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{
     functions::Declaration,
     value::{Opaque, Value},
@@ -12,20 +12,20 @@ use crate::{
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
     ("ip", ip, &["(string) net.IP", "net.CIDR.() net.IP"]),
-    ("isIP", |args| test(args, |text| parse(text).is_ok()), &["(string) bool"]),
+    ("isIP", |args| test_string(args, |text| parse(text).is_ok()), &["(string) bool"]),
     ("ip.isCanonical", is_canonical, &["(string) bool"]),
-    ("family", |args| of_ip(args, |ip| Value::Int(if ip.is_ipv4() { 4 } else { 6 })), &["net.IP.() int"]),
-    ("isUnspecified", |args| of_ip(args, |ip| Value::Bool(ip.is_unspecified())), &["net.IP.() bool"]),
-    ("isLoopback", |args| of_ip(args, |ip| Value::Bool(ip.is_loopback())), &["net.IP.() bool"]),
-    ("isLinkLocalMulticast", |args| of_ip(args, |ip| Value::Bool(is_link_local_multicast(ip))), &["net.IP.() bool"]),
-    ("isLinkLocalUnicast", |args| of_ip(args, |ip| Value::Bool(is_link_local(ip))), &["net.IP.() bool"]),
-    ("isGlobalUnicast", |args| of_ip(args, |ip| Value::Bool(is_global(ip))), &["net.IP.() bool"]),
+    ("family", |args| map_ip(args, |ip| Value::Int(if ip.is_ipv4() { 4 } else { 6 })), &["net.IP.() int"]),
+    ("isUnspecified", |args| map_ip(args, |ip| Value::Bool(ip.is_unspecified())), &["net.IP.() bool"]),
+    ("isLoopback", |args| map_ip(args, |ip| Value::Bool(ip.is_loopback())), &["net.IP.() bool"]),
+    ("isLinkLocalMulticast", |args| map_ip(args, |ip| Value::Bool(is_link_local_multicast(ip))), &["net.IP.() bool"]),
+    ("isLinkLocalUnicast", |args| map_ip(args, |ip| Value::Bool(is_link_local(ip))), &["net.IP.() bool"]),
+    ("isGlobalUnicast", |args| map_ip(args, |ip| Value::Bool(is_global(ip))), &["net.IP.() bool"]),
     ("cidr", cidr, &["(string) net.CIDR"]),
-    ("isCIDR", |args| test(args, |text| parse_cidr(text).is_ok()), &["(string) bool"]),
+    ("isCIDR", |args| test_string(args, |text| parse_cidr(text).is_ok()), &["(string) bool"]),
     ("containsIP", contains_ip, &["net.CIDR.(string) bool", "net.CIDR.(net.IP) bool"]),
     ("containsCIDR", contains_cidr, &["net.CIDR.(string) bool", "net.CIDR.(net.CIDR) bool"]),
-    ("masked", |args| of_cidr(args, |cidr| Opaque::Cidr(cidr.trunc()).into()), &["net.CIDR.() net.CIDR"]),
-    ("prefixLength", |args| of_cidr(args, |cidr| Value::Int(cidr.prefix_len().into())), &["net.CIDR.() int"]),
+    ("masked", |args| map_cidr(args, |cidr| Opaque::Cidr(cidr.trunc()).into()), &["net.CIDR.() net.CIDR"]),
+    ("prefixLength", |args| map_cidr(args, |cidr| Value::Int(cidr.prefix_len().into())), &["net.CIDR.() int"]),
 ];
 
 /// Parses a CIDR as strictly as Go's `netip.ParsePrefix`: the prefix length has no sign and no leading zeros.
@@ -54,54 +54,54 @@ fn parse(text: &str) -> Result<IpAddr, String> {
     }
 }
 
-fn test(args: &[Value], holds: fn(&str) -> bool) -> Outcome {
+fn test_string(args: &[Value], predicate: fn(&str) -> bool) -> EvalResult {
     match args {
-        [Value::String(text)] => Ok(Value::Bool(holds(text))),
+        [Value::String(text)] => Ok(Value::Bool(predicate(text))),
         _ => no_overload(),
     }
 }
 
-fn ip(args: &[Value]) -> Outcome {
+fn ip(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => match parse(text) {
             Ok(ip) => Ok(Opaque::Ip(ip).into()),
-            Err(why) => fail(why),
+            Err(message) => fail(message),
         },
-        _ => of_cidr(args, |cidr| Opaque::Ip(cidr.addr()).into()),
+        _ => map_cidr(args, |cidr| Opaque::Ip(cidr.addr()).into()),
     }
 }
 
-fn cidr(args: &[Value]) -> Outcome {
+fn cidr(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => match parse_cidr(text) {
             Ok(cidr) => Ok(Opaque::Cidr(cidr).into()),
-            Err(why) => fail(why),
+            Err(message) => fail(message),
         },
         _ => no_overload(),
     }
 }
 
-fn is_canonical(args: &[Value]) -> Outcome {
+fn is_canonical(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => match parse(text) {
             Ok(ip) => Ok(Value::Bool(ip.to_string() == **text)),
-            Err(why) => fail(why),
+            Err(message) => fail(message),
         },
         _ => no_overload(),
     }
 }
 
-fn of_ip(args: &[Value], take: fn(IpAddr) -> Value) -> Outcome {
+fn map_ip(args: &[Value], getter: fn(IpAddr) -> Value) -> EvalResult {
     match args {
         [Value::Opaque(opaque)] => match &**opaque {
-            Opaque::Ip(ip) => Ok(take(*ip)),
+            Opaque::Ip(ip) => Ok(getter(*ip)),
             _ => no_overload(),
         },
         _ => no_overload(),
     }
 }
 
-fn range(value: Option<&Value>) -> Option<IpNet> {
+fn as_cidr(value: Option<&Value>) -> Option<IpNet> {
     match value {
         Some(Value::Opaque(opaque)) => match &**opaque {
             Opaque::Cidr(cidr) => Some(*cidr),
@@ -111,8 +111,8 @@ fn range(value: Option<&Value>) -> Option<IpNet> {
     }
 }
 
-fn of_cidr(args: &[Value], take: fn(&IpNet) -> Value) -> Outcome {
-    range(args.first()).map_or_else(no_overload, |cidr| Ok(take(&cidr)))
+fn map_cidr(args: &[Value], getter: fn(&IpNet) -> Value) -> EvalResult {
+    as_cidr(args.first()).map_or_else(no_overload, |cidr| Ok(getter(&cidr)))
 }
 
 fn is_link_local_multicast(ip: IpAddr) -> bool {
@@ -134,12 +134,12 @@ fn is_global(ip: IpAddr) -> bool {
     !broadcast && !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast() && !is_link_local(ip)
 }
 
-fn contains_ip(args: &[Value]) -> Outcome {
-    let Some(cidr) = range(args.first()) else { return no_overload() };
+fn contains_ip(args: &[Value]) -> EvalResult {
+    let Some(cidr) = as_cidr(args.first()) else { return no_overload() };
     let address = match args.get(1) {
         Some(Value::String(text)) => match parse(text) {
             Ok(ip) => ip,
-            Err(why) => return fail(why),
+            Err(message) => return fail(message),
         },
         Some(Value::Opaque(opaque)) => match &**opaque {
             Opaque::Ip(ip) => *ip,
@@ -150,14 +150,14 @@ fn contains_ip(args: &[Value]) -> Outcome {
     Ok(Value::Bool(cidr.contains(&address)))
 }
 
-fn contains_cidr(args: &[Value]) -> Outcome {
-    let Some(cidr) = range(args.first()) else { return no_overload() };
+fn contains_cidr(args: &[Value]) -> EvalResult {
+    let Some(cidr) = as_cidr(args.first()) else { return no_overload() };
     let other = match args.get(1) {
         Some(Value::String(text)) => match parse_cidr(text) {
             Ok(cidr) => cidr,
-            Err(why) => return fail(why),
+            Err(message) => return fail(message),
         },
-        other => match range(other) {
+        other => match as_cidr(other) {
             Some(cidr) => cidr,
             None => return no_overload(),
         },

@@ -1,8 +1,8 @@
-//! Lists and sets.
+//! The list and set libraries.
 
 use std::cmp::Ordering;
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{error::EvalError, functions::Declaration, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
@@ -78,8 +78,8 @@ const EXTREMES: &[&str] = &[
     "list(bytes).() bytes",
 ];
 
-/// Elements of a list that may be made.
-const MADE_MAX: i64 = 1_000_000;
+/// Maximum length of the list that `lists.range` creates.
+const RANGE_LENGTH_MAX: i64 = 1_000_000;
 
 fn items(value: Option<&Value>) -> Result<&[Value], EvalError> {
     match value {
@@ -88,7 +88,7 @@ fn items(value: Option<&Value>) -> Result<&[Value], EvalError> {
     }
 }
 
-fn is_sorted(args: &[Value]) -> Outcome {
+fn is_sorted(args: &[Value]) -> EvalResult {
     for pair in items(args.first())?.windows(2) {
         if pair[0].compare(&pair[1])? == Some(Ordering::Greater) {
             return Ok(Value::Bool(false));
@@ -97,40 +97,40 @@ fn is_sorted(args: &[Value]) -> Outcome {
     Ok(Value::Bool(true))
 }
 
-fn sum(args: &[Value]) -> Outcome {
+fn sum(args: &[Value]) -> EvalResult {
     let add = crate::functions::find("_+_").map(|function| function.run).ok_or(EvalError::NoSuchOverload)?;
     let mut rest = items(args.first())?.iter().cloned();
-    // What nothing adds up to depends on a type that is not known any more.
+    // The element type is not known at runtime, so an empty list sums to the int 0.
     let Some(first) = rest.next() else { return Ok(Value::Int(0)) };
     rest.try_fold(first, |total, item| add(&[total, item]))
 }
 
-fn extreme(args: &[Value], wanted: Ordering, name: &str) -> Outcome {
+fn extreme(args: &[Value], ordering: Ordering, name: &str) -> EvalResult {
     let mut rest = items(args.first())?.iter();
-    let Some(mut found) = rest.next() else { return fail(format!("{name} called on empty list")) };
+    let Some(mut best) = rest.next() else { return fail(format!("{name} called on empty list")) };
     for item in rest {
-        if item.compare(found)? == Some(wanted) {
-            found = item;
+        if item.compare(best)? == Some(ordering) {
+            best = item;
         }
     }
-    Ok(found.clone())
+    Ok(best.clone())
 }
 
-fn place(found: Option<usize>) -> Value {
-    Value::Int(found.and_then(|at| i64::try_from(at).ok()).unwrap_or(-1))
+fn index_value(position: Option<usize>) -> Value {
+    Value::Int(position.and_then(|index| i64::try_from(index).ok()).unwrap_or(-1))
 }
 
-pub(super) fn index_of(args: &[Value]) -> Outcome {
-    let [list, wanted] = args else { return no_overload() };
-    Ok(place(items(Some(list))?.iter().position(|item| item == wanted)))
+pub(super) fn index_of(args: &[Value]) -> EvalResult {
+    let [list, needle] = args else { return no_overload() };
+    Ok(index_value(items(Some(list))?.iter().position(|item| item == needle)))
 }
 
-pub(super) fn last_index_of(args: &[Value]) -> Outcome {
-    let [list, wanted] = args else { return no_overload() };
-    Ok(place(items(Some(list))?.iter().rposition(|item| item == wanted)))
+pub(super) fn last_index_of(args: &[Value]) -> EvalResult {
+    let [list, needle] = args else { return no_overload() };
+    Ok(index_value(items(Some(list))?.iter().rposition(|item| item == needle)))
 }
 
-fn slice(args: &[Value]) -> Outcome {
+fn slice(args: &[Value]) -> EvalResult {
     let [list, Value::Int(start), Value::Int(end)] = args else { return no_overload() };
     let items = items(Some(list))?;
     let (Ok(from), Ok(to)) = (usize::try_from(*start), usize::try_from(*end)) else {
@@ -145,7 +145,7 @@ fn slice(args: &[Value]) -> Outcome {
     }
 }
 
-fn flatten(args: &[Value]) -> Outcome {
+fn flatten(args: &[Value]) -> EvalResult {
     fn flat(items: &[Value], depth: i64, out: &mut Vec<Value>) {
         for item in items {
             match item {
@@ -165,29 +165,29 @@ fn flatten(args: &[Value]) -> Outcome {
     Ok(Value::list(out))
 }
 
-/// The places of elements in the order of their keys.
-fn ordered(keys: &[Value]) -> Result<Vec<usize>, EvalError> {
-    let mut wrong = None;
+/// Returns the indexes of `keys` in sorted order.
+fn sorted_indexes(keys: &[Value]) -> Result<Vec<usize>, EvalError> {
+    let mut error = None;
     if let [first, ..] = keys {
         first.compare(first).map_err(|_| EvalError::other("list elements must be comparable"))?;
     }
-    let mut places: Vec<usize> = (0..keys.len()).collect();
-    places.sort_by(|one, other| match keys[*one].compare(&keys[*other]) {
-        Ok(order) if keys[*one].kind().is_exactly(&keys[*other].kind()) => order.unwrap_or(Ordering::Equal),
+    let mut indexes: Vec<usize> = (0..keys.len()).collect();
+    indexes.sort_by(|one, other| match keys[*one].compare(&keys[*other]) {
+        Ok(order) if keys[*one].type_of().is_exactly(&keys[*other].type_of()) => order.unwrap_or(Ordering::Equal),
         _ => {
-            wrong = Some(EvalError::other("list elements must have the same type"));
+            error = Some(EvalError::other("list elements must have the same type"));
             Ordering::Equal
         }
     });
-    wrong.map_or(Ok(places), Err)
+    error.map_or(Ok(indexes), Err)
 }
 
-fn sort(args: &[Value]) -> Outcome {
+fn sort(args: &[Value]) -> EvalResult {
     let items = items(args.first())?;
-    Ok(Value::list(ordered(items)?.into_iter().map(|place| items[place].clone()).collect()))
+    Ok(Value::list(sorted_indexes(items)?.into_iter().map(|index| items[index].clone()).collect()))
 }
 
-fn sort_by_keys(args: &[Value]) -> Outcome {
+fn sort_by_keys(args: &[Value]) -> EvalResult {
     let (list, keys) = (items(args.first())?, items(args.get(1))?);
     if list.len() != keys.len() {
         return fail(format!(
@@ -196,23 +196,23 @@ fn sort_by_keys(args: &[Value]) -> Outcome {
             keys.len()
         ));
     }
-    Ok(Value::list(ordered(keys)?.into_iter().map(|place| list[place].clone()).collect()))
+    Ok(Value::list(sorted_indexes(keys)?.into_iter().map(|index| list[index].clone()).collect()))
 }
 
-fn range(args: &[Value]) -> Outcome {
+fn range(args: &[Value]) -> EvalResult {
     match args {
-        // More costs more than an expression may.
-        [Value::Int(count)] if *count > MADE_MAX => Err(EvalError::CostExceeded),
+        // A longer list would exceed the cost limit anyway.
+        [Value::Int(count)] if *count > RANGE_LENGTH_MAX => Err(EvalError::CostExceeded),
         [Value::Int(count)] => Ok(Value::list((0..*count).map(Value::Int).collect())),
         _ => no_overload(),
     }
 }
 
-fn reverse(args: &[Value]) -> Outcome {
+fn reverse(args: &[Value]) -> EvalResult {
     Ok(Value::list(items(args.first())?.iter().rev().cloned().collect()))
 }
 
-fn distinct(args: &[Value]) -> Outcome {
+fn distinct(args: &[Value]) -> EvalResult {
     let mut out: Vec<Value> = Vec::new();
     for item in items(args.first())? {
         if !out.contains(item) {
@@ -222,10 +222,10 @@ fn distinct(args: &[Value]) -> Outcome {
     Ok(Value::list(out))
 }
 
-fn contains_all(all: &[Value], some: &[Value]) -> bool {
-    some.iter().all(|item| all.contains(item))
+fn contains_all(superset: &[Value], subset: &[Value]) -> bool {
+    subset.iter().all(|item| superset.contains(item))
 }
 
-fn sets(args: &[Value], holds: fn(&[Value], &[Value]) -> bool) -> Outcome {
-    Ok(Value::Bool(holds(items(args.first())?, items(args.get(1))?)))
+fn sets(args: &[Value], predicate: fn(&[Value], &[Value]) -> bool) -> EvalResult {
+    Ok(Value::Bool(predicate(items(args.first())?, items(args.get(1))?)))
 }

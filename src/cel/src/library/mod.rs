@@ -1,4 +1,4 @@
-//! The functions that expressions have: CEL's own, its extensions, and Kubernetes'. One file a library, named as its owner names it.
+//! The CEL standard library, the cel-go extensions and the Kubernetes libraries, one module each.
 
 pub(crate) mod authorizer;
 pub(crate) mod conversions;
@@ -19,9 +19,9 @@ use crate::{error::EvalError, functions::Declaration, value::Value};
 
 pub(crate) use operators::insert;
 
-type Outcome = Result<Value, EvalError>;
+type EvalResult = Result<Value, EvalError>;
 
-/// All functions.
+/// Iterates over the declarations of all libraries.
 pub(crate) fn declarations() -> impl Iterator<Item = &'static Declaration> {
     [
         operators::FUNCTIONS,
@@ -43,10 +43,10 @@ pub(crate) fn declarations() -> impl Iterator<Item = &'static Declaration> {
     .flatten()
 }
 
-fn no_overload() -> Outcome {
+fn no_overload() -> EvalResult {
     Err(EvalError::NoSuchOverload)
 }
 
-fn fail(why: impl Into<String>) -> Outcome {
-    Err(EvalError::other(why))
+fn fail(message: impl Into<String>) -> EvalResult {
+    Err(EvalError::other(message))
 }

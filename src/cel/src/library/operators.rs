@@ -1,17 +1,17 @@
-//! Operators between values. Those that do not need all their operands are in the evaluator.
+//! Operators. The evaluator implements the short-circuiting ones.
 
 use std::{cmp::Ordering, sync::Arc};
 
 use jiff::{SignedDuration, Timestamp};
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{
     error::EvalError,
     functions::Declaration,
     value::{Key, List, ListKind, Opaque, Value, same_keys},
 };
 
-macro_rules! compared {
+macro_rules! comparison_signatures {
     () => {
         &[
             "(bool, bool) bool",
@@ -41,10 +41,10 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("-_", negate, &["(double) double", "(int) int"]),
     ("_==_", |args| Ok(Value::Bool(args[0] == args[1])), &["(A, A) bool"]),
     ("_!=_", |args| Ok(Value::Bool(args[0] != args[1])), &["(A, A) bool"]),
-    ("_<_", |args| compare(args, |order| order == Ordering::Less), compared!()),
-    ("_<=_", |args| compare(args, |order| order != Ordering::Greater), compared!()),
-    ("_>_", |args| compare(args, |order| order == Ordering::Greater), compared!()),
-    ("_>=_", |args| compare(args, |order| order != Ordering::Less), compared!()),
+    ("_<_", |args| compare(args, |order| order == Ordering::Less), comparison_signatures!()),
+    ("_<=_", |args| compare(args, |order| order != Ordering::Greater), comparison_signatures!()),
+    ("_>_", |args| compare(args, |order| order == Ordering::Greater), comparison_signatures!()),
+    ("_>=_", |args| compare(args, |order| order != Ordering::Less), comparison_signatures!()),
     (
         "_+_",
         add,
@@ -115,19 +115,19 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("includes", includes, &["dyn.(dyn) bool"]),
 ];
 
-/// The evaluator does these itself.
-fn lazy(_: &[Value]) -> Outcome {
+/// Placeholder for the operators that the evaluator implements.
+fn lazy(_: &[Value]) -> EvalResult {
     no_overload()
 }
 
-fn not(args: &[Value]) -> Outcome {
+fn not(args: &[Value]) -> EvalResult {
     match args {
         [Value::Bool(value)] => Ok(Value::Bool(!value)),
         _ => no_overload(),
     }
 }
 
-fn negate(args: &[Value]) -> Outcome {
+fn negate(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(value)] => int(value.checked_neg()),
         [Value::Double(value)] => Ok(Value::Double(-value)),
@@ -135,54 +135,55 @@ fn negate(args: &[Value]) -> Outcome {
     }
 }
 
-fn compare(args: &[Value], wanted: fn(Ordering) -> bool) -> Outcome {
+fn compare(args: &[Value], accepts: fn(Ordering) -> bool) -> EvalResult {
     let [one, other] = args else { return no_overload() };
-    Ok(Value::Bool(one.compare(other)?.is_some_and(wanted)))
+    Ok(Value::Bool(one.compare(other)?.is_some_and(accepts)))
 }
 
-fn int(value: Option<i64>) -> Outcome {
+fn int(value: Option<i64>) -> EvalResult {
     value.map(Value::Int).ok_or_else(|| EvalError::other("integer overflow"))
 }
 
-fn uint(value: Option<u64>) -> Outcome {
+fn uint(value: Option<u64>) -> EvalResult {
     value.map(Value::Uint).ok_or_else(|| EvalError::other("unsigned integer overflow"))
 }
 
-fn duration(value: Option<i64>) -> Outcome {
+fn duration(value: Option<i64>) -> EvalResult {
     value.map(Value::Duration).ok_or_else(|| EvalError::other("duration overflow"))
 }
 
-fn shifted(at: &Timestamp, by: i64) -> Outcome {
-    match at.checked_add(SignedDuration::from_nanos(by)) {
-        Ok(moved) if super::conversions::is_year(moved) => Ok(Value::Timestamp(moved)),
+fn add_duration(timestamp: &Timestamp, nanos: i64) -> EvalResult {
+    match timestamp.checked_add(SignedDuration::from_nanos(nanos)) {
+        Ok(result) if super::conversions::is_in_range(result) => Ok(Value::Timestamp(result)),
         _ => fail("timestamp overflow"),
     }
 }
 
-fn add(args: &[Value]) -> Outcome {
+fn add(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(one), Value::Int(other)] => int(one.checked_add(*other)),
         [Value::Uint(one), Value::Uint(other)] => uint(one.checked_add(*other)),
         [Value::Double(one), Value::Double(other)] => Ok(Value::Double(one + other)),
         [Value::String(one), Value::String(other)] => Ok(Value::string(&format!("{one}{other}"))),
         [Value::Bytes(one), Value::Bytes(other)] => Ok(Value::Bytes([&**one, &**other].concat().into())),
-        [Value::List(one), Value::List(other)] => Ok(Value::List(Arc::new(joined(one, other)))),
+        [Value::List(one), Value::List(other)] => Ok(Value::List(Arc::new(concat_lists(one, other)))),
         [Value::Duration(one), Value::Duration(other)] => duration(one.checked_add(*other)),
-        [Value::Duration(by), Value::Timestamp(at)] | [Value::Timestamp(at), Value::Duration(by)] => shifted(at, *by),
+        [Value::Duration(nanos), Value::Timestamp(timestamp)]
+        | [Value::Timestamp(timestamp), Value::Duration(nanos)] => add_duration(timestamp, *nanos),
         _ => no_overload(),
     }
 }
 
-/// Two lists in one: sets keep each element once, and keyed lists the later one of two with the same keys.
-fn joined(one: &List, other: &List) -> List {
+/// Concatenates lists. A set skips duplicates, and a map list replaces the element with the same keys.
+fn concat_lists(one: &List, other: &List) -> List {
     let mut items = one.items.clone();
     for item in &other.items {
         match &one.kind {
             ListKind::Atomic => items.push(item.clone()),
             ListKind::Set if items.contains(item) => {}
             ListKind::Set => items.push(item.clone()),
-            ListKind::Map(keys) => match items.iter_mut().find(|found| same_keys(keys, found, item)) {
-                Some(found) => *found = item.clone(),
+            ListKind::Map(keys) => match items.iter_mut().find(|existing| same_keys(keys, existing, item)) {
+                Some(existing) => *existing = item.clone(),
                 None => items.push(item.clone()),
             },
         }
@@ -190,14 +191,14 @@ fn joined(one: &List, other: &List) -> List {
     List { items, kind: one.kind.clone() }
 }
 
-fn subtract(args: &[Value]) -> Outcome {
+fn subtract(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(one), Value::Int(other)] => int(one.checked_sub(*other)),
         [Value::Uint(one), Value::Uint(other)] => uint(one.checked_sub(*other)),
         [Value::Double(one), Value::Double(other)] => Ok(Value::Double(one - other)),
         [Value::Duration(one), Value::Duration(other)] => duration(one.checked_sub(*other)),
-        [Value::Timestamp(at), Value::Duration(by)] => match by.checked_neg() {
-            Some(by) => shifted(at, by),
+        [Value::Timestamp(timestamp), Value::Duration(nanos)] => match nanos.checked_neg() {
+            Some(nanos) => add_duration(timestamp, nanos),
             None => fail("timestamp overflow"),
         },
         [Value::Timestamp(one), Value::Timestamp(other)] => {
@@ -207,7 +208,7 @@ fn subtract(args: &[Value]) -> Outcome {
     }
 }
 
-fn multiply(args: &[Value]) -> Outcome {
+fn multiply(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(one), Value::Int(other)] => int(one.checked_mul(*other)),
         [Value::Uint(one), Value::Uint(other)] => uint(one.checked_mul(*other)),
@@ -216,7 +217,7 @@ fn multiply(args: &[Value]) -> Outcome {
     }
 }
 
-fn divide(args: &[Value]) -> Outcome {
+fn divide(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => fail("division by zero"),
         [Value::Int(one), Value::Int(other)] => int(one.checked_div(*other)),
@@ -226,7 +227,7 @@ fn divide(args: &[Value]) -> Outcome {
     }
 }
 
-fn modulo(args: &[Value]) -> Outcome {
+fn modulo(args: &[Value]) -> EvalResult {
     match args {
         [Value::Int(_), Value::Int(0)] | [Value::Uint(_), Value::Uint(0)] => fail("modulus by zero"),
         [Value::Int(one), Value::Int(other)] => int(one.checked_rem(*other)),
@@ -235,71 +236,72 @@ fn modulo(args: &[Value]) -> Outcome {
     }
 }
 
-fn contains(args: &[Value]) -> Outcome {
+fn contains(args: &[Value]) -> EvalResult {
     match args {
         [value, Value::List(list)] => Ok(Value::Bool(list.items.contains(value))),
-        [key, Value::Map(map)] => Ok(Value::Bool(Key::of(key).is_some_and(|key| map.get(&key).is_some()))),
+        [key, Value::Map(map)] => Ok(Value::Bool(Key::from_value(key).is_some_and(|key| map.get(&key).is_some()))),
         _ => no_overload(),
     }
 }
 
-/// Where in a list a number points, if it is whole.
-fn place(index: &Value) -> Option<i64> {
-    match Key::of(index)? {
+/// Converts a value to a list index, if it is a whole number.
+fn list_index(index: &Value) -> Option<i64> {
+    match Key::from_value(index)? {
         Key::Int(index) => Some(index),
         Key::Uint(index) => i64::try_from(index).ok(),
         _ => None,
     }
 }
 
-/// What is at a place; `None` when nothing is.
-fn at(container: &Value, index: &Value) -> Result<Option<Value>, EvalError> {
+/// Returns the element at an index or key, or `None` if there is none.
+fn element_at(container: &Value, index: &Value) -> Result<Option<Value>, EvalError> {
     match container {
         Value::List(list) => {
-            let place = place(index)
-                .ok_or_else(|| EvalError::other(format!("unsupported index type '{}' in list", index.kind().name())))?;
-            Ok(usize::try_from(place).ok().and_then(|place| list.items.get(place).cloned()))
+            let position = list_index(index).ok_or_else(|| {
+                EvalError::other(format!("unsupported index type '{}' in list", index.type_of().name()))
+            })?;
+            Ok(usize::try_from(position).ok().and_then(|position| list.items.get(position).cloned()))
         }
-        Value::Map(map) => Ok(Key::of(index).and_then(|key| map.get(&key).or(map.missing.as_ref()).cloned())),
+        Value::Map(map) => Ok(Key::from_value(index).and_then(|key| map.get(&key).or(map.missing.as_ref()).cloned())),
         _ => Err(EvalError::NoSuchOverload),
     }
 }
 
-pub(crate) fn index(args: &[Value]) -> Outcome {
+pub(crate) fn index(args: &[Value]) -> EvalResult {
     let [container, index] = args else { return no_overload() };
     if let Value::Optional(optional) = container {
         return match optional {
-            Some(held) => Ok(at(held, index)?.map_or(Value::Optional(None), Value::some)),
+            Some(inner) => Ok(element_at(inner, index)?.map_or(Value::Optional(None), Value::some)),
             None => Ok(Value::Optional(None)),
         };
     }
-    match at(container, index)? {
-        Some(found) => Ok(found),
+    match element_at(container, index)? {
+        Some(existing) => Ok(existing),
         None if matches!(container, Value::List(_)) => {
-            fail(format!("index out of bounds: {}", place(index).unwrap_or_default()))
+            fail(format!("index out of bounds: {}", list_index(index).unwrap_or_default()))
         }
-        None => Err(EvalError::NoSuchKey(super::conversions::text(index).unwrap_or_default())),
+        None => Err(EvalError::NoSuchKey(super::conversions::stringify(index).unwrap_or_default())),
     }
 }
 
-fn optional_index(args: &[Value]) -> Outcome {
+fn optional_index(args: &[Value]) -> EvalResult {
     let [container, index] = args else { return no_overload() };
     let container = match container {
         Value::Optional(None) => return Ok(Value::Optional(None)),
-        Value::Optional(Some(held)) => held,
+        Value::Optional(Some(inner)) => inner,
         other => other,
     };
-    Ok(at(container, index)?.map_or(Value::Optional(None), Value::some))
+    Ok(element_at(container, index)?.map_or(Value::Optional(None), Value::some))
 }
 
-fn optional_select(args: &[Value]) -> Outcome {
+fn optional_select(args: &[Value]) -> EvalResult {
     match args {
         [Value::Map(_) | Value::Optional(_), Value::String(_)] => optional_index(args),
         _ => no_overload(),
     }
 }
 
-fn size(args: &[Value]) -> Outcome {
+fn size(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(_) | Value::Bytes(_) | Value::List(_) | Value::Map(_)] => {
             Ok(Value::Int(i64::try_from(args[0].size()).unwrap_or(i64::MAX)))
@@ -308,34 +310,37 @@ fn size(args: &[Value]) -> Outcome {
     }
 }
 
-fn map_insert(args: &[Value]) -> Outcome {
+fn map_insert(args: &[Value]) -> EvalResult {
     let Some(Value::Map(map)) = args.first() else { return no_overload() };
     let mut map = (**map).clone();
     insert(&mut map.entries, &args[1..])?;
     Ok(Value::Map(Arc::new(map)))
 }
 
-/// Puts a key and its value, or all of a map, into a map that does not have them.
-pub(crate) fn insert(entries: &mut std::collections::BTreeMap<Key, Value>, given: &[Value]) -> Result<(), EvalError> {
-    let mut put = |key: Key, value: Value| match entries.insert(key.clone(), value) {
+/// Inserts a key and value, or all entries of a map. Fails if a key already exists.
+pub(crate) fn insert(
+    entries: &mut std::collections::BTreeMap<Key, Value>,
+    operands: &[Value],
+) -> Result<(), EvalError> {
+    let mut insert_one = |key: Key, value: Value| match entries.insert(key.clone(), value) {
         None => Ok(()),
         Some(_) => Err(EvalError::other(format!(
             "insert failed: key {} already exists",
-            super::conversions::text(&key.value()).unwrap_or_default()
+            super::conversions::stringify(&key.value()).unwrap_or_default()
         ))),
     };
-    match given {
+    match operands {
         [key, value] => {
-            let key = Key::of(key).ok_or_else(|| EvalError::other("unsupported key type"))?;
-            put(key, value.clone())
+            let key = Key::from_value(key).ok_or_else(|| EvalError::other("unsupported key type"))?;
+            insert_one(key, value.clone())
         }
-        [Value::Map(more)] => more.entries.iter().try_for_each(|(key, value)| put(key.clone(), value.clone())),
+        [Value::Map(other)] => other.entries.iter().try_for_each(|(key, value)| insert_one(key.clone(), value.clone())),
         _ => Err(EvalError::NoSuchOverload),
     }
 }
 
-/// Whether an attribute of a device, one value or several, has a value.
-fn includes(args: &[Value]) -> Outcome {
+/// Whether a device attribute, which is a single value or a list, includes a value.
+fn includes(args: &[Value]) -> EvalResult {
     let same = |one: &Value, other: &Value| match (one, other) {
         (Value::Opaque(one), Value::Opaque(other)) => match (&**one, &**other) {
             (Opaque::Semver(one), Opaque::Semver(other)) => one == other,
@@ -344,8 +349,8 @@ fn includes(args: &[Value]) -> Outcome {
         _ => one == other,
     };
     match args {
-        [Value::List(list), wanted] => Ok(Value::Bool(list.items.iter().any(|item| same(item, wanted)))),
-        [value, wanted] => Ok(Value::Bool(same(value, wanted))),
+        [Value::List(list), needle] => Ok(Value::Bool(list.items.iter().any(|item| same(item, needle)))),
+        [value, needle] => Ok(Value::Bool(same(value, needle))),
         _ => no_overload(),
     }
 }

@@ -1,6 +1,6 @@
-//! Values that may be missing.
+//! The optional types library.
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{functions::Declaration, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
@@ -11,14 +11,14 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("unwrapOpt", unwrap, &["list(optional(V)).() list(V)"]),
     ("value", value, &["optional(V).() V"]),
     ("hasValue", has_value, &["optional(V).() bool"]),
-    // The evaluator looks at what comes after only when it is needed.
+    // The evaluator short-circuits these two.
     ("or", or, &["optional(V).(optional(V)) optional(V)"]),
     ("orValue", or_value, &["optional(V).(V) V"]),
-    ("first", |args| end(args, <[Value]>::first), &["list(V).() optional(V)"]),
-    ("last", |args| end(args, <[Value]>::last), &["list(V).() optional(V)"]),
+    ("first", |args| end_element(args, <[Value]>::first), &["list(V).() optional(V)"]),
+    ("last", |args| end_element(args, <[Value]>::last), &["list(V).() optional(V)"]),
 ];
 
-fn of_non_zero(args: &[Value]) -> Outcome {
+fn of_non_zero(args: &[Value]) -> EvalResult {
     let is_zero = match &args[0] {
         Value::Null
         | Value::Bool(false)
@@ -36,7 +36,7 @@ fn of_non_zero(args: &[Value]) -> Outcome {
     Ok(if is_zero { Value::Optional(None) } else { Value::some(args[0].clone()) })
 }
 
-fn unwrap(args: &[Value]) -> Outcome {
+fn unwrap(args: &[Value]) -> EvalResult {
     let [Value::List(list)] = args else { return no_overload() };
     let mut out = Vec::new();
     for item in &list.items {
@@ -49,7 +49,7 @@ fn unwrap(args: &[Value]) -> Outcome {
     Ok(Value::list(out))
 }
 
-fn value(args: &[Value]) -> Outcome {
+fn value(args: &[Value]) -> EvalResult {
     match args {
         [Value::Optional(Some(value))] => Ok((**value).clone()),
         [Value::Optional(None)] => fail("optional.none() dereference"),
@@ -57,14 +57,14 @@ fn value(args: &[Value]) -> Outcome {
     }
 }
 
-fn has_value(args: &[Value]) -> Outcome {
+fn has_value(args: &[Value]) -> EvalResult {
     match args {
         [Value::Optional(value)] => Ok(Value::Bool(value.is_some())),
         _ => no_overload(),
     }
 }
 
-fn or(args: &[Value]) -> Outcome {
+fn or(args: &[Value]) -> EvalResult {
     match args {
         [one @ Value::Optional(Some(_)), _] => Ok(one.clone()),
         [Value::Optional(None), other @ Value::Optional(_)] => Ok(other.clone()),
@@ -72,7 +72,7 @@ fn or(args: &[Value]) -> Outcome {
     }
 }
 
-fn or_value(args: &[Value]) -> Outcome {
+fn or_value(args: &[Value]) -> EvalResult {
     match args {
         [Value::Optional(Some(value)), _] => Ok((**value).clone()),
         [Value::Optional(None), other] => Ok(other.clone()),
@@ -80,9 +80,9 @@ fn or_value(args: &[Value]) -> Outcome {
     }
 }
 
-fn end(args: &[Value], of: fn(&[Value]) -> Option<&Value>) -> Outcome {
+fn end_element(args: &[Value], select: fn(&[Value]) -> Option<&Value>) -> EvalResult {
     match args {
-        [Value::List(list)] => Ok(of(&list.items).map_or(Value::Optional(None), |item| Value::some(item.clone()))),
+        [Value::List(list)] => Ok(select(&list.items).map_or(Value::Optional(None), |item| Value::some(item.clone()))),
         _ => no_overload(),
     }
 }

@@ -1,33 +1,33 @@
-//! Quantities.
+//! The Kubernetes quantity library.
 
 use std::cmp::Ordering;
 
 use apimachinery::quantity::{Format, Quantity};
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{
     functions::Declaration,
     value::{Opaque, Value},
 };
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
-    ("quantity", make, &["(string) kubernetes.Quantity"]),
-    ("isQuantity", is, &["(string) bool"]),
-    ("sign", |args| of(args, |quantity| Value::Int(quantity.sign().into())), &["kubernetes.Quantity.() int"]),
+    ("quantity", new_quantity, &["(string) kubernetes.Quantity"]),
+    ("isQuantity", is_quantity, &["(string) bool"]),
+    ("sign", |args| map_quantity(args, |quantity| Value::Int(quantity.sign().into())), &["kubernetes.Quantity.() int"]),
     (
         "isInteger",
-        |args| of(args, |quantity| Value::Bool(quantity.as_i64().is_some())),
+        |args| map_quantity(args, |quantity| Value::Bool(quantity.as_i64().is_some())),
         &["kubernetes.Quantity.() bool"],
     ),
     ("asInteger", as_integer, &["kubernetes.Quantity.() int"]),
     (
         "asApproximateFloat",
-        |args| of(args, |quantity| Value::Double(quantity.as_f64())),
+        |args| map_quantity(args, |quantity| Value::Double(quantity.as_f64())),
         &["kubernetes.Quantity.() double"],
     ),
     (
         "add",
-        |args| change(args, Quantity::add),
+        |args| arithmetic(args, Quantity::add),
         &[
             "kubernetes.Quantity.(kubernetes.Quantity) kubernetes.Quantity",
             "kubernetes.Quantity.(int) kubernetes.Quantity",
@@ -35,7 +35,7 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ),
     (
         "sub",
-        |args| change(args, Quantity::sub),
+        |args| arithmetic(args, Quantity::sub),
         &[
             "kubernetes.Quantity.(kubernetes.Quantity) kubernetes.Quantity",
             "kubernetes.Quantity.(int) kubernetes.Quantity",
@@ -43,12 +43,12 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ),
     (
         "isGreaterThan",
-        |args| test(args, Ordering::is_gt),
+        |args| test_order(args, Ordering::is_gt),
         &["kubernetes.Quantity.(kubernetes.Quantity) bool", "kubernetes.Semver.(kubernetes.Semver) bool"],
     ),
     (
         "isLessThan",
-        |args| test(args, Ordering::is_lt),
+        |args| test_order(args, Ordering::is_lt),
         &["kubernetes.Quantity.(kubernetes.Quantity) bool", "kubernetes.Semver.(kubernetes.Semver) bool"],
     ),
     (
@@ -58,7 +58,7 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ),
 ];
 
-fn make(args: &[Value]) -> Outcome {
+fn new_quantity(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => match text.parse::<Quantity>() {
             Ok(quantity) => Ok(Opaque::Quantity(quantity).into()),
@@ -68,7 +68,7 @@ fn make(args: &[Value]) -> Outcome {
     }
 }
 
-fn is(args: &[Value]) -> Outcome {
+fn is_quantity(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => Ok(Value::Bool(text.parse::<Quantity>().is_ok())),
         _ => no_overload(),
@@ -85,11 +85,11 @@ fn quantity(value: Option<&Value>) -> Option<&Quantity> {
     }
 }
 
-fn of(args: &[Value], take: fn(&Quantity) -> Value) -> Outcome {
-    quantity(args.first()).map_or_else(no_overload, |quantity| Ok(take(quantity)))
+fn map_quantity(args: &[Value], getter: fn(&Quantity) -> Value) -> EvalResult {
+    quantity(args.first()).map_or_else(no_overload, |quantity| Ok(getter(quantity)))
 }
 
-fn as_integer(args: &[Value]) -> Outcome {
+fn as_integer(args: &[Value]) -> EvalResult {
     match quantity(args.first()).map(Quantity::as_i64) {
         Some(Some(value)) => Ok(Value::Int(value)),
         Some(None) => fail("cannot convert value to integer"),
@@ -97,19 +97,19 @@ fn as_integer(args: &[Value]) -> Outcome {
     }
 }
 
-fn change(args: &[Value], does: fn(&mut Quantity, &Quantity)) -> Outcome {
-    let Some(mut changed) = quantity(args.first()).cloned() else { return no_overload() };
+fn arithmetic(args: &[Value], operation: fn(&mut Quantity, &Quantity)) -> EvalResult {
+    let Some(mut result) = quantity(args.first()).cloned() else { return no_overload() };
     match args.get(1) {
-        Some(Value::Int(number)) => does(&mut changed, &Quantity::from_i64(*number, Format::DecimalExponent)),
+        Some(Value::Int(number)) => operation(&mut result, &Quantity::from_i64(*number, Format::DecimalExponent)),
         other => match quantity(other) {
-            Some(other) => does(&mut changed, other),
+            Some(other) => operation(&mut result, other),
             None => return no_overload(),
         },
     }
-    Ok(Opaque::Quantity(changed).into())
+    Ok(Opaque::Quantity(result).into())
 }
 
-/// How two quantities, or two versions, compare.
+/// Compares two quantities or two semantic versions.
 fn order(args: &[Value]) -> Option<Ordering> {
     let [Value::Opaque(one), Value::Opaque(other)] = args else { return None };
     match (&**one, &**other) {
@@ -119,10 +119,10 @@ fn order(args: &[Value]) -> Option<Ordering> {
     }
 }
 
-fn test(args: &[Value], holds: fn(Ordering) -> bool) -> Outcome {
-    order(args).map_or_else(no_overload, |order| Ok(Value::Bool(holds(order))))
+fn test_order(args: &[Value], predicate: fn(Ordering) -> bool) -> EvalResult {
+    order(args).map_or_else(no_overload, |order| Ok(Value::Bool(predicate(order))))
 }
 
-fn compare_to(args: &[Value]) -> Outcome {
+fn compare_to(args: &[Value]) -> EvalResult {
     order(args).map_or_else(no_overload, |order| Ok(Value::Int(order as i64)))
 }

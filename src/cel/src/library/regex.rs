@@ -1,8 +1,8 @@
-//! Regular expressions, which are RE2's.
+//! Regular expression functions, with RE2 syntax.
 
 use regex::Regex;
 
-use super::{Outcome, no_overload};
+use super::{EvalResult, no_overload};
 use crate::{error::EvalError, functions::Declaration, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
@@ -11,19 +11,19 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("findAll", find_all, &["string.(string) list(string)", "string.(string, int) list(string)"]),
 ];
 
-/// A compiled one.
+/// Compiles a pattern.
 pub(crate) fn compile(pattern: &str) -> Result<Regex, EvalError> {
     Regex::new(pattern).map_err(|_| EvalError::other(format!("error parsing regexp: `{pattern}`")))
 }
 
-fn matches(args: &[Value]) -> Outcome {
+fn matches(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text), Value::String(pattern)] => Ok(Value::Bool(compile(pattern)?.is_match(text))),
         _ => no_overload(),
     }
 }
 
-fn find(args: &[Value]) -> Outcome {
+fn find(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text), Value::String(pattern)] => {
             Ok(Value::string(compile(pattern)?.find(text).map_or("", |found| found.as_str())))
@@ -32,14 +32,14 @@ fn find(args: &[Value]) -> Outcome {
     }
 }
 
-fn find_all(args: &[Value]) -> Outcome {
-    let (text, pattern, most) = match args {
+fn find_all(args: &[Value]) -> EvalResult {
+    let (text, pattern, limit) = match args {
         [Value::String(text), Value::String(pattern)] => (text, pattern, usize::MAX),
-        [Value::String(text), Value::String(pattern), Value::Int(most)] => {
-            (text, pattern, usize::try_from(*most).unwrap_or(usize::MAX))
+        [Value::String(text), Value::String(pattern), Value::Int(limit)] => {
+            (text, pattern, usize::try_from(*limit).unwrap_or(usize::MAX))
         }
         _ => return no_overload(),
     };
-    let found = compile(pattern)?;
-    Ok(Value::list(found.find_iter(text).take(most).map(|found| Value::string(found.as_str())).collect()))
+    let regex = compile(pattern)?;
+    Ok(Value::list(regex.find_iter(text).take(limit).map(|found| Value::string(found.as_str())).collect()))
 }

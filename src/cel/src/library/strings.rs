@@ -1,6 +1,6 @@
-//! Texts.
+//! String functions.
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{error::EvalError, functions::Declaration, value::Value};
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
@@ -21,14 +21,14 @@ pub(super) const FUNCTIONS: &[Declaration] = &[
     ("jsonpatch.escapeKey", |args| map(args, |text| text.replace('~', "~0").replace('/', "~1")), &["(string) string"]),
 ];
 
-fn test(args: &[Value], holds: fn(&str, &str) -> bool) -> Outcome {
+fn test(args: &[Value], predicate: fn(&str, &str) -> bool) -> EvalResult {
     match args {
-        [Value::String(text), Value::String(part)] => Ok(Value::Bool(holds(text, part))),
+        [Value::String(text), Value::String(part)] => Ok(Value::Bool(predicate(text, part))),
         _ => no_overload(),
     }
 }
 
-fn map(args: &[Value], change: fn(&str) -> String) -> Outcome {
+fn map(args: &[Value], change: fn(&str) -> String) -> EvalResult {
     match args {
         [Value::String(text)] => Ok(Value::string(&change(text))),
         _ => no_overload(),
@@ -39,36 +39,36 @@ fn out_of_range(index: i64) -> EvalError {
     EvalError::other(format!("index out of range: {index}"))
 }
 
-/// The byte at which a character stands; the one after the last is there too.
+/// Converts a character index to a byte offset. The index may equal the length.
 fn offset(text: &str, index: i64) -> Result<usize, EvalError> {
-    let wanted = usize::try_from(index).map_err(|_| out_of_range(index))?;
-    let mut places = text.char_indices().map(|(at, _)| at).chain([text.len()]);
-    places.nth(wanted).ok_or_else(|| out_of_range(index))
+    let char_index = usize::try_from(index).map_err(|_| out_of_range(index))?;
+    let mut offsets = text.char_indices().map(|(position, _)| position).chain([text.len()]);
+    offsets.nth(char_index).ok_or_else(|| out_of_range(index))
 }
 
-/// How many characters are before a byte.
-fn characters(text: &str, offset: usize) -> Value {
+/// Converts a byte offset to a character index.
+fn char_index_at(text: &str, offset: usize) -> Value {
     Value::Int(i64::try_from(text[..offset].chars().count()).unwrap_or(i64::MAX))
 }
 
-fn char_at(args: &[Value]) -> Outcome {
+fn char_at(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text), Value::Int(index)] => {
-            let at = offset(text, *index)?;
-            Ok(Value::string(&text[at..].chars().next().map(String::from).unwrap_or_default()))
+            let position = offset(text, *index)?;
+            Ok(Value::string(&text[position..].chars().next().map(String::from).unwrap_or_default()))
         }
         _ => no_overload(),
     }
 }
 
-fn index_of(args: &[Value]) -> Outcome {
+fn index_of(args: &[Value]) -> EvalResult {
     let (text, part, from) = match args {
         [Value::String(text), Value::String(part)] => (text, part, 0),
         [Value::String(text), Value::String(part), Value::Int(from)] => {
             if part.is_empty() {
                 return Ok(Value::Int(*from));
             }
-            // Looking beyond the end finds nothing.
+            // An offset past the end finds nothing.
             match offset(text, *from) {
                 Ok(from) => (text, part, from),
                 Err(_) if *from >= 0 => return Ok(Value::Int(-1)),
@@ -78,10 +78,10 @@ fn index_of(args: &[Value]) -> Outcome {
         [Value::List(_), ..] => return super::lists::index_of(args),
         _ => return no_overload(),
     };
-    Ok(text[from..].find(&**part).map_or(Value::Int(-1), |at| characters(text, from + at)))
+    Ok(text[from..].find(&**part).map_or(Value::Int(-1), |position| char_index_at(text, from + position)))
 }
 
-fn last_index_of(args: &[Value]) -> Outcome {
+fn last_index_of(args: &[Value]) -> EvalResult {
     let (text, part, last) = match args {
         [Value::String(text), Value::String(part)] => (text, part, text.len()),
         [Value::String(text), Value::String(part), Value::Int(last)] => {
@@ -97,16 +97,16 @@ fn last_index_of(args: &[Value]) -> Outcome {
         [Value::List(_), ..] => return super::lists::last_index_of(args),
         _ => return no_overload(),
     };
-    // A match may reach beyond the last place at which it may begin.
+    // A match must start at or before `last`, but may extend past it.
     let mut end = (last + part.len()).min(text.len());
     while !text.is_char_boundary(end) {
         end += 1;
     }
-    let found = text[..end].rfind(&**part).filter(|at| *at <= last);
-    Ok(found.map_or(Value::Int(-1), |at| characters(text, at)))
+    let found = text[..end].rfind(&**part).filter(|position| *position <= last);
+    Ok(found.map_or(Value::Int(-1), |position| char_index_at(text, position)))
 }
 
-fn replace(args: &[Value]) -> Outcome {
+fn replace(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text), Value::String(from), Value::String(to)] => Ok(Value::string(&text.replace(&**from, to))),
         [Value::String(text), Value::String(from), Value::String(to), Value::Int(times)] => {
@@ -119,22 +119,22 @@ fn replace(args: &[Value]) -> Outcome {
     }
 }
 
-fn split(args: &[Value]) -> Outcome {
-    let (text, by, most) = match args {
-        [Value::String(text), Value::String(by)] => (text, by, usize::MAX),
-        [Value::String(text), Value::String(by), Value::Int(most)] => {
-            (text, by, usize::try_from(*most).unwrap_or(usize::MAX))
+fn split(args: &[Value]) -> EvalResult {
+    let (text, separator, limit) = match args {
+        [Value::String(text), Value::String(separator)] => (text, separator, usize::MAX),
+        [Value::String(text), Value::String(separator), Value::Int(limit)] => {
+            (text, separator, usize::try_from(*limit).unwrap_or(usize::MAX))
         }
         _ => return no_overload(),
     };
-    let parts: Vec<Value> = if most == 0 {
+    let parts: Vec<Value> = if limit == 0 {
         Vec::new()
-    } else if by.is_empty() {
-        // Every character by itself; the last part is the rest.
+    } else if separator.is_empty() {
+        // Split into characters. At the limit, the last part holds the remainder.
         let mut parts = Vec::new();
         let mut rest = &**text;
         while let Some(first) = rest.chars().next() {
-            if parts.len() + 1 == most {
+            if parts.len() + 1 == limit {
                 break;
             }
             parts.push(Value::string(&rest[..first.len_utf8()]));
@@ -145,12 +145,12 @@ fn split(args: &[Value]) -> Outcome {
         }
         parts
     } else {
-        text.splitn(most, &**by).map(Value::string).collect()
+        text.splitn(limit, &**separator).map(Value::string).collect()
     };
     Ok(Value::list(parts))
 }
 
-fn substring(args: &[Value]) -> Outcome {
+fn substring(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text), Value::Int(start)] => Ok(Value::string(&text[offset(text, *start)?..])),
         [Value::String(text), Value::Int(start), Value::Int(end)] => {
@@ -164,7 +164,7 @@ fn substring(args: &[Value]) -> Outcome {
     }
 }
 
-fn join(args: &[Value]) -> Outcome {
+fn join(args: &[Value]) -> EvalResult {
     let (list, separator) = match args {
         [Value::List(list)] => (list, ""),
         [Value::List(list), Value::String(separator)] => (list, &**separator),
@@ -177,7 +177,7 @@ fn join(args: &[Value]) -> Outcome {
     }
 }
 
-/// The text as a literal that can be printed.
+/// Quotes a string as a printable literal.
 fn quote(text: &str) -> String {
     let mut quoted = String::from("\"");
     for c in text.chars() {

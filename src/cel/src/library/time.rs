@@ -1,35 +1,51 @@
-//! Parts of moments and spans.
+//! Timestamp and duration accessors.
 
 use jiff::{Zoned, tz::TimeZone};
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{error::EvalError, functions::Declaration, value::Value};
 
-macro_rules! of_timestamp {
+macro_rules! timestamp_signatures {
     () => {
         &["timestamp.() int", "timestamp.(string) int"]
     };
 }
-macro_rules! of_both {
+macro_rules! timestamp_and_duration_signatures {
     () => {
         &["timestamp.() int", "timestamp.(string) int", "duration.() int"]
     };
 }
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
-    ("getFullYear", |args| part(args, |at| at.year().into()), of_timestamp!()),
-    ("getMonth", |args| part(args, |at| i64::from(at.month()) - 1), of_timestamp!()),
-    ("getDayOfYear", |args| part(args, |at| i64::from(at.day_of_year()) - 1), of_timestamp!()),
-    ("getDayOfMonth", |args| part(args, |at| i64::from(at.day()) - 1), of_timestamp!()),
-    ("getDate", |args| part(args, |at| at.day().into()), of_timestamp!()),
-    ("getDayOfWeek", |args| part(args, |at| at.weekday().to_sunday_zero_offset().into()), of_timestamp!()),
-    ("getHours", |args| span(args, 3_600_000_000_000, |at| at.hour().into()), of_both!()),
-    ("getMinutes", |args| span(args, 60_000_000_000, |at| at.minute().into()), of_both!()),
-    ("getSeconds", |args| span(args, 1_000_000_000, |at| at.second().into()), of_both!()),
-    ("getMilliseconds", milliseconds, of_both!()),
+    ("getFullYear", |args| component(args, |time| time.year().into()), timestamp_signatures!()),
+    ("getMonth", |args| component(args, |time| i64::from(time.month()) - 1), timestamp_signatures!()),
+    ("getDayOfYear", |args| component(args, |time| i64::from(time.day_of_year()) - 1), timestamp_signatures!()),
+    ("getDayOfMonth", |args| component(args, |time| i64::from(time.day()) - 1), timestamp_signatures!()),
+    ("getDate", |args| component(args, |time| time.day().into()), timestamp_signatures!()),
+    (
+        "getDayOfWeek",
+        |args| component(args, |time| time.weekday().to_sunday_zero_offset().into()),
+        timestamp_signatures!(),
+    ),
+    (
+        "getHours",
+        |args| component_or_total(args, 3_600_000_000_000, |time| time.hour().into()),
+        timestamp_and_duration_signatures!(),
+    ),
+    (
+        "getMinutes",
+        |args| component_or_total(args, 60_000_000_000, |time| time.minute().into()),
+        timestamp_and_duration_signatures!(),
+    ),
+    (
+        "getSeconds",
+        |args| component_or_total(args, 1_000_000_000, |time| time.second().into()),
+        timestamp_and_duration_signatures!(),
+    ),
+    ("getMilliseconds", milliseconds, timestamp_and_duration_signatures!()),
 ];
 
-/// The zone of a name, or of an offset such as `-08:00`.
+/// Parses an IANA time zone name or a UTC offset such as `-08:00`.
 fn zone(name: &str) -> Result<TimeZone, EvalError> {
     let unknown = || EvalError::other(format!("unknown time zone {name}"));
     if let Some((hours, minutes)) = name.split_once(':') {
@@ -49,28 +65,28 @@ fn zone(name: &str) -> Result<TimeZone, EvalError> {
 
 fn zoned(args: &[Value]) -> Result<Zoned, EvalError> {
     match args {
-        [Value::Timestamp(at)] => Ok(at.to_zoned(TimeZone::UTC)),
-        [Value::Timestamp(at), Value::String(name)] => Ok(at.to_zoned(zone(name)?)),
+        [Value::Timestamp(time)] => Ok(time.to_zoned(TimeZone::UTC)),
+        [Value::Timestamp(time), Value::String(name)] => Ok(time.to_zoned(zone(name)?)),
         _ => Err(EvalError::NoSuchOverload),
     }
 }
 
-fn part(args: &[Value], take: fn(&Zoned) -> i64) -> Outcome {
-    Ok(Value::Int(take(&zoned(args)?)))
+fn component(args: &[Value], getter: fn(&Zoned) -> i64) -> EvalResult {
+    Ok(Value::Int(getter(&zoned(args)?)))
 }
 
-/// A part of a moment, or how often `unit` is in a span.
-fn span(args: &[Value], unit: i64, take: fn(&Zoned) -> i64) -> Outcome {
+/// Returns a component of a timestamp, or a duration in whole multiples of `unit` nanoseconds.
+fn component_or_total(args: &[Value], unit: i64, getter: fn(&Zoned) -> i64) -> EvalResult {
     match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / unit)),
-        _ => part(args, take),
+        _ => component(args, getter),
     }
 }
 
-fn milliseconds(args: &[Value]) -> Outcome {
+fn milliseconds(args: &[Value]) -> EvalResult {
     match args {
         [Value::Duration(nanos)] => Ok(Value::Int(nanos / 1_000_000)),
-        [Value::Timestamp(_), ..] => part(args, |at| at.millisecond().into()),
+        [Value::Timestamp(_), ..] => component(args, |time| time.millisecond().into()),
         [Value::String(_)] => fail("no such overload"),
         _ => no_overload(),
     }

@@ -1,25 +1,25 @@
-//! URLs, as requests have them.
+//! The Kubernetes URL library.
 
 use std::collections::BTreeMap;
 
-use super::{Outcome, fail, no_overload};
+use super::{EvalResult, fail, no_overload};
 use crate::{
     functions::Declaration,
     value::{Opaque, Value},
 };
 
 pub(super) const FUNCTIONS: &[Declaration] = &[
-    ("url", make, &["(string) kubernetes.URL"]),
-    ("isURL", is, &["(string) bool"]),
-    ("getScheme", |args| of(args, |url| Value::string(&url.scheme)), &["kubernetes.URL.() string"]),
-    ("getHost", |args| of(args, |url| Value::string(&url.host)), &["kubernetes.URL.() string"]),
-    ("getHostname", |args| of(args, |url| Value::string(url.hostname())), &["kubernetes.URL.() string"]),
-    ("getPort", |args| of(args, |url| Value::string(url.port())), &["kubernetes.URL.() string"]),
-    ("getEscapedPath", |args| of(args, |url| Value::string(&url.path)), &["kubernetes.URL.() string"]),
-    ("getQuery", |args| of(args, Url::queries), &["kubernetes.URL.() map(string, list(string))"]),
+    ("url", new_url, &["(string) kubernetes.URL"]),
+    ("isURL", is_url, &["(string) bool"]),
+    ("getScheme", |args| map_url(args, |url| Value::string(&url.scheme)), &["kubernetes.URL.() string"]),
+    ("getHost", |args| map_url(args, |url| Value::string(&url.host)), &["kubernetes.URL.() string"]),
+    ("getHostname", |args| map_url(args, |url| Value::string(url.hostname())), &["kubernetes.URL.() string"]),
+    ("getPort", |args| map_url(args, |url| Value::string(url.port())), &["kubernetes.URL.() string"]),
+    ("getEscapedPath", |args| map_url(args, |url| Value::string(&url.path)), &["kubernetes.URL.() string"]),
+    ("getQuery", |args| map_url(args, Url::queries), &["kubernetes.URL.() map(string, list(string))"]),
 ];
 
-/// A URL.
+/// A parsed URL, without user information.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Url {
     scheme: String,
@@ -29,21 +29,21 @@ pub struct Url {
 }
 
 impl Url {
-    /// Reads one as Go's `url.ParseRequestURI` does: an absolute one, or an absolute path.
+    /// Parses an absolute URL or an absolute path, like Go's `url.ParseRequestURI`.
     ///
     /// # Errors
-    /// When it is none.
+    /// Returns Go's message for an invalid URL.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        let wrong = |why: &str| format!("parse {text:?}: {why}");
+        let error = |message: &str| format!("parse {text:?}: {message}");
         if text.bytes().any(|byte| byte < 0x20 || byte == 0x7f) {
-            return Err(wrong("net/url: invalid control character in URL"));
+            return Err(error("net/url: invalid control character in URL"));
         }
         if text.is_empty() {
-            return Err(wrong("empty url"));
+            return Err(error("empty url"));
         }
         let scheme_end = text.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.')));
         let (scheme, rest) = match scheme_end {
-            Some(0) if text.starts_with(':') => return Err(wrong("missing protocol scheme")),
+            Some(0) if text.starts_with(':') => return Err(error("missing protocol scheme")),
             Some(end) if text[end..].starts_with(':') && text.starts_with(|c: char| c.is_ascii_alphabetic()) => {
                 (text[..end].to_ascii_lowercase(), &text[end + 1..])
             }
@@ -52,7 +52,7 @@ impl Url {
         let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
         if !rest.starts_with('/') {
             if scheme.is_empty() {
-                return Err(wrong("invalid URI for request"));
+                return Err(error("invalid URI for request"));
             }
             return Ok(Self { scheme, host: String::new(), path: String::new(), query: query.to_owned() });
         }
@@ -65,22 +65,23 @@ impl Url {
             None => ("", rest),
         };
         if host.contains(' ') {
-            return Err(wrong("invalid character \" \" in host name"));
+            return Err(error("invalid character \" \" in host name"));
         }
         let port = host.rsplit_once(':').filter(|(before, _)| !before.contains('[') || before.ends_with(']'));
         if let Some((_, port)) = port.filter(|(_, port)| !port.bytes().all(|byte| byte.is_ascii_digit())) {
-            return Err(wrong(&format!("invalid port {:?} after host", format!(":{port}"))));
+            return Err(error(&format!("invalid port {:?} after host", format!(":{port}"))));
         }
         if host.starts_with('[') && !host.contains(']') {
-            return Err(wrong("missing ']' in host"));
+            return Err(error("missing ']' in host"));
         }
-        let mut escapes = path.match_indices('%').map(|(at, _)| path.get(at + 1..at + 3).unwrap_or(&path[at + 1..]));
+        let mut escapes =
+            path.match_indices('%').map(|(index, _)| path.get(index + 1..index + 3).unwrap_or(&path[index + 1..]));
         if let Some(bad) =
             escapes.find(|digits| digits.len() < 2 || !digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
         {
-            return Err(wrong(&format!("invalid URL escape {:?}", format!("%{bad}"))));
+            return Err(error(&format!("invalid URL escape {:?}", format!("%{bad}"))));
         }
-        Ok(Self { scheme, host: host.to_owned(), path: escaped(path), query: query.to_owned() })
+        Ok(Self { scheme, host: host.to_owned(), path: escape_path(path), query: query.to_owned() })
     }
 
     fn hostname(&self) -> &str {
@@ -99,7 +100,7 @@ impl Url {
         let mut all: BTreeMap<String, Vec<Value>> = BTreeMap::new();
         for pair in self.query.split('&').filter(|pair| !pair.is_empty() && !pair.contains(';')) {
             let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-            if let (Some(key), Some(value)) = (unescaped(key), unescaped(value)) {
+            if let (Some(key), Some(value)) = (unescape_query(key), unescape_query(value)) {
                 all.entry(key).or_default().push(Value::string(&value));
             }
         }
@@ -107,8 +108,8 @@ impl Url {
     }
 }
 
-/// A path in which nothing is left that has to be escaped.
-fn escaped(path: &str) -> String {
+/// Percent-encodes the bytes that are not allowed in a path.
+fn escape_path(path: &str) -> String {
     let mut out = String::with_capacity(path.len());
     for byte in path.bytes() {
         let plain = byte.is_ascii_alphanumeric() || b"-_.~/$&+,:;=@%!*'()[]".contains(&byte);
@@ -117,8 +118,8 @@ fn escaped(path: &str) -> String {
     out
 }
 
-/// A part of a query as it is meant; `None` when its escapes are wrong.
-fn unescaped(text: &str) -> Option<String> {
+/// Decodes a query key or value. Returns `None` if an escape is invalid.
+fn unescape_query(text: &str) -> Option<String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {
@@ -136,27 +137,27 @@ fn unescaped(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-fn make(args: &[Value]) -> Outcome {
+fn new_url(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => match Url::parse(text) {
             Ok(url) => Ok(Opaque::Url(url).into()),
-            Err(why) => fail(format!("URL parse error during conversion from string: {why}")),
+            Err(message) => fail(format!("URL parse error during conversion from string: {message}")),
         },
         _ => no_overload(),
     }
 }
 
-fn is(args: &[Value]) -> Outcome {
+fn is_url(args: &[Value]) -> EvalResult {
     match args {
         [Value::String(text)] => Ok(Value::Bool(Url::parse(text).is_ok())),
         _ => no_overload(),
     }
 }
 
-fn of(args: &[Value], take: fn(&Url) -> Value) -> Outcome {
+fn map_url(args: &[Value], getter: fn(&Url) -> Value) -> EvalResult {
     let [Value::Opaque(opaque)] = args else { return no_overload() };
     match &**opaque {
-        Opaque::Url(url) => Ok(take(url)),
+        Opaque::Url(url) => Ok(getter(url)),
         _ => no_overload(),
     }
 }

@@ -1,4 +1,4 @@
-//! What an autoscaler goes by.
+//! Validation of a HorizontalPodAutoscaler's `spec.metrics`.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 const SOURCES: &[&str] = &["ContainerResource", "External", "Object", "Pods", "Resource"];
-/// Where each source stands, in the order in which they are looked at.
+/// Each metric source type and its field, in validation order.
 const FIELDS: [(&str, &str); 5] = [
     ("Object", "object"),
     ("External", "external"),
@@ -24,25 +24,25 @@ const FIELDS: [(&str, &str); 5] = [
     ("ContainerResource", "containerResource"),
 ];
 
-/// What is wrong with the metrics of a spec that may not scale below `min`.
+/// Validates the metrics of a spec whose `minReplicas` is `min`.
 pub(super) fn check(spec: &Value, min: Option<i64>, path: &Path, errors: &mut ErrorList) {
     let metrics = list(spec, "metrics");
     for (index, metric) in metrics.iter().enumerate() {
         check_metric(metric, &path.index(index), errors);
     }
-    let outside = |metric: &Value| matches!(text(metric, "type"), "Object" | "External");
-    if min == Some(0) && !metrics.iter().any(outside) {
+    let allows_scale_to_zero = |metric: &Value| matches!(text(metric, "type"), "Object" | "External");
+    if min == Some(0) && !metrics.iter().any(allows_scale_to_zero) {
         let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
         errors.push(FieldError::forbidden(path, detail));
     }
 }
 
 fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
-    let (at, kind) = (path.child("type"), text(metric, "type"));
+    let (field_path, kind) = (path.child("type"), text(metric, "type"));
     if kind.is_empty() {
-        errors.push(FieldError::required(&at, "must specify a metric source type"));
+        errors.push(FieldError::required(&field_path, "must specify a metric source type"));
     }
-    checks::one_of(errors, &at, kind, SOURCES);
+    checks::one_of(errors, &field_path, kind, SOURCES);
     let mut present: Vec<&str> = Vec::new();
     for (_, name) in FIELDS.iter().filter(|(_, name)| has(metric, name)) {
         present.push(name);
@@ -50,9 +50,9 @@ fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
             check_source(name, field(metric, name), &path.child(name), errors);
         }
     }
-    let wanted = FIELDS.iter().find(|(source, _)| *source == kind).map(|(_, name)| *name);
-    match wanted {
-        None => errors.push(FieldError::not_supported(&at, kind, SOURCES)),
+    let expected = FIELDS.iter().find(|(source, _)| *source == kind).map(|(_, name)| *name);
+    match expected {
+        None => errors.push(FieldError::not_supported(&field_path, kind, SOURCES)),
         Some(name) if !present.contains(&name) => {
             errors
                 .push(FieldError::required(&path.child(name), "must populate information for the given metric source"));
@@ -61,7 +61,7 @@ fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
     }
     if present.len() != 1 {
         present.sort_unstable();
-        for name in present.into_iter().filter(|name| wanted != Some(name)) {
+        for name in present.into_iter().filter(|name| expected != Some(name)) {
             errors.push(FieldError::forbidden(&path.child(name), "must populate the given metric source only"));
         }
     }
@@ -79,7 +79,7 @@ fn check_source(name: &str, source: &Value, path: &Path, errors: &mut ErrorList)
     let (path, target) = (path.child("target"), field(source, "target"));
     check_target(target, &path, errors);
     let mut require = |name: &str, detail: &str| errors.push(FieldError::required(&path.child(name), detail));
-    let (value, average, share) =
+    let (value, average, utilization) =
         (has(target, "value"), has(target, "averageValue"), has(target, "averageUtilization"));
     match name {
         "object" if !value && !average => require("averageValue", "must set either a target value or averageValue"),
@@ -93,10 +93,10 @@ fn check_source(name: &str, source: &Value, path: &Path, errors: &mut ErrorList)
         "pods" if !is_positive(field(target, "averageValue")) => {
             require("averageValue", "must specify a positive target averageValue");
         }
-        "resource" | "containerResource" if !share && !average => {
+        "resource" | "containerResource" if !utilization && !average => {
             require("averageUtilization", "must set either a target raw value or a target utilization");
         }
-        "resource" | "containerResource" if share && average => {
+        "resource" | "containerResource" if utilization && average => {
             let detail = "may not set both a target raw value and a target utilization";
             errors.push(FieldError::forbidden(&path.child("averageValue"), detail));
         }
@@ -131,25 +131,26 @@ fn check_resource(kind: &str, source: &Value, path: &Path, errors: &mut ErrorLis
 }
 
 fn check_target(target: &Value, path: &Path, errors: &mut ErrorList) {
-    let (at, kind) = (path.child("type"), text(target, "type"));
+    let (field_path, kind) = (path.child("type"), text(target, "type"));
     if kind.is_empty() {
-        errors.push(FieldError::required(&at, "must specify a metric target type"));
+        errors.push(FieldError::required(&field_path, "must specify a metric target type"));
     }
     if !matches!(kind, "Utilization" | "Value" | "AverageValue") {
-        errors.push(FieldError::invalid(&at, kind, "must be either Utilization, Value, or AverageValue"));
+        errors.push(FieldError::invalid(&field_path, kind, "must be either Utilization, Value, or AverageValue"));
     }
     for name in ["value", "averageValue"] {
-        let amount = field(target, name);
-        if !amount.is_null() && !is_positive(amount) {
-            let shown = Quantity::from_json(amount).map_or_else(|_| amount.to_string(), |amount| amount.to_string());
-            errors.push(FieldError::invalid(&path.child(name), shown, "must be positive"));
+        let quantity = field(target, name);
+        if !quantity.is_null() && !is_positive(quantity) {
+            let rendered =
+                Quantity::from_json(quantity).map_or_else(|_| quantity.to_string(), |quantity| quantity.to_string());
+            errors.push(FieldError::invalid(&path.child(name), rendered, "must be positive"));
         }
     }
-    if let Some(share) = int(target, "averageUtilization").filter(|share| *share < 1) {
-        errors.push(FieldError::invalid(&path.child("averageUtilization"), share, "must be greater than 0"));
+    if let Some(utilization) = int(target, "averageUtilization").filter(|utilization| *utilization < 1) {
+        errors.push(FieldError::invalid(&path.child("averageUtilization"), utilization, "must be greater than 0"));
     }
 }
 
-fn is_positive(amount: &Value) -> bool {
-    !amount.is_null() && Quantity::from_json(amount).is_ok_and(|amount| amount.sign() > 0)
+fn is_positive(quantity: &Value) -> bool {
+    !quantity.is_null() && Quantity::from_json(quantity).is_ok_and(|quantity| quantity.sign() > 0)
 }

@@ -1,4 +1,4 @@
-//! HorizontalPodAutoscalers, checked in the form of `autoscaling/v2`.
+//! Defaulting and validation for HorizontalPodAutoscaler. Validation uses the `autoscaling/v2` representation.
 
 mod metrics;
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::{
     checks,
-    json::{default, field, has, int, list, text, with},
+    json::{default, field, has, int, list, text, with_field},
     kind::Kind,
     metadata,
 };
@@ -27,12 +27,12 @@ impl Kind for HorizontalPodAutoscaler {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"currentMetrics": null, "desiredReplicas": 0})
     }
 
     fn defaults(&self, version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             default(spec, "minReplicas", 1);
             if version == "v1" {
                 return;
@@ -41,7 +41,7 @@ impl Kind for HorizontalPodAutoscaler {
                 let target = json!({"type": "Utilization", "averageUtilization": 80});
                 spec["metrics"] = json!([{"type": "Resource", "resource": {"name": "cpu", "target": target}}]);
             }
-            with(spec, "behavior", behavior_defaults);
+            with_field(spec, "behavior", behavior_defaults);
         });
     }
 
@@ -65,7 +65,7 @@ impl Kind for HorizontalPodAutoscaler {
     }
 }
 
-/// Who says how to scale in one direction says something about both.
+/// Defaults both scaling directions, even if `behavior` specifies only one.
 fn behavior_defaults(behavior: &mut Value) {
     let policy = |kind: &str, value: i64| json!({"type": kind, "value": value, "periodSeconds": 15});
     for (name, policies) in [
@@ -73,7 +73,7 @@ fn behavior_defaults(behavior: &mut Value) {
         ("scaleDown", json!([policy("Percent", 100)])),
     ] {
         default(behavior, name, json!({}));
-        with(behavior, name, |rules| {
+        with_field(behavior, name, |rules| {
             default(rules, "selectPolicy", "Max");
             if rules.get("policies").is_none_or(Value::is_null) {
                 rules["policies"] = policies;
@@ -92,16 +92,16 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
         let detail = format!("must be greater than or equal to {REPLICAS_MIN}");
         errors.push(FieldError::invalid(&path.child("minReplicas"), min, detail));
     }
-    let at = path.child("maxReplicas");
+    let field_path = path.child("maxReplicas");
     if max < 1 {
-        errors.push(FieldError::required(&at, "must be set and greater than 0"));
+        errors.push(FieldError::required(&field_path, "must be set and greater than 0"));
     }
     if min.is_some_and(|min| max < min) {
-        errors.push(FieldError::invalid(&at, max, "must be greater than or equal to `minReplicas`"));
+        errors.push(FieldError::invalid(&field_path, max, "must be greater than or equal to `minReplicas`"));
     }
-    let (at, target) = (path.child("scaleTargetRef"), field(spec, "scaleTargetRef"));
-    check_reference(target, &at, errors);
-    check_version(text(target, "apiVersion"), &at.child("apiVersion"), errors);
+    let (field_path, target) = (path.child("scaleTargetRef"), field(spec, "scaleTargetRef"));
+    check_reference(target, &field_path, errors);
+    check_version(text(target, "apiVersion"), &field_path.child("apiVersion"), errors);
     metrics::check(spec, min, &path.child("metrics"), errors);
     let (path, behavior) = (path.child("behavior"), field(spec, "behavior"));
     for name in ["scaleUp", "scaleDown"] {
@@ -111,7 +111,7 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
     }
 }
 
-/// A reference to an object of some kind.
+/// Validates a `CrossVersionObjectReference`.
 fn check_reference(reference: &Value, path: &Path, errors: &mut ErrorList) {
     for name in ["kind", "name"] {
         let (path, value) = (path.child(name), text(reference, name));
@@ -121,7 +121,7 @@ fn check_reference(reference: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-/// What is scaled has a group, except that ReplicationControllers never had one.
+/// The scale target needs an API group. `v1` is allowed for ReplicationControllers.
 fn check_version(version: &str, path: &Path, errors: &mut ErrorList) {
     if version.matches('/').count() > 1 {
         errors.push(FieldError::invalid(path, version, format!("unexpected GroupVersion string: {version}")));
@@ -131,7 +131,7 @@ fn check_version(version: &str, path: &Path, errors: &mut ErrorList) {
 }
 
 fn check_rules(rules: &Value, path: &Path, errors: &mut ErrorList) {
-    let within = |errors: &mut ErrorList, path: &Path, value: i64, low: (i64, &str), high: i64| {
+    let check_range = |errors: &mut ErrorList, path: &Path, value: i64, low: (i64, &str), high: i64| {
         if value < low.0 {
             errors.push(FieldError::invalid(path, value, format!("must be {}", low.1)));
         } else if value > high {
@@ -139,32 +139,32 @@ fn check_rules(rules: &Value, path: &Path, errors: &mut ErrorList) {
         }
     };
     if let Some(seconds) = int(rules, "stabilizationWindowSeconds") {
-        let at = path.child("stabilizationWindowSeconds");
-        within(errors, &at, seconds, (0, "greater than or equal to zero"), WINDOW_SECONDS_MAX);
+        let field_path = path.child("stabilizationWindowSeconds");
+        check_range(errors, &field_path, seconds, (0, "greater than or equal to zero"), WINDOW_SECONDS_MAX);
     }
     if has(rules, "selectPolicy") {
         let policy = text(rules, "selectPolicy");
         checks::one_of(errors, &path.child("selectPolicy"), policy, &["Disabled", "Max", "Min"]);
     }
-    let at = path.child("policies");
+    let field_path = path.child("policies");
     let policies = list(rules, "policies");
     if policies.is_empty() {
-        errors.push(FieldError::required(&at, "must specify at least one Policy"));
+        errors.push(FieldError::required(&field_path, "must specify at least one Policy"));
     }
     for (index, policy) in policies.iter().enumerate() {
-        let path = at.index(index);
+        let path = field_path.index(index);
         checks::one_of(errors, &path.child("type"), text(policy, "type"), &["Percent", "Pods"]);
         let value = int(policy, "value").unwrap_or_default();
-        within(errors, &path.child("value"), value, (1, "greater than zero"), i64::MAX);
+        check_range(errors, &path.child("value"), value, (1, "greater than zero"), i64::MAX);
         let seconds = int(policy, "periodSeconds").unwrap_or_default();
-        within(errors, &path.child("periodSeconds"), seconds, (1, "greater than zero"), PERIOD_SECONDS_MAX);
+        check_range(errors, &path.child("periodSeconds"), seconds, (1, "greater than zero"), PERIOD_SECONDS_MAX);
     }
     if has(rules, "tolerance")
-        && let Ok(amount) = Quantity::from_json(field(rules, "tolerance"))
-        && amount.sign() < 0
+        && let Ok(quantity) = Quantity::from_json(field(rules, "tolerance"))
+        && quantity.sign() < 0
     {
         let detail = "must be greater than or equal to 0";
-        errors.push(FieldError::invalid(&path.child("tolerance"), amount.to_string(), detail));
+        errors.push(FieldError::invalid(&path.child("tolerance"), quantity.to_string(), detail));
     }
 }
 
@@ -172,7 +172,7 @@ fn check_rules(rules: &Value, path: &Path, errors: &mut ErrorList) {
 mod tests {
     use super::*;
 
-    fn scaler(change: impl Fn(&mut Value)) -> Value {
+    fn hpa(change: impl Fn(&mut Value)) -> Value {
         let target = json!({"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"});
         let mut object = json!({"metadata": {"name": "h"}, "spec": {"maxReplicas": 3, "scaleTargetRef": target}});
         change(&mut object["spec"]);
@@ -180,14 +180,14 @@ mod tests {
         object
     }
 
-    fn said(change: impl Fn(&mut Value)) -> Vec<String> {
-        let errors = crate::validate_create("autoscaling", "HorizontalPodAutoscaler", &scaler(change));
+    fn errors_for(change: impl Fn(&mut Value)) -> Vec<String> {
+        let errors = crate::validate_create("autoscaling", "HorizontalPodAutoscaler", &hpa(change));
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn what_is_left_out_is_cpu_and_careful() {
-        let object = scaler(|spec| spec["behavior"] = json!({"scaleUp": {"selectPolicy": "Min"}}));
+    fn defaults_to_cpu_target_and_fills_in_behavior() {
+        let object = hpa(|spec| spec["behavior"] = json!({"scaleUp": {"selectPolicy": "Min"}}));
         assert_eq!(object["spec"]["metrics"][0]["resource"]["target"]["averageUtilization"], 80);
         assert_eq!(object["spec"]["behavior"]["scaleUp"]["selectPolicy"], "Min");
         assert_eq!(object["spec"]["behavior"]["scaleUp"]["policies"][0]["type"], "Pods");
@@ -195,23 +195,25 @@ mod tests {
     }
 
     #[test]
-    fn bounds_target_and_metrics_are_checked() {
-        assert!(said(|_| {}).is_empty());
-        assert_eq!(said(|spec| spec["maxReplicas"] = 0.into()).len(), 2);
+    fn replica_bounds_target_and_metrics_are_validated() {
+        assert!(errors_for(|_| {}).is_empty());
+        assert_eq!(errors_for(|spec| spec["maxReplicas"] = 0.into()).len(), 2);
         assert_eq!(
-            said(|spec| spec["scaleTargetRef"]["apiVersion"] = "apps".into()),
+            errors_for(|spec| spec["scaleTargetRef"]["apiVersion"] = "apps".into()),
             ["spec.scaleTargetRef.apiVersion: Invalid value"]
         );
         assert_eq!(
-            said(|spec| spec["behavior"] = json!({"scaleUp": {"policies": []}})),
+            errors_for(|spec| spec["behavior"] = json!({"scaleUp": {"policies": []}})),
             ["spec.behavior.scaleUp.policies: Required value"]
         );
         let pods = json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {"type": "AverageValue"}}});
         assert_eq!(
-            said(|spec| spec["metrics"] = json!([pods])),
+            errors_for(|spec| spec["metrics"] = json!([pods])),
             ["spec.metrics[0].pods.target.averageValue: Required value"]
         );
         let two = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 1}}, "pods": {}});
-        assert!(said(|spec| spec["metrics"] = json!([two])).contains(&"spec.metrics[0].pods: Forbidden".to_owned()));
+        assert!(
+            errors_for(|spec| spec["metrics"] = json!([two])).contains(&"spec.metrics[0].pods: Forbidden".to_owned())
+        );
     }
 }

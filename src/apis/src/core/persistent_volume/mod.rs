@@ -1,9 +1,9 @@
-//! PersistentVolumes.
+//! Defaulting and validation for PersistentVolume.
 
-mod shape;
+mod golang;
 mod source;
 
-pub(crate) use shape::{NODE_SELECTOR, SPEC};
+pub(crate) use golang::{NODE_SELECTOR, SPEC};
 
 use apimachinery::{
     field::{ErrorKind, ErrorList, FieldError, Path},
@@ -17,16 +17,16 @@ use super::{
     pod::affinity::check_node_selector,
 };
 use crate::{
-    checks, difference,
-    json::{default, default_text, entries, field, has, list, map, take, text, with},
+    checks, diff,
+    json::{default, default_string, entries, field, has, list, map, remove_field, text, with_field},
     kind::Kind,
     metadata,
 };
 
 const EXPAND_SECRET: &str = "controllerExpandSecretRef";
 const RECLAIM_POLICIES: &[&str] = &["Delete", "Recycle", "Retain"];
-/// Sources that have no driver any more, since when, and what they are called in warnings.
-const GONE: &[(&str, &str, &str)] = &[
+/// Removed volume plugins, as (field, path in the warning, warning text).
+const REMOVED_PLUGINS: &[(&str, &str, &str)] = &[
     ("cephfs", "spec.cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("photonPersistentDisk", "spec.photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("scaleIO", "spec.scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -42,17 +42,17 @@ impl Kind for PersistentVolume {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"phase": "Pending"})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
-            default_text(spec, "persistentVolumeReclaimPolicy", "Retain");
+        with_field(object, "spec", |spec| {
+            default_string(spec, "persistentVolumeReclaimPolicy", "Retain");
             default(spec, "volumeMode", "Filesystem");
             spec_defaults(spec);
         });
-        with(object, "status", |status| default_text(status, "phase", "Pending"));
+        with_field(object, "status", |status| default_string(status, "phase", "Pending"));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -71,29 +71,35 @@ impl Kind for PersistentVolume {
         if subresource == Some("status") {
             return;
         }
-        let (path, spec, before) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
-        // kube-apiserver checks a changed volume twice.
+        let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
+        // kube-apiserver validates the spec twice on update, so each error appears twice.
         check_spec(spec, Some(meta::name(new)), &path, errors);
         metadata::validate(&|name| self.check_name(name), new, errors);
         check_spec(spec, Some(meta::name(new)), &path, errors);
         let mut compared = spec.clone();
-        if has(before, "csi") && !has(field(before, "csi"), EXPAND_SECRET) {
-            // It may be given later.
-            with(&mut compared, "csi", |csi| take(csi, EXPAND_SECRET));
+        if has(old_spec, "csi") && !has(field(old_spec, "csi"), EXPAND_SECRET) {
+            // The expand secret may be added after creation.
+            with_field(&mut compared, "csi", |csi| remove_field(csi, EXPAND_SECRET));
         }
-        let (now, then) = (shape::SOURCE.show(&compared), shape::SOURCE.show(before));
-        if now != then {
-            let changes = difference::of_json(&then, &now);
+        let (new_source, old_source) = (golang::SOURCE.render(&compared), golang::SOURCE.render(old_spec));
+        if new_source != old_source {
+            let changes = diff::diff_json(&old_source, &new_source);
             let detail = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
             errors.push(FieldError::forbidden(&path.child("persistentvolumesource"), detail));
         }
-        checks::immutable(errors, &Path::new("volumeMode"), spec, before, "volumeMode");
-        if has(before, "nodeAffinity") && field(spec, "nodeAffinity") != field(before, "nodeAffinity") {
-            let shown = NODE_SELECTOR.show_pointer(field(field(spec, "nodeAffinity"), "required"));
-            let shown = if has(spec, "nodeAffinity") { format!("{{\"Required\":{shown}}}") } else { "null".into() };
-            errors.push(checks::shown(ErrorKind::Invalid, &Path::new("nodeAffinity"), &shown, checks::IMMUTABLE));
+        checks::immutable(errors, &Path::new("volumeMode"), spec, old_spec, "volumeMode");
+        if has(old_spec, "nodeAffinity") && field(spec, "nodeAffinity") != field(old_spec, "nodeAffinity") {
+            let rendered = NODE_SELECTOR.render_pointer(field(field(spec, "nodeAffinity"), "required"));
+            let rendered =
+                if has(spec, "nodeAffinity") { format!("{{\"Required\":{rendered}}}") } else { "null".into() };
+            errors.push(checks::rendered_error(
+                ErrorKind::Invalid,
+                &Path::new("nodeAffinity"),
+                &rendered,
+                checks::IMMUTABLE,
+            ));
         }
-        if has(before, "volumeAttributesClassName") && !has(spec, "volumeAttributesClassName") {
+        if has(old_spec, "volumeAttributesClassName") && !has(spec, "volumeAttributesClassName") {
             let detail = "update from non-nil value to nil is forbidden";
             errors.push(FieldError::forbidden(&path.child("volumeAttributesClassName"), detail));
         }
@@ -117,36 +123,36 @@ impl Kind for PersistentVolume {
                     .into(),
             );
         }
-        for (name, told, since) in GONE {
+        for (name, warning_path, since) in REMOVED_PLUGINS {
             if has(spec, name) {
-                warnings.push(format!("{told}: {since}"));
+                warnings.push(format!("{warning_path}: {since}"));
             }
         }
     }
 }
 
-/// Fills in the spec of a volume, also where it stands in another object.
+/// Defaults a PersistentVolume spec, including one inlined in a VolumeAttachment.
 pub(crate) fn spec_defaults(spec: &mut Value) {
-    with(spec, "hostPath", |source| default(source, "type", ""));
-    with(spec, "iscsi", |source| default_text(source, "iscsiInterface", "default"));
-    with(spec, "rbd", |source| {
+    with_field(spec, "hostPath", |source| default(source, "type", ""));
+    with_field(spec, "iscsi", |source| default_string(source, "iscsiInterface", "default"));
+    with_field(spec, "rbd", |source| {
         for (name, value) in [("pool", "rbd"), ("user", "admin"), ("keyring", "/etc/ceph/keyring")] {
-            default_text(source, name, value);
+            default_string(source, name, value);
         }
     });
-    with(spec, "azureDisk", |source| {
+    with_field(spec, "azureDisk", |source| {
         default(source, "cachingMode", "ReadWrite");
         default(source, "kind", "Shared");
         default(source, "fsType", "ext4");
         default(source, "readOnly", false);
     });
-    with(spec, "scaleIO", |source| {
-        default_text(source, "storageMode", "ThinProvisioned");
-        default_text(source, "fsType", "xfs");
+    with_field(spec, "scaleIO", |source| {
+        default_string(source, "storageMode", "ThinProvisioned");
+        default_string(source, "fsType", "xfs");
     });
 }
 
-/// What is wrong with the spec of the volume `name`, or of one that is no object of its own and has none.
+/// Validates a PersistentVolume spec. `name` is `None` for an inline spec.
 pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: &mut ErrorList) {
     const INLINE: &str = "may not be specified in the context of inline volumes";
     let inline = name.is_none();
@@ -162,57 +168,57 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
             errors.push(FieldError::required(&path.child("csi"), detail));
         }
     }
-    check_modes(list(spec, "accessModes"), &path.child("accessModes"), errors);
+    check_access_modes(list(spec, "accessModes"), &path.child("accessModes"), errors);
     if !inline {
         check_capacity(spec, &path.child("capacity"), errors);
     }
-    check_policy(spec, inline, &path.child("persistentVolumeReclaimPolicy"), errors);
+    check_reclaim_policy(spec, inline, &path.child("persistentVolumeReclaimPolicy"), errors);
     if inline && has(spec, "nodeAffinity") {
         errors.push(FieldError::forbidden(&path.child("nodeAffinity"), INLINE));
     } else if has(spec, "nodeAffinity") {
-        let (at, affinity) = (path.child("nodeAffinity").child("required"), field(spec, "nodeAffinity"));
+        let (field_path, affinity) = (path.child("nodeAffinity").child("required"), field(spec, "nodeAffinity"));
         if has(affinity, "required") {
-            check_node_selector(errors, &at, field(affinity, "required"));
+            check_node_selector(errors, &field_path, field(affinity, "required"));
         } else {
-            errors.push(FieldError::required(&at, "must specify required node constraints"));
+            errors.push(FieldError::required(&field_path, "must specify required node constraints"));
         }
     }
     source::check(spec, name.unwrap_or_default(), path, errors);
-    let root = field(spec, "hostPath").get("path").and_then(Value::as_str).is_some_and(|place| {
-        !place.is_empty() && place.starts_with('/') && place.split('/').all(|part| matches!(part, "" | "."))
+    let is_root = field(spec, "hostPath").get("path").and_then(Value::as_str).is_some_and(|host_path| {
+        !host_path.is_empty() && host_path.starts_with('/') && host_path.split('/').all(|part| matches!(part, "" | "."))
     });
-    if root && text(spec, "persistentVolumeReclaimPolicy") == "Recycle" {
+    if is_root && text(spec, "persistentVolumeReclaimPolicy") == "Recycle" {
         let detail = "may not be 'recycle' for a hostPath mount of '/'";
         errors.push(FieldError::forbidden(&path.child("persistentVolumeReclaimPolicy"), detail));
     }
-    let (at, class) = (path.child("storageClassName"), text(spec, "storageClassName"));
+    let (field_path, class) = (path.child("storageClassName"), text(spec, "storageClassName"));
     if !class.is_empty() {
         if inline {
-            errors.push(FieldError::forbidden(&at, INLINE));
+            errors.push(FieldError::forbidden(&field_path, INLINE));
         } else {
-            checks::dns_subdomain(errors, &at, class);
+            checks::dns_subdomain(errors, &field_path, class);
         }
     }
     if has(spec, "volumeMode") {
-        let (at, mode) = (path.child("volumeMode"), text(spec, "volumeMode"));
+        let (field_path, mode) = (path.child("volumeMode"), text(spec, "volumeMode"));
         if !inline {
-            checks::one_of(errors, &at, mode, &["Block", "Filesystem"]);
+            checks::one_of(errors, &field_path, mode, &["Block", "Filesystem"]);
         } else if mode != "Filesystem" {
             let detail = "may not specify volumeMode other than Filesystem in the context of inline volumes";
-            errors.push(FieldError::forbidden(&at, detail));
+            errors.push(FieldError::forbidden(&field_path, detail));
         }
     }
     if has(spec, "volumeAttributesClassName") {
-        check_attributes(spec, path, errors);
+        check_attributes_class(spec, path, errors);
     }
 }
 
-fn check_attributes(spec: &Value, path: &Path, errors: &mut ErrorList) {
-    let (at, name) = (path.child("volumeAttributesClassName"), text(spec, "volumeAttributesClassName"));
+fn check_attributes_class(spec: &Value, path: &Path, errors: &mut ErrorList) {
+    let (field_path, name) = (path.child("volumeAttributesClassName"), text(spec, "volumeAttributesClassName"));
     if name.is_empty() {
-        errors.push(FieldError::required(&at, "an empty string is disallowed"));
+        errors.push(FieldError::required(&field_path, "an empty string is disallowed"));
     } else {
-        checks::dns_subdomain(errors, &at, name);
+        checks::dns_subdomain(errors, &field_path, name);
     }
     if !has(spec, "csi") {
         let detail = "has to be specified when using volumeAttributesClassName";
@@ -220,14 +226,14 @@ fn check_attributes(spec: &Value, path: &Path, errors: &mut ErrorList) {
     }
 }
 
-fn check_modes(modes: &[Value], path: &Path, errors: &mut ErrorList) {
+fn check_access_modes(modes: &[Value], path: &Path, errors: &mut ErrorList) {
     if modes.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
     for mode in modes {
         checks::one_of(errors, path, mode.as_str().unwrap_or_default(), ACCESS_MODES);
     }
-    claim_spec::check_alone(errors, path, modes);
+    claim_spec::check_read_write_once_pod(errors, path, modes);
 }
 
 fn check_capacity(spec: &Value, path: &Path, errors: &mut ErrorList) {
@@ -238,19 +244,19 @@ fn check_capacity(spec: &Value, path: &Path, errors: &mut ErrorList) {
     if capacity.is_none_or(|capacity| capacity.len() > 1 || !capacity.contains_key("storage")) {
         errors.push(FieldError::not_supported(path, field(spec, "capacity").clone(), &["storage"]));
     }
-    for (name, amount) in entries(spec, "capacity") {
-        let Ok(amount) = Quantity::from_json(amount) else { continue };
+    for (name, quantity) in entries(spec, "capacity") {
+        let Ok(quantity) = Quantity::from_json(quantity) else { continue };
         let path = path.key(name);
-        if amount.value() < 0 {
-            errors.push(FieldError::invalid(&path, amount.value(), "must be a valid resource quantity"));
+        if quantity.value() < 0 {
+            errors.push(FieldError::invalid(&path, quantity.value(), "must be a valid resource quantity"));
         }
-        if amount.sign() <= 0 {
-            errors.push(FieldError::invalid(&path, amount.to_string(), "must be greater than zero"));
+        if quantity.sign() <= 0 {
+            errors.push(FieldError::invalid(&path, quantity.to_string(), "must be greater than zero"));
         }
     }
 }
 
-fn check_policy(spec: &Value, inline: bool, path: &Path, errors: &mut ErrorList) {
+fn check_reclaim_policy(spec: &Value, inline: bool, path: &Path, errors: &mut ErrorList) {
     let policy = text(spec, "persistentVolumeReclaimPolicy");
     if policy.is_empty() {
         return;
@@ -275,43 +281,49 @@ mod tests {
         object
     }
 
-    fn said(change: impl Fn(&mut Value)) -> Vec<String> {
+    fn errors_for(change: impl Fn(&mut Value)) -> Vec<String> {
         let errors = crate::validate_create("", "PersistentVolume", &volume(change));
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn a_volume_has_one_source_and_one_size() {
-        assert!(said(|_| {}).is_empty());
-        assert_eq!(said(|spec| spec["nfs"] = json!({})), ["spec.nfs: Forbidden"]);
-        assert_eq!(said(|spec| spec["hostPath"] = Value::Null), ["spec: Required value"]);
-        assert_eq!(said(|spec| spec["capacity"] = json!({"storage": "0"})), ["spec.capacity[storage]: Invalid value"]);
-        assert_eq!(said(|spec| spec["hostPath"] = json!({"path": "/a/.."})), ["spec.hostPath.path: Invalid value"]);
+    fn volume_requires_one_source_and_positive_capacity() {
+        assert!(errors_for(|_| {}).is_empty());
+        assert_eq!(errors_for(|spec| spec["nfs"] = json!({})), ["spec.nfs: Forbidden"]);
+        assert_eq!(errors_for(|spec| spec["hostPath"] = Value::Null), ["spec: Required value"]);
+        assert_eq!(
+            errors_for(|spec| spec["capacity"] = json!({"storage": "0"})),
+            ["spec.capacity[storage]: Invalid value"]
+        );
+        assert_eq!(
+            errors_for(|spec| spec["hostPath"] = json!({"path": "/a/.."})),
+            ["spec.hostPath.path: Invalid value"]
+        );
         let local = |spec: &mut Value| {
             spec["hostPath"] = Value::Null;
             spec["local"] = json!({"path": "/a"});
         };
-        assert_eq!(said(local), ["spec.nodeAffinity: Required value"]);
+        assert_eq!(errors_for(local), ["spec.nodeAffinity: Required value"]);
         let csi = |spec: &mut Value| {
             spec["hostPath"] = Value::Null;
             spec["csi"] = json!({"driver": "a", "nodePublishSecretRef": {"name": "s"}});
         };
-        assert_eq!(said(csi).len(), 2);
+        assert_eq!(errors_for(csi).len(), 2);
     }
 
     #[test]
-    fn its_source_does_not_change() {
+    fn volume_source_is_immutable() {
         let (old, new) = (volume(|_| {}), volume(|spec| spec["hostPath"] = json!({"path": "/b"})));
         let errors = crate::validate_update("", "PersistentVolume", None, &new, &old).to_string();
         assert!(errors.contains("-  \"Path\": \"/a\",\n+  \"Path\": \"/b\","), "{errors}");
     }
 
     #[test]
-    fn a_secret_for_growing_may_be_given_later() {
-        let csi = |more: Value| {
+    fn expand_secret_can_be_added_but_not_changed() {
+        let csi = |extra: Value| {
             volume(|spec| {
                 let mut csi = json!({"driver": "a.example", "volumeHandle": "h"});
-                csi.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+                csi.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
                 spec["hostPath"] = Value::Null;
                 spec["csi"] = csi;
             })

@@ -1,4 +1,4 @@
-//! Where a volume comes from. What pods can use without a PersistentVolume is checked as pods do.
+//! Validation of PersistentVolume sources. Sources that Pods can also use inline share the Pod checks.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
@@ -6,31 +6,31 @@ use serde_json::Value;
 use crate::{
     checks,
     core::pod::{
-        volume::{LONG_FOR_ISCSI, is_long_for_iscsi, name_beside_others},
+        volume::{ISCSI_NAME_TOO_LONG, duplicate_source_name, is_iscsi_name_too_long},
         volume_plugin as plugin,
     },
-    json::{field, has, some, text},
+    json::{field, has, non_null, text},
 };
 
 const HOST_PATH_TYPES: &[&str] =
     &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
 
-/// Checks that there is one source, which is whole; `volume` is the name of the volume.
+/// Requires exactly one valid source. `volume` is the PersistentVolume's name.
 pub(super) fn check(spec: &Value, volume: &str, path: &Path, errors: &mut ErrorList) {
     let mut count = 0;
-    for (name, told) in SOURCES {
-        let Some(source) = some(spec, name) else { continue };
+    for (name, error_name) in SOURCES {
+        let Some(source) = non_null(spec, name) else { continue };
         count += 1;
-        // Kubernetes never minded another source beside this one.
+        // Kubernetes accepts `flexVolume` alongside another source.
         if count > 1 && *name != "flexVolume" {
-            let at = path.child(name_beside_others(name));
-            errors.push(FieldError::forbidden(&at, "may not specify more than 1 volume type"));
+            let field_path = path.child(duplicate_source_name(name));
+            errors.push(FieldError::forbidden(&field_path, "may not specify more than 1 volume type"));
             continue;
         }
-        check_one(name, source, volume, &path.child(told), errors);
+        check_source(name, source, volume, &path.child(error_name), errors);
         if *name == "local" && !has(spec, "nodeAffinity") {
-            let at = path.child("nodeAffinity");
-            errors.push(FieldError::required(&at, "Local volume requires node affinity"));
+            let field_path = path.child("nodeAffinity");
+            errors.push(FieldError::required(&field_path, "Local volume requires node affinity"));
         }
     }
     if count == 0 {
@@ -38,7 +38,7 @@ pub(super) fn check(spec: &Value, volume: &str, path: &Path, errors: &mut ErrorL
     }
 }
 
-/// Sources in the order in which they are looked at, and what errors about them call them.
+/// The sources in validation order, as (field, name in error paths).
 const SOURCES: &[(&str, &str)] = &[
     ("hostPath", "hostPath"),
     ("gcePersistentDisk", "persistentDisk"),
@@ -64,7 +64,7 @@ const SOURCES: &[(&str, &str)] = &[
     ("csi", "csi"),
 ];
 
-fn check_one(name: &str, source: &Value, volume: &str, path: &Path, errors: &mut ErrorList) {
+fn check_source(name: &str, source: &Value, volume: &str, path: &Path, errors: &mut ErrorList) {
     let options = Default::default();
     match name {
         "hostPath" => check_host_path(source, path, errors),
@@ -73,12 +73,12 @@ fn check_one(name: &str, source: &Value, volume: &str, path: &Path, errors: &mut
         "glusterfs" => {
             plugin::check_glusterfs(errors, path, source, &options);
             if has(source, "endpointsNamespace") {
-                let (at, namespace) = (path.child("endpointsNamespace"), text(source, "endpointsNamespace"));
+                let (field_path, namespace) = (path.child("endpointsNamespace"), text(source, "endpointsNamespace"));
                 if namespace.is_empty() {
-                    let why = "if the endpointnamespace is set, it must be a valid namespace name";
-                    errors.push(FieldError::invalid(&at, namespace, why));
+                    let detail = "if the endpointnamespace is set, it must be a valid namespace name";
+                    errors.push(FieldError::invalid(&field_path, namespace, detail));
                 } else {
-                    checks::dns_label(errors, &at, namespace);
+                    checks::dns_label(errors, &field_path, namespace);
                 }
             }
         }
@@ -92,8 +92,8 @@ fn check_one(name: &str, source: &Value, volume: &str, path: &Path, errors: &mut
             checks::required(errors, &path.child("volumeID"), text(source, "volumeID"));
             if has(source, "secretRef") {
                 for name in ["name", "namespace"] {
-                    let at = path.child("secretRef").child(name);
-                    checks::required(errors, &at, text(field(source, "secretRef"), name));
+                    let field_path = path.child("secretRef").child(name);
+                    checks::required(errors, &field_path, text(field(source, "secretRef"), name));
                 }
             }
         }
@@ -111,14 +111,14 @@ fn check_one(name: &str, source: &Value, volume: &str, path: &Path, errors: &mut
         "azureDisk" => plugin::check_azure_disk(errors, path, source, &options),
         "scaleIO" => plugin::check_scale_io(errors, path, source, &options),
         "local" => {
-            let at = path.child("path");
-            if checks::required(errors, &at, text(source, "path")) {
-                check_backsteps(text(source, "path"), &at, errors);
+            let field_path = path.child("path");
+            if checks::required(errors, &field_path, text(source, "path")) {
+                check_backsteps(text(source, "path"), &field_path, errors);
             }
         }
         "storageos" => {
             plugin::check_storageos(errors, path, source, &options);
-            if let Some(secret) = some(source, "secretRef") {
+            if let Some(secret) = non_null(source, "secretRef") {
                 checks::required(errors, &path.child("secretRef").child("namespace"), text(secret, "namespace"));
             }
         }
@@ -127,52 +127,52 @@ fn check_one(name: &str, source: &Value, volume: &str, path: &Path, errors: &mut
 }
 
 fn check_host_path(source: &Value, path: &Path, errors: &mut ErrorList) {
-    let (at, place) = (path.child("path"), text(source, "path"));
-    if !checks::required(errors, &at, place) {
+    let (field_path, file_path) = (path.child("path"), text(source, "path"));
+    if !checks::required(errors, &field_path, file_path) {
         return;
     }
-    check_backsteps(place, &at, errors);
+    check_backsteps(file_path, &field_path, errors);
     if has(source, "type") {
         checks::one_of(errors, &path.child("type"), text(source, "type"), HOST_PATH_TYPES);
     }
 }
 
-fn check_backsteps(place: &str, path: &Path, errors: &mut ErrorList) {
-    if place.split('/').any(|part| part == "..") {
-        errors.push(FieldError::invalid(path, place, "must not contain '..'"));
+fn check_backsteps(file_path: &str, path: &Path, errors: &mut ErrorList) {
+    if file_path.split('/').any(|part| part == "..") {
+        errors.push(FieldError::invalid(path, file_path, "must not contain '..'"));
     }
 }
 
 fn check_iscsi(source: &Value, volume: &str, path: &Path, errors: &mut ErrorList) {
-    const OTHER: &str = "must be valid format";
+    const FORMAT_DETAIL: &str = "must be valid format";
     let portal = text(source, "targetPortal");
     checks::required(errors, &path.child("targetPortal"), portal);
-    if has(source, "initiatorName") && is_long_for_iscsi(volume, source) {
-        errors.push(FieldError::invalid(&path.child("targetportal"), portal, LONG_FOR_ISCSI));
+    if has(source, "initiatorName") && is_iscsi_name_too_long(volume, source) {
+        errors.push(FieldError::invalid(&path.child("targetportal"), portal, ISCSI_NAME_TOO_LONG));
     }
-    plugin::check_iscsi_target(errors, path, source, OTHER);
-    if let Some(secret) = some(source, "secretRef") {
+    plugin::check_iscsi_target(errors, path, source, FORMAT_DETAIL);
+    if let Some(secret) = non_null(source, "secretRef") {
         checks::required(errors, &path.child("secretRef").child("name"), text(secret, "name"));
     }
-    plugin::check_iscsi_initiator(errors, path, source, OTHER);
+    plugin::check_iscsi_initiator(errors, path, source, FORMAT_DETAIL);
 }
 
 fn check_csi(source: &Value, path: &Path, errors: &mut ErrorList) {
     plugin::check_driver_name(errors, &path.child("driver"), text(source, "driver"));
     checks::required(errors, &path.child("volumeHandle"), text(source, "volumeHandle"));
-    // The secret with which a node stages it was never checked.
+    // Kubernetes does not validate `nodeStageSecretRef`.
     for name in
         ["controllerPublishSecretRef", "controllerExpandSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"]
     {
-        let Some(secret) = some(source, name) else { continue };
+        let Some(secret) = non_null(source, name) else { continue };
         let path = path.child(name);
-        let (at, value) = (path.child("name"), text(secret, "name"));
-        if checks::required(errors, &at, value) {
-            checks::dns_subdomain(errors, &at, value);
+        let (field_path, value) = (path.child("name"), text(secret, "name"));
+        if checks::required(errors, &field_path, value) {
+            checks::dns_subdomain(errors, &field_path, value);
         }
-        let (at, value) = (path.child("namespace"), text(secret, "namespace"));
-        if checks::required(errors, &at, value) {
-            checks::dns_label(errors, &at, value);
+        let (field_path, value) = (path.child("namespace"), text(secret, "namespace"));
+        if checks::required(errors, &field_path, value) {
+            checks::dns_label(errors, &field_path, value);
         }
     }
 }

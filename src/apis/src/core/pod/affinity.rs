@@ -1,4 +1,4 @@
-//! Which nodes and which neighbours a pod wants.
+//! Validation of node affinity and inter-Pod affinity.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,15 +8,15 @@ use serde_json::Value;
 
 use crate::{
     checks,
-    json::{field, int, list, some, text},
+    json::{field, int, list, non_null, text},
     labels,
 };
 
-/// All of a pod's affinity.
+/// Validates `spec.affinity`.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, affinity: &Value) {
-    if let Some(node) = some(affinity, "nodeAffinity") {
+    if let Some(node) = non_null(affinity, "nodeAffinity") {
         let path = path.child("nodeAffinity");
-        if let Some(selector) = some(node, REQUIRED) {
+        if let Some(selector) = non_null(node, REQUIRED) {
             check_node_selector(errors, &path.child(REQUIRED), selector);
         }
         for (index, term) in list(node, PREFERRED).iter().enumerate() {
@@ -26,7 +26,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, affinity: &Value) {
         }
     }
     for kind in ["podAffinity", "podAntiAffinity"] {
-        let Some(pods) = some(affinity, kind) else { continue };
+        let Some(pods) = non_null(affinity, kind) else { continue };
         let path = path.child(kind);
         for (index, term) in list(pods, REQUIRED).iter().enumerate() {
             check_pod_term(errors, &path.child(REQUIRED).index(index), term);
@@ -39,9 +39,9 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, affinity: &Value) {
     }
 }
 
-/// What must hold.
+/// The field that holds the hard constraints.
 pub(crate) const REQUIRED: &str = "requiredDuringSchedulingIgnoredDuringExecution";
-/// What would be good.
+/// The field that holds the weighted preferences.
 pub(crate) const PREFERRED: &str = "preferredDuringSchedulingIgnoredDuringExecution";
 
 fn check_weight(errors: &mut ErrorList, path: &Path, term: &Value) {
@@ -51,7 +51,7 @@ fn check_weight(errors: &mut ErrorList, path: &Path, term: &Value) {
     }
 }
 
-/// A `NodeSelector`: terms of which one has to match.
+/// Validates a `NodeSelector`, which needs at least one term.
 pub(crate) fn check_node_selector(errors: &mut ErrorList, path: &Path, selector: &Value) {
     let terms = list(selector, "nodeSelectorTerms");
     let path = path.child("nodeSelectorTerms");
@@ -64,36 +64,36 @@ pub(crate) fn check_node_selector(errors: &mut ErrorList, path: &Path, selector:
     }
 }
 
-fn check_node_term(errors: &mut ErrorList, path: &Path, term: &Value, with_values: bool) {
+fn check_node_term(errors: &mut ErrorList, path: &Path, term: &Value, validate_values: bool) {
     for (index, expression) in list(term, "matchExpressions").iter().enumerate() {
-        check_node_expression(errors, &path.child("matchExpressions").index(index), expression, with_values);
+        check_node_expression(errors, &path.child("matchExpressions").index(index), expression, validate_values);
     }
     for (index, expression) in list(term, "matchFields").iter().enumerate() {
         check_node_field(errors, &path.child("matchFields").index(index), expression);
     }
 }
 
-fn check_node_expression(errors: &mut ErrorList, path: &Path, expression: &Value, with_values: bool) {
+fn check_node_expression(errors: &mut ErrorList, path: &Path, expression: &Value, validate_values: bool) {
     let values = list(expression, "values");
     let values_path = path.child("values");
     match text(expression, "operator") {
         "In" | "NotIn" if values.is_empty() => {
-            let why = "must be specified when `operator` is 'In' or 'NotIn'";
-            errors.push(FieldError::required(&values_path, why));
+            let detail = "must be specified when `operator` is 'In' or 'NotIn'";
+            errors.push(FieldError::required(&values_path, detail));
         }
         "Exists" | "DoesNotExist" if !values.is_empty() => {
-            let why = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
-            errors.push(FieldError::forbidden(&values_path, why));
+            let detail = "may not be specified when `operator` is 'Exists' or 'DoesNotExist'";
+            errors.push(FieldError::forbidden(&values_path, detail));
         }
         "Gt" | "Lt" if values.len() != 1 => {
-            let why = "must be specified single value when `operator` is 'Lt' or 'Gt'";
-            errors.push(FieldError::required(&values_path, why));
+            let detail = "must be specified single value when `operator` is 'Lt' or 'Gt'";
+            errors.push(FieldError::required(&values_path, detail));
         }
         "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
         other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
     }
     checks::label_name(errors, &path.child("key"), text(expression, "key"));
-    if with_values {
+    if validate_values {
         for (index, value) in values.iter().enumerate() {
             let value = value.as_str().unwrap_or_default();
             checks::invalid(errors, &values_path.index(index), value, names::is_label_value(value));
@@ -106,8 +106,8 @@ fn check_node_field(errors: &mut ErrorList, path: &Path, expression: &Value) {
     let values_path = path.child("values");
     match text(expression, "operator") {
         "In" | "NotIn" if values.len() != 1 => {
-            let why = "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
-            errors.push(FieldError::required(&values_path, why));
+            let detail = "must be only one value when `operator` is 'In' or 'NotIn' for node field selector";
+            errors.push(FieldError::required(&values_path, detail));
         }
         "In" | "NotIn" => {}
         other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
@@ -136,8 +136,8 @@ fn check_pod_term(errors: &mut ErrorList, path: &Path, term: &Value) {
     let mismatched = list(term, keys[1]);
     for (index, key) in list(term, keys[0]).iter().enumerate() {
         for _ in mismatched.iter().filter(|other| *other == key) {
-            let why = "exists in both matchLabelKeys and mismatchLabelKeys";
-            errors.push(FieldError::invalid(&path.child(keys[0]).index(index), key.clone(), why));
+            let detail = "exists in both matchLabelKeys and mismatchLabelKeys";
+            errors.push(FieldError::invalid(&path.child(keys[0]).index(index), key.clone(), detail));
         }
     }
     let topology = text(term, "topologyKey");
@@ -147,7 +147,7 @@ fn check_pod_term(errors: &mut ErrorList, path: &Path, term: &Value) {
     checks::label_name(errors, &path.child("topologyKey"), topology);
 }
 
-/// Keys of the pod's own labels that go into a selector.
+/// Validates `matchLabelKeys` or `mismatchLabelKeys`, which require a `labelSelector`.
 pub(crate) fn check_label_keys(errors: &mut ErrorList, path: &Path, keys: &[Value], selector: &Value) {
     if keys.is_empty() {
         return;

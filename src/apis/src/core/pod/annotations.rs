@@ -1,27 +1,27 @@
-//! Annotations of pods that Kubernetes reads: what was said by them before there were fields.
+//! Validation of well-known Pod annotations, including the AppArmor and seccomp annotations that fields have replaced.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::{Map, Value, json};
 
 use super::{CONTAINERS, security, volume::check_descending_path};
-use crate::json::{each, field, has, list, object_at, set, some, text, with};
+use crate::json::{field, for_each_item, has, list, non_null, object_at, set, text, with_field};
 
-/// Whether a pod is a static one's image in the API.
+/// Marks the mirror Pod of a static Pod.
 pub(super) const MIRROR: &str = "kubernetes.io/config.mirror";
 const APP_ARMOR: &str = "container.apparmor.security.beta.kubernetes.io/";
 const SECCOMP: &str = "seccomp.security.alpha.kubernetes.io/pod";
 const SECCOMP_CONTAINER: &str = "container.seccomp.security.alpha.kubernetes.io/";
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 
-/// Checks annotations at `path` against the spec that they are about.
+/// Validates the annotations at `path` against the Pod spec.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, annotations: &Value, spec: &Value) {
-    if let Some(value) = some(annotations, MIRROR).and_then(Value::as_str)
+    if let Some(value) = non_null(annotations, MIRROR).and_then(Value::as_str)
         && text(spec, "nodeName").is_empty()
     {
-        let why = "must set spec.nodeName if mirror pod annotation is set";
-        errors.push(FieldError::invalid(&path.key(MIRROR), value, why));
+        let detail = "must set spec.nodeName if mirror pod annotation is set";
+        errors.push(FieldError::invalid(&path.key(MIRROR), value, detail));
     }
-    if let Some(cost) = some(annotations, DELETION_COST).and_then(Value::as_str)
+    if let Some(cost) = non_null(annotations, DELETION_COST).and_then(Value::as_str)
         && !is_deletion_cost(cost)
     {
         errors.push(FieldError::invalid(&path.key(DELETION_COST), cost, "must be a 32bit integer"));
@@ -32,25 +32,27 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, annotations: &Value, sp
             check_seccomp(errors, &path.child(key), value);
         }
         let Some(container) = key.strip_prefix(APP_ARMOR) else { continue };
-        if !CONTAINERS.iter().any(|name| list(spec, name).iter().any(|one| text(one, "name") == container)) {
+        if !CONTAINERS.iter().any(|name| list(spec, name).iter().any(|candidate| text(candidate, "name") == container))
+        {
             errors.push(FieldError::invalid(&path.key(key), container, "container not found"));
         }
-        let fine = matches!(value, "" | "runtime/default" | "unconfined") || value.starts_with("localhost/");
-        if !fine {
-            let why = format!("invalid AppArmor profile name: {}", apimachinery::gotext::quote(value));
-            errors.push(FieldError::invalid(&path.key(key), value, why));
+        let is_valid = matches!(value, "" | "runtime/default" | "unconfined") || value.starts_with("localhost/");
+        if !is_valid {
+            let detail = format!("invalid AppArmor profile name: {}", apimachinery::gotext::quote(value));
+            errors.push(FieldError::invalid(&path.key(key), value, detail));
         }
     }
 }
 
-/// A number as it is usually written: without a plus sign or zeros before it.
+/// Whether `text` is a 32-bit integer without a plus sign or leading zeros.
 fn is_deletion_cost(text: &str) -> bool {
-    let usual = text == "0" || text.starts_with('-') || text.starts_with(|first: char| matches!(first, '1'..='9'));
-    usual && text.parse::<i32>().is_ok()
+    let is_canonical =
+        text == "0" || text.starts_with('-') || text.starts_with(|first: char| matches!(first, '1'..='9'));
+    is_canonical && text.parse::<i32>().is_ok()
 }
 
-/// Says in the fields of a new pod's containers what annotations say of AppArmor.
-pub(crate) fn adopt_app_armor(pod: &mut Value, warnings: &mut Vec<String>) {
+/// Copies a new Pod's AppArmor annotations to the `appArmorProfile` fields of its containers.
+pub(crate) fn migrate_app_armor(pod: &mut Value, warnings: &mut Vec<String>) {
     let annotations = field(field(pod, "metadata"), "annotations");
     let profiles: Map<String, Value> = annotations
         .as_object()
@@ -61,31 +63,32 @@ pub(crate) fn adopt_app_armor(pod: &mut Value, warnings: &mut Vec<String>) {
     if profiles.is_empty() || text(field(field(pod, "spec"), "os"), "name") == "windows" {
         return;
     }
-    let of_pod = field(field(field(pod, "spec"), "securityContext"), "appArmorProfile").clone();
-    with(pod, "spec", |spec| {
+    let pod_profile = field(field(field(pod, "spec"), "securityContext"), "appArmorProfile").clone();
+    with_field(pod, "spec", |spec| {
         for name in CONTAINERS {
-            each(spec, name, |container| {
-                let own = text(container, "name").to_owned();
-                let Some(profile) = profiles.get(&own) else { return };
+            for_each_item(spec, name, |container| {
+                let container_name = text(container, "name").to_owned();
+                let Some(profile) = profiles.get(&container_name) else { return };
                 if has(field(container, "securityContext"), "appArmorProfile") {
                     return;
                 }
                 if !profile.is_null() {
-                    if *profile == of_pod {
+                    if *profile == pod_profile {
                         return;
                     }
                     if let Some(context) = object_at(container, "securityContext") {
                         set(context, "appArmorProfile", profile.clone());
                     }
                 }
-                let place = Path::new("metadata").child("annotations").key(&format!("{APP_ARMOR}{own}"));
-                warnings.push(format!("{place}: {}", super::warnings::APP_ARMOR));
+                let annotation_path =
+                    Path::new("metadata").child("annotations").key(&format!("{APP_ARMOR}{container_name}"));
+                warnings.push(format!("{annotation_path}: {}", super::warnings::APP_ARMOR));
             });
         }
     });
 }
 
-/// The field that means the same as an annotation; `null` for one that means nothing.
+/// Converts an AppArmor annotation value to the equivalent field, or to `null` if it is invalid.
 fn app_armor_field(profile: &str) -> Value {
     let field = match profile.strip_prefix("localhost/") {
         Some(name) => json!({"type": "Localhost", "localhostProfile": name}),
@@ -100,27 +103,27 @@ fn app_armor_field(profile: &str) -> Value {
 
 fn check_seccomp(errors: &mut ErrorList, path: &Path, profile: &str) {
     match profile.strip_prefix("localhost/") {
-        Some(place) => check_descending_path(errors, path, place),
+        Some(profile_path) => check_descending_path(errors, path, profile_path),
         None if matches!(profile, "runtime/default" | "docker/default" | "unconfined") => {}
         None => errors.push(FieldError::invalid(path, profile, "must be a valid seccomp profile")),
     }
 }
 
-/// In a new pod, or a template, an annotation about a profile and the field of the same meaning say the same; `path` is that of the
-/// spec.
-pub(crate) fn check_fields_agree(errors: &mut ErrorList, path: &Path, pod: &Value) {
+/// Requires the seccomp and AppArmor annotations of a new Pod or a template to match the corresponding fields. `path`
+/// is the path of the spec.
+pub(crate) fn check_profiles_match_annotations(errors: &mut ErrorList, path: &Path, pod: &Value) {
     let spec = field(pod, "spec");
     let annotations = field(field(pod, "metadata"), "annotations");
     if annotations.is_null() {
         return;
     }
-    let of_pod = |name: &str| field(field(spec, "securityContext"), name);
-    let said = text(annotations, SECCOMP);
-    check_agreement(
+    let pod_profile = |name: &str| field(field(spec, "securityContext"), name);
+    let annotation = text(annotations, SECCOMP);
+    check_profile_matches(
         errors,
         &path.child("securityContext").child("seccompProfile"),
-        said,
-        of_pod("seccompProfile"),
+        annotation,
+        pod_profile("seccompProfile"),
         "seccomp",
     );
     for (kind, prefix, name) in
@@ -130,55 +133,57 @@ pub(crate) fn check_fields_agree(errors: &mut ErrorList, path: &Path, pod: &Valu
             continue;
         }
         for (path, container) in super::each_container(path, spec) {
-            let own = some(field(container, "securityContext"), name);
-            // What a pod says of AppArmor holds for its containers; what it says of seccomp has an annotation of its own.
-            let profile = own.unwrap_or(if kind == "apparmor" { of_pod(name) } else { &Value::Null });
-            let said = text(annotations, &format!("{prefix}{}", text(container, "name")));
+            let container_profile = non_null(field(container, "securityContext"), name);
+            // Containers inherit the Pod's AppArmor profile here. The Pod's seccomp profile has its own annotation,
+            // checked above.
+            let profile =
+                container_profile.unwrap_or(if kind == "apparmor" { pod_profile(name) } else { &Value::Null });
+            let annotation = text(annotations, &format!("{prefix}{}", text(container, "name")));
             let path = path.child("securityContext").child(name);
-            check_agreement(errors, &path, said, profile, kind);
+            check_profile_matches(errors, &path, annotation, profile, kind);
         }
     }
 }
 
-fn check_agreement(errors: &mut ErrorList, path: &Path, said: &str, profile: &Value, kind: &str) {
-    if said.is_empty() || profile.is_null() {
+fn check_profile_matches(errors: &mut ErrorList, path: &Path, annotation: &str, profile: &Value, kind: &str) {
+    if annotation.is_empty() || profile.is_null() {
         return;
     }
     let same_type = match text(profile, "type") {
-        "Unconfined" => said == "unconfined",
-        "RuntimeDefault" => said == "runtime/default" || kind == "seccomp" && said == "docker/default",
-        "Localhost" => said.starts_with("localhost/"),
+        "Unconfined" => annotation == "unconfined",
+        "RuntimeDefault" => annotation == "runtime/default" || kind == "seccomp" && annotation == "docker/default",
+        "Localhost" => annotation.starts_with("localhost/"),
         _ => return,
     };
     if !same_type {
-        let why = format!("{kind} type in annotation and field must match");
-        errors.push(FieldError::forbidden(&path.child("type"), why));
-    } else if let Some(place) = said.strip_prefix("localhost/")
-        && some(profile, "localhostProfile").and_then(Value::as_str) != Some(place)
+        let detail = format!("{kind} type in annotation and field must match");
+        errors.push(FieldError::forbidden(&path.child("type"), detail));
+    } else if let Some(profile_path) = annotation.strip_prefix("localhost/")
+        && non_null(profile, "localhostProfile").and_then(Value::as_str) != Some(profile_path)
     {
-        let why = format!("{kind} profile in annotation and field must match");
-        errors.push(FieldError::forbidden(&path.child("localhostProfile"), why));
+        let detail = format!("{kind} profile in annotation and field must match");
+        errors.push(FieldError::forbidden(&path.child("localhostProfile"), detail));
     }
 }
 
-/// Annotations of a pod that exists are checked as those of a new one, and may not be changed where a container was started by them.
+/// Validates annotations on update. The mirror and AppArmor annotations cannot be added, changed or removed.
 pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     let path = Path::new("metadata").child("annotations");
     let spec = field(new, "spec");
     let (new, old) = (field(field(new, "metadata"), "annotations"), field(field(old, "metadata"), "annotations"));
-    let mut refuse = |key: &str, how: &str| {
-        let what = match key {
+    let mut reject = |key: &str, verb: &str| {
+        let subject = match key {
             MIRROR => "mirror pod annotation",
             _ if key.starts_with(APP_ARMOR) => "AppArmor annotations",
             _ => return,
         };
-        errors.push(FieldError::forbidden(&path.key(key), format!("may not {how} {what}")));
+        errors.push(FieldError::forbidden(&path.key(key), format!("may not {verb} {subject}")));
     };
     for (key, _) in old.as_object().into_iter().flatten().filter(|(key, value)| field(new, key) != *value) {
-        refuse(key, "remove or update");
+        reject(key, "remove or update");
     }
     for (key, _) in new.as_object().into_iter().flatten().filter(|(key, _)| !has(old, key)) {
-        refuse(key, "add");
+        reject(key, "add");
     }
     check(errors, &path, new, spec);
 }

@@ -1,19 +1,19 @@
-//! One container: what regular, init and ephemeral containers have in common.
+//! Validation common to regular, init and ephemeral containers.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
-use super::{env, ports, resources, security, spec::Scope, volume_mount};
+use super::{env, ports, resources, security, spec::PodContext, volume_mount};
 use crate::{
     checks,
     json::{field, list, text},
 };
 
-/// When images are pulled.
+/// The supported image pull policies.
 pub(crate) const PULL_POLICIES: &[&str] = &["Always", "IfNotPresent", "Never"];
 
-/// Checks one container of whatever kind.
-pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, scope: &Scope<'_>) {
+/// Validates the fields that all container types share.
+pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, pod_context: &PodContext<'_>) {
     let name = text(container, "name");
     if checks::required(errors, &path.child("name"), name) {
         checks::dns_label(errors, &path.child("name"), name);
@@ -28,16 +28,16 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, scop
     );
     ports::check(errors, &path.child("ports"), list(container, "ports"));
     env::check(errors, &path.child("env"), list(container, "env"));
-    env::check_from(errors, &path.child("envFrom"), list(container, "envFrom"));
-    volume_mount::check_mounts(errors, &path.child("volumeMounts"), container, &scope.volumes);
-    volume_mount::check_devices(errors, &path.child("volumeDevices"), container, &scope.volumes);
+    env::check_env_from(errors, &path.child("envFrom"), list(container, "envFrom"));
+    volume_mount::check_mounts(errors, &path.child("volumeMounts"), container, &pod_context.volumes);
+    volume_mount::check_devices(errors, &path.child("volumeDevices"), container, &pod_context.volumes);
     checks::required_one_of(errors, &path.child("imagePullPolicy"), text(container, "imagePullPolicy"), PULL_POLICIES);
-    resources::check_container(errors, &path.child("resources"), field(container, "resources"), scope);
-    check_resize_policy(errors, &path.child("resizePolicy"), list(container, "resizePolicy"), scope);
-    security::check_container(errors, &path.child("securityContext"), field(container, "securityContext"), scope);
+    resources::check_container(errors, &path.child("resources"), field(container, "resources"), pod_context);
+    check_resize_policy(errors, &path.child("resizePolicy"), list(container, "resizePolicy"), pod_context);
+    security::check_container(errors, &path.child("securityContext"), field(container, "securityContext"), pod_context);
 }
 
-fn check_resize_policy(errors: &mut ErrorList, path: &Path, policies: &[Value], scope: &Scope<'_>) {
+fn check_resize_policy(errors: &mut ErrorList, path: &Path, policies: &[Value], pod_context: &PodContext<'_>) {
     let mut seen = Vec::new();
     for (index, policy) in policies.iter().enumerate() {
         let (resource, restart) = (text(policy, "resourceName"), text(policy, "restartPolicy"));
@@ -47,7 +47,7 @@ fn check_resize_policy(errors: &mut ErrorList, path: &Path, policies: &[Value], 
         seen.push(resource);
         checks::required_one_of(errors, path, resource, &["cpu", "memory"]);
         checks::required_one_of(errors, path, restart, &["NotRequired", "RestartContainer"]);
-        if scope.restart_policy == "Never" && restart != "NotRequired" {
+        if pod_context.restart_policy == "Never" && restart != "NotRequired" {
             errors.push(FieldError::invalid(path, restart, "must be 'NotRequired' when `restartPolicy` is 'Never'"));
         }
     }

@@ -1,15 +1,15 @@
-//! The three lists of a pod's containers.
+//! Validation of a Pod's `containers`, `initContainers` and `ephemeralContainers`.
 
 use std::collections::HashSet;
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
-use super::{container, ports, probe, restart_rules, spec::Scope};
-use crate::json::{list, some, text};
+use super::{container, ports, probe, restart_rules, spec::PodContext};
+use crate::json::{list, non_null, text};
 
-/// Fields that ephemeral containers have in common with others and may not use, in Go's order.
-const NOT_EPHEMERAL: &[&str] = &[
+/// Container fields that ephemeral containers may not set, in Go declaration order.
+const FORBIDDEN_IN_EPHEMERAL: &[&str] = &[
     "ports",
     "resources",
     "resizePolicy",
@@ -21,8 +21,8 @@ const NOT_EPHEMERAL: &[&str] = &[
     "lifecycle",
 ];
 
-/// The containers that a pod is there for.
-pub(crate) fn check_regular(errors: &mut ErrorList, path: &Path, containers: &[Value], scope: &Scope<'_>) {
+/// Validates `spec.containers`.
+pub(crate) fn check_regular(errors: &mut ErrorList, path: &Path, containers: &[Value], pod_context: &PodContext<'_>) {
     if containers.is_empty() {
         errors.push(FieldError::required(path, ""));
         return;
@@ -30,82 +30,82 @@ pub(crate) fn check_regular(errors: &mut ErrorList, path: &Path, containers: &[V
     let mut names = HashSet::new();
     for (index, container) in containers.iter().enumerate() {
         let path = path.index(index);
-        container::check(errors, &path, container, scope);
+        container::check(errors, &path, container, pod_context);
         let name = text(container, "name");
         if !names.insert(name) {
             errors.push(FieldError::duplicate(&path.child("name"), name));
         }
-        check_service(errors, &path, container, scope);
+        check_hooks_and_probes(errors, &path, container, pod_context);
         restart_rules::check_container(errors, &path, container, false);
     }
-    ports::check_conflicts(errors, path, containers.iter().enumerate());
+    ports::check_host_port_conflicts(errors, path, containers.iter().enumerate());
 }
 
-/// The containers that run before.
-pub(crate) fn check_init(errors: &mut ErrorList, path: &Path, spec: &Value, scope: &Scope<'_>) {
+/// Validates `spec.initContainers`.
+pub(crate) fn check_init(errors: &mut ErrorList, path: &Path, spec: &Value, pod_context: &PodContext<'_>) {
     let mut names: HashSet<_> = list(spec, "containers").iter().map(|container| text(container, "name")).collect();
     for (index, container) in list(spec, "initContainers").iter().enumerate() {
-        let at = path.index(index);
-        container::check(errors, &at, container, scope);
-        restart_rules::check_container(errors, &at, container, true);
+        let field_path = path.index(index);
+        container::check(errors, &field_path, container, pod_context);
+        restart_rules::check_container(errors, &field_path, container, true);
         let name = text(container, "name");
         if names.contains(name) {
-            errors.push(FieldError::duplicate(&at.child("name"), name));
+            errors.push(FieldError::duplicate(&field_path.child("name"), name));
         } else if !name.is_empty() {
             names.insert(name);
         }
-        // They run one after the other, so that ports only conflict within each.
-        ports::check_conflicts(errors, path, [(index, container)]);
+        // Init containers run sequentially, so host ports conflict only within one container.
+        ports::check_host_port_conflicts(errors, path, [(index, container)]);
         if restart_rules::is_sidecar(container) {
-            check_service(errors, &at, container, scope);
+            check_hooks_and_probes(errors, &field_path, container, pod_context);
             continue;
         }
         for name in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
-            if some(container, name).is_some() {
-                let why = "may not be set for init containers without restartPolicy=Always";
-                errors.push(FieldError::forbidden(&at.child(name), why));
+            if non_null(container, name).is_some() {
+                let detail = "may not be set for init containers without restartPolicy=Always";
+                errors.push(FieldError::forbidden(&field_path.child(name), detail));
             }
         }
     }
 }
 
-/// What only containers have that serve for as long as the pod does.
-fn check_service(errors: &mut ErrorList, path: &Path, container: &Value, scope: &Scope<'_>) {
-    probe::check_lifecycle(errors, path, container, scope.grace_seconds);
+/// Validates lifecycle hooks and probes, which only regular and sidecar containers may have.
+fn check_hooks_and_probes(errors: &mut ErrorList, path: &Path, container: &Value, pod_context: &PodContext<'_>) {
+    probe::check_lifecycle(errors, path, container, pod_context.grace_seconds);
     for name in probe::PROBES {
         probe::check(errors, path, container, name);
     }
 }
 
-/// The containers that were added to a running pod.
-pub(crate) fn check_ephemeral(errors: &mut ErrorList, path: &Path, spec: &Value, scope: &Scope<'_>) {
+/// Validates `spec.ephemeralContainers`.
+pub(crate) fn check_ephemeral(errors: &mut ErrorList, path: &Path, spec: &Value, pod_context: &PodContext<'_>) {
     let names = |list_name| list(spec, list_name).iter().map(|container| text(container, "name"));
     let others: HashSet<_> = names("containers").chain(names("initContainers")).collect();
     let mut all = others.clone();
     for (index, container) in list(spec, "ephemeralContainers").iter().enumerate() {
-        let at = path.index(index);
-        container::check(errors, &at, container, scope);
-        check_image(errors, &at, container);
+        let field_path = path.index(index);
+        container::check(errors, &field_path, container, pod_context);
+        check_image(errors, &field_path, container);
         let name = text(container, "name");
         if !all.insert(name) {
-            errors.push(FieldError::duplicate(&at.child("name"), name));
+            errors.push(FieldError::duplicate(&field_path.child("name"), name));
         }
         let target = text(container, "targetContainerName");
         if !target.is_empty() && !others.contains(target) {
-            errors.push(FieldError::not_found(&at.child("targetContainerName"), target));
+            errors.push(FieldError::not_found(&field_path.child("targetContainerName"), target));
         }
-        for name in NOT_EPHEMERAL {
-            // An empty struct is nothing to Go, an empty list is something.
-            let given =
-                some(container, name).is_some_and(|value| *name != "resources" || *value != serde_json::json!({}));
-            if given {
-                errors.push(FieldError::forbidden(&at.child(name), "cannot be set for an Ephemeral Container"));
+        for name in FORBIDDEN_IN_EPHEMERAL {
+            // In Go an empty struct is the zero value, but an empty slice is not.
+            let is_set =
+                non_null(container, name).is_some_and(|value| *name != "resources" || *value != serde_json::json!({}));
+            if is_set {
+                errors.push(FieldError::forbidden(&field_path.child(name), "cannot be set for an Ephemeral Container"));
             }
         }
         for (index, mount) in list(container, "volumeMounts").iter().enumerate() {
             for name in ["subPath", "subPathExpr"] {
                 if !text(mount, name).is_empty() {
-                    let path = at.child("volumeMounts").index(index).child(name);
+                    let path = field_path.child("volumeMounts").index(index).child(name);
                     errors.push(FieldError::forbidden(&path, "cannot be set for an Ephemeral Container"));
                 }
             }
@@ -113,7 +113,7 @@ pub(crate) fn check_ephemeral(errors: &mut ErrorList, path: &Path, spec: &Value,
     }
 }
 
-/// What is checked of images in pods and not in templates.
+/// Rejects whitespace around image names. This applies to Pods but not to templates.
 pub(crate) fn check_images(errors: &mut ErrorList, path: &Path, containers: &[Value]) {
     for (index, container) in containers.iter().enumerate() {
         check_image(errors, &path.index(index), container);

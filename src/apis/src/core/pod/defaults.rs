@@ -1,36 +1,37 @@
-//! What a client may leave out of a pod.
+//! Defaulting of Pods and Pod templates.
 
 use apimachinery::{pod_resources::of_containers, quantity::Quantity};
 use serde_json::{Map, Value, json};
 
 use super::{CONTAINERS, resources::is_huge_page};
 use crate::json::{
-    default, default_int, default_text, each, entries, field, flag, has, map, object_at, set, some, text, with,
+    default, default_int, default_string, entries, field, flag, for_each_item, has, map, non_null, object_at, set,
+    text, with_field,
 };
 
-/// Fills in a pod's own spec, or that of a template.
+/// Defaults the spec of a Pod or a Pod template.
 pub(crate) fn spec_defaults(spec: &mut Value) {
-    account_names(spec);
-    default_text(spec, "dnsPolicy", "ClusterFirst");
-    default_text(spec, "restartPolicy", "Always");
+    sync_service_account(spec);
+    default_string(spec, "dnsPolicy", "ClusterFirst");
+    default_string(spec, "restartPolicy", "Always");
     if flag(spec, "hostNetwork") {
         for name in ["containers", "initContainers"] {
-            each(spec, name, host_ports);
+            for_each_item(spec, name, default_host_ports);
         }
     }
     default(spec, "securityContext", json!({}));
     default(spec, "terminationGracePeriodSeconds", 30);
-    default_text(spec, "schedulerName", "default-scheduler");
+    default_string(spec, "schedulerName", "default-scheduler");
     for name in CONTAINERS {
-        each(spec, name, container_defaults);
+        for_each_item(spec, name, container_defaults);
     }
-    each(spec, "volumes", volume_defaults);
-    with(spec, "overhead", round_amounts);
-    with(spec, "resources", resources_defaults);
+    for_each_item(spec, "volumes", volume_defaults);
+    with_field(spec, "overhead", round_quantities);
+    with_field(spec, "resources", resources_defaults);
 }
 
-/// The account has two names on the wire, of which the older one follows the newer.
-fn account_names(spec: &mut Value) {
+/// Syncs the deprecated `serviceAccount` with `serviceAccountName`, which takes precedence.
+fn sync_service_account(spec: &mut Value) {
     let (name, old) = (text(spec, "serviceAccountName"), text(spec, "serviceAccount"));
     let name = if name.is_empty() { old } else { name }.to_owned();
     if !name.is_empty() {
@@ -39,18 +40,18 @@ fn account_names(spec: &mut Value) {
     }
 }
 
-/// Fills in what only a pod has, and no template: requests are what is allowed, where nothing less is asked for.
+/// Applies the defaults that Pods get and templates do not: missing requests default to the limits.
 pub(crate) fn pod_defaults(spec: &mut Value) {
     for name in ["containers", "initContainers"] {
-        each(spec, name, |container| with(container, "resources", requests_from_limits));
+        for_each_item(spec, name, |container| with_field(container, "resources", requests_from_limits));
     }
-    pod_requests(spec);
+    default_pod_requests(spec);
 }
 
-/// Fills in a pod's status.
+/// Defaults a Pod's status.
 pub(crate) fn status_defaults(status: &mut Value) {
     for name in ["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"] {
-        each(status, name, |container| with(container, "allocatedResources", round_amounts));
+        for_each_item(status, name, |container| with_field(container, "allocatedResources", round_quantities));
     }
 }
 
@@ -63,9 +64,9 @@ fn requests_from_limits(resources: &mut Value) {
     }
 }
 
-/// A whole pod that may use something asks for it: for what its containers do or, where they say nothing, for all that it may use.
-fn pod_requests(spec: &mut Value) {
-    let Some(resources) = some(spec, "resources") else { return };
+/// Defaults Pod-level requests to the sum of the container requests, or else to the Pod-level limits.
+fn default_pod_requests(spec: &mut Value) {
+    let Some(resources) = non_null(spec, "resources") else { return };
     if !has(resources, "limits") && !has(resources, "requests") {
         return;
     }
@@ -77,17 +78,17 @@ fn pod_requests(spec: &mut Value) {
             requests.insert(name.clone(), limit.clone());
         }
     }
-    with(spec, "resources", |resources| {
-        if let Some(own) = object_at(resources, "requests") {
+    with_field(spec, "resources", |resources| {
+        if let Some(pod_level_requests) = object_at(resources, "requests") {
             for (name, value) in requests {
-                default(own, &name, value);
+                default(pod_level_requests, &name, value);
             }
         }
     });
 }
 
-fn host_ports(container: &mut Value) {
-    each(container, "ports", |port| {
+fn default_host_ports(container: &mut Value) {
+    for_each_item(container, "ports", |port| {
         let number = field(port, "containerPort").as_i64().unwrap_or_default();
         if number != 0 {
             default_int(port, "hostPort", number);
@@ -97,29 +98,29 @@ fn host_ports(container: &mut Value) {
 
 fn container_defaults(container: &mut Value) {
     let policy = pull_policy(text(container, "image"));
-    default_text(container, "imagePullPolicy", policy);
-    default_text(container, "terminationMessagePath", "/dev/termination-log");
-    default_text(container, "terminationMessagePolicy", "File");
+    default_string(container, "imagePullPolicy", policy);
+    default_string(container, "terminationMessagePath", "/dev/termination-log");
+    default_string(container, "terminationMessagePolicy", "File");
     default(container, "resources", json!({}));
-    with(container, "resources", resources_defaults);
-    each(container, "ports", |port| default_text(port, "protocol", "TCP"));
+    with_field(container, "resources", resources_defaults);
+    for_each_item(container, "ports", |port| default_string(port, "protocol", "TCP"));
     for name in super::probe::PROBES {
-        with(container, name, probe_defaults);
+        with_field(container, name, probe_defaults);
     }
-    with(container, "lifecycle", |lifecycle| {
+    with_field(container, "lifecycle", |lifecycle| {
         for name in ["postStart", "preStop"] {
-            with(lifecycle, name, |handler| with(handler, "httpGet", http_defaults));
+            with_field(lifecycle, name, |handler| with_field(handler, "httpGet", http_defaults));
         }
     });
-    each(container, "env", |variable| {
-        with(variable, "valueFrom", |source| {
-            with(source, "fieldRef", field_defaults);
-            with(source, "fileKeyRef", |file| default(file, "optional", false));
+    for_each_item(container, "env", |variable| {
+        with_field(variable, "valueFrom", |source| {
+            with_field(source, "fieldRef", field_defaults);
+            with_field(source, "fileKeyRef", |file| default(file, "optional", false));
         });
     });
 }
 
-/// Images that change are pulled each time: those whose tag is `latest`, also by default.
+/// Returns the default pull policy: `Always` if the tag is `latest`, explicitly or implicitly.
 fn pull_policy(image: &str) -> &'static str {
     let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
     let last = name.rsplit('/').next().unwrap_or_default();
@@ -131,7 +132,7 @@ fn pull_policy(image: &str) -> &'static str {
     if latest { "Always" } else { "IfNotPresent" }
 }
 
-/// Whether an image's name can be read at all; one that cannot has no tag, not even by default.
+/// Whether an image name parses. An invalid name does not get the implicit `latest` tag.
 fn is_image_name(name: &str) -> bool {
     let mut parts = name.split('/');
     let first = parts.next().unwrap_or_default();
@@ -154,57 +155,59 @@ fn probe_defaults(probe: &mut Value) {
     for (name, value) in numbers {
         default_int(probe, name, value);
     }
-    with(probe, "httpGet", http_defaults);
-    with(probe, "grpc", |grpc| default(grpc, "service", ""));
+    with_field(probe, "httpGet", http_defaults);
+    with_field(probe, "grpc", |grpc| default(grpc, "service", ""));
 }
 
 fn http_defaults(get: &mut Value) {
-    default_text(get, "path", "/");
-    default_text(get, "scheme", "HTTP");
+    default_string(get, "path", "/");
+    default_string(get, "scheme", "HTTP");
 }
 
 fn field_defaults(reference: &mut Value) {
-    default_text(reference, "apiVersion", "v1");
+    default_string(reference, "apiVersion", "v1");
 }
 
 fn resources_defaults(resources: &mut Value) {
     for name in ["limits", "requests"] {
-        with(resources, name, round_amounts);
+        with_field(resources, name, round_quantities);
     }
 }
 
-/// Nothing is counted in less than thousandths.
-pub(crate) fn round_amounts(amounts: &mut Value) {
-    for value in amounts.as_object_mut().into_iter().flat_map(|map| map.values_mut()) {
-        if let Ok(mut amount) = Quantity::from_json(value)
-            && !amount.round_up(-3)
+/// Rounds each quantity of a `ResourceList` up to milli precision.
+pub(crate) fn round_quantities(quantities: &mut Value) {
+    for value in quantities.as_object_mut().into_iter().flat_map(|map| map.values_mut()) {
+        if let Ok(mut quantity) = Quantity::from_json(value)
+            && !quantity.round_up(-3)
         {
-            *value = amount.canonical().into();
+            *value = quantity.canonical().into();
         }
     }
 }
 
 fn volume_defaults(volume: &mut Value) {
     for source in ["configMap", "secret", "projected", "downwardAPI"] {
-        with(volume, source, |source| default(source, "defaultMode", 0o644));
+        with_field(volume, source, |source| default(source, "defaultMode", 0o644));
     }
-    with(volume, "downwardAPI", |source| each(source, "items", |file| with(file, "fieldRef", field_defaults)));
-    with(volume, "projected", |projected| {
-        each(projected, "sources", |source| {
-            with(source, "serviceAccountToken", |token| default(token, "expirationSeconds", 3600));
-            with(source, "podCertificate", |certificate| default(certificate, "maxExpirationSeconds", 86400));
-            with(source, "downwardAPI", |downward| {
-                each(downward, "items", |file| with(file, "fieldRef", field_defaults));
+    with_field(volume, "downwardAPI", |source| {
+        for_each_item(source, "items", |file| with_field(file, "fieldRef", field_defaults))
+    });
+    with_field(volume, "projected", |projected| {
+        for_each_item(projected, "sources", |source| {
+            with_field(source, "serviceAccountToken", |token| default(token, "expirationSeconds", 3600));
+            with_field(source, "podCertificate", |certificate| default(certificate, "maxExpirationSeconds", 86400));
+            with_field(source, "downwardAPI", |downward| {
+                for_each_item(downward, "items", |file| with_field(file, "fieldRef", field_defaults));
             });
         });
     });
     plugin_defaults(volume);
-    with(volume, "image", |image| {
+    with_field(volume, "image", |image| {
         let policy = pull_policy(text(image, "reference"));
-        default_text(image, "pullPolicy", policy);
+        default_string(image, "pullPolicy", policy);
     });
-    with(volume, "ephemeral", |ephemeral| {
-        with(ephemeral, "volumeClaimTemplate", |template| with(template, "spec", claim_defaults));
+    with_field(volume, "ephemeral", |ephemeral| {
+        with_field(ephemeral, "volumeClaimTemplate", |template| with_field(template, "spec", claim_defaults));
     });
     let empty =
         volume.as_object().is_some_and(|fields| fields.iter().all(|(name, value)| name == "name" || value.is_null()));
@@ -213,29 +216,29 @@ fn volume_defaults(volume: &mut Value) {
     }
 }
 
-/// Fills in the claim of a template.
+/// Defaults the spec of a PVC template.
 pub(crate) fn claim_defaults(spec: &mut Value) {
     default(spec, "volumeMode", "Filesystem");
-    with(spec, "resources", resources_defaults);
+    with_field(spec, "resources", resources_defaults);
 }
 
-/// Fills in volumes of storage systems, of pods and of PersistentVolumes.
+/// Defaults the in-tree volume plugin sources.
 pub(crate) fn plugin_defaults(volume: &mut Value) {
-    with(volume, "hostPath", |path| default(path, "type", ""));
-    with(volume, "iscsi", |iscsi| default_text(iscsi, "iscsiInterface", "default"));
-    with(volume, "rbd", |rbd| {
+    with_field(volume, "hostPath", |path| default(path, "type", ""));
+    with_field(volume, "iscsi", |iscsi| default_string(iscsi, "iscsiInterface", "default"));
+    with_field(volume, "rbd", |rbd| {
         for (name, value) in [("pool", "rbd"), ("user", "admin"), ("keyring", "/etc/ceph/keyring")] {
-            default_text(rbd, name, value);
+            default_string(rbd, name, value);
         }
     });
-    with(volume, "azureDisk", |disk| {
+    with_field(volume, "azureDisk", |disk| {
         default(disk, "cachingMode", "ReadWrite");
         default(disk, "kind", "Shared");
         default(disk, "fsType", "ext4");
         default(disk, "readOnly", false);
     });
-    with(volume, "scaleIO", |scale| {
-        default_text(scale, "storageMode", "ThinProvisioned");
-        default_text(scale, "fsType", "xfs");
+    with_field(volume, "scaleIO", |scale| {
+        default_string(scale, "storageMode", "ThinProvisioned");
+        default_string(scale, "fsType", "xfs");
     });
 }

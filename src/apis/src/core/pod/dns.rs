@@ -1,4 +1,4 @@
-//! How a pod resolves names, and names of its own that it adds.
+//! Validation of a Pod's DNS settings and host aliases.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
@@ -8,20 +8,20 @@ use crate::{
     json::{has, list, text},
 };
 
-/// Name servers at most.
+/// Maximum number of nameservers.
 const SERVERS_MAX: usize = 3;
-/// Search domains at most.
+/// Maximum number of search domains.
 const SEARCHES_MAX: usize = 32;
-/// Characters of all search domains together.
+/// Maximum length of the search list, including separating spaces.
 const SEARCH_CHARACTERS_MAX: usize = 2048;
 
-/// The policy.
+/// Validates `dnsPolicy`.
 pub(crate) fn check_policy(errors: &mut ErrorList, path: &Path, policy: &str) {
     let supported = &["ClusterFirstWithHostNet", "ClusterFirst", "Default", "None"];
     checks::required_one_of(errors, path, policy, supported);
 }
 
-/// The configuration; `path` is its own.
+/// Validates the `dnsConfig` of `spec`. `path` is the path of `dnsConfig`.
 pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
     let config = crate::json::field(spec, "dnsConfig");
     let servers = list(config, "nameservers");
@@ -31,14 +31,14 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
             return;
         }
         if servers.is_empty() {
-            let why = "must provide at least one DNS nameserver when `dnsPolicy` is None";
-            errors.push(FieldError::required(&path.child("nameservers"), why));
+            let detail = "must provide at least one DNS nameserver when `dnsPolicy` is None";
+            errors.push(FieldError::required(&path.child("nameservers"), detail));
             return;
         }
     }
     if servers.len() > SERVERS_MAX {
-        let why = format!("must not have more than {SERVERS_MAX} nameservers");
-        errors.push(FieldError::invalid(&path.child("nameservers"), servers.to_vec(), why));
+        let detail = format!("must not have more than {SERVERS_MAX} nameservers");
+        errors.push(FieldError::invalid(&path.child("nameservers"), servers.to_vec(), detail));
     }
     for (index, server) in servers.iter().enumerate() {
         ip::check_legacy(errors, &path.child("nameservers").index(index), server.as_str().unwrap_or_default(), &[]);
@@ -46,14 +46,14 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
     let searches = list(config, "searches");
     let searches_path = path.child("searches");
     if searches.len() > SEARCHES_MAX {
-        let why = format!("must not have more than {SEARCHES_MAX} search paths");
-        errors.push(FieldError::invalid(&searches_path, searches.to_vec(), why));
+        let detail = format!("must not have more than {SEARCHES_MAX} search paths");
+        errors.push(FieldError::invalid(&searches_path, searches.to_vec(), detail));
     }
     let length: usize = searches.iter().filter_map(Value::as_str).map(|search| search.len() + 1).sum();
     if length.saturating_sub(1) > SEARCH_CHARACTERS_MAX {
-        let why =
+        let detail =
             format!("must not have more than {SEARCH_CHARACTERS_MAX} characters (including spaces) in the search list");
-        errors.push(FieldError::invalid(&searches_path, searches.to_vec(), why));
+        errors.push(FieldError::invalid(&searches_path, searches.to_vec(), detail));
     }
     for (index, search) in searches.iter().enumerate() {
         let search = search.as_str().unwrap_or_default();
@@ -70,7 +70,7 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
     }
 }
 
-/// Names that a pod adds to its own table.
+/// Validates `hostAliases`, the extra entries for the Pod's hosts file.
 pub(crate) fn check_host_aliases(errors: &mut ErrorList, path: &Path, aliases: &[Value]) {
     for (index, alias) in aliases.iter().enumerate() {
         let path = path.index(index);

@@ -1,4 +1,4 @@
-//! Environment variables and where their values come from.
+//! Validation of container environment variables and downward API references.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -9,10 +9,10 @@ use serde_json::Value;
 
 use crate::{
     checks,
-    json::{field, has, list, some, text},
+    json::{field, has, list, non_null, text},
 };
 
-/// Fields of a pod that a variable may show.
+/// Pod fields that an environment variable may expose.
 const ENV_FIELDS: &[&str] = &[
     "metadata.name",
     "metadata.namespace",
@@ -24,10 +24,10 @@ const ENV_FIELDS: &[&str] = &[
     "status.podIP",
     "status.podIPs",
 ];
-/// Fields of a pod that a file may show.
+/// Pod fields that a downward API volume may expose.
 pub(crate) const VOLUME_FIELDS: &[&str] =
     &["metadata.annotations", "metadata.labels", "metadata.name", "metadata.namespace", "metadata.uid"];
-/// Fields that have a name in `v1` at all.
+/// All field labels that `v1` defines for Pods.
 const FIELDS: &[&str] = &[
     "metadata.annotations",
     "metadata.labels",
@@ -44,7 +44,7 @@ const FIELDS: &[&str] = &[
     "status.podIP",
     "status.podIPs",
 ];
-/// Resources of a container that a variable or a file may show.
+/// Container resources that the downward API may expose.
 const RESOURCES: &[&str] = &[
     "limits.cpu",
     "limits.ephemeral-storage",
@@ -55,7 +55,7 @@ const RESOURCES: &[&str] = &[
 ];
 const SOURCES: &[&str] = &["fieldRef", "resourceFieldRef", "configMapKeyRef", "secretKeyRef", "fileKeyRef"];
 
-/// The variables of a container.
+/// Validates a container's `env`.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, variables: &[Value]) {
     for (index, variable) in variables.iter().enumerate() {
         let path = path.index(index);
@@ -63,36 +63,36 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, variables: &[Value]) {
         if checks::required(errors, &path.child("name"), name) {
             checks::invalid(errors, &path.child("name"), name, names::is_relaxed_env_var_name(name));
         }
-        if let Some(source) = some(variable, "valueFrom") {
+        if let Some(source) = non_null(variable, "valueFrom") {
             check_source(errors, &path.child("valueFrom"), source, text(variable, "value"));
         }
     }
 }
 
 fn check_source(errors: &mut ErrorList, path: &Path, source: &Value, value: &str) {
-    if let Some(reference) = some(source, "fieldRef") {
+    if let Some(reference) = non_null(source, "fieldRef") {
         check_field(errors, &path.child("fieldRef"), reference, ENV_FIELDS);
     }
-    if let Some(reference) = some(source, "resourceFieldRef") {
+    if let Some(reference) = non_null(source, "resourceFieldRef") {
         check_resource(errors, &path.child("resourceFieldRef"), reference, false);
     }
     for name in ["configMapKeyRef", "secretKeyRef"] {
-        if let Some(reference) = some(source, name) {
+        if let Some(reference) = non_null(source, name) {
             let path = path.child(name);
             checks::dns_subdomain(errors, &path.child("name"), text(reference, "name"));
             check_key(errors, &path.child("key"), text(reference, "key"));
         }
     }
-    if let Some(reference) = some(source, "fileKeyRef") {
+    if let Some(reference) = non_null(source, "fileKeyRef") {
         check_file(errors, &path.child("fileKeyRef"), reference);
     }
-    let why = match SOURCES.iter().filter(|name| has(source, name)).count() {
+    let detail = match SOURCES.iter().filter(|name| has(source, name)).count() {
         0 => "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`",
         _ if !value.is_empty() => "may not be specified when `value` is not empty",
         1 => return,
         _ => "may not have more than one field specified at a time",
     };
-    errors.push(FieldError::invalid(path, "", why));
+    errors.push(FieldError::invalid(path, "", detail));
 }
 
 fn check_key(errors: &mut ErrorList, path: &Path, key: &str) {
@@ -101,7 +101,7 @@ fn check_key(errors: &mut ErrorList, path: &Path, key: &str) {
     }
 }
 
-/// A variable out of a file that an earlier container wrote.
+/// Validates a `fileKeyRef`, which reads the value from a file that an earlier container wrote.
 fn check_file(errors: &mut ErrorList, path: &Path, reference: &Value) {
     if checks::required(errors, &path.child("key"), text(reference, "key")) {
         let key = text(reference, "key");
@@ -117,18 +117,18 @@ fn check_file(errors: &mut ErrorList, path: &Path, reference: &Value) {
     }
 }
 
-/// The volumes of such files, in the spec at `path`, are those of the pod itself.
+/// Requires each `fileKeyRef` in the spec at `path` to name an `emptyDir` volume of the Pod.
 pub(crate) fn check_file_volumes(errors: &mut ErrorList, path: &Path, spec: &Value) {
     for (path, container) in super::each_container(path, spec) {
         for (index, variable) in list(container, "env").iter().enumerate() {
-            let Some(reference) = some(field(variable, "valueFrom"), "fileKeyRef") else { continue };
+            let Some(reference) = non_null(field(variable, "valueFrom"), "fileKeyRef") else { continue };
             let path = path.child("env").index(index).child("valueFrom").child("fileKeyRef").child("volumeName");
             let name = text(reference, "volumeName");
             match list(spec, "volumes").iter().rfind(|volume| text(volume, "name") == name) {
                 None => errors.push(FieldError::not_found(&path, name)),
                 Some(volume) if !has(volume, "emptyDir") => {
-                    let why = "referenced volume must be of type emptyDir";
-                    errors.push(FieldError::invalid(&path, name, why));
+                    let detail = "referenced volume must be of type emptyDir";
+                    errors.push(FieldError::invalid(&path, name, detail));
                 }
                 Some(_) => {}
             }
@@ -136,19 +136,19 @@ pub(crate) fn check_file_volumes(errors: &mut ErrorList, path: &Path, spec: &Val
     }
 }
 
-/// Where whole sets of variables come from.
-pub(crate) fn check_from(errors: &mut ErrorList, path: &Path, sources: &[Value]) {
+/// Validates a container's `envFrom`.
+pub(crate) fn check_env_from(errors: &mut ErrorList, path: &Path, sources: &[Value]) {
     for (index, source) in sources.iter().enumerate() {
-        let at = path.index(index);
+        let field_path = path.index(index);
         let prefix = text(source, "prefix");
         if !prefix.is_empty() {
-            checks::invalid(errors, &at.child("prefix"), prefix, names::is_relaxed_env_var_name(prefix));
+            checks::invalid(errors, &field_path.child("prefix"), prefix, names::is_relaxed_env_var_name(prefix));
         }
         let mut count = 0;
         for name in ["configMapRef", "secretRef"] {
-            if let Some(reference) = some(source, name) {
+            if let Some(reference) = non_null(source, name) {
                 count += 1;
-                let path = at.child(name).child("name");
+                let path = field_path.child(name).child("name");
                 let name = text(reference, "name");
                 if checks::required(errors, &path, name) {
                     checks::dns_subdomain(errors, &path, name);
@@ -156,21 +156,21 @@ pub(crate) fn check_from(errors: &mut ErrorList, path: &Path, sources: &[Value])
             }
         }
         if count != 1 {
-            let why = if count == 0 {
+            let detail = if count == 0 {
                 "must specify one of: `configMapRef` or `secretRef`"
             } else {
                 "may not have more than one field specified at a time"
             };
-            errors.push(FieldError::invalid(path, "", why));
+            errors.push(FieldError::invalid(path, "", detail));
         }
     }
 }
 
-/// A reference to a field of the pod.
+/// Validates a `fieldRef` against the `allowed` field paths.
 pub(crate) fn check_field(errors: &mut ErrorList, path: &Path, reference: &Value, allowed: &[&str]) {
     let (version, label) = (text(reference, "apiVersion"), text(reference, "fieldPath"));
-    let place = path.child("fieldPath");
-    if !checks::required(errors, &path.child("apiVersion"), version) || !checks::required(errors, &place, label) {
+    let label_path = path.child("fieldPath");
+    if !checks::required(errors, &path.child("apiVersion"), version) || !checks::required(errors, &label_path, label) {
         return;
     }
     let subscripted =
@@ -183,7 +183,7 @@ pub(crate) fn check_field(errors: &mut ErrorList, path: &Path, reference: &Value
         None => Some(format!("field label not supported: {label}")),
     };
     if let Some(problem) = problem {
-        errors.push(FieldError::invalid(&place, label, format!("error converting fieldPath: {problem}")));
+        errors.push(FieldError::invalid(&label_path, label, format!("error converting fieldPath: {problem}")));
         return;
     }
     match subscripted {
@@ -194,15 +194,15 @@ pub(crate) fn check_field(errors: &mut ErrorList, path: &Path, reference: &Value
         }
         None => {
             let label = if label == "spec.host" { "spec.nodeName" } else { label };
-            checks::one_of(errors, &place, label, allowed);
+            checks::one_of(errors, &label_path, label, allowed);
         }
     }
 }
 
-/// A reference to what a container may use. A file names the container, a variable means its own.
-pub(crate) fn check_resource(errors: &mut ErrorList, path: &Path, reference: &Value, of_volume: bool) {
+/// Validates a `resourceFieldRef`. `containerName` is required in a volume, and optional in an environment variable.
+pub(crate) fn check_resource(errors: &mut ErrorList, path: &Path, reference: &Value, in_volume: bool) {
     let resource = text(reference, "resource");
-    if of_volume && text(reference, "containerName").is_empty() {
+    if in_volume && text(reference, "containerName").is_empty() {
         errors.push(FieldError::required(&path.child("containerName"), ""));
     } else if resource.is_empty() {
         errors.push(FieldError::required(&path.child("resource"), ""));
@@ -215,7 +215,7 @@ pub(crate) fn check_resource(errors: &mut ErrorList, path: &Path, reference: &Va
         return;
     }
     const SIZES: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
-    let (allowed, what): (&[&str], _) = match resource {
+    let (allowed, resource_kind): (&[&str], _) = match resource {
         "limits.cpu" | "requests.cpu" => (&["1m", "1"], "cpu"),
         "limits.memory" | "requests.memory" => (SIZES, "memory"),
         "limits.ephemeral-storage" | "requests.ephemeral-storage" => (SIZES, "local ephemeral storage"),
@@ -223,9 +223,9 @@ pub(crate) fn check_resource(errors: &mut ErrorList, path: &Path, reference: &Va
         _ => return,
     };
     if !allowed.contains(&divisor.canonical().as_str()) {
-        let list = if what == "cpu" { "1m and 1".to_owned() } else { SIZES.join(", ") };
-        let why = format!("only divisor's values {list} are supported with the {what} resource");
-        errors.push(FieldError::invalid(&path.child("divisor"), resource, why));
+        let list = if resource_kind == "cpu" { "1m and 1".to_owned() } else { SIZES.join(", ") };
+        let detail = format!("only divisor's values {list} are supported with the {resource_kind} resource");
+        errors.push(FieldError::invalid(&path.child("divisor"), resource, detail));
     }
 }
 

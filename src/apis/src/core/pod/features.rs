@@ -1,38 +1,41 @@
-//! Fields whose feature kube-apiserver 1.36 has switched off: they are dropped from what a client sends, unless the stored object has them.
+//! Fields behind feature gates that are disabled in kube-apiserver 1.36. They are dropped from requests unless the
+//! stored object already uses them.
 
 use serde_json::{Value, json};
 
-use crate::json::{each, field, has, list, take, with};
+use crate::json::{field, for_each_item, has, list, remove_field, with_field};
 
-const LISTS: &[&str] = &["containers", "initContainers", "ephemeralContainers"];
+const CONTAINER_LISTS: &[&str] = &["containers", "initContainers", "ephemeralContainers"];
 
-/// Drops from a pod's spec, or a template's, what is switched off; `old` is the stored spec.
+/// Drops the disabled fields from the spec of a Pod or template. `old` is the stored spec.
 pub(crate) fn drop_disabled(spec: &mut Value, old: Option<&Value>) {
     let old_has = |find: fn(&Value) -> bool| old.is_some_and(find);
     if !old_has(|old| has(old, "schedulingGroup")) {
-        take(spec, "schedulingGroup");
+        remove_field(spec, "schedulingGroup");
     }
     if !old_has(has_stop_signal) {
-        for name in LISTS {
-            each(spec, name, |container| {
-                with(container, "lifecycle", |lifecycle| take(lifecycle, "stopSignal"));
+        for name in CONTAINER_LISTS {
+            for_each_item(spec, name, |container| {
+                with_field(container, "lifecycle", |lifecycle| remove_field(lifecycle, "stopSignal"));
                 if field(container, "lifecycle") == &json!({}) {
-                    take(container, "lifecycle");
+                    remove_field(container, "lifecycle");
                 }
             });
         }
     }
     for name in ["clusterTrustBundle", "podCertificate"] {
         if !old.is_some_and(|old| has_projection(old, name)) {
-            each(spec, "volumes", |volume| {
-                with(volume, "projected", |projected| each(projected, "sources", |source| take(source, name)));
+            for_each_item(spec, "volumes", |volume| {
+                with_field(volume, "projected", |projected| {
+                    for_each_item(projected, "sources", |source| remove_field(source, name))
+                });
             });
         }
     }
 }
 
 fn has_stop_signal(spec: &Value) -> bool {
-    let mut all = LISTS.iter().flat_map(|name| list(spec, name));
+    let mut all = CONTAINER_LISTS.iter().flat_map(|name| list(spec, name));
     all.any(|container| has(field(container, "lifecycle"), "stopSignal"))
 }
 

@@ -1,20 +1,20 @@
-//! A pod's spec as Go holds it, for messages that show all of it.
+//! The internal Go layout of `PodSpec`, for error messages that quote it.
 
 use serde_json::{Value, json};
 
 use crate::{
     golang::{
         LABEL_SELECTOR,
-        Shape::{Any, Bool, Inline, Int, List, Pointer, Quantities, Quantity, QuantityPointer, Struct as Inner, Text},
+        Shape::{Any, Bool, Inline, Int, List, Pointer, Quantities, Quantity, QuantityPointer, Str, Struct as Inner},
         Struct,
     },
     json::{field, has, object_at, set},
 };
 
-/// Shows a spec.
-pub(crate) fn show(spec: &Value) -> String {
+/// Renders a Pod spec as the internal Go type.
+pub(crate) fn render(spec: &Value) -> String {
     let mut spec = spec.clone();
-    // Go keeps with the security context what the wire has beside it.
+    // The internal type keeps these fields in the security context.
     for name in ["hostNetwork", "hostPID", "hostIPC", "shareProcessNamespace", "hostUsers"] {
         let value = field(&spec, name).clone();
         if !value.is_null()
@@ -26,22 +26,19 @@ pub(crate) fn show(spec: &Value) -> String {
     if !has(&spec, "securityContext") {
         set(&mut spec, "securityContext", json!({}));
     }
-    SPEC.show(&spec)
+    SPEC.render(&spec)
 }
 
-static LOCAL: Struct = Struct(&[("Name", "name", Text)]);
-static SECRET_REF: Struct = Struct(&[("Name", "name", Text), ("Namespace", "namespace", Text)]);
-static KEY_REF: Struct = Struct(&[("Name", "name", Text), ("Key", "key", Text), ("Optional", "optional", Any)]);
-static FIELD_REF: Struct = Struct(&[("APIVersion", "apiVersion", Text), ("FieldPath", "fieldPath", Text)]);
-static RESOURCE_REF: Struct = Struct(&[
-    ("ContainerName", "containerName", Text),
-    ("Resource", "resource", Text),
-    ("Divisor", "divisor", Quantity),
-]);
+static LOCAL_REF: Struct = Struct(&[("Name", "name", Str)]);
+static SECRET_REF: Struct = Struct(&[("Name", "name", Str), ("Namespace", "namespace", Str)]);
+static KEY_REF: Struct = Struct(&[("Name", "name", Str), ("Key", "key", Str), ("Optional", "optional", Any)]);
+static FIELD_REF: Struct = Struct(&[("APIVersion", "apiVersion", Str), ("FieldPath", "fieldPath", Str)]);
+static RESOURCE_REF: Struct =
+    Struct(&[("ContainerName", "containerName", Str), ("Resource", "resource", Str), ("Divisor", "divisor", Quantity)]);
 static FILE_REF: Struct = Struct(&[
-    ("VolumeName", "volumeName", Text),
-    ("Path", "path", Text),
-    ("Key", "key", Text),
+    ("VolumeName", "volumeName", Str),
+    ("Path", "path", Str),
+    ("Key", "key", Str),
     ("Optional", "optional", Any),
 ]);
 static ENV_SOURCE: Struct = Struct(&[
@@ -52,49 +49,49 @@ static ENV_SOURCE: Struct = Struct(&[
     ("FileKeyRef", "fileKeyRef", Pointer(&FILE_REF)),
 ]);
 static ENV: Struct =
-    Struct(&[("Name", "name", Text), ("Value", "value", Text), ("ValueFrom", "valueFrom", Pointer(&ENV_SOURCE))]);
-static OPTIONAL_REF: Struct = Struct(&[("Name", "name", Text), ("Optional", "optional", Any)]);
+    Struct(&[("Name", "name", Str), ("Value", "value", Str), ("ValueFrom", "valueFrom", Pointer(&ENV_SOURCE))]);
+static OPTIONAL_REF: Struct = Struct(&[("Name", "name", Str), ("Optional", "optional", Any)]);
 static ENV_FROM: Struct = Struct(&[
-    ("Prefix", "prefix", Text),
+    ("Prefix", "prefix", Str),
     ("ConfigMapRef", "configMapRef", Pointer(&OPTIONAL_REF)),
     ("SecretRef", "secretRef", Pointer(&OPTIONAL_REF)),
 ]);
 static PORT: Struct = Struct(&[
-    ("Name", "name", Text),
+    ("Name", "name", Str),
     ("HostPort", "hostPort", Int),
     ("ContainerPort", "containerPort", Int),
-    ("Protocol", "protocol", Text),
-    ("HostIP", "hostIP", Text),
+    ("Protocol", "protocol", Str),
+    ("HostIP", "hostIP", Str),
 ]);
-static CLAIM_USE: Struct = Struct(&[("Name", "name", Text), ("Request", "request", Text)]);
+static CLAIM_REF: Struct = Struct(&[("Name", "name", Str), ("Request", "request", Str)]);
 static RESOURCES: Struct = Struct(&[
     ("Limits", "limits", Quantities),
     ("Requests", "requests", Quantities),
-    ("Claims", "claims", List(&CLAIM_USE)),
+    ("Claims", "claims", List(&CLAIM_REF)),
 ]);
-static RESIZE: Struct = Struct(&[("ResourceName", "resourceName", Text), ("RestartPolicy", "restartPolicy", Text)]);
-static EXIT_CODES: Struct = Struct(&[("Operator", "operator", Text), ("Values", "values", Any)]);
-static RULE: Struct = Struct(&[("Action", "action", Text), ("ExitCodes", "exitCodes", Pointer(&EXIT_CODES))]);
+static RESIZE: Struct = Struct(&[("ResourceName", "resourceName", Str), ("RestartPolicy", "restartPolicy", Str)]);
+static EXIT_CODES: Struct = Struct(&[("Operator", "operator", Str), ("Values", "values", Any)]);
+static RULE: Struct = Struct(&[("Action", "action", Str), ("ExitCodes", "exitCodes", Pointer(&EXIT_CODES))]);
 static MOUNT: Struct = Struct(&[
-    ("Name", "name", Text),
+    ("Name", "name", Str),
     ("ReadOnly", "readOnly", Bool),
     ("RecursiveReadOnly", "recursiveReadOnly", Any),
-    ("MountPath", "mountPath", Text),
-    ("SubPath", "subPath", Text),
+    ("MountPath", "mountPath", Str),
+    ("SubPath", "subPath", Str),
     ("MountPropagation", "mountPropagation", Any),
-    ("SubPathExpr", "subPathExpr", Text),
+    ("SubPathExpr", "subPathExpr", Str),
 ]);
-static DEVICE: Struct = Struct(&[("Name", "name", Text), ("DevicePath", "devicePath", Text)]);
+static DEVICE: Struct = Struct(&[("Name", "name", Str), ("DevicePath", "devicePath", Str)]);
 static EXEC: Struct = Struct(&[("Command", "command", Any)]);
-static HEADER: Struct = Struct(&[("Name", "name", Text), ("Value", "value", Text)]);
+static HEADER: Struct = Struct(&[("Name", "name", Str), ("Value", "value", Str)]);
 static HTTP: Struct = Struct(&[
-    ("Path", "path", Text),
+    ("Path", "path", Str),
     ("Port", "port", Any),
-    ("Host", "host", Text),
-    ("Scheme", "scheme", Text),
+    ("Host", "host", Str),
+    ("Scheme", "scheme", Str),
     ("HTTPHeaders", "httpHeaders", List(&HEADER)),
 ]);
-static TCP: Struct = Struct(&[("Port", "port", Any), ("Host", "host", Text)]);
+static TCP: Struct = Struct(&[("Port", "port", Any), ("Host", "host", Str)]);
 static GRPC: Struct = Struct(&[("Port", "port", Int), ("Service", "service", Any)]);
 static SLEEP: Struct = Struct(&[("Seconds", "seconds", Int)]);
 static PROBE: Struct = Struct(&[
@@ -121,11 +118,11 @@ static LIFECYCLE: Struct = Struct(&[
     ("StopSignal", "stopSignal", Any),
 ]);
 static CONTAINER: Struct = Struct(&[
-    ("Name", "name", Text),
-    ("Image", "image", Text),
+    ("Name", "name", Str),
+    ("Image", "image", Str),
     ("Command", "command", Any),
     ("Args", "args", Any),
-    ("WorkingDir", "workingDir", Text),
+    ("WorkingDir", "workingDir", Str),
     ("Ports", "ports", List(&PORT)),
     ("EnvFrom", "envFrom", List(&ENV_FROM)),
     ("Env", "env", List(&ENV)),
@@ -139,18 +136,18 @@ static CONTAINER: Struct = Struct(&[
     ("ReadinessProbe", "readinessProbe", Pointer(&PROBE)),
     ("StartupProbe", "startupProbe", Pointer(&PROBE)),
     ("Lifecycle", "lifecycle", Pointer(&LIFECYCLE)),
-    ("TerminationMessagePath", "terminationMessagePath", Text),
-    ("TerminationMessagePolicy", "terminationMessagePolicy", Text),
-    ("ImagePullPolicy", "imagePullPolicy", Text),
+    ("TerminationMessagePath", "terminationMessagePath", Str),
+    ("TerminationMessagePolicy", "terminationMessagePolicy", Str),
+    ("ImagePullPolicy", "imagePullPolicy", Str),
     ("SecurityContext", "securityContext", Pointer(&super::security::CONTEXT)),
     ("Stdin", "stdin", Bool),
     ("StdinOnce", "stdinOnce", Bool),
     ("TTY", "tty", Bool),
 ]);
-/// A container for debugging.
+/// `EphemeralContainer`.
 pub(super) static EPHEMERAL_CONTAINER: Struct =
-    Struct(&[("", "", Inline(&CONTAINER)), ("TargetContainerName", "targetContainerName", Text)]);
-static SYSCTL: Struct = Struct(&[("Name", "name", Text), ("Value", "value", Text)]);
+    Struct(&[("", "", Inline(&CONTAINER)), ("TargetContainerName", "targetContainerName", Str)]);
+static SYSCTL: Struct = Struct(&[("Name", "name", Str), ("Value", "value", Str)]);
 static CONTEXT: Struct = Struct(&[
     ("HostNetwork", "hostNetwork", Bool),
     ("HostPID", "hostPID", Bool),
@@ -171,7 +168,7 @@ static CONTEXT: Struct = Struct(&[
     ("AppArmorProfile", "appArmorProfile", Pointer(&super::security::APP_ARMOR)),
     ("SELinuxChangePolicy", "seLinuxChangePolicy", Any),
 ]);
-static REQUIREMENT: Struct = Struct(&[("Key", "key", Text), ("Operator", "operator", Text), ("Values", "values", Any)]);
+static REQUIREMENT: Struct = Struct(&[("Key", "key", Str), ("Operator", "operator", Str), ("Values", "values", Any)]);
 static NODE_TERM: Struct = Struct(&[
     ("MatchExpressions", "matchExpressions", List(&REQUIREMENT)),
     ("MatchFields", "matchFields", List(&REQUIREMENT)),
@@ -185,16 +182,16 @@ static NODE_AFFINITY: Struct = Struct(&[
 static POD_TERM: Struct = Struct(&[
     ("LabelSelector", "labelSelector", Pointer(&LABEL_SELECTOR)),
     ("Namespaces", "namespaces", Any),
-    ("TopologyKey", "topologyKey", Text),
+    ("TopologyKey", "topologyKey", Str),
     ("NamespaceSelector", "namespaceSelector", Pointer(&LABEL_SELECTOR)),
     ("MatchLabelKeys", "matchLabelKeys", Any),
     ("MismatchLabelKeys", "mismatchLabelKeys", Any),
 ]);
-static WEIGHTED: Struct =
+static WEIGHTED_POD_TERM: Struct =
     Struct(&[("Weight", "weight", Int), ("PodAffinityTerm", "podAffinityTerm", Inner(&POD_TERM))]);
 static POD_AFFINITY: Struct = Struct(&[
     ("RequiredDuringSchedulingIgnoredDuringExecution", super::affinity::REQUIRED, List(&POD_TERM)),
-    ("PreferredDuringSchedulingIgnoredDuringExecution", super::affinity::PREFERRED, List(&WEIGHTED)),
+    ("PreferredDuringSchedulingIgnoredDuringExecution", super::affinity::PREFERRED, List(&WEIGHTED_POD_TERM)),
 ]);
 static AFFINITY: Struct = Struct(&[
     ("NodeAffinity", "nodeAffinity", Pointer(&NODE_AFFINITY)),
@@ -202,86 +199,86 @@ static AFFINITY: Struct = Struct(&[
     ("PodAntiAffinity", "podAntiAffinity", Pointer(&POD_AFFINITY)),
 ]);
 static TOLERATION: Struct = Struct(&[
-    ("Key", "key", Text),
-    ("Operator", "operator", Text),
-    ("Value", "value", Text),
-    ("Effect", "effect", Text),
+    ("Key", "key", Str),
+    ("Operator", "operator", Str),
+    ("Value", "value", Str),
+    ("Effect", "effect", Str),
     ("TolerationSeconds", "tolerationSeconds", Any),
 ]);
-static HOST_ALIAS: Struct = Struct(&[("IP", "ip", Text), ("Hostnames", "hostnames", Any)]);
-static DNS_OPTION: Struct = Struct(&[("Name", "name", Text), ("Value", "value", Any)]);
+static HOST_ALIAS: Struct = Struct(&[("IP", "ip", Str), ("Hostnames", "hostnames", Any)]);
+static DNS_OPTION: Struct = Struct(&[("Name", "name", Str), ("Value", "value", Any)]);
 static DNS: Struct = Struct(&[
     ("Nameservers", "nameservers", Any),
     ("Searches", "searches", Any),
     ("Options", "options", List(&DNS_OPTION)),
 ]);
-static READINESS_GATE: Struct = Struct(&[("ConditionType", "conditionType", Text)]);
+static READINESS_GATE: Struct = Struct(&[("ConditionType", "conditionType", Str)]);
 static SPREAD: Struct = Struct(&[
     ("MaxSkew", "maxSkew", Int),
-    ("TopologyKey", "topologyKey", Text),
-    ("WhenUnsatisfiable", "whenUnsatisfiable", Text),
+    ("TopologyKey", "topologyKey", Str),
+    ("WhenUnsatisfiable", "whenUnsatisfiable", Str),
     ("LabelSelector", "labelSelector", Pointer(&LABEL_SELECTOR)),
     ("MinDomains", "minDomains", Any),
     ("NodeAffinityPolicy", "nodeAffinityPolicy", Any),
     ("NodeTaintsPolicy", "nodeTaintsPolicy", Any),
     ("MatchLabelKeys", "matchLabelKeys", Any),
 ]);
-static OS: Struct = Struct(&[("Name", "name", Text)]);
-static KEY_TO_PATH: Struct = Struct(&[("Key", "key", Text), ("Path", "path", Text), ("Mode", "mode", Any)]);
+static OS: Struct = Struct(&[("Name", "name", Str)]);
+static KEY_TO_PATH: Struct = Struct(&[("Key", "key", Str), ("Path", "path", Str), ("Mode", "mode", Any)]);
 static DOWNWARD_FILE: Struct = Struct(&[
-    ("Path", "path", Text),
+    ("Path", "path", Str),
     ("FieldRef", "fieldRef", Pointer(&FIELD_REF)),
     ("ResourceFieldRef", "resourceFieldRef", Pointer(&RESOURCE_REF)),
     ("Mode", "mode", Any),
 ]);
-static FILES_OF: Struct =
-    Struct(&[("Name", "name", Text), ("Items", "items", List(&KEY_TO_PATH)), ("Optional", "optional", Any)]);
+static OBJECT_PROJECTION: Struct =
+    Struct(&[("Name", "name", Str), ("Items", "items", List(&KEY_TO_PATH)), ("Optional", "optional", Any)]);
 static TOKEN: Struct =
-    Struct(&[("Audience", "audience", Text), ("ExpirationSeconds", "expirationSeconds", Int), ("Path", "path", Text)]);
+    Struct(&[("Audience", "audience", Str), ("ExpirationSeconds", "expirationSeconds", Int), ("Path", "path", Str)]);
 static DOWNWARD_SOURCE: Struct = Struct(&[("Items", "items", List(&DOWNWARD_FILE))]);
 static PROJECTION: Struct = Struct(&[
-    ("Secret", "secret", Pointer(&FILES_OF)),
+    ("Secret", "secret", Pointer(&OBJECT_PROJECTION)),
     ("DownwardAPI", "downwardAPI", Pointer(&DOWNWARD_SOURCE)),
-    ("ConfigMap", "configMap", Pointer(&FILES_OF)),
+    ("ConfigMap", "configMap", Pointer(&OBJECT_PROJECTION)),
     ("ServiceAccountToken", "serviceAccountToken", Pointer(&TOKEN)),
     ("ClusterTrustBundle", "clusterTrustBundle", Any),
     ("PodCertificate", "podCertificate", Any),
 ]);
 static PROJECTED: Struct = Struct(&[("Sources", "sources", List(&PROJECTION)), ("DefaultMode", "defaultMode", Any)]);
-static HOST_PATH: Struct = Struct(&[("Path", "path", Text), ("Type", "type", Any)]);
-static EMPTY_DIR: Struct = Struct(&[("Medium", "medium", Text), ("SizeLimit", "sizeLimit", QuantityPointer)]);
+static HOST_PATH: Struct = Struct(&[("Path", "path", Str), ("Type", "type", Any)]);
+static EMPTY_DIR: Struct = Struct(&[("Medium", "medium", Str), ("SizeLimit", "sizeLimit", QuantityPointer)]);
 static SECRET: Struct = Struct(&[
-    ("SecretName", "secretName", Text),
+    ("SecretName", "secretName", Str),
     ("Items", "items", List(&KEY_TO_PATH)),
     ("DefaultMode", "defaultMode", Any),
     ("Optional", "optional", Any),
 ]);
 static CONFIG_MAP: Struct = Struct(&[
-    ("Name", "name", Text),
+    ("Name", "name", Str),
     ("Items", "items", List(&KEY_TO_PATH)),
     ("DefaultMode", "defaultMode", Any),
     ("Optional", "optional", Any),
 ]);
 static DOWNWARD: Struct = Struct(&[("Items", "items", List(&DOWNWARD_FILE)), ("DefaultMode", "defaultMode", Any)]);
-static CLAIM: Struct = Struct(&[("ClaimName", "claimName", Text), ("ReadOnly", "readOnly", Bool)]);
-static NFS: Struct = Struct(&[("Server", "server", Text), ("Path", "path", Text), ("ReadOnly", "readOnly", Bool)]);
+static CLAIM: Struct = Struct(&[("ClaimName", "claimName", Str), ("ReadOnly", "readOnly", Bool)]);
+static NFS: Struct = Struct(&[("Server", "server", Str), ("Path", "path", Str), ("ReadOnly", "readOnly", Bool)]);
 static CSI: Struct = Struct(&[
-    ("Driver", "driver", Text),
+    ("Driver", "driver", Str),
     ("ReadOnly", "readOnly", Any),
     ("FSType", "fsType", Any),
     ("VolumeAttributes", "volumeAttributes", Any),
-    ("NodePublishSecretRef", "nodePublishSecretRef", Pointer(&LOCAL)),
+    ("NodePublishSecretRef", "nodePublishSecretRef", Pointer(&LOCAL_REF)),
 ]);
-static IMAGE: Struct = Struct(&[("Reference", "reference", Text), ("PullPolicy", "pullPolicy", Text)]);
+static IMAGE: Struct = Struct(&[("Reference", "reference", Str), ("PullPolicy", "pullPolicy", Str)]);
 static FLEX: Struct = Struct(&[
-    ("Driver", "driver", Text),
-    ("FSType", "fsType", Text),
+    ("Driver", "driver", Str),
+    ("FSType", "fsType", Str),
     ("SecretRef", "secretRef", Pointer(&SECRET_REF)),
     ("ReadOnly", "readOnly", Bool),
     ("Options", "options", Any),
 ]);
 static VOLUME: Struct = Struct(&[
-    ("Name", "name", Text),
+    ("Name", "name", Str),
     ("HostPath", "hostPath", Pointer(&HOST_PATH)),
     ("EmptyDir", "emptyDir", Pointer(&EMPTY_DIR)),
     ("GCEPersistentDisk", "gcePersistentDisk", Any),
@@ -318,24 +315,24 @@ static SPEC: Struct = Struct(&[
     ("InitContainers", "initContainers", List(&CONTAINER)),
     ("Containers", "containers", List(&CONTAINER)),
     ("EphemeralContainers", "ephemeralContainers", List(&EPHEMERAL_CONTAINER)),
-    ("RestartPolicy", "restartPolicy", Text),
+    ("RestartPolicy", "restartPolicy", Str),
     ("TerminationGracePeriodSeconds", "terminationGracePeriodSeconds", Any),
     ("ActiveDeadlineSeconds", "activeDeadlineSeconds", Any),
-    ("DNSPolicy", "dnsPolicy", Text),
+    ("DNSPolicy", "dnsPolicy", Str),
     ("NodeSelector", "nodeSelector", Any),
-    ("ServiceAccountName", "serviceAccountName", Text),
+    ("ServiceAccountName", "serviceAccountName", Str),
     ("AutomountServiceAccountToken", "automountServiceAccountToken", Any),
-    ("NodeName", "nodeName", Text),
+    ("NodeName", "nodeName", Str),
     ("SecurityContext", "securityContext", Pointer(&CONTEXT)),
-    ("ImagePullSecrets", "imagePullSecrets", List(&LOCAL)),
-    ("Hostname", "hostname", Text),
-    ("Subdomain", "subdomain", Text),
+    ("ImagePullSecrets", "imagePullSecrets", List(&LOCAL_REF)),
+    ("Hostname", "hostname", Str),
+    ("Subdomain", "subdomain", Str),
     ("SetHostnameAsFQDN", "setHostnameAsFQDN", Any),
     ("Affinity", "affinity", Pointer(&AFFINITY)),
-    ("SchedulerName", "schedulerName", Text),
+    ("SchedulerName", "schedulerName", Str),
     ("Tolerations", "tolerations", List(&TOLERATION)),
     ("HostAliases", "hostAliases", List(&HOST_ALIAS)),
-    ("PriorityClassName", "priorityClassName", Text),
+    ("PriorityClassName", "priorityClassName", Str),
     ("Priority", "priority", Any),
     ("PreemptionPolicy", "preemptionPolicy", Any),
     ("DNSConfig", "dnsConfig", Pointer(&DNS)),
@@ -345,7 +342,7 @@ static SPEC: Struct = Struct(&[
     ("EnableServiceLinks", "enableServiceLinks", Any),
     ("TopologySpreadConstraints", "topologySpreadConstraints", List(&SPREAD)),
     ("OS", "os", Pointer(&OS)),
-    ("SchedulingGates", "schedulingGates", List(&LOCAL)),
+    ("SchedulingGates", "schedulingGates", List(&LOCAL_REF)),
     ("ResourceClaims", "resourceClaims", List(&super::spec::RESOURCE_CLAIM)),
     ("Resources", "resources", Pointer(&RESOURCES)),
     ("HostnameOverride", "hostnameOverride", Any),

@@ -1,4 +1,4 @@
-//! Pods, and what the templates of pods share with them: one file a part of the spec.
+//! Defaulting and validation for Pod, with one module per part of the spec. Pod templates share most of it.
 
 pub(crate) mod affinity;
 mod annotations;
@@ -34,22 +34,22 @@ use apimachinery::{
 use serde_json::{Value, json};
 
 pub(crate) use self::{
-    annotations::{check as check_annotations, check_fields_agree},
+    annotations::{check as check_annotations, check_profiles_match_annotations},
     defaults::spec_defaults,
     features::drop_disabled,
     spec::{Options, check_spec},
-    warnings::{claim_warnings, names_warning, spec_warnings},
+    warnings::{claim_warnings, spec_warnings, warn_workload_name},
 };
 use crate::{
-    json::{default, field, has, int, list, set, text, with},
+    json::{default, field, has, int, list, set, text, with_field},
     kind::Kind,
     metadata,
 };
 
-/// The lists of a pod's containers in the order in which they are visited.
+/// A Pod's container lists, in the order in which Kubernetes visits them.
 const CONTAINERS: &[&str] = &["initContainers", "containers", "ephemeralContainers"];
 
-/// All containers of the spec at `path`, each with its place.
+/// Iterates over all containers of the spec at `path`, with their field paths.
 fn each_container<'a>(path: &Path, spec: &'a Value) -> impl Iterator<Item = (Path, &'a Value)> {
     CONTAINERS.iter().flat_map(move |name| {
         let path = path.child(name);
@@ -68,35 +68,35 @@ impl Kind for Pod {
         true
     }
 
-    fn first_status(&self, object: &Value) -> Value {
+    fn initial_status(&self, object: &Value) -> Value {
         json!({"phase": "Pending", "qosClass": quality(field(object, "spec"))})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             defaults::pod_defaults(spec);
             spec_defaults(spec);
             default(spec, "enableServiceLinks", true);
         });
-        with(object, "status", defaults::status_defaults);
+        with_field(object, "status", defaults::status_defaults);
     }
 
-    fn translate(&self, object: &mut Value, warnings: &mut Vec<String>) {
-        annotations::adopt_app_armor(object, warnings);
+    fn migrate_annotations(&self, object: &mut Value, warnings: &mut Vec<String>) {
+        annotations::migrate_app_armor(object, warnings);
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", |spec| {
+        with_field(object, "spec", |spec| {
             drop_disabled(spec, None);
-            // A time to stop in that is none is as short as it can be.
+            // A negative grace period becomes the minimum of one second.
             if int(spec, "terminationGracePeriodSeconds").is_some_and(|seconds| seconds < 0) {
                 set(spec, "terminationGracePeriodSeconds", 1);
             }
         });
         scheduling::merge_match_label_keys(object);
         if !list(field(object, "spec"), "schedulingGates").is_empty() {
-            let condition = scheduling::gated(object);
-            with(object, "status", |status| set(status, "conditions", json!([condition])));
+            let condition = scheduling::scheduling_gated_condition(object);
+            with_field(object, "status", |status| set(status, "conditions", json!([condition])));
         }
     }
 
@@ -107,7 +107,7 @@ impl Kind for Pod {
             Some("status") => status::prepare(new, old),
             _ => {}
         }
-        with(new, "spec", |spec| drop_disabled(spec, Some(field(old, "spec"))));
+        with_field(new, "spec", |spec| drop_disabled(spec, Some(field(old, "spec"))));
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
@@ -119,10 +119,10 @@ impl Kind for Pod {
             errors.push(FieldError::forbidden(&path.child("ephemeralContainers"), "cannot be set on create"));
         }
         if !text(spec, "nodeName").is_empty() && !list(spec, "schedulingGates").is_empty() {
-            let why = "cannot be set until all schedulingGates have been cleared";
-            errors.push(FieldError::forbidden(&path.child("nodeName"), why));
+            let detail = "cannot be set until all schedulingGates have been cleared";
+            errors.push(FieldError::forbidden(&path.child("nodeName"), detail));
         }
-        check_fields_agree(errors, &path, object);
+        check_profiles_match_annotations(errors, &path, object);
     }
 
     fn validate_metadata_update(&self, subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
@@ -137,16 +137,16 @@ impl Kind for Pod {
         match subresource {
             Some("status") => status::check_update(errors, new, old),
             Some("ephemeralcontainers") => {
-                if let Some(refusal) = update_subresource::refuses_ephemeral_containers(old) {
-                    errors.push(refusal);
+                if let Some(error) = update_subresource::ephemeral_containers_unsupported(old) {
+                    errors.push(error);
                     return;
                 }
                 check(errors, new, &options);
                 update_subresource::check_ephemeral_containers(errors, new, old);
             }
             Some("resize") => {
-                if let Some(refusal) = update_subresource::refuses_resize(old) {
-                    errors.push(refusal);
+                if let Some(error) = update_subresource::resize_unsupported(old) {
+                    errors.push(error);
                     return;
                 }
                 check(errors, new, &options);
@@ -164,22 +164,22 @@ impl Kind for Pod {
     }
 }
 
-/// What is wrong with a pod, metadata apart.
+/// Validates a Pod, except for the generic metadata checks.
 fn check(errors: &mut ErrorList, object: &Value, options: &Options) {
     let metadata = field(object, "metadata");
     let spec = field(object, "spec");
     annotations::check(errors, &Path::new("metadata").child("annotations"), field(metadata, "annotations"), spec);
     let path = Path::new("spec");
     check_spec(errors, &path, spec, Some(metadata), options);
-    // What follows is checked of pods and not of templates, which are older than the rules.
+    // The remaining checks apply only to Pods. Templates predate them and are exempt.
     if text(spec, "serviceAccountName").is_empty() {
         for (index, volume) in list(spec, "volumes").iter().enumerate() {
             let path = path.child("volumes").index(index).child("projected").child("sources");
             for (index, source) in list(field(volume, "projected"), "sources").iter().enumerate() {
                 if has(source, "serviceAccountToken") {
-                    let why = "must not be specified when serviceAccountName is not set";
+                    let detail = "must not be specified when serviceAccountName is not set";
                     let path = path.index(index).child("serviceAccountToken");
-                    errors.push(FieldError::forbidden(&path, why));
+                    errors.push(FieldError::forbidden(&path, detail));
                 }
             }
         }

@@ -1,16 +1,16 @@
-//! Which operating system a pod is for, and what only one of them has.
+//! Validation of `spec.os` and of OS-specific Pod fields.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
-use crate::json::{field, flag, has, list, some, text};
+use crate::json::{field, flag, has, list, non_null, text};
 
 const LINUX_ONLY: &str = "cannot be set for a windows pod";
 const WINDOWS_ONLY: &str = "windows options cannot be set for a linux pod";
 
-/// The operating system where one is named; `path` is that of the spec.
+/// Validates `spec.os`, if set, and rejects fields of the other OS. `path` is the path of the spec.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
-    let Some(os) = some(spec, "os") else { return };
+    let Some(os) = non_null(spec, "os") else { return };
     let name = text(os, "name");
     if name.is_empty() {
         errors.push(FieldError::required(&path.child("os").child("name"), ""));
@@ -25,7 +25,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
 
 fn each_context<'a>(path: &Path, spec: &'a Value) -> impl Iterator<Item = (Path, &'a Value)> {
     super::each_container(path, spec)
-        .filter_map(|(path, container)| Some((path.child("securityContext"), some(container, "securityContext")?)))
+        .filter_map(|(path, container)| Some((path.child("securityContext"), non_null(container, "securityContext")?)))
 }
 
 fn check_linux(errors: &mut ErrorList, path: &Path, spec: &Value) {
@@ -39,7 +39,8 @@ fn check_linux(errors: &mut ErrorList, path: &Path, spec: &Value) {
     }
 }
 
-/// What a Windows pod may not have, in the order in which it is told; each in the spec or in its security context.
+/// Fields forbidden in Windows Pods, in error order, each with whether it is in the security context rather than the
+/// spec.
 const LINUX_FIELDS: &[(&str, bool)] = &[
     ("appArmorProfile", true),
     ("seLinuxOptions", true),
@@ -57,7 +58,7 @@ const LINUX_FIELDS: &[(&str, bool)] = &[
     ("supplementalGroupsPolicy", true),
     ("seLinuxChangePolicy", true),
 ];
-/// The same of its containers.
+/// Security context fields forbidden in the containers of Windows Pods.
 const LINUX_CONTAINER_FIELDS: &[&str] = &[
     "appArmorProfile",
     "seLinuxOptions",
@@ -75,13 +76,13 @@ fn check_windows(errors: &mut ErrorList, path: &Path, spec: &Value) {
     let context = field(spec, "securityContext");
     let context_path = path.child("securityContext");
     for (name, in_context) in LINUX_FIELDS {
-        let (holder, path) = if *in_context { (context, &context_path) } else { (spec, path) };
-        let set = match *name {
-            "hostPID" | "hostIPC" => flag(holder, name),
-            "sysctls" => !list(holder, name).is_empty(),
-            _ => has(holder, name),
+        let (parent, path) = if *in_context { (context, &context_path) } else { (spec, path) };
+        let is_set = match *name {
+            "hostPID" | "hostIPC" => flag(parent, name),
+            "sysctls" => !list(parent, name).is_empty(),
+            _ => has(parent, name),
         };
-        if set {
+        if is_set {
             errors.push(FieldError::forbidden(&path.child(name), LINUX_ONLY));
         }
     }
@@ -92,54 +93,55 @@ fn check_windows(errors: &mut ErrorList, path: &Path, spec: &Value) {
     }
 }
 
-/// A Windows pod is a process of the host with all of its containers or with none; `path` is that of the spec.
+/// Either all or none of a Pod's containers must be Windows HostProcess containers. `path` is the path of the spec.
 pub(crate) fn check_host_process(errors: &mut ErrorList, path: &Path, spec: &Value) {
-    let of = |context: &Value| some(field(context, "windowsOptions"), "hostProcess").and_then(Value::as_bool);
-    let of_pod = of(field(spec, "securityContext"));
-    let (mut with, mut without) = (of_pod == Some(true), false);
-    let mut all = 0;
+    let host_process =
+        |context: &Value| non_null(field(context, "windowsOptions"), "hostProcess").and_then(Value::as_bool);
+    let pod_value = host_process(field(spec, "securityContext"));
+    let (mut has_host_process, mut has_regular) = (pod_value == Some(true), false);
+    let mut count = 0;
     for (path, container) in super::each_container(path, spec) {
-        all += 1;
-        let own = of(field(container, "securityContext"));
-        if let (Some(of_pod), Some(own)) = (of_pod, own)
-            && of_pod != own
+        count += 1;
+        let container_value = host_process(field(container, "securityContext"));
+        if let (Some(pod_value), Some(container_value)) = (pod_value, container_value)
+            && pod_value != container_value
         {
             let path = path.child("securityContext").child("windowsOptions");
-            let why = format!("pod hostProcess value must be identical if both are specified, was {of_pod}");
-            errors.push(FieldError::invalid(&path.child("hostProcess"), own, why));
+            let detail = format!("pod hostProcess value must be identical if both are specified, was {pod_value}");
+            errors.push(FieldError::invalid(&path.child("hostProcess"), container_value, detail));
         }
-        match own.or(of_pod) {
-            Some(true) => with = true,
-            _ => without = true,
+        match container_value.or(pod_value) {
+            Some(true) => has_host_process = true,
+            _ => has_regular = true,
         }
     }
-    if !with || all == 0 {
+    if !has_host_process || count == 0 {
         return;
     }
-    if without {
-        let why = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
-        errors.push(FieldError::invalid(path, "", why));
+    if has_regular {
+        let detail = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
+        errors.push(FieldError::invalid(path, "", detail));
     }
     if !flag(spec, "hostNetwork") {
-        let why = "hostNetwork must be true if pod contains any hostProcess containers";
-        errors.push(FieldError::invalid(&path.child("hostNetwork"), false, why));
+        let detail = "hostNetwork must be true if pod contains any hostProcess containers";
+        errors.push(FieldError::invalid(&path.child("hostNetwork"), false, detail));
     }
 }
 
-/// A pod with users of its own has nothing else of the host's; `path` is that of the spec.
+/// A Pod in a user namespace cannot use host namespaces or volume devices. `path` is the path of the spec.
 pub(crate) fn check_host_users(errors: &mut ErrorList, path: &Path, spec: &Value) {
-    if some(spec, "hostUsers") != Some(&Value::Bool(false)) {
+    if non_null(spec, "hostUsers") != Some(&Value::Bool(false)) {
         return;
     }
-    const WHY: &str = "when `hostUsers` is false";
-    for (name, told) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
+    const DETAIL: &str = "when `hostUsers` is false";
+    for (name, error_name) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
         if flag(spec, name) {
-            errors.push(FieldError::forbidden(&path.child(told), WHY));
+            errors.push(FieldError::forbidden(&path.child(error_name), DETAIL));
         }
     }
     for (path, container) in super::each_container(path, spec) {
         if !list(container, "volumeDevices").is_empty() {
-            errors.push(FieldError::forbidden(&path.child("volumeDevices"), WHY));
+            errors.push(FieldError::forbidden(&path.child("volumeDevices"), DETAIL));
         }
     }
 }

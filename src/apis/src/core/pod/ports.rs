@@ -1,4 +1,4 @@
-//! Ports of containers.
+//! Validation of container ports.
 
 use std::collections::HashSet;
 
@@ -13,10 +13,10 @@ use crate::{
     json::{flag, int, list, text},
 };
 
-/// Protocols of ports.
+/// The supported port protocols.
 const PROTOCOLS: &[&str] = &["SCTP", "TCP", "UDP"];
 
-/// The ports of one container.
+/// Validates one container's `ports`.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, ports: &[Value]) {
     let mut seen = HashSet::new();
     for (index, port) in ports.iter().enumerate() {
@@ -41,42 +41,43 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, ports: &[Value]) {
     }
 }
 
-/// Ports of the host may be asked for once among containers that run at the same time.
-pub(crate) fn check_conflicts<'a>(
+/// Host ports must be unique among containers that run concurrently.
+pub(crate) fn check_host_port_conflicts<'a>(
     errors: &mut ErrorList,
     path: &Path,
     containers: impl IntoIterator<Item = (usize, &'a Value)>,
 ) {
     let mut seen = HashSet::new();
     for (index, container) in containers {
-        for (at, port) in list(container, "ports").iter().enumerate() {
+        for (port_index, port) in list(container, "ports").iter().enumerate() {
             let number = int(port, "hostPort").unwrap_or_default();
             if number == 0 {
                 continue;
             }
-            let this = format!("{}/{}/{number}", text(port, "protocol"), text(port, "hostIP"));
-            if seen.contains(&this) {
-                let path = path.index(index).child("ports").index(at).child("hostPort");
-                errors.push(FieldError::duplicate(&path, this));
+            let key = format!("{}/{}/{number}", text(port, "protocol"), text(port, "hostIP"));
+            if seen.contains(&key) {
+                let path = path.index(index).child("ports").index(port_index).child("hostPort");
+                errors.push(FieldError::duplicate(&path, key));
             } else {
-                seen.insert(this);
+                seen.insert(key);
             }
         }
     }
 }
 
-/// On the host's own network a port of the container is that of the host; a template may leave the latter to its pods.
+/// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may leave `hostPort` unset.
 pub(crate) fn check_host_network(errors: &mut ErrorList, path: &Path, spec: &Value, is_pod: bool) {
     if !flag(spec, "hostNetwork") {
         return;
     }
     for (index, container) in list(spec, "containers").iter().enumerate() {
-        for (at, port) in list(container, "ports").iter().enumerate() {
-            let [own, of_host] = ["containerPort", "hostPort"].map(|name| int(port, name).unwrap_or_default());
-            if of_host != own && (is_pod || of_host != 0) {
-                let path = path.child("containers").index(index).child("ports").index(at).child("hostPort");
-                let why = "must match `containerPort` when `hostNetwork` is true";
-                errors.push(FieldError::invalid(&path, of_host, why));
+        for (port_index, port) in list(container, "ports").iter().enumerate() {
+            let [container_port, host_port] =
+                ["containerPort", "hostPort"].map(|name| int(port, name).unwrap_or_default());
+            if host_port != container_port && (is_pod || host_port != 0) {
+                let path = path.child("containers").index(index).child("ports").index(port_index).child("hostPort");
+                let detail = "must match `containerPort` when `hostNetwork` is true";
+                errors.push(FieldError::invalid(&path, host_port, detail));
             }
         }
     }

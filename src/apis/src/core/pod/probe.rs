@@ -1,4 +1,4 @@
-//! Probes, and what is run when a container starts and stops.
+//! Validation of container probes and lifecycle hooks.
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
@@ -8,51 +8,52 @@ use serde_json::Value;
 
 use crate::{
     checks,
-    json::{field, has, int, list, some, text},
+    json::{field, has, int, list, non_null, text},
 };
 
-/// Probes of a container by their field.
+/// The probe fields of a container.
 pub(crate) const PROBES: &[&str] = &["livenessProbe", "readinessProbe", "startupProbe"];
 
-/// A probe in the field `name` of a container at `path`.
+/// Validates the probe in the field `name` of the container at `path`.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, name: &str) {
-    let Some(probe) = some(container, name) else { return };
+    let Some(probe) = non_null(container, name) else { return };
     let path = path.child(name);
     check_handler(errors, &path, probe, None);
     for name in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
         checks::non_negative(errors, &path.child(name), int(probe, name));
     }
-    let grace = path.child("terminationGracePeriodSeconds");
+    let grace_path = path.child("terminationGracePeriodSeconds");
     let seconds = int(probe, "terminationGracePeriodSeconds");
     if let Some(seconds) = seconds.filter(|seconds| *seconds <= 0) {
-        errors.push(FieldError::invalid(&grace, seconds, "must be greater than 0"));
+        errors.push(FieldError::invalid(&grace_path, seconds, "must be greater than 0"));
     }
     if name == "readinessProbe" {
         if let Some(seconds) = seconds {
-            errors.push(FieldError::invalid(&grace, seconds, "must not be set for readinessProbes"));
+            errors.push(FieldError::invalid(&grace_path, seconds, "must not be set for readinessProbes"));
         }
     } else if let Some(count) = Some(int(probe, "successThreshold").unwrap_or_default()).filter(|count| *count != 1) {
         errors.push(FieldError::invalid(&path.child("successThreshold"), count, "must be 1"));
     }
 }
 
-/// What is run when a container starts and stops.
+/// Validates the `postStart` and `preStop` hooks.
 pub(crate) fn check_lifecycle(errors: &mut ErrorList, path: &Path, container: &Value, grace_seconds: i64) {
-    let Some(lifecycle) = some(container, "lifecycle") else { return };
+    let Some(lifecycle) = non_null(container, "lifecycle") else { return };
     let path = path.child("lifecycle");
     for name in ["postStart", "preStop"] {
-        if let Some(handler) = some(lifecycle, name) {
+        if let Some(handler) = non_null(lifecycle, name) {
             check_handler(errors, &path.child(name), handler, Some(grace_seconds));
         }
     }
 }
 
-/// One way to run or ask something; `sleep` is for those who know how long a pod takes to stop, `grpc` for the others.
+/// Requires exactly one valid action. Lifecycle hooks pass `grace_seconds` and may use `sleep`; probes pass `None` and
+/// may use `grpc`.
 fn check_handler(errors: &mut ErrorList, path: &Path, handler: &Value, grace_seconds: Option<i64>) {
     let kinds = ["exec", "httpGet", "tcpSocket", if grace_seconds.is_some() { "sleep" } else { "grpc" }];
     let mut first = true;
     for kind in kinds {
-        let Some(action) = some(handler, kind) else { continue };
+        let Some(action) = non_null(handler, kind) else { continue };
         let path = path.child(kind);
         if !first {
             errors.push(FieldError::forbidden(&path, "may not specify more than 1 handler type"));
@@ -70,10 +71,10 @@ fn check_handler(errors: &mut ErrorList, path: &Path, handler: &Value, grace_sec
             "grpc" => checks::port_number(errors, &path.child("port"), int(action, "port").unwrap_or_default()),
             _ => {
                 let seconds = int(action, "seconds").unwrap_or_default();
-                let most = grace_seconds.unwrap_or_default();
-                if seconds < 0 || seconds > most {
-                    let why = format!("must be non-negative and less than terminationGracePeriodSeconds ({most})");
-                    errors.push(FieldError::invalid(&path, seconds, why));
+                let limit = grace_seconds.unwrap_or_default();
+                if seconds < 0 || seconds > limit {
+                    let detail = format!("must be non-negative and less than terminationGracePeriodSeconds ({limit})");
+                    errors.push(FieldError::invalid(&path, seconds, detail));
                 }
             }
         }

@@ -1,4 +1,4 @@
-//! What containers and whole pods ask for and may use.
+//! Validation of container and Pod-level resource requests and limits.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -9,16 +9,16 @@ use apimachinery::{
 };
 use serde_json::Value;
 
-use super::spec::Scope;
+use super::spec::PodContext;
 use crate::{
     checks,
     core::resource_quota,
-    json::{entries, field, has, list, some, text},
+    json::{entries, field, has, list, non_null, text},
 };
 
 const HUGE_PAGES: &str = "hugepages-";
-/// Resources that are counted.
-const COUNTED: &[&str] = &[
+/// Standard resources whose quantities must be integers.
+const INTEGER_RESOURCES: &[&str] = &[
     "pods",
     "services",
     "replicationcontrollers",
@@ -29,56 +29,56 @@ const COUNTED: &[&str] = &[
     "services.nodeports",
     "services.loadbalancers",
 ];
-/// An amount as it is; nothing where it is none.
-pub(crate) fn quantity(value: &Value) -> Option<Quantity> {
+/// Parses a quantity, or returns `None` if it is invalid.
+pub(crate) fn parse_quantity(value: &Value) -> Option<Quantity> {
     Quantity::from_json(value).ok()
 }
 
-/// Whether a resource's name is one of Kubernetes' own.
+/// Whether a resource name is unprefixed or in the `kubernetes.io` namespace.
 pub(crate) fn is_native(name: &str) -> bool {
     !name.contains('/') || name.contains("kubernetes.io/")
 }
 
-/// Whether a resource is some device's or operator's.
+/// Whether a resource is an extended resource, such as one from a device plugin.
 pub(crate) fn is_extended(name: &str) -> bool {
     !is_native(name)
         && !name.starts_with("requests.")
         && names::is_qualified_name(&format!("requests.{name}")).is_empty()
 }
 
-/// Whether a resource is memory in large pages.
+/// Whether a resource is `hugepages-SIZE`.
 pub(crate) fn is_huge_page(name: &str) -> bool {
     name.starts_with(HUGE_PAGES)
 }
 
-/// Whether containers together may be allowed more of a resource than there is.
+/// Whether a resource's request may be lower than its limit.
 pub(crate) fn may_be_overcommitted(name: &str) -> bool {
     is_native(name) && !is_huge_page(name)
 }
 
-/// Whether a resource comes in whole numbers.
-pub(crate) fn is_counted(name: &str) -> bool {
-    COUNTED.contains(&name) || is_extended(name)
+/// Whether a resource's quantity must be an integer.
+pub(crate) fn is_integer_resource(name: &str) -> bool {
+    INTEGER_RESOURCES.contains(&name) || is_extended(name)
 }
 
-/// A name of a resource.
+/// Requires a resource name to be a qualified name, and returns whether it is one.
 pub(crate) fn check_name(errors: &mut ErrorList, path: &Path, name: &str) -> bool {
     let problems = names::is_qualified_name(name);
-    let fine = problems.is_empty();
+    let is_valid = problems.is_empty();
     checks::invalid(errors, path, name, problems);
-    fine
+    is_valid
 }
 
-/// A name of a resource that has a meaning by itself, or a prefix.
+/// Requires a resource name to be standard or to have a prefix.
 pub(crate) fn check_standard_name(errors: &mut ErrorList, path: &Path, name: &str) {
-    let known = || name == "storage" || resource_quota::is_counted(name);
-    if check_name(errors, path, name) && !name.contains('/') && !known() {
-        let why = "must be a standard resource type or fully qualified";
-        errors.push(FieldError::invalid(path, name, why));
+    let is_standard = || name == "storage" || resource_quota::is_quota_resource(name);
+    if check_name(errors, path, name) && !name.contains('/') && !is_standard() {
+        let detail = "must be a standard resource type or fully qualified";
+        errors.push(FieldError::invalid(path, name, detail));
     }
 }
 
-/// A name of a resource that a container may use.
+/// Validates the name of a container resource.
 pub(crate) fn check_container_name(errors: &mut ErrorList, path: &Path, name: &str) {
     check_standard_name(errors, path, name);
     if !name.contains('/') {
@@ -90,66 +90,68 @@ pub(crate) fn check_container_name(errors: &mut ErrorList, path: &Path, name: &s
     }
 }
 
-/// A name of a resource that a whole pod may use.
+/// Validates the name of a Pod-level resource.
 fn check_pod_name(errors: &mut ErrorList, path: &Path, name: &str) {
     if check_name(errors, path, name) && !matches!(name, "cpu" | "memory") && !is_huge_page(name) {
         errors.push(FieldError::not_supported(path, name, &["cpu", HUGE_PAGES, "memory"]));
     }
 }
 
-/// An amount of a resource.
-pub(crate) fn check_amount(errors: &mut ErrorList, path: &Path, name: &str, value: &Value) {
-    let Some(amount) = quantity(value) else { return };
-    if amount.sign() < 0 {
-        errors.push(FieldError::invalid(path, amount.canonical(), "must be greater than or equal to 0"));
+/// Requires a quantity to be non-negative, and an integer if the resource `name` demands it.
+pub(crate) fn check_quantity(errors: &mut ErrorList, path: &Path, name: &str, value: &Value) {
+    let Some(quantity) = parse_quantity(value) else { return };
+    if quantity.sign() < 0 {
+        errors.push(FieldError::invalid(path, quantity.canonical(), "must be greater than or equal to 0"));
     }
-    if is_counted(name) && amount.milli_value() % 1000 != 0 {
-        errors.push(FieldError::invalid(path, amount.canonical(), "must be an integer"));
+    if is_integer_resource(name) && quantity.milli_value() % 1000 != 0 {
+        errors.push(FieldError::invalid(path, quantity.canonical(), "must be an integer"));
     }
 }
 
-/// What a container asks for and may use.
-pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, resources: &Value, scope: &Scope<'_>) {
-    check(errors, path, resources, &scope.claims, check_container_name);
+/// Validates a container's `resources`.
+pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, resources: &Value, pod_context: &PodContext<'_>) {
+    check(errors, path, resources, &pod_context.claims, check_container_name);
 }
 
-/// What a whole pod asks for and may use, and that it is not less than its containers'.
-pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, spec: &Value, scope: &Scope<'_>) {
-    let Some(resources) = some(spec, "resources") else { return };
+/// Validates Pod-level `resources`, which must cover those of the containers.
+pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, spec: &Value, pod_context: &PodContext<'_>) {
+    let Some(resources) = non_null(spec, "resources") else { return };
     if has(resources, "claims") {
-        let why = "claims may not be set for Resources at pod-level";
-        errors.push(FieldError::forbidden(&path.child("claims"), why));
+        let detail = "claims may not be set for Resources at pod-level";
+        errors.push(FieldError::forbidden(&path.child("claims"), detail));
     }
-    check(errors, path, resources, &scope.claims, check_pod_name);
-    check_sums(errors, path, spec, resources);
+    check(errors, path, resources, &pod_context.claims, check_pod_name);
+    check_covers_containers(errors, path, spec, resources);
 }
 
-/// What is asked of all containers at a time is part of what is asked of their pod.
-fn check_sums(errors: &mut ErrorList, path: &Path, spec: &Value, resources: &Value) {
+/// Pod-level requests must cover the aggregate container requests, and Pod-level limits each container's limit.
+fn check_covers_containers(errors: &mut ErrorList, path: &Path, spec: &Value, resources: &Value) {
     for (name, sum) in pod_resources::of_containers(spec, "requests") {
-        let of_pod = some(field(resources, "requests"), &name).and_then(quantity).unwrap_or_else(Quantity::zero);
-        if sum > of_pod {
-            let why = format!("must be greater than or equal to aggregate container requests of {}", sum.canonical());
-            errors.push(FieldError::invalid(&path.child("requests").key(&name), of_pod.canonical(), why));
+        let pod_request =
+            non_null(field(resources, "requests"), &name).and_then(parse_quantity).unwrap_or_else(Quantity::zero);
+        if sum > pod_request {
+            let detail =
+                format!("must be greater than or equal to aggregate container requests of {}", sum.canonical());
+            errors.push(FieldError::invalid(&path.child("requests").key(&name), pod_request.canonical(), detail));
         }
     }
     for (index, container) in list(spec, "containers").iter().enumerate() {
         for (name, value) in entries(field(container, "resources"), "limits") {
-            let (Some(own), Some(of_pod)) =
-                (quantity(value), some(field(resources, "limits"), name).and_then(quantity))
+            let (Some(container_limit), Some(pod_limit)) =
+                (parse_quantity(value), non_null(field(resources, "limits"), name).and_then(parse_quantity))
             else {
                 continue;
             };
-            if own > of_pod {
+            if container_limit > pod_limit {
                 let path = path.child("containers").index(index).key(name).child("limits");
-                let why = format!("must be less than or equal to pod limits of {}", of_pod.canonical());
-                errors.push(FieldError::invalid(&path, own.canonical(), why));
+                let detail = format!("must be less than or equal to pod limits of {}", pod_limit.canonical());
+                errors.push(FieldError::invalid(&path, container_limit.canonical(), detail));
             }
         }
     }
 }
 
-/// Limits, requests and claims, with the rule for names given.
+/// Validates `ResourceRequirements`, using `check_name` for resource names.
 pub(crate) fn check(
     errors: &mut ErrorList,
     path: &Path,
@@ -158,30 +160,30 @@ pub(crate) fn check(
     check_name: fn(&mut ErrorList, &Path, &str),
 ) {
     let (limits_path, requests_path) = (path.child("limits"), path.child("requests"));
-    let (mut huge, mut usual) = (false, false);
+    let (mut has_huge_pages, mut has_cpu_or_memory) = (false, false);
     let limits = field(resources, "limits");
     for (name, value) in entries(resources, "limits") {
         let path = limits_path.key(name);
         check_name(errors, &path, name);
-        check_amount(errors, &path, name, value);
-        huge |= is_huge_page(name);
-        usual |= matches!(name.as_str(), "cpu" | "memory");
+        check_quantity(errors, &path, name, value);
+        has_huge_pages |= is_huge_page(name);
+        has_cpu_or_memory |= matches!(name.as_str(), "cpu" | "memory");
         check_huge_page(errors, &path, name, value);
     }
     for (name, value) in entries(resources, "requests") {
         let path = requests_path.key(name);
         check_name(errors, &path, name);
-        check_amount(errors, &path, name, value);
-        match (quantity(value), some(limits, name).and_then(quantity)) {
+        check_quantity(errors, &path, name, value);
+        match (parse_quantity(value), non_null(limits, name).and_then(parse_quantity)) {
             (Some(request), Some(limit)) => {
                 let order = request.cmp(&limit);
                 let (request, limit) = (request.canonical(), limit.canonical());
                 if order.is_ne() && !may_be_overcommitted(name) {
-                    let why = format!("must be equal to {name} limit of {limit}");
-                    errors.push(FieldError::invalid(&requests_path, request, why));
+                    let detail = format!("must be equal to {name} limit of {limit}");
+                    errors.push(FieldError::invalid(&requests_path, request, detail));
                 } else if order.is_gt() {
-                    let why = format!("must be less than or equal to {name} limit of {limit}");
-                    errors.push(FieldError::invalid(&requests_path, request, why));
+                    let detail = format!("must be less than or equal to {name} limit of {limit}");
+                    errors.push(FieldError::invalid(&requests_path, request, detail));
                 }
             }
             (_, None) if !may_be_overcommitted(name) => {
@@ -189,36 +191,36 @@ pub(crate) fn check(
             }
             _ => {}
         }
-        huge |= is_huge_page(name);
-        usual |= matches!(name.as_str(), "cpu" | "memory");
+        has_huge_pages |= is_huge_page(name);
+        has_cpu_or_memory |= matches!(name.as_str(), "cpu" | "memory");
         check_huge_page(errors, &path, name, value);
     }
-    if huge && !usual {
+    if has_huge_pages && !has_cpu_or_memory {
         errors.push(FieldError::forbidden(path, "HugePages require cpu or memory"));
     }
     check_claims(errors, &path.child("claims"), list(resources, "claims"), claims);
 }
 
-/// Large pages come whole.
+/// A hugepages quantity must be a multiple of the page size.
 fn check_huge_page(errors: &mut ErrorList, path: &Path, name: &str, value: &Value) {
-    let (Some(size), Some(amount)) = (name.strip_prefix(HUGE_PAGES), quantity(value)) else { return };
-    let size = quantity(&Value::from(size)).filter(|size| size.sign() > 0).map(|size| size.value());
-    let whole = size.is_some_and(|size| amount.milli_value() % 1000 == 0 && amount.value() % size == 0);
-    if !whole {
-        let why = format!("{} is not positive integer multiple of {name}", amount.canonical());
-        errors.push(FieldError::invalid(path, amount.canonical(), why));
+    let (Some(size), Some(quantity)) = (name.strip_prefix(HUGE_PAGES), parse_quantity(value)) else { return };
+    let size = parse_quantity(&Value::from(size)).filter(|size| size.sign() > 0).map(|size| size.value());
+    let is_multiple = size.is_some_and(|size| quantity.milli_value() % 1000 == 0 && quantity.value() % size == 0);
+    if !is_multiple {
+        let detail = format!("{} is not positive integer multiple of {name}", quantity.canonical());
+        errors.push(FieldError::invalid(path, quantity.canonical(), detail));
     }
 }
 
-fn check_claims(errors: &mut ErrorList, path: &Path, used: &[Value], claims: &BTreeSet<&str>) {
+fn check_claims(errors: &mut ErrorList, path: &Path, references: &[Value], claims: &BTreeSet<&str>) {
     let mut seen = HashSet::new();
-    for (index, claim) in used.iter().enumerate() {
+    for (index, claim) in references.iter().enumerate() {
         let path = path.index(index);
         let (name, request) = (text(claim, "name"), text(claim, "request"));
         if name.is_empty() {
             errors.push(FieldError::required(&path, ""));
         } else {
-            // Whoever uses all of a claim uses each request of it.
+            // A reference to a whole claim overlaps with every reference to one of its requests.
             if seen.contains(&(name, "")) {
                 errors.push(FieldError::duplicate(&path, name));
             } else if request.is_empty() {

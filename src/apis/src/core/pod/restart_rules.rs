@@ -1,27 +1,27 @@
-//! When a pod's containers are started again.
+//! Validation of restart policies, container restart rules and `activeDeadlineSeconds`.
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
 use crate::{
     checks,
-    json::{has, int, list, some, text},
+    json::{has, int, list, non_null, text},
 };
 
-/// Rules of a container at most.
+/// Maximum restart rules per container.
 const RULES_MAX: usize = 20;
-/// Exit codes of a rule at most.
+/// Maximum exit codes per rule.
 const CODES_MAX: usize = 255;
 
-/// A container's own policy and rules.
+/// Validates a container's `restartPolicy` and `restartPolicyRules`.
 pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, container: &Value, is_init: bool) {
     let rules = list(container, "restartPolicyRules");
-    let policy = path.child("restartPolicy");
-    match some(container, "restartPolicy").and_then(Value::as_str) {
-        Some(own) => checks::one_of(errors, &policy, own, &["Always", "Never", "OnFailure"]),
+    let policy_path = path.child("restartPolicy");
+    match non_null(container, "restartPolicy").and_then(Value::as_str) {
+        Some(policy) => checks::one_of(errors, &policy_path, policy, &["Always", "Never", "OnFailure"]),
         None if rules.is_empty() => return,
         None => {
-            errors.push(FieldError::required(&policy, "must specify restartPolicy when restart rules are used"));
+            errors.push(FieldError::required(&policy_path, "must specify restartPolicy when restart rules are used"));
             if is_init {
                 return;
             }
@@ -35,7 +35,7 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, container: &V
         let path = path.index(index);
         checks::one_of(errors, &path.child("action"), text(rule, "action"), &["Restart", "RestartAllContainers"]);
         let codes_path = path.child("exitCodes");
-        let Some(codes) = some(rule, "exitCodes") else {
+        let Some(codes) = non_null(rule, "exitCodes") else {
             errors.push(FieldError::required(&codes_path, "must be specified"));
             continue;
         };
@@ -48,17 +48,17 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, container: &V
     }
 }
 
-/// An init container that is always started again runs beside the others from then on.
+/// Whether an init container is a sidecar, that is, has `restartPolicy: Always`.
 pub(crate) fn is_sidecar(container: &Value) -> bool {
     text(container, "restartPolicy") == "Always"
 }
 
-/// A pod's policy.
+/// Validates a Pod's `restartPolicy`.
 pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, policy: &str) {
     checks::required_one_of(errors, path, policy, &["Always", "OnFailure", "Never"]);
 }
 
-/// `activeDeadlineSeconds`, where there is one.
+/// Validates `activeDeadlineSeconds`, if set.
 pub(crate) fn check_deadline(errors: &mut ErrorList, path: &Path, spec: &Value) {
     if !has(spec, "activeDeadlineSeconds") {
         return;

@@ -1,4 +1,4 @@
-//! What the scheduler reads of a pod beside affinity: tolerations, spreading, gates.
+//! Validation of tolerations, topology spread constraints, and scheduling and readiness gates.
 
 use std::collections::HashSet;
 
@@ -11,11 +11,11 @@ use serde_json::{Value, json};
 use super::affinity::{PREFERRED, REQUIRED, check_label_keys};
 use crate::{
     checks,
-    json::{default, each, field, has, int, list, some, text, with},
+    json::{default, field, for_each_item, has, int, list, non_null, text, with_field},
     labels,
 };
 
-/// Taints that a pod tolerates.
+/// Validates a list of tolerations.
 pub(crate) fn check_tolerations(errors: &mut ErrorList, path: &Path, tolerations: &[Value]) {
     for (index, toleration) in tolerations.iter().enumerate() {
         let path = path.index(index);
@@ -24,12 +24,12 @@ pub(crate) fn check_tolerations(errors: &mut ErrorList, path: &Path, tolerations
         if !key.is_empty() {
             checks::label_name(errors, &path.child("key"), key);
         } else if operator != "Exists" {
-            let why = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
-            errors.push(FieldError::invalid(&operator_path, operator, why));
+            let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
+            errors.push(FieldError::invalid(&operator_path, operator, detail));
         }
         if has(toleration, "tolerationSeconds") && effect != "NoExecute" {
-            let why = "effect must be 'NoExecute' when `tolerationSeconds` is set";
-            errors.push(FieldError::invalid(&path.child("effect"), effect, why));
+            let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
+            errors.push(FieldError::invalid(&path.child("effect"), effect, detail));
         }
         match operator {
             "Equal" | "" => {
@@ -54,7 +54,7 @@ pub(crate) fn check_tolerations(errors: &mut ErrorList, path: &Path, tolerations
     }
 }
 
-/// How evenly pods are spread.
+/// Validates `topologySpreadConstraints`.
 pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[Value]) {
     for (index, constraint) in constraints.iter().enumerate() {
         let path = path.index(index);
@@ -70,9 +70,9 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
         }
         let action = text(constraint, "whenUnsatisfiable");
         checks::one_of(errors, &path.child("whenUnsatisfiable"), action, &["DoNotSchedule", "ScheduleAnyway"]);
-        let again =
+        let is_duplicate =
             |other: &&Value| text(other, "topologyKey") == topology && text(other, "whenUnsatisfiable") == action;
-        if constraints[index + 1..].iter().any(|other| again(&other)) {
+        if constraints[index + 1..].iter().any(|other| is_duplicate(&other)) {
             let path = path.child("{topologyKey, whenUnsatisfiable}");
             errors.push(FieldError::duplicate(&path, format!("{{{topology}, {action}}}")));
         }
@@ -82,12 +82,12 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
                 errors.push(FieldError::invalid(&path, domains, "must be greater than zero"));
             }
             if action != "DoNotSchedule" {
-                let why = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {action}");
-                errors.push(FieldError::invalid(&path, domains, why));
+                let detail = format!("can only use minDomains if whenUnsatisfiable=DoNotSchedule, not {action}");
+                errors.push(FieldError::invalid(&path, domains, detail));
             }
         }
         for name in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
-            if let Some(policy) = some(constraint, name).and_then(Value::as_str) {
+            if let Some(policy) = non_null(constraint, name).and_then(Value::as_str) {
                 checks::one_of(errors, &path.child(name), policy, &["Honor", "Ignore"]);
             }
         }
@@ -97,7 +97,7 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
     }
 }
 
-/// What a pod waits for before it is scheduled.
+/// Validates `schedulingGates`.
 pub(crate) fn check_gates(errors: &mut ErrorList, path: &Path, gates: &[Value]) {
     let mut seen = HashSet::new();
     for (index, gate) in gates.iter().enumerate() {
@@ -110,15 +110,16 @@ pub(crate) fn check_gates(errors: &mut ErrorList, path: &Path, gates: &[Value]) 
     }
 }
 
-/// Conditions of its own that a pod's readiness also needs.
+/// Validates `readinessGates`.
 pub(crate) fn check_readiness_gates(errors: &mut ErrorList, path: &Path, gates: &[Value]) {
     for (index, gate) in gates.iter().enumerate() {
         checks::label_name(errors, &path.index(index).child("conditionType"), text(gate, "conditionType"));
     }
 }
 
-/// The condition of a new pod that has gates; it became true when the pod was created.
-pub(crate) fn gated(pod: &Value) -> Value {
+/// Returns the `PodScheduled` condition for a new Pod with scheduling gates. Its transition time is the Pod's creation
+/// time.
+pub(crate) fn scheduling_gated_condition(pod: &Value) -> Value {
     json!({
         "type": "PodScheduled",
         "status": "False",
@@ -129,40 +130,40 @@ pub(crate) fn gated(pod: &Value) -> Value {
     })
 }
 
-/// Writes the values of a new pod's own labels into the selectors that ask for them by key.
+/// Expands `matchLabelKeys` and `mismatchLabelKeys` of a new Pod into selector requirements on its label values.
 pub(crate) fn merge_match_label_keys(pod: &mut Value) {
     let spec = field(pod, "spec");
     if !has(spec, "affinity") && !has(spec, "topologySpreadConstraints") {
         return;
     }
-    let own = meta::labels(pod);
+    let pod_labels = meta::labels(pod);
     let merge = |term: &mut Value| {
         for (keys, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
-            let found: Vec<Value> = list(term, keys)
+            let requirements: Vec<Value> = list(term, keys)
                 .iter()
                 .filter_map(|key| {
                     let key = key.as_str()?;
-                    Some(json!({"key": key, "operator": operator, "values": [own.get(key)?]}))
+                    Some(json!({"key": key, "operator": operator, "values": [pod_labels.get(key)?]}))
                 })
                 .collect();
-            if found.is_empty() {
+            if requirements.is_empty() {
                 continue;
             }
-            with(term, "labelSelector", |selector| {
+            with_field(term, "labelSelector", |selector| {
                 default(selector, "matchExpressions", json!([]));
-                if let Some(all) = selector.get_mut("matchExpressions").and_then(Value::as_array_mut) {
-                    all.extend(found);
+                if let Some(expressions) = selector.get_mut("matchExpressions").and_then(Value::as_array_mut) {
+                    expressions.extend(requirements);
                 }
             });
         }
     };
-    with(pod, "spec", |spec| {
-        each(spec, "topologySpreadConstraints", merge);
-        with(spec, "affinity", |affinity| {
+    with_field(pod, "spec", |spec| {
+        for_each_item(spec, "topologySpreadConstraints", merge);
+        with_field(spec, "affinity", |affinity| {
             for kind in ["podAffinity", "podAntiAffinity"] {
-                with(affinity, kind, |pods| {
-                    each(pods, REQUIRED, merge);
-                    each(pods, PREFERRED, |term| with(term, "podAffinityTerm", merge));
+                with_field(affinity, kind, |pods| {
+                    for_each_item(pods, REQUIRED, merge);
+                    for_each_item(pods, PREFERRED, |term| with_field(term, "podAffinityTerm", merge));
                 });
             }
         });

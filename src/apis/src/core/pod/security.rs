@@ -1,4 +1,4 @@
-//! Security contexts of pods and containers.
+//! Validation of Pod and container security contexts.
 
 use std::{collections::HashSet, sync::LazyLock};
 
@@ -9,37 +9,36 @@ use apimachinery::{
 use regex::Regex;
 use serde_json::Value;
 
-use super::{spec::Scope, volume::check_descending_path};
+use super::{spec::PodContext, volume::check_descending_path};
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{field, flag, int, list, some, text},
+    json::{field, flag, int, list, non_null, text},
 };
 
 const PROFILES: &[&str] = &["Localhost", "RuntimeDefault", "Unconfined"];
-/// Bytes of the name of a profile of AppArmor.
+/// Maximum length of an AppArmor profile name, in bytes.
 const PROFILE_MAX: usize = 4095;
-/// Characters of the name of a kernel's setting.
+/// Maximum length of a sysctl name.
 const SYSCTL_MAX: usize = 253;
 const SYSCTL: &str = r"([a-z0-9]([-_a-z0-9]*[a-z0-9])?[\./])*[a-z0-9]([-_a-z0-9]*[a-z0-9])?";
-static SYSCTL_RE: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(&format!("^(?:{SYSCTL})$")).expect("the pattern above is valid"));
+static SYSCTL_RE: LazyLock<Regex> = LazyLock::new(|| Regex::new(&format!("^(?:{SYSCTL})$")).expect("valid regex"));
 static WINDOWS_DOMAIN: LazyLock<Regex> = LazyLock::new(|| {
     let netbios = r#"[^\\/:\*\?"<>|\.][^\\/:\*\?"<>|]{0,14}"#;
     let dns = r"(?:[a-zA-Z0-9](?:[a-zA-Z0-9\-]*[a-zA-Z0-9])?)(?:\.[a-zA-Z0-9](?:[a-zA-Z0-9\-]*[a-zA-Z0-9])?)*\.?";
-    Regex::new(&format!("^(?:{netbios}|{dns})$")).expect("the pattern above is valid")
+    Regex::new(&format!("^(?:{netbios}|{dns})$")).expect("valid regex")
 });
 
 pub(super) static SECCOMP: Struct =
-    Struct(&[("Type", "type", Shape::Text), ("LocalhostProfile", "localhostProfile", Shape::Any)]);
+    Struct(&[("Type", "type", Shape::Str), ("LocalhostProfile", "localhostProfile", Shape::Any)]);
 pub(super) static APP_ARMOR: Struct =
-    Struct(&[("Type", "type", Shape::Text), ("LocalhostProfile", "localhostProfile", Shape::Any)]);
+    Struct(&[("Type", "type", Shape::Str), ("LocalhostProfile", "localhostProfile", Shape::Any)]);
 static CAPABILITIES: Struct = Struct(&[("Add", "add", Shape::Any), ("Drop", "drop", Shape::Any)]);
 pub(super) static SE_LINUX: Struct = Struct(&[
-    ("User", "user", Shape::Text),
-    ("Role", "role", Shape::Text),
-    ("Type", "type", Shape::Text),
-    ("Level", "level", Shape::Text),
+    ("User", "user", Shape::Str),
+    ("Role", "role", Shape::Str),
+    ("Type", "type", Shape::Str),
+    ("Level", "level", Shape::Str),
 ]);
 pub(super) static WINDOWS: Struct = Struct(&[
     ("GMSACredentialSpecName", "gmsaCredentialSpecName", Shape::Any),
@@ -68,35 +67,36 @@ fn check_id(errors: &mut ErrorList, path: &Path, context: &Value, name: &str) {
     }
 }
 
-/// The context of a container.
-pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, context: &Value, scope: &Scope<'_>) {
+/// Validates a container's `securityContext`.
+pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, context: &Value, pod_context: &PodContext<'_>) {
     if context.is_null() {
         return;
     }
     check_id(errors, path, context, "runAsUser");
     check_id(errors, path, context, "runAsGroup");
-    if let Some(mount) = some(context, "procMount").and_then(Value::as_str) {
+    if let Some(mount) = non_null(context, "procMount").and_then(Value::as_str) {
         let path = path.child("procMount");
         checks::one_of(errors, &path, mount, &["Default", "Unmasked"]);
-        if scope.host_users && mount == "Unmasked" {
+        if pod_context.host_users && mount == "Unmasked" {
             errors.push(FieldError::invalid(&path, mount, "`hostUsers` must be false to use `Unmasked`"));
         }
     }
     check_seccomp(errors, &path.child("seccompProfile"), field(context, "seccompProfile"));
-    if some(context, "allowPrivilegeEscalation") == Some(&Value::Bool(false)) {
-        let mut refuse = |why| errors.push(checks::shown(ErrorKind::Invalid, path, &CONTEXT.show(context), why));
+    if non_null(context, "allowPrivilegeEscalation") == Some(&Value::Bool(false)) {
+        let mut reject =
+            |detail| errors.push(checks::rendered_error(ErrorKind::Invalid, path, &CONTEXT.render(context), detail));
         if flag(context, "privileged") {
-            refuse("cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
+            reject("cannot set `allowPrivilegeEscalation` to false and `privileged` to true");
         }
         if list(field(context, "capabilities"), "add").iter().any(|name| name == "CAP_SYS_ADMIN") {
-            refuse("cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN");
+            reject("cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN");
         }
     }
     check_windows(errors, &path.child("windowsOptions"), field(context, "windowsOptions"));
     check_app_armor(errors, &path.child("appArmorProfile"), field(context, "appArmorProfile"));
 }
 
-/// The context of a pod; `path` is that of the spec.
+/// Validates a Pod's `securityContext`. `path` is the path of the spec.
 pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, spec: &Value) {
     let context = field(spec, "securityContext");
     let path = &path.child("securityContext");
@@ -109,20 +109,20 @@ pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, spec: &Value) {
         checks::invalid(errors, &path.child("supplementalGroups").index(index), group, problems);
     }
     if flag(spec, "shareProcessNamespace") && flag(spec, "hostPID") {
-        let why = "ShareProcessNamespace and HostPID cannot both be enabled";
-        errors.push(FieldError::invalid(&path.child("shareProcessNamespace"), true, why));
+        let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
+        errors.push(FieldError::invalid(&path.child("shareProcessNamespace"), true, detail));
     }
     check_sysctls(errors, &path.child("sysctls"), list(context, "sysctls"), spec);
-    if let Some(policy) = some(context, "fsGroupChangePolicy").and_then(Value::as_str) {
+    if let Some(policy) = non_null(context, "fsGroupChangePolicy").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("fsGroupChangePolicy"), policy, &["Always", "OnRootMismatch"]);
     }
     check_seccomp(errors, &path.child("seccompProfile"), field(context, "seccompProfile"));
     check_windows(errors, &path.child("windowsOptions"), field(context, "windowsOptions"));
     check_app_armor(errors, &path.child("appArmorProfile"), field(context, "appArmorProfile"));
-    if let Some(policy) = some(context, "supplementalGroupsPolicy").and_then(Value::as_str) {
+    if let Some(policy) = non_null(context, "supplementalGroupsPolicy").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("supplementalGroupsPolicy"), policy, &["Merge", "Strict"]);
     }
-    if let Some(policy) = some(context, "seLinuxChangePolicy").and_then(Value::as_str) {
+    if let Some(policy) = non_null(context, "seLinuxChangePolicy").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("seLinuxChangePolicy"), policy, &["MountOption", "Recursive"]);
     }
 }
@@ -135,19 +135,19 @@ fn check_sysctls(errors: &mut ErrorList, path: &Path, sysctls: &[Value], spec: &
         if name.is_empty() {
             errors.push(FieldError::required(&path, ""));
         } else if name.len() > SYSCTL_MAX || !SYSCTL_RE.is_match(name) {
-            let why = format!("must have at most {SYSCTL_MAX} characters and match regex ^{SYSCTL}$");
-            errors.push(FieldError::invalid(&path, name, why));
+            let detail = format!("must have at most {SYSCTL_MAX} characters and match regex ^{SYSCTL}$");
+            errors.push(FieldError::invalid(&path, name, detail));
         } else if seen.contains(name) {
             errors.push(FieldError::duplicate(&path, name));
         }
-        // Settings of a namespace that is the host's would be the host's settings.
+        // In a host namespace, these sysctls would change the node's settings.
         let dotted = name.replace('/', ".");
-        for (set, prefixes) in
+        for (host_field, prefixes) in
             [("hostNetwork", &["net."] as &[_]), ("hostIPC", &["kernel.shm", "kernel.msg", "kernel.sem", "fs.mqueue."])]
         {
-            if flag(spec, set) && prefixes.iter().any(|prefix| dotted.starts_with(prefix)) {
-                let why = format!("may not be specified when '{set}' is true");
-                errors.push(FieldError::invalid(&path, name, why));
+            if flag(spec, host_field) && prefixes.iter().any(|prefix| dotted.starts_with(prefix)) {
+                let detail = format!("may not be specified when '{host_field}' is true");
+                errors.push(FieldError::invalid(&path, name, detail));
             }
         }
         seen.insert(name);
@@ -165,34 +165,34 @@ fn check_seccomp(errors: &mut ErrorList, path: &Path, profile: &Value) {
         checks::one_of(errors, &path.child("type"), kind, PROFILES);
     }
     let path = path.child("localhostProfile");
-    match some(profile, "localhostProfile").and_then(Value::as_str) {
+    match non_null(profile, "localhostProfile").and_then(Value::as_str) {
         None if kind == "Localhost" => {
             errors.push(FieldError::required(&path, "must be set when seccomp type is Localhost"));
         }
         Some(name) if kind == "Localhost" => check_descending_path(errors, &path, name),
         Some(_) => {
-            let why = "can only be set when seccomp type is Localhost";
-            errors.push(checks::shown(ErrorKind::Invalid, &path, &SECCOMP.show(profile), why));
+            let detail = "can only be set when seccomp type is Localhost";
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &SECCOMP.render(profile), detail));
         }
         None => {}
     }
 }
 
-/// A profile of AppArmor.
+/// Validates an `AppArmorProfile`.
 pub(super) fn check_app_armor(errors: &mut ErrorList, path: &Path, profile: &Value) {
     if profile.is_null() {
         return;
     }
-    const MUST: &str = "must be set when AppArmor type is Localhost";
+    const REQUIRED_DETAIL: &str = "must be set when AppArmor type is Localhost";
     let name_path = path.child("localhostProfile");
-    let name = some(profile, "localhostProfile").and_then(Value::as_str);
+    let name = non_null(profile, "localhostProfile").and_then(Value::as_str);
     match (text(profile, "type"), name) {
-        ("Localhost", None) => errors.push(FieldError::required(&name_path, MUST)),
+        ("Localhost", None) => errors.push(FieldError::required(&name_path, REQUIRED_DETAIL)),
         ("Localhost", Some(name)) => {
             if name.trim() != name {
                 errors.push(FieldError::invalid(&name_path, name, "must not be padded with whitespace"));
             } else if name.is_empty() {
-                errors.push(FieldError::required(&name_path, MUST));
+                errors.push(FieldError::required(&name_path, REQUIRED_DETAIL));
             }
             if name.len() > PROFILE_MAX {
                 errors.push(FieldError::too_long(&name_path, PROFILE_MAX));
@@ -210,21 +210,21 @@ pub(super) fn check_app_armor(errors: &mut ErrorList, path: &Path, profile: &Val
 }
 
 fn check_windows(errors: &mut ErrorList, path: &Path, options: &Value) {
-    if let Some(name) = some(options, "gmsaCredentialSpecName").and_then(Value::as_str) {
+    if let Some(name) = non_null(options, "gmsaCredentialSpecName").and_then(Value::as_str) {
         checks::dns_subdomain(errors, &path.child("gmsaCredentialSpecName"), name);
     }
-    if let Some(spec) = some(options, "gmsaCredentialSpec").and_then(Value::as_str) {
-        let why = match spec.len() {
+    if let Some(spec) = non_null(options, "gmsaCredentialSpec").and_then(Value::as_str) {
+        let detail = match spec.len() {
             0 => Some("gmsaCredentialSpec cannot be an empty string"),
             length if length > 64 * 1024 => Some("gmsaCredentialSpec size must be under 64 KiB"),
             _ => None,
         };
-        errors.extend(why.map(|why| FieldError::invalid(&path.child("gmsaCredentialSpec"), spec, why)));
+        errors.extend(detail.map(|detail| FieldError::invalid(&path.child("gmsaCredentialSpec"), spec, detail)));
     }
-    if let Some(user) = some(options, "runAsUserName").and_then(Value::as_str) {
+    if let Some(user) = non_null(options, "runAsUserName").and_then(Value::as_str) {
         let path = path.child("runAsUserName");
         let problems = windows_user_problems(user);
-        errors.extend(problems.into_iter().map(|why| FieldError::invalid(&path, user, why)));
+        errors.extend(problems.into_iter().map(|detail| FieldError::invalid(&path, user, detail)));
     }
 }
 

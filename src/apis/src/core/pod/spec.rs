@@ -1,4 +1,4 @@
-//! A pod's spec as a whole, in the order in which kube-apiserver reads it.
+//! Validation of `PodSpec`, in kube-apiserver's order.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -9,44 +9,44 @@ use super::{
     affinity,
     annotations::MIRROR,
     container_list, dns, env, platform, ports, resources, restart_rules, scheduling, security,
-    update_subresource::nowhere,
+    update_subresource::forbidden_without_path,
     volume::{self, Volumes},
 };
 use crate::{
     checks,
     golang::{Shape, Struct},
-    json::{entries, field, has, int, list, some, text},
+    json::{entries, field, has, int, list, non_null, text},
     labels,
 };
 
-/// What is taken of a spec that is not taken of all.
+/// Options for Pod spec validation.
 #[derive(Debug, Default)]
 pub(crate) struct Options {
-    /// It is that of a pod, and not of a template.
+    /// Whether the spec belongs to a Pod rather than a template.
     pub(crate) pod: bool,
 }
 
-/// What containers are read against.
-pub(crate) struct Scope<'a> {
-    /// The volumes that are all right, by name.
+/// The Pod-level context that container validation needs.
+pub(crate) struct PodContext<'a> {
+    /// The valid volumes, by name.
     pub(crate) volumes: Volumes<'a>,
-    /// Names of claims of devices.
+    /// The names in `spec.resourceClaims`.
     pub(crate) claims: BTreeSet<&'a str>,
-    /// How long the pod has to stop.
+    /// The Pod's `terminationGracePeriodSeconds`.
     pub(crate) grace_seconds: i64,
-    /// When its containers are started again.
+    /// The Pod's `restartPolicy`.
     pub(crate) restart_policy: &'a str,
-    /// Whether its users are the host's.
+    /// Whether the Pod runs in the host's user namespace.
     pub(crate) host_users: bool,
 }
 
 pub(super) static RESOURCE_CLAIM: Struct = Struct(&[
-    ("Name", "name", Shape::Text),
+    ("Name", "name", Shape::Str),
     ("ResourceClaimName", "resourceClaimName", Shape::Any),
     ("ResourceClaimTemplateName", "resourceClaimTemplateName", Shape::Any),
 ]);
 
-/// Checks the spec at `path`, of the object that `metadata` is of.
+/// Validates the spec at `path`. `metadata` is that of the Pod, if there is one.
 pub(crate) fn check_spec(
     errors: &mut ErrorList,
     path: &Path,
@@ -61,18 +61,18 @@ pub(crate) fn check_spec(
     }
     let volumes = volume::check(errors, &path.child("volumes"), list(spec, "volumes"), name, options);
     let claims = list(spec, "resourceClaims");
-    let scope = Scope {
+    let pod_context = PodContext {
         volumes,
         claims: claims.iter().map(|claim| text(claim, "name")).filter(|name| !name.is_empty()).collect(),
         grace_seconds: grace.unwrap_or_default(),
         restart_policy: text(spec, "restartPolicy"),
-        host_users: some(spec, "hostUsers") != Some(&Value::Bool(false)),
+        host_users: non_null(spec, "hostUsers") != Some(&Value::Bool(false)),
     };
     check_claims(errors, &path.child("resourceClaims"), claims, metadata.unwrap_or(&Value::Null));
-    container_list::check_regular(errors, &path.child("containers"), list(spec, "containers"), &scope);
-    container_list::check_init(errors, &path.child("initContainers"), spec, &scope);
-    container_list::check_ephemeral(errors, &path.child("ephemeralContainers"), spec, &scope);
-    resources::check_pod(errors, &path.child("resources"), spec, &scope);
+    container_list::check_regular(errors, &path.child("containers"), list(spec, "containers"), &pod_context);
+    container_list::check_init(errors, &path.child("initContainers"), spec, &pod_context);
+    container_list::check_ephemeral(errors, &path.child("ephemeralContainers"), spec, &pod_context);
+    resources::check_pod(errors, &path.child("resources"), spec, &pod_context);
     ports::check_host_network(errors, path, spec, options.pod);
     restart_rules::check_pod(errors, &path.child("restartPolicy"), text(spec, "restartPolicy"));
     dns::check_policy(errors, &path.child("dnsPolicy"), text(spec, "dnsPolicy"));
@@ -91,17 +91,17 @@ pub(crate) fn check_spec(
     scheduling::check_tolerations(errors, &path.child("tolerations"), list(spec, "tolerations"));
     dns::check_host_aliases(errors, &path.child("hostAliases"), list(spec, "hostAliases"));
     check_subdomain(errors, path, spec, "priorityClassName");
-    if let Some(name) = some(spec, "runtimeClassName").and_then(Value::as_str) {
+    if let Some(name) = non_null(spec, "runtimeClassName").and_then(Value::as_str) {
         checks::dns_subdomain(errors, &path.child("runtimeClassName"), name);
     }
-    if let Some(policy) = some(spec, "preemptionPolicy").and_then(Value::as_str) {
+    if let Some(policy) = non_null(spec, "preemptionPolicy").and_then(Value::as_str) {
         checks::required_one_of(errors, &path.child("preemptionPolicy"), policy, &["PreemptLowerPriority", "Never"]);
     }
     if has(spec, "overhead") {
         let path = path.child("overhead").child("limits");
         for (name, value) in entries(spec, "overhead") {
             resources::check_container_name(errors, &path.key(name), name);
-            resources::check_amount(errors, &path.key(name), name, value);
+            resources::check_quantity(errors, &path.key(name), name, value);
         }
     }
     platform::check(errors, path, spec);
@@ -115,7 +115,7 @@ fn check_subdomain(errors: &mut ErrorList, path: &Path, spec: &Value, name: &str
     }
 }
 
-/// Names of other things, and for how long the pod may run.
+/// Validates the ServiceAccount, node and host names, and `activeDeadlineSeconds`.
 fn check_names(errors: &mut ErrorList, path: &Path, spec: &Value) {
     check_subdomain(errors, path, spec, "serviceAccountName");
     check_subdomain(errors, path, spec, "nodeName");
@@ -129,11 +129,11 @@ fn check_names(errors: &mut ErrorList, path: &Path, spec: &Value) {
 }
 
 fn check_hostname_override(errors: &mut ErrorList, path: &Path, spec: &Value) {
-    let Some(name) = some(spec, "hostnameOverride").and_then(Value::as_str) else { return };
+    let Some(name) = non_null(spec, "hostnameOverride").and_then(Value::as_str) else { return };
     let path = path.child("hostnameOverride");
     if crate::json::flag(spec, "setHostnameAsFQDN") {
-        let why = "may not be specified when setHostnameAsFQDN is true";
-        errors.push(FieldError::forbidden(&path, why));
+        let detail = "may not be specified when setHostnameAsFQDN is true";
+        errors.push(FieldError::forbidden(&path, detail));
     }
     if crate::json::flag(spec, "hostNetwork") {
         errors.push(FieldError::forbidden(&path, "may not be specified when hostNetwork is true"));
@@ -144,17 +144,18 @@ fn check_hostname_override(errors: &mut ErrorList, path: &Path, spec: &Value) {
     checks::dns_subdomain(errors, &path, name);
 }
 
-/// Claims of devices.
+/// Validates `spec.resourceClaims`.
 fn check_claims(errors: &mut ErrorList, path: &Path, claims: &[Value], metadata: &Value) {
     let mut seen = HashSet::new();
     for (index, claim) in claims.iter().enumerate() {
         if has(field(metadata, "annotations"), MIRROR) {
-            errors.push(nowhere("static pods do not support resource claims"));
+            errors.push(forbidden_without_path("static pods do not support resource claims"));
             continue;
         }
         let path = path.index(index);
         let name = text(claim, "name");
-        let (by_name, by_template) = (some(claim, "resourceClaimName"), some(claim, "resourceClaimTemplateName"));
+        let (by_name, by_template) =
+            (non_null(claim, "resourceClaimName"), non_null(claim, "resourceClaimTemplateName"));
         if name.is_empty() {
             errors.push(FieldError::required(&path.child("name"), ""));
         } else if !seen.insert(name) {
@@ -162,16 +163,18 @@ fn check_claims(errors: &mut ErrorList, path: &Path, claims: &[Value], metadata:
         } else {
             checks::dns_label(errors, &path.child("name"), name);
         }
-        let mut refuse = |why| errors.push(checks::shown(ErrorKind::Invalid, &path, &RESOURCE_CLAIM.show(claim), why));
+        let mut reject = |detail| {
+            errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &RESOURCE_CLAIM.render(claim), detail))
+        };
         match (by_name, by_template) {
             (Some(_), Some(_)) => {
-                refuse("at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified");
+                reject("at most one of `resourceClaimName` or `resourceClaimTemplateName` may be specified");
             }
-            (None, None) => refuse("must specify one of: `resourceClaimName`, `resourceClaimTemplateName`"),
+            (None, None) => reject("must specify one of: `resourceClaimName`, `resourceClaimTemplateName`"),
             _ => {}
         }
         for field in ["resourceClaimName", "resourceClaimTemplateName"] {
-            if let Some(name) = some(claim, field).and_then(Value::as_str) {
+            if let Some(name) = non_null(claim, field).and_then(Value::as_str) {
                 checks::dns_subdomain(errors, &path.child(field), name);
             }
         }

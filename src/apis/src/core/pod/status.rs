@@ -1,4 +1,4 @@
-//! Updates of a pod's status, which its kubelet and the scheduler send.
+//! Preparation and validation of Pod status updates.
 
 use std::collections::HashSet;
 
@@ -11,79 +11,79 @@ use serde_json::{Value, json};
 use super::annotations;
 use crate::{
     checks, ip,
-    json::{each, field, has, int, keep, list, set, some, take, text, with},
+    json::{copy_field, field, for_each_item, has, int, list, non_null, remove_field, set, text, with_field},
 };
 
-/// Conditions of Kubernetes' own.
+/// Built-in condition types, whose names are not validated.
 const SYSTEM_CONDITIONS: &[&str] =
     &["PodScheduled", "Ready", "Initialized", "ContainersReady", "PodReadyToStartContainers", "DisruptionTarget"];
 
-/// Statuses of a pod's containers, by kind.
+/// The container status lists.
 const STATUSES: &[&str] = &["containerStatuses", "initContainerStatuses", "ephemeralContainerStatuses"];
 
-/// Keeps what a status update cannot change, and makes the two forms of a pod's addresses agree.
+/// Restores the fields that a status update may not change, and syncs `podIP` with `podIPs`.
 pub(crate) fn prepare(new: &mut Value, old: &Value) {
     if let (Some(_), Some(metadata)) = (old.get("metadata"), new.get_mut("metadata")) {
-        // Old kubelets send owners that they have not understood.
-        keep(metadata, field(old, "metadata"), "ownerReferences");
-        // Nor does a status end a pod.
-        keep(metadata, field(old, "metadata"), "deletionTimestamp");
+        // Old kubelets can corrupt owner references that they do not understand.
+        copy_field(metadata, field(old, "metadata"), "ownerReferences");
+        // A status update must not start a deletion.
+        copy_field(metadata, field(old, "metadata"), "deletionTimestamp");
     }
-    let quality = text(field(old, "status"), "qosClass").to_owned();
-    with(new, "status", |status| {
-        if text(status, "qosClass").is_empty() && !quality.is_empty() {
-            set(status, "qosClass", quality);
+    let qos_class = text(field(old, "status"), "qosClass").to_owned();
+    with_field(new, "status", |status| {
+        if text(status, "qosClass").is_empty() && !qos_class.is_empty() {
+            set(status, "qosClass", qos_class);
         }
-        agree_on_addresses(status);
-        // How a volume is, is not told yet.
+        sync_pod_ips(status);
+        // `volumeStatus` is not supported.
         for name in STATUSES {
-            each(status, name, |container| {
-                each(container, "volumeMounts", |mount| take(mount, "volumeStatus"));
+            for_each_item(status, name, |container| {
+                for_each_item(container, "volumeMounts", |mount| remove_field(mount, "volumeStatus"));
             });
         }
-        let before = field(old, "status");
-        if !has(before, "nodeAllocatableResourceClaimStatuses") {
-            take(status, "nodeAllocatableResourceClaimStatuses");
+        let old_status = field(old, "status");
+        if !has(old_status, "nodeAllocatableResourceClaimStatuses") {
+            remove_field(status, "nodeAllocatableResourceClaimStatuses");
         }
-        // Old kubelets drop what they do not know.
+        // Old kubelets drop fields that they do not know.
         for name in ["resourceClaimStatuses", "extendedResourceClaimStatus", "nodeAllocatableResourceClaimStatuses"] {
             if !has(status, name) {
-                keep(status, before, name);
+                copy_field(status, old_status, name);
             }
         }
-        keep_generations(status, before);
+        preserve_observed_generations(status, old_status);
     });
 }
 
-/// What a pod's state was observed of is not forgotten by those who do not say it.
-fn keep_generations(status: &mut Value, old: &Value) {
-    const OBSERVED: &str = "observedGeneration";
-    let is_set = |value: &Value| int(value, OBSERVED).unwrap_or_default() != 0;
+/// Preserves `observedGeneration` in the status and its conditions if the client omits it.
+fn preserve_observed_generations(status: &mut Value, old: &Value) {
+    const OBSERVED_GENERATION: &str = "observedGeneration";
+    let is_set = |value: &Value| int(value, OBSERVED_GENERATION).unwrap_or_default() != 0;
     if !is_set(status) {
-        keep(status, old, OBSERVED);
+        copy_field(status, old, OBSERVED_GENERATION);
     }
-    let mut before: Vec<&Value> = list(old, "conditions").iter().collect();
-    each(status, "conditions", |condition| {
-        let same = before.iter().position(|other| text(other, "type") == text(condition, "type"));
-        if let Some(old) = same.map(|at| before.remove(at)).filter(|_| !is_set(condition)) {
-            keep(condition, old, OBSERVED);
+    let mut old_conditions: Vec<&Value> = list(old, "conditions").iter().collect();
+    for_each_item(status, "conditions", |condition| {
+        let position = old_conditions.iter().position(|other| text(other, "type") == text(condition, "type"));
+        if let Some(old) = position.map(|index| old_conditions.remove(index)).filter(|_| !is_set(condition)) {
+            copy_field(condition, old, OBSERVED_GENERATION);
         }
     });
 }
 
-/// Where the one address differs from the first of all, it is the one that holds, as old kubelets know no other.
-fn agree_on_addresses(status: &mut Value) {
-    let one = text(status, "podIP").to_owned();
+/// Keeps `podIP` equal to the first of `podIPs`. If they differ, `podIP` wins, because old kubelets set only that.
+fn sync_pod_ips(status: &mut Value) {
+    let pod_ip = text(status, "podIP").to_owned();
     let first = list(status, "podIPs").first().map(|address| text(address, "ip").to_owned());
     match first {
-        None if one.is_empty() => {}
-        Some(first) if one.is_empty() => set(status, "podIP", first),
-        Some(first) if first == one => {}
-        _ => set(status, "podIPs", json!([{"ip": one}])),
+        None if pod_ip.is_empty() => {}
+        Some(first) if pod_ip.is_empty() => set(status, "podIP", first),
+        Some(first) if first == pod_ip => {}
+        _ => set(status, "podIPs", json!([{"ip": pod_ip}])),
     }
 }
 
-/// Checks an update of the status.
+/// Validates a status update.
 pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     annotations::check_update(errors, new, old);
     let path = Path::new("status");
@@ -98,25 +98,25 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
         checks::dns_subdomain(errors, &path.child("nominatedNodeName"), nominated);
     }
     check_generation(errors, &path, status);
-    checks::immutable_text(errors, &path.child("qosClass"), status, old_status, "qosClass");
+    checks::immutable_string(errors, &path.child("qosClass"), status, old_status, "qosClass");
     for name in STATUSES {
         check_transition(errors, &path.child(name), list(status, name), list(old_status, name), old_spec, name);
     }
     check_claims(errors, &path.child("resourceClaimStatuses"), status, spec);
     check_extended_claim(errors, &path.child("extendedResourceClaimStatus"), status, spec);
-    check_addresses(errors, &path.child("podIPs"), list(status, "podIPs"), list(old_status, "podIPs"), false);
+    check_ips(errors, &path.child("podIPs"), list(status, "podIPs"), list(old_status, "podIPs"), false);
     let host_path = path.child("hostIPs");
     let host = list(status, "hostIPs");
     if let Some(first) = host.first().filter(|first| text(first, "ip") != text(status, "hostIP")) {
         let path = host_path.index(0).child("ip");
         errors.push(FieldError::invalid(&path, text(first, "ip"), "must be equal to `hostIP`"));
     }
-    check_addresses(errors, &host_path, host, list(old_status, "hostIPs"), true);
+    check_ips(errors, &host_path, host, list(old_status, "hostIPs"), true);
     for name in STATUSES {
         check_users(errors, &path.child(name), list(status, name), spec);
     }
-    for (name, of) in [("containerStatuses", "containers"), ("initContainerStatuses", "initContainers")] {
-        check_devices(errors, &path.child(name), list(status, name), list(spec, of));
+    for (name, spec_list) in [("containerStatuses", "containers"), ("initContainerStatuses", "initContainers")] {
+        check_devices(errors, &path.child(name), list(status, name), list(spec, spec_list));
     }
     for (index, container) in list(status, STATUSES[2]).iter().enumerate() {
         if !list(container, "allocatedResourcesStatus").is_empty() {
@@ -126,10 +126,10 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     }
 }
 
-fn check_generation(errors: &mut ErrorList, path: &Path, observer: &Value) {
-    if let Some(generation) = int(observer, "observedGeneration").filter(|generation| *generation < 0) {
-        let why = "must be a non-negative integer";
-        errors.push(FieldError::invalid(&path.child("observedGeneration"), generation, why));
+fn check_generation(errors: &mut ErrorList, path: &Path, parent: &Value) {
+    if let Some(generation) = int(parent, "observedGeneration").filter(|generation| *generation < 0) {
+        let detail = "must be a non-negative integer";
+        errors.push(FieldError::invalid(&path.child("observedGeneration"), generation, detail));
     }
 }
 
@@ -144,34 +144,34 @@ fn check_conditions(errors: &mut ErrorList, path: &Path, conditions: &[Value]) {
     }
 }
 
-/// A container that has ended for good does not run again.
+/// A terminated container that cannot be restarted must stay terminated.
 fn check_transition(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[Value], spec: &Value, list_name: &str) {
     let policy = text(spec, "restartPolicy");
     if policy == "Always" && list_name == "containerStatuses" || list_name == "ephemeralContainerStatuses" {
         return;
     }
     let spec_list = if list_name == "containerStatuses" { "containers" } else { "initContainers" };
-    for (index, before) in old.iter().enumerate() {
-        let name = text(before, "name");
-        let Some(ended) = some(field(before, "state"), "terminated") else { continue };
-        let failed = int(ended, "exitCode").unwrap_or_default() != 0;
+    for (index, old_status) in old.iter().enumerate() {
+        let name = text(old_status, "name");
+        let Some(terminated) = non_null(field(old_status, "state"), "terminated") else { continue };
+        let failed = int(terminated, "exitCode").unwrap_or_default() != 0;
         let container = list(spec, spec_list).iter().find(|container| text(container, "name") == name);
-        let own = container.map_or("", |container| text(container, "restartPolicy"));
+        let container_policy = container.map_or("", |container| text(container, "restartPolicy"));
         let rules = container.is_some_and(|container| !list(container, "restartPolicyRules").is_empty());
-        let again = match own {
+        let may_restart = match container_policy {
             "Always" => true,
             "OnFailure" => failed,
             "Never" => rules,
             _ if list_name == "initContainerStatuses" => failed && policy != "Never",
             _ => rules || (failed && policy == "OnFailure"),
         };
-        if again {
+        if may_restart {
             continue;
         }
-        for after in new.iter().filter(|after| text(after, "name") == name) {
-            if !has(field(after, "state"), "terminated") {
-                let why = "may not be transitioned to non-terminated state";
-                errors.push(FieldError::forbidden(&path.index(index).child("state"), why));
+        for new_status in new.iter().filter(|new_status| text(new_status, "name") == name) {
+            if !has(field(new_status, "state"), "terminated") {
+                let detail = "may not be transitioned to non-terminated state";
+                errors.push(FieldError::forbidden(&path.index(index).child("state"), detail));
             }
         }
     }
@@ -183,20 +183,20 @@ fn check_claims(errors: &mut ErrorList, path: &Path, status: &Value, spec: &Valu
         let path = path.index(index).child("name");
         let name = text(claim, "name");
         if !list(spec, "resourceClaims").iter().any(|claim| text(claim, "name") == name) {
-            let why = "must match the name of an entry in `spec.resourceClaims`";
-            errors.push(FieldError::invalid(&path, name, why));
+            let detail = "must match the name of an entry in `spec.resourceClaims`";
+            errors.push(FieldError::invalid(&path, name, detail));
         }
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path, name));
         }
-        if let Some(object) = some(claim, "resourceClaimName").and_then(Value::as_str) {
+        if let Some(object) = non_null(claim, "resourceClaimName").and_then(Value::as_str) {
             checks::dns_subdomain(errors, &path, object);
         }
     }
 }
 
 fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spec: &Value) {
-    let Some(claim) = some(status, "extendedResourceClaimStatus") else { return };
+    let Some(claim) = non_null(status, "extendedResourceClaimStatus") else { return };
     let mappings = list(claim, "requestMappings");
     let mappings_path = path.child("requestMappings");
     if mappings.is_empty() {
@@ -206,8 +206,8 @@ fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spe
         let name = text(mapping, "containerName");
         let mut all = ["initContainers", "containers"].into_iter().flat_map(|name| list(spec, name));
         if !all.any(|container| text(container, "name") == name) {
-            let why = "must match the name of an entry in spec.initContainers.name or spec.containers.name";
-            errors.push(FieldError::invalid(&mappings_path.index(index).child("containerName"), name, why));
+            let detail = "must match the name of an entry in spec.initContainers.name or spec.containers.name";
+            errors.push(FieldError::invalid(&mappings_path.index(index).child("containerName"), name, detail));
         }
         checks::dns_label(errors, &path.child("requestName"), text(mapping, "requestName"));
     }
@@ -217,8 +217,8 @@ fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spe
     }
 }
 
-/// Addresses: one of each family at most, and none twice.
-fn check_addresses(errors: &mut ErrorList, path: &Path, addresses: &[Value], stored: &[Value], of_host: bool) {
+/// Validates `podIPs` or `hostIPs`: at most one IP per family, and no duplicates.
+fn check_ips(errors: &mut ErrorList, path: &Path, addresses: &[Value], stored: &[Value], is_host_ips: bool) {
     let stored: Vec<_> = stored.iter().map(|address| text(address, "ip")).collect();
     for (index, address) in addresses.iter().enumerate() {
         ip::check_legacy(errors, &path.index(index), text(address, "ip"), &stored);
@@ -226,7 +226,7 @@ fn check_addresses(errors: &mut ErrorList, path: &Path, addresses: &[Value], sto
     if addresses.len() < 2 {
         return;
     }
-    let duplicates = |errors: &mut ErrorList| {
+    let check_duplicates = |errors: &mut ErrorList| {
         let mut seen = HashSet::new();
         for (index, address) in addresses.iter().enumerate() {
             let ip = text(address, "ip");
@@ -235,26 +235,26 @@ fn check_addresses(errors: &mut ErrorList, path: &Path, addresses: &[Value], sto
             }
         }
     };
-    if of_host {
-        duplicates(errors);
+    if is_host_ips {
+        check_duplicates(errors);
     }
-    let six = addresses.iter().filter(|address| ip::is_v6(text(address, "ip"))).count();
-    if six != 1 || addresses.len() > 2 {
-        let shown: Vec<_> = addresses.iter().map(|address| json!({"IP": text(address, "ip")})).collect();
-        let why = "may specify no more than one IP for each IP family";
-        errors.push(FieldError::invalid(path, shown, why));
+    let ipv6_count = addresses.iter().filter(|address| ip::is_v6(text(address, "ip"))).count();
+    if ipv6_count != 1 || addresses.len() > 2 {
+        let rendered: Vec<_> = addresses.iter().map(|address| json!({"IP": text(address, "ip")})).collect();
+        let detail = "may specify no more than one IP for each IP family";
+        errors.push(FieldError::invalid(path, rendered, detail));
     }
-    if !of_host {
-        duplicates(errors);
+    if !is_host_ips {
+        check_duplicates(errors);
     }
 }
 
-/// As whom containers run.
+/// Validates the `user` in each container status.
 fn check_users(errors: &mut ErrorList, path: &Path, containers: &[Value], spec: &Value) {
     let windows = text(field(spec, "os"), "name") == "windows";
     for (index, container) in containers.iter().enumerate() {
         let path = path.index(index).child("linux");
-        let Some(user) = some(field(container, "user"), "linux") else { continue };
+        let Some(user) = non_null(field(container, "user"), "linux") else { continue };
         if windows {
             errors.push(FieldError::forbidden(&path, "cannot be set for a windows pod"));
             continue;
@@ -271,13 +271,13 @@ fn check_users(errors: &mut ErrorList, path: &Path, containers: &[Value], spec: 
     }
 }
 
-/// How the devices of containers are, which are those that the containers asked for.
+/// Validates `allocatedResourcesStatus`, whose entries must name resources that the container requested.
 fn check_devices(errors: &mut ErrorList, path: &Path, statuses: &[Value], containers: &[Value]) {
     for (index, status) in statuses.iter().enumerate() {
-        // A status may be of a container that is not there.
+        // A status may refer to a container that is not in the spec.
         let container = containers.iter().find(|container| text(container, "name") == text(status, "name"));
-        for (at, resource) in list(status, "allocatedResourcesStatus").iter().enumerate() {
-            let path = path.index(index).child("allocatedResourcesStatus").index(at);
+        for (resource_index, resource) in list(status, "allocatedResourcesStatus").iter().enumerate() {
+            let path = path.index(index).child("allocatedResourcesStatus").index(resource_index);
             if let Some(container) = container {
                 check_device_name(errors, &path.child("name"), text(resource, "name"), field(container, "resources"));
             }
@@ -296,22 +296,22 @@ fn check_devices(errors: &mut ErrorList, path: &Path, statuses: &[Value], contai
 }
 
 fn check_device_name(errors: &mut ErrorList, path: &Path, name: &str, resources: &Value) {
-    let (known, why) = match name.strip_prefix("claim:") {
+    let (is_requested, detail) = match name.strip_prefix("claim:") {
         Some(rest) => {
             let mut claims = list(resources, "claims").iter();
-            let known = claims.any(|claim| match text(claim, "request") {
+            let is_requested = claims.any(|claim| match text(claim, "request") {
                 "" => text(claim, "name") == rest,
                 request => rest.split_once('/') == Some((text(claim, "name"), request)),
             });
             let format = "'claim:<claimName>/<request>' or 'claim:<claimName>' if request is empty";
-            (known, format!("must match one of the container's resource claims in a format {format}"))
+            (is_requested, format!("must match one of the container's resource claims in a format {format}"))
         }
         None => {
-            let why = "must match one of the container's resource requests".to_owned();
-            (has(field(resources, "requests"), name), why)
+            let detail = "must match one of the container's resource requests".to_owned();
+            (has(field(resources, "requests"), name), detail)
         }
     };
-    if !known {
-        errors.push(FieldError::invalid(path, name, why));
+    if !is_requested {
+        errors.push(FieldError::invalid(path, name, detail));
     }
 }

@@ -1,6 +1,6 @@
 use super::*;
 
-/// A pod as a client would write it, with defaults, ready to be created.
+/// Builds a Pod that is defaulted and prepared for creation.
 fn pod(spec: Value) -> Value {
     let mut pod = json!({"metadata": {"name": "p", "namespace": "n", "labels": {"app": "web"}}, "spec": spec});
     crate::set_defaults("", "v1", "Pod", &mut pod);
@@ -14,17 +14,17 @@ fn with_container(extra: Value) -> Value {
     json!({"containers": [container]})
 }
 
-/// What is wrong, each as its field and its words, cut.
-fn said(errors: &ErrorList) -> Vec<String> {
+/// Formats each error, truncated to 110 characters.
+fn messages(errors: &ErrorList) -> Vec<String> {
     errors.iter().map(|error| error.to_string().chars().take(110).collect()).collect()
 }
 
-fn wrong(spec: Value) -> Vec<String> {
-    said(&crate::validate_create("", "Pod", &pod(spec)))
+fn errors_for(spec: Value) -> Vec<String> {
+    messages(&crate::validate_create("", "Pod", &pod(spec)))
 }
 
 #[test]
-fn a_pod_gets_what_a_client_leaves_out() {
+fn pod_defaults_are_applied_and_idempotent() {
     let cases = [
         ("/spec/restartPolicy", json!("Always")),
         ("/spec/dnsPolicy", json!("ClusterFirst")),
@@ -48,16 +48,16 @@ fn a_pod_gets_what_a_client_leaves_out() {
     spec["hostNetwork"] = true.into();
     spec["volumes"] = json!([{"name": "a", "configMap": {"name": "c"}}, {"name": "b"}]);
     let object = pod(spec);
-    for (place, value) in cases {
-        assert_eq!(object.pointer(place), Some(&value), "{place}");
+    for (pointer, value) in cases {
+        assert_eq!(object.pointer(pointer), Some(&value), "{pointer}");
     }
-    let mut again = object.clone();
-    crate::set_defaults("", "v1", "Pod", &mut again);
-    assert_eq!(object, again, "defaults do not change what is there");
+    let mut defaulted_twice = object.clone();
+    crate::set_defaults("", "v1", "Pod", &mut defaulted_twice);
+    assert_eq!(object, defaulted_twice, "defaulting is idempotent");
 }
 
 #[test]
-fn only_images_that_may_change_are_pulled_each_time() {
+fn pull_policy_defaults_to_always_only_for_latest_tag() {
     for (image, policy) in [
         ("app", "Always"),
         ("app:latest", "Always"),
@@ -73,7 +73,7 @@ fn only_images_that_may_change_are_pulled_each_time() {
 }
 
 #[test]
-fn what_is_wrong_is_said_in_kubernetes_words_and_order() {
+fn pod_errors_match_kubernetes_messages_and_order() {
     let cases = [
         (json!({}), vec!["spec.containers: Required value"]),
         (
@@ -108,13 +108,13 @@ fn what_is_wrong_is_said_in_kubernetes_words_and_order() {
         ),
     ];
     for (spec, expected) in cases {
-        assert_eq!(wrong(spec.clone()), expected, "{spec}");
+        assert_eq!(errors_for(spec.clone()), expected, "{spec}");
     }
     let mut spec = with_container(json!({}));
     spec["tolerations"] = json!([{"tolerationSeconds": 1}]);
     spec["volumes"] = json!([{"name": "v", "emptyDir": {}, "hostPath": {"path": "/a"}}]);
     assert_eq!(
-        wrong(spec),
+        errors_for(spec),
         [
             "spec.volumes[0].hostPath: Forbidden: may not specify more than 1 volume type",
             "spec.tolerations[0].operator: Invalid value: \"\": operator must be Exists when `key` is empty, which means \"mat",
@@ -124,7 +124,7 @@ fn what_is_wrong_is_said_in_kubernetes_words_and_order() {
 }
 
 #[test]
-fn what_annotations_say_of_app_armor_is_said_in_the_field() {
+fn app_armor_annotation_is_copied_to_field() {
     let key = "container.apparmor.security.beta.kubernetes.io/c";
     let create = |profile: &str| {
         let mut pod =
@@ -135,41 +135,41 @@ fn what_annotations_say_of_app_armor_is_said_in_the_field() {
     };
     let (profile, warnings) = create("localhost/mine");
     assert_eq!(profile, json!({"type": "Localhost", "localhostProfile": "mine"}));
-    let wanted =
+    let expected =
         format!("metadata.annotations[{key}]: deprecated since v1.30; use the \"appArmorProfile\" field instead");
-    assert_eq!(warnings, [wanted]);
+    assert_eq!(warnings, [expected]);
     assert_eq!(create("unconfined").0, json!({"type": "Unconfined"}));
     assert_eq!(create("something").0, Value::Null);
 }
 
 #[test]
-fn what_deleting_a_pod_costs_is_a_number() {
-    let said_of = |cost: &str| {
+fn deletion_cost_must_be_canonical_int32() {
+    let error_count = |cost: &str| {
         let mut pod = pod(with_container(json!({})));
         pod["metadata"]["annotations"] = json!({"controller.kubernetes.io/pod-deletion-cost": cost});
         crate::validate_create("", "Pod", &pod).len()
     };
-    assert_eq!(["0", "-5", "100"].map(said_of), [0, 0, 0]);
-    assert_eq!(["", "+1", "007", "1.5", "3000000000"].map(said_of), [1, 1, 1, 1, 1]);
+    assert_eq!(["0", "-5", "100"].map(error_count), [0, 0, 0]);
+    assert_eq!(["", "+1", "007", "1.5", "3000000000"].map(error_count), [1, 1, 1, 1, 1]);
 }
 
 #[test]
-fn claims_and_large_pages_are_counted_where_they_are_used() {
+fn duplicate_claims_and_partial_huge_pages_are_rejected() {
     let mut spec = with_container(json!({"resources": {
         "claims": [{"name": "a", "request": "r"}, {"name": "a"}],
         "limits": {"hugepages-2Mi": "3Mi", "cpu": "1"}}}));
     spec["resourceClaims"] = json!([{"name": "a", "resourceClaimName": "x"}]);
-    let said = wrong(spec);
+    let errors = errors_for(spec);
     for expected in [
         "spec.containers[0].resources.claims[1]: Duplicate value: \"a\"",
         "spec.containers[0].resources.limits[hugepages-2Mi]: Invalid value: \"3Mi\": 3Mi is not positive integer multiple",
     ] {
-        assert!(said.iter().any(|said| said == expected), "{said:?}");
+        assert!(errors.iter().any(|error| error == expected), "{errors:?}");
     }
 }
 
 #[test]
-fn a_kubelet_that_does_not_know_a_field_does_not_drop_it() {
+fn status_update_preserves_fields_omitted_by_old_kubelet() {
     let mut old = pod(with_container(json!({})));
     old["status"] = json!({"observedGeneration": 2, "resourceClaimStatuses": [{"name": "a"}],
         "conditions": [{"type": "Ready", "status": "True", "observedGeneration": 2}]});
@@ -184,27 +184,28 @@ fn a_kubelet_that_does_not_know_a_field_does_not_drop_it() {
 }
 
 #[test]
-fn a_changed_container_for_debugging_is_shown() {
-    let with = |image: &str| {
+fn changed_ephemeral_container_reports_a_diff() {
+    let pod_with = |image: &str| {
         let mut pod = pod(with_container(json!({})));
         pod["metadata"]["resourceVersion"] = "1".into();
         pod["spec"]["ephemeralContainers"] = json!([{"name": "d", "image": image, "imagePullPolicy": "Always",
             "terminationMessagePath": "/a", "terminationMessagePolicy": "File"}]);
         pod
     };
-    let errors = crate::validate_update("", "Pod", Some("ephemeralcontainers"), &with("b"), &with("a")).to_string();
+    let errors =
+        crate::validate_update("", "Pod", Some("ephemeralcontainers"), &pod_with("b"), &pod_with("a")).to_string();
     assert!(errors.contains("existing ephemeral containers \"d\" may not be changed"), "{errors}");
     assert!(errors.contains("- \"Image\": \"a\",\n+ \"Image\": \"b\","), "{errors}");
 }
 
 #[test]
-fn of_a_pod_that_exists_little_changes() {
+fn pod_spec_is_immutable_except_for_allowed_fields() {
     let old = pod(with_container(json!({})));
     let change = |change: fn(&mut Value), subresource: Option<&str>| {
         let mut new = old.clone();
         change(&mut new);
         crate::prepare_for_update("", "Pod", subresource, &mut new, &old);
-        said(&crate::validate_update("", "Pod", subresource, &new, &old))
+        messages(&crate::validate_update("", "Pod", subresource, &new, &old))
     };
     assert!(change(|pod| pod["spec"]["containers"][0]["image"] = "j".into(), None).is_empty());
     let errors = change(|pod| pod["spec"]["hostname"] = "h".into(), None);
@@ -212,7 +213,7 @@ fn of_a_pod_that_exists_little_changes() {
     assert!(errors[0].starts_with("spec: Forbidden: pod updates may not change fields other than"), "{errors:?}");
     let errors = change(|pod| pod["spec"]["containers"].as_array_mut().unwrap().clear(), None);
     assert_eq!(errors[1], "spec.containers: Forbidden: pod updates may not add or remove containers");
-    // Through a subresource everything else stays as it is.
+    // A subresource update ignores changes to other fields.
     let added = |pod: &mut Value| {
         pod["spec"]["hostname"] = "h".into();
         pod["spec"]["ephemeralContainers"] =
@@ -225,7 +226,7 @@ fn of_a_pod_that_exists_little_changes() {
 }
 
 #[test]
-fn a_pod_as_a_whole_is_resized_but_keeps_what_it_has() {
+fn pod_level_resources_can_be_resized_but_not_removed() {
     let mut spec = with_container(json!({}));
     spec["resources"] = json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2", "memory": "1Gi"}});
     let old = pod(spec);
@@ -233,7 +234,7 @@ fn a_pod_as_a_whole_is_resized_but_keeps_what_it_has() {
         let mut new = old.clone();
         change(&mut new["spec"]);
         crate::prepare_for_update("", "Pod", Some("resize"), &mut new, &old);
-        (said(&crate::validate_update("", "Pod", Some("resize"), &new, &old)), new["spec"]["resources"].clone())
+        (messages(&crate::validate_update("", "Pod", Some("resize"), &new, &old)), new["spec"]["resources"].clone())
     };
     let (errors, resources) = resize(|spec| spec["resources"]["limits"]["cpu"] = "3".into());
     assert_eq!((errors, &resources["limits"]["cpu"]), (vec![], &json!("3")));
@@ -244,7 +245,7 @@ fn a_pod_as_a_whole_is_resized_but_keeps_what_it_has() {
 }
 
 #[test]
-fn a_container_that_has_ended_for_good_stays_so() {
+fn terminated_container_without_restart_stays_terminated() {
     let mut spec = with_container(json!({}));
     spec["restartPolicy"] = "Never".into();
     let mut old = pod(spec);
@@ -253,7 +254,7 @@ fn a_container_that_has_ended_for_good_stays_so() {
     let mut new = old.clone();
     new["status"] = status(json!({"running": {}}));
     crate::prepare_for_update("", "Pod", Some("status"), &mut new, &old);
-    let errors = said(&crate::validate_update("", "Pod", Some("status"), &new, &old));
+    let errors = messages(&crate::validate_update("", "Pod", Some("status"), &new, &old));
     assert_eq!(
         errors,
         ["status.containerStatuses[0].state: Forbidden: may not be transitioned to non-terminated state"]
@@ -261,18 +262,18 @@ fn a_container_that_has_ended_for_good_stays_so() {
 }
 
 #[test]
-fn labels_asked_for_by_key_are_written_into_selectors() {
+fn match_label_keys_are_merged_into_selectors() {
     let term = json!({"topologyKey": "zone", "labelSelector": {}, "matchLabelKeys": ["app", "none"]});
     let mut spec = with_container(json!({}));
     spec["affinity"] = json!({"podAntiAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": [term]}});
     let object = pod(spec);
-    let place = "/spec/affinity/podAntiAffinity/requiredDuringSchedulingIgnoredDuringExecution/0/labelSelector";
+    let pointer = "/spec/affinity/podAntiAffinity/requiredDuringSchedulingIgnoredDuringExecution/0/labelSelector";
     let expected = json!({"matchExpressions": [{"key": "app", "operator": "In", "values": ["web"]}]});
-    assert_eq!(object.pointer(place), Some(&expected));
+    assert_eq!(object.pointer(pointer), Some(&expected));
 }
 
 #[test]
-fn what_is_unwise_is_allowed_with_a_warning() {
+fn discouraged_fields_are_accepted_with_warnings() {
     let mut spec =
         with_container(json!({"env": [{"name": "A"}, {"name": "A"}], "resources": {"limits": {"memory": "1m"}}}));
     spec["nodeSelector"] = json!({"beta.kubernetes.io/os": "linux"});
@@ -290,9 +291,9 @@ fn what_is_unwise_is_allowed_with_a_warning() {
 }
 
 proptest::proptest! {
-    /// Whatever is where in a pod: it is refused or taken, and nothing breaks.
+    /// Replaces a random value in a Pod with one of another type. No function may panic.
     #[test]
-    fn no_shape_of_an_object_breaks_a_check(seed in proptest::collection::vec(0usize..1000, 1..6), value in 0usize..9) {
+    fn malformed_pod_never_panics(seed in proptest::collection::vec(0usize..1000, 1..6), value in 0usize..9) {
         let values = [json!(null), json!(0), json!(-1), json!("x"), json!([]), json!({}), json!([{}]), json!([1]), json!({"a": 1})];
         let full = json!({"containers": [{
             "name": "c", "image": "i", "ports": [{"containerPort": 1}], "env": [{"name": "a", "valueFrom": {"fieldRef": {"fieldPath": "x"}}}],
@@ -304,17 +305,17 @@ proptest::proptest! {
         });
         let old = pod(full.clone());
         let mut object = json!({"metadata": {"name": "p"}, "spec": full, "status": {"containerStatuses": [{"name": "c"}]}});
-        let mut place = &mut object;
+        let mut target = &mut object;
         for step in seed {
-            let next = match &*place {
+            let next = match &*target {
                 Value::Object(fields) if !fields.is_empty() => fields.keys().nth(step % fields.len()).cloned(),
                 Value::Array(items) if !items.is_empty() => Some((step % items.len()).to_string()),
                 _ => None,
             };
             let Some(next) = next else { break };
-            place = place.pointer_mut(&format!("/{}", next.replace('~', "~0").replace('/', "~1"))).unwrap();
+            target = target.pointer_mut(&format!("/{}", next.replace('~', "~0").replace('/', "~1"))).unwrap();
         }
-        *place = values[value].clone();
+        *target = values[value].clone();
         crate::set_defaults("", "v1", "Pod", &mut object);
         let mut created = object.clone();
         if created.is_object() {

@@ -1,4 +1,4 @@
-//! What may change of a pod that exists: little, since its containers run as they were described.
+//! Validation of Pod updates. Most of the spec is immutable.
 
 use std::{collections::BTreeSet, fmt::Write as _};
 
@@ -11,11 +11,11 @@ use serde_json::Value;
 use super::{affinity::REQUIRED, annotations, scheduling};
 use crate::json::{field, has, int, list, text};
 
-const MUTABLE: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
+const IMMUTABLE_SPEC_DETAIL: &str = "pod updates may not change fields other than `spec.containers[*].image`,`spec.initContainers[*].image`,\
     `spec.activeDeadlineSeconds`,`spec.tolerations` (only additions to existing tolerations),\
     `spec.terminationGracePeriodSeconds` (allow it to be set to 1 if it was previously negative)";
 
-/// Checks a change of a pod, apart from what is wrong with any pod.
+/// Validates the differences between `old` and `new`. The caller validates `new` by itself.
 pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
     annotations::check_update(errors, new, old);
     let path = Path::new("spec");
@@ -61,13 +61,13 @@ pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
         check_node_affinity(errors, &path.child("affinity").child("nodeAffinity"), new, old);
     }
     let gated = ignored.contains(&"nodeSelector");
-    let changes = changes(new, old, &ignored, gated);
-    if !changes.is_empty() {
-        errors.push(FieldError::forbidden(&path, format!("{MUTABLE}\n{changes}")));
+    let diff = diff_spec(new, old, &ignored, gated);
+    if !diff.is_empty() {
+        errors.push(FieldError::forbidden(&path, format!("{IMMUTABLE_SPEC_DETAIL}\n{diff}")));
     }
 }
 
-/// The time that a pod may run can be set, and made shorter.
+/// `activeDeadlineSeconds` may be set or lowered. Returns whether validation should continue.
 fn check_deadline(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value) -> bool {
     let (new, old) = (int(new, "activeDeadlineSeconds"), int(old, "activeDeadlineSeconds"));
     match (new, old) {
@@ -80,8 +80,8 @@ fn check_deadline(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value)
             false
         }
         (None, Some(_)) => {
-            let why = "must not update from a positive integer to nil value";
-            errors.push(FieldError::invalid(path, Value::Null, why));
+            let detail = "must not update from a positive integer to nil value";
+            errors.push(FieldError::invalid(path, Value::Null, detail));
             true
         }
         _ => true,
@@ -93,8 +93,8 @@ fn check_tolerations(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[
         ["key", "operator", "value", "effect"].iter().all(|name| text(one, name) == text(other, name))
     };
     if old.iter().any(|before| !new.iter().any(|after| same(before, after))) {
-        let why = "existing toleration can not be modified except its tolerationSeconds";
-        errors.push(FieldError::forbidden(path, why));
+        let detail = "existing toleration can not be modified except its tolerationSeconds";
+        errors.push(FieldError::forbidden(path, detail));
         return;
     }
     scheduling::check_tolerations(errors, path, new);
@@ -103,19 +103,19 @@ fn check_tolerations(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[
 fn check_gates(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[Value]) {
     for (index, gate) in new.iter().enumerate() {
         let name = text(gate, "name");
-        let again = new[index + 1..].iter().any(|other| text(other, "name") == name);
-        if !again && !old.iter().any(|other| text(other, "name") == name) {
-            let why = format!("only deletion is allowed, but found new scheduling gate '{name}'");
-            errors.push(FieldError::forbidden(&path.index(index).child("name"), why));
+        let is_repeated = new[index + 1..].iter().any(|other| text(other, "name") == name);
+        if !is_repeated && !old.iter().any(|other| text(other, "name") == name) {
+            let detail = format!("only deletion is allowed, but found new scheduling gate '{name}'");
+            errors.push(FieldError::forbidden(&path.index(index).child("name"), detail));
         }
     }
 }
 
-/// A pod that waits at a gate may still be narrowed to fewer nodes.
+/// A gated Pod may only add to its `nodeSelector`.
 fn check_node_selector(errors: &mut ErrorList, path: &Path, new: &Value, old: &Value) {
     if old.as_object().into_iter().flatten().any(|(key, value)| field(new, key) != value) {
-        let why = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
-        errors.push(FieldError::invalid(path, new.clone(), why));
+        let detail = "only additions to spec.nodeSelector are allowed (no mutations or deletions)";
+        errors.push(FieldError::invalid(path, new.clone(), detail));
     }
 }
 
@@ -129,64 +129,65 @@ fn check_node_affinity(errors: &mut ErrorList, path: &Path, new: &Value, old: &V
     let path = path.child("nodeSelectorTerms");
     let (terms, before) = (list(new, "nodeSelectorTerms"), list(old, "nodeSelectorTerms"));
     if !before.is_empty() && terms.len() != before.len() {
-        let why = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-        errors.push(FieldError::invalid(&path, terms.to_vec(), why));
+        let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+        errors.push(FieldError::invalid(&path, terms.to_vec(), detail));
         return;
     }
     for (index, (term, before)) in terms.iter().zip(before).enumerate() {
-        let empty = |term: &Value| ["matchExpressions", "matchFields"].iter().all(|name| list(term, name).is_empty());
-        let kept = (!empty(before) || empty(term))
+        let is_empty_term =
+            |term: &Value| ["matchExpressions", "matchFields"].iter().all(|name| list(term, name).is_empty());
+        let only_adds = (!is_empty_term(before) || is_empty_term(term))
             && ["matchExpressions", "matchFields"].into_iter().all(|name| {
-                let (now, before) = (list(term, name), list(before, name));
-                now.len() >= before.len() && now[..before.len()] == *before
+                let (after, before) = (list(term, name), list(before, name));
+                after.len() >= before.len() && after[..before.len()] == *before
             });
-        if !kept {
-            let why = "only additions are allowed (no mutations or deletions)";
-            errors.push(FieldError::invalid(&path.index(index), term.clone(), why));
+        if !only_adds {
+            let detail = "only additions are allowed (no mutations or deletions)";
+            errors.push(FieldError::invalid(&path.index(index), term.clone(), detail));
         }
     }
 }
 
-/// The fields that differ, one a line, as they were and as they would be; nothing when only what may change does.
-fn changes(new: &Value, old: &Value, ignored: &[&str], gated: bool) -> String {
+/// Returns a diff of the immutable fields, which is empty if only mutable ones changed.
+fn diff_spec(new: &Value, old: &Value, ignored: &[&str], gated: bool) -> String {
     let mut out = String::new();
-    for name in names_of(old, new).into_iter().filter(|name| !ignored.contains(name)) {
+    for name in all_keys(old, new).into_iter().filter(|name| !ignored.contains(name)) {
         let (before, after) = (field(old, name), field(new, name));
         match name {
             "containers" | "initContainers" => {
                 for (index, (before, after)) in list(old, name).iter().zip(list(new, name)).enumerate() {
-                    container_changes(&mut out, &format!("spec.{name}[{index}]"), before, after);
+                    diff_container(&mut out, &format!("spec.{name}[{index}]"), before, after);
                 }
             }
             "affinity" if gated => {
                 for kind in ["podAffinity", "podAntiAffinity"] {
-                    say(&mut out, &format!("spec.affinity.{kind}"), field(before, kind), field(after, kind));
+                    diff_field(&mut out, &format!("spec.affinity.{kind}"), field(before, kind), field(after, kind));
                 }
             }
-            _ => say(&mut out, &format!("spec.{name}"), before, after),
+            _ => diff_field(&mut out, &format!("spec.{name}"), before, after),
         }
     }
     out
 }
 
-fn container_changes(out: &mut String, path: &str, before: &Value, after: &Value) {
-    for name in names_of(before, after).into_iter().filter(|name| *name != "image") {
-        say(out, &format!("{path}.{name}"), field(before, name), field(after, name));
+fn diff_container(out: &mut String, path: &str, before: &Value, after: &Value) {
+    for name in all_keys(before, after).into_iter().filter(|name| *name != "image") {
+        diff_field(out, &format!("{path}.{name}"), field(before, name), field(after, name));
     }
 }
 
-/// The names of the fields of two objects.
-fn names_of<'a>(one: &'a Value, other: &'a Value) -> BTreeSet<&'a str> {
+/// Returns the union of two objects' keys.
+fn all_keys<'a>(one: &'a Value, other: &'a Value) -> BTreeSet<&'a str> {
     [one, other].into_iter().filter_map(Value::as_object).flat_map(|map| map.keys().map(String::as_str)).collect()
 }
 
-fn say(out: &mut String, path: &str, before: &Value, after: &Value) {
+fn diff_field(out: &mut String, path: &str, before: &Value, after: &Value) {
     if before != after {
         let _ = writeln!(out, "- {path}: {}\n+ {path}: {}", gotext::json(before), gotext::json(after));
     }
 }
 
-/// Whether a pod is a static one's image in the API.
+/// Whether a Pod is the mirror Pod of a static Pod.
 pub(crate) fn is_mirror(pod: &Value) -> bool {
     has(field(field(pod, "metadata"), "annotations"), annotations::MIRROR)
 }

@@ -1,24 +1,26 @@
-//! Volumes of pods: those of Kubernetes itself. Those of other systems are in [`super::volume_plugin`].
+//! Validation of Pod volumes and the built-in sources. [`super::volume_plugin`] covers third-party storage.
 
 use std::collections::{HashMap, HashSet};
 
 use apimachinery::field::{ErrorList, FieldError, Path};
 use serde_json::Value;
 
-use super::{container::PULL_POLICIES, env, resources::quantity, spec::Options, volume_plugin, volume_projection};
+use super::{
+    container::PULL_POLICIES, env, resources::parse_quantity, spec::Options, volume_plugin, volume_projection,
+};
 use crate::{
     checks,
-    json::{field, has, int, list, some, text},
+    json::{field, has, int, list, non_null, text},
     metadata,
 };
 
-/// Volumes that are all right, by name.
+/// A Pod's valid volumes, by name.
 pub(crate) type Volumes<'a> = HashMap<&'a str, &'a Value>;
 
-/// What is said of permissions of a file that are none.
-const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
+/// Error detail for an invalid file mode.
+const MODE_DETAIL: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// Kinds of volumes in the order in which they are read: the field, what it is called in errors about it, and its check.
+/// The volume sources in validation order, as (field, name in error paths, check).
 const SOURCES: &[(&str, &str, Check)] = &[
     ("emptyDir", "emptyDir", check_empty_dir),
     ("hostPath", "hostPath", check_host_path),
@@ -54,7 +56,7 @@ const SOURCES: &[(&str, &str, Check)] = &[
 
 type Check = fn(&mut ErrorList, &Path, &Value, &Options);
 
-/// Checks a pod's volumes; gives those that are all right.
+/// Validates a Pod's volumes and returns the valid ones. `pod` is the Pod's name, or empty for a template.
 pub(crate) fn check<'a>(
     errors: &mut ErrorList,
     path: &Path,
@@ -62,8 +64,8 @@ pub(crate) fn check<'a>(
     pod: &str,
     options: &Options,
 ) -> Volumes<'a> {
-    let mut fine = Volumes::new();
-    let made: HashSet<_> = volumes
+    let mut valid = Volumes::new();
+    let ephemeral_claims: HashSet<_> = volumes
         .iter()
         .filter(|volume| !pod.is_empty() && has(volume, "ephemeral"))
         .map(|volume| format!("{pod}-{}", text(volume, "name")))
@@ -76,32 +78,32 @@ pub(crate) fn check<'a>(
         if checks::required(errors, &path.child("name"), name) {
             checks::dns_label(errors, &path.child("name"), name);
         }
-        if fine.contains_key(name) {
+        if valid.contains_key(name) {
             errors.push(FieldError::duplicate(&path.child("name"), name));
         }
         if errors.len() == before {
-            fine.insert(name, volume);
+            valid.insert(name, volume);
         }
         let claim = text(field(volume, "persistentVolumeClaim"), "claimName");
-        if has(volume, "persistentVolumeClaim") && made.contains(claim) {
-            let why = "must not reference a PVC that gets created for an ephemeral volume";
+        if has(volume, "persistentVolumeClaim") && ephemeral_claims.contains(claim) {
+            let detail = "must not reference a PVC that gets created for an ephemeral volume";
             let path = path.child("persistentVolumeClaim").child("claimName");
-            errors.push(FieldError::invalid(&path, claim, why));
+            errors.push(FieldError::invalid(&path, claim, detail));
         }
     }
-    fine
+    valid
 }
 
 fn check_source(errors: &mut ErrorList, path: &Path, volume: &Value, pod: &str, options: &Options) {
     let mut count = 0;
-    for (name, place, check) in SOURCES {
-        let Some(source) = some(volume, name) else { continue };
+    for (name, error_name, check) in SOURCES {
+        let Some(source) = non_null(volume, name) else { continue };
         count += 1;
         if count > 1 {
-            let path = path.child(name_beside_others(name));
+            let path = path.child(duplicate_source_name(name));
             errors.push(FieldError::forbidden(&path, "may not specify more than 1 volume type"));
         } else {
-            check(errors, &path.child(place), source, options);
+            check(errors, &path.child(error_name), source, options);
         }
     }
     if count == 0 {
@@ -109,51 +111,51 @@ fn check_source(errors: &mut ErrorList, path: &Path, volume: &Value, pod: &str, 
     }
     let name = text(volume, "name");
     let iscsi = field(volume, "iscsi");
-    if has(iscsi, "initiatorName") && is_long_for_iscsi(name, iscsi) {
-        errors.push(FieldError::invalid(&path.child("name"), name, LONG_FOR_ISCSI));
+    if has(iscsi, "initiatorName") && is_iscsi_name_too_long(name, iscsi) {
+        errors.push(FieldError::invalid(&path.child("name"), name, ISCSI_NAME_TOO_LONG));
     }
     if count == 1 && has(volume, "ephemeral") && !pod.is_empty() && !name.is_empty() {
         let claim = format!("{pod}-{name}");
         let quoted = apimachinery::gotext::quote(&claim);
         let problems = apimachinery::names::is_dns1123_subdomain(&claim).into_iter();
-        let problems = problems.map(|why| format!("PVC name {quoted}: {why}")).collect();
+        let problems = problems.map(|detail| format!("PVC name {quoted}: {detail}")).collect();
         checks::invalid(errors, &path.child("name"), name, problems);
     }
 }
 
-/// What a kind of volume is called in the error that there is another one already.
-pub(crate) fn name_beside_others(name: &str) -> &str {
+/// Returns a source's name in the "more than 1 volume type" error.
+pub(crate) fn duplicate_source_name(name: &str) -> &str {
     match name {
         "cephfs" => "cephFS",
-        // As kube-apiserver writes it.
+        // The typo is kube-apiserver's.
         "downwardAPI" => "downwarAPI",
         other => other,
     }
 }
 
-/// Said where a portal has too long a name for an initiator of its own.
-pub(crate) const LONG_FOR_ISCSI: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
+/// Error detail for [`is_iscsi_name_too_long`].
+pub(crate) const ISCSI_NAME_TOO_LONG: &str = "Total length of <volume name>:<iscsi.targetPortal> must be under 64 characters if iscsi.initiatorName is specified.";
 
-/// Whether the name of a volume and its portal are too long together.
-pub(crate) fn is_long_for_iscsi(volume: &str, iscsi: &Value) -> bool {
+/// Whether `VOLUME:PORTAL` exceeds 64 characters.
+pub(crate) fn is_iscsi_name_too_long(volume: &str, iscsi: &Value) -> bool {
     volume.len() + 1 + text(iscsi, "targetPortal").len() > 64
 }
 
 fn check_empty_dir(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
-    if some(source, "sizeLimit").and_then(quantity).is_some_and(|limit| limit.sign() < 0) {
-        let why = "SizeLimit field must be a valid resource quantity";
-        errors.push(FieldError::forbidden(&path.child("sizeLimit"), why));
+    if non_null(source, "sizeLimit").and_then(parse_quantity).is_some_and(|limit| limit.sign() < 0) {
+        let detail = "SizeLimit field must be a valid resource quantity";
+        errors.push(FieldError::forbidden(&path.child("sizeLimit"), detail));
     }
 }
 
 fn check_host_path(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     const TYPES: &[&str] =
         &["", "BlockDevice", "CharDevice", "Directory", "DirectoryOrCreate", "File", "FileOrCreate", "Socket"];
-    let place = text(source, "path");
-    if !checks::required(errors, &path.child("path"), place) {
+    let file_path = text(source, "path");
+    if !checks::required(errors, &path.child("path"), file_path) {
         return;
     }
-    check_no_backsteps(errors, &path.child("path"), place);
+    check_no_backsteps(errors, &path.child("path"), file_path);
     checks::one_of(errors, &path.child("type"), text(source, "type"), TYPES);
 }
 
@@ -185,17 +187,17 @@ fn check_downward(errors: &mut ErrorList, path: &Path, source: &Value, _: &Optio
     }
 }
 
-/// A file that shows a field of the pod or a resource of a container.
+/// Validates a `DownwardAPIVolumeFile`.
 pub(crate) fn check_downward_file(errors: &mut ErrorList, path: &Path, file: &Value) {
-    let place = text(file, "path");
-    checks::required(errors, &path.child("path"), place);
-    check_local_path(errors, &path.child("path"), place);
-    match (some(file, "fieldRef"), some(file, "resourceFieldRef")) {
+    let file_path = text(file, "path");
+    checks::required(errors, &path.child("path"), file_path);
+    check_local_path(errors, &path.child("path"), file_path);
+    match (non_null(file, "fieldRef"), non_null(file, "resourceFieldRef")) {
         (Some(reference), other) => {
             env::check_field(errors, &path.child("fieldRef"), reference, env::VOLUME_FIELDS);
             if other.is_some() {
-                let why = "fieldRef and resourceFieldRef can not be specified simultaneously";
-                errors.push(FieldError::invalid(path, "resource", why));
+                let detail = "fieldRef and resourceFieldRef can not be specified simultaneously";
+                errors.push(FieldError::invalid(path, "resource", detail));
             }
         }
         (None, Some(reference)) => env::check_resource(errors, &path.child("resourceFieldRef"), reference, true),
@@ -204,19 +206,19 @@ pub(crate) fn check_downward_file(errors: &mut ErrorList, path: &Path, file: &Va
     check_mode(errors, &path.child("mode"), int(file, "mode"));
 }
 
-/// A key of an object and the file that shows it.
+/// Validates a `KeyToPath` item.
 pub(crate) fn check_key_to_path(errors: &mut ErrorList, path: &Path, item: &Value) {
     checks::required(errors, &path.child("key"), text(item, "key"));
-    let place = text(item, "path");
-    checks::required(errors, &path.child("path"), place);
-    check_local_path(errors, &path.child("path"), place);
+    let file_path = text(item, "path");
+    checks::required(errors, &path.child("path"), file_path);
+    check_local_path(errors, &path.child("path"), file_path);
     check_mode(errors, &path.child("mode"), int(item, "mode"));
 }
 
-/// Permissions of a file.
+/// Validates file permission bits.
 pub(crate) fn check_mode(errors: &mut ErrorList, path: &Path, mode: Option<i64>) {
     if let Some(mode) = mode.filter(|mode| !(0..=0o777).contains(mode)) {
-        errors.push(FieldError::invalid(path, mode, MODE));
+        errors.push(FieldError::invalid(path, mode, MODE_DETAIL));
     }
 }
 
@@ -228,8 +230,8 @@ fn check_image(errors: &mut ErrorList, path: &Path, source: &Value, options: &Op
     checks::required_one_of(errors, &path.child("pullPolicy"), text(source, "pullPolicy"), PULL_POLICIES);
 }
 
-/// Metadata that the claim of a volume may not have, in Go's order and words.
-const NOT_OF_A_TEMPLATE: &[(&str, &str)] = &[
+/// Metadata fields forbidden in a PVC template, in Go order, as (field, name in error paths).
+const FORBIDDEN_TEMPLATE_METADATA: &[(&str, &str)] = &[
     ("name", "name"),
     ("generateName", "generateName"),
     ("namespace", "namespace"),
@@ -247,47 +249,47 @@ const NOT_OF_A_TEMPLATE: &[(&str, &str)] = &[
 
 fn check_ephemeral(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     let path = path.child("volumeClaimTemplate");
-    let Some(template) = some(source, "volumeClaimTemplate") else {
+    let Some(template) = non_null(source, "volumeClaimTemplate") else {
         errors.push(FieldError::required(&path, ""));
         return;
     };
     let meta = field(template, "metadata");
     let meta_path = path.child("metadata");
-    metadata::annotations(field(meta, "annotations"), &meta_path.child("annotations"), errors);
-    metadata::labels(field(meta, "labels"), &meta_path.child("labels"), errors);
-    for (name, word) in NOT_OF_A_TEMPLATE {
-        let nothing = |value: &Value| value == "" || *name == "generation" && value == 0;
-        if some(meta, name).is_some_and(|value| !nothing(value)) {
-            errors.push(FieldError::forbidden(&meta_path.child(word), "cannot be set"));
+    metadata::check_annotations(field(meta, "annotations"), &meta_path.child("annotations"), errors);
+    metadata::check_labels(field(meta, "labels"), &meta_path.child("labels"), errors);
+    for (name, error_name) in FORBIDDEN_TEMPLATE_METADATA {
+        let is_zero = |value: &Value| value == "" || *name == "generation" && value == 0;
+        if non_null(meta, name).is_some_and(|value| !is_zero(value)) {
+            errors.push(FieldError::forbidden(&meta_path.child(error_name), "cannot be set"));
         }
     }
     crate::core::claim_spec::check(errors, &path.child("spec"), field(template, "spec"));
 }
 
-/// A path that stays below where it begins.
-pub(crate) fn check_descending_path(errors: &mut ErrorList, path: &Path, place: &str) {
-    if place.starts_with('/') {
-        errors.push(FieldError::invalid(path, place, "must be a relative path"));
+/// Requires a relative path without `..` segments.
+pub(crate) fn check_descending_path(errors: &mut ErrorList, path: &Path, file_path: &str) {
+    if file_path.starts_with('/') {
+        errors.push(FieldError::invalid(path, file_path, "must be a relative path"));
     }
-    check_no_backsteps(errors, path, place);
+    check_no_backsteps(errors, path, file_path);
 }
 
-/// Such a path that also does not begin like the names that volumes use for themselves.
-pub(crate) fn check_local_path(errors: &mut ErrorList, path: &Path, place: &str) {
-    check_descending_path(errors, path, place);
-    if place.starts_with("..") && !place.starts_with("../") {
-        errors.push(FieldError::invalid(path, place, "must not start with '..'"));
-    }
-}
-
-/// A path that does not go up.
-pub(crate) fn check_no_backsteps(errors: &mut ErrorList, path: &Path, place: &str) {
-    if has_backsteps(place) {
-        errors.push(FieldError::invalid(path, place, "must not contain '..'"));
+/// Like [`check_descending_path`], and also rejects the `..` prefix that the kubelet reserves inside volumes.
+pub(crate) fn check_local_path(errors: &mut ErrorList, path: &Path, file_path: &str) {
+    check_descending_path(errors, path, file_path);
+    if file_path.starts_with("..") && !file_path.starts_with("../") {
+        errors.push(FieldError::invalid(path, file_path, "must not start with '..'"));
     }
 }
 
-/// Whether a path goes up.
-pub(crate) fn has_backsteps(place: &str) -> bool {
-    place.split('/').any(|part| part == "..")
+/// Rejects `..` segments.
+pub(crate) fn check_no_backsteps(errors: &mut ErrorList, path: &Path, file_path: &str) {
+    if has_backsteps(file_path) {
+        errors.push(FieldError::invalid(path, file_path, "must not contain '..'"));
+    }
+}
+
+/// Whether a path has a `..` segment.
+pub(crate) fn has_backsteps(file_path: &str) -> bool {
+    file_path.split('/').any(|part| part == "..")
 }

@@ -1,4 +1,4 @@
-//! Volumes of storage systems other than Kubernetes' own, which share their checks with PersistentVolumes.
+//! Validation of third-party volume sources, shared by Pods and PersistentVolumes.
 
 use std::sync::LazyLock;
 
@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::{spec::Options, volume::check_descending_path};
 use crate::{
     checks,
-    json::{entries, field, flag, has, int, list, some, text},
+    json::{entries, field, flag, has, int, list, non_null, text},
 };
 
 static IQN: LazyLock<Regex> = LazyLock::new(|| pattern(r"iqn\.\d{4}-\d{2}\.([[:alnum:]\-.]+)(:[^,;*&$|\s]+)$"));
@@ -20,10 +20,10 @@ static EUI: LazyLock<Regex> = LazyLock::new(|| pattern(r"^eui.[[:alnum:]]{16}$")
 static NAA: LazyLock<Regex> = LazyLock::new(|| pattern(r"^naa.[[:alnum:]]{32}$"));
 
 fn pattern(pattern: &str) -> Regex {
-    Regex::new(pattern).expect("the patterns of this file are valid")
+    Regex::new(pattern).expect("valid regex")
 }
 
-/// Fields that must be given.
+/// Requires the named string fields to be non-empty.
 fn require(errors: &mut ErrorList, path: &Path, source: &Value, names: &[&str]) {
     for name in names {
         checks::required(errors, &path.child(name), text(source, name));
@@ -37,7 +37,7 @@ fn check_partition(errors: &mut ErrorList, path: &Path, source: &Value) {
 }
 
 fn check_secret_ref(errors: &mut ErrorList, path: &Path, source: &Value) {
-    if let Some(secret) = some(source, "secretRef") {
+    if let Some(secret) = non_null(source, "secretRef") {
         checks::required(errors, &path.child("secretRef").child("name"), text(secret, "name"));
     }
 }
@@ -59,24 +59,24 @@ pub(crate) fn check_aws(errors: &mut ErrorList, path: &Path, source: &Value, _: 
 
 pub(crate) fn check_nfs(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     require(errors, path, source, &["server", "path"]);
-    let place = text(source, "path");
-    if !place.starts_with('/') {
-        errors.push(FieldError::invalid(&path.child("path"), place, "must be an absolute path"));
+    let export_path = text(source, "path");
+    if !export_path.starts_with('/') {
+        errors.push(FieldError::invalid(&path.child("path"), export_path, "must be an absolute path"));
     }
 }
 
 pub(crate) fn check_iscsi(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
-    const OTHER: &str = "must be valid format starting with iqn, eui, or naa";
+    const FORMAT_DETAIL: &str = "must be valid format starting with iqn, eui, or naa";
     require(errors, path, source, &["targetPortal"]);
-    check_iscsi_target(errors, path, source, OTHER);
-    check_iscsi_initiator(errors, path, source, OTHER);
+    check_iscsi_target(errors, path, source, FORMAT_DETAIL);
+    check_iscsi_initiator(errors, path, source, FORMAT_DETAIL);
 }
 
-/// What is reached over iSCSI; `other` is said of a name of no known form.
-pub(crate) fn check_iscsi_target(errors: &mut ErrorList, path: &Path, source: &Value, other: &str) {
+/// Validates an iSCSI target. `format_detail` is the error detail for a name in an unknown format.
+pub(crate) fn check_iscsi_target(errors: &mut ErrorList, path: &Path, source: &Value, format_detail: &str) {
     let name = text(source, "iqn");
     if checks::required(errors, &path.child("iqn"), name) {
-        check_iscsi_name(errors, &path.child("iqn"), name, other);
+        check_iscsi_name(errors, &path.child("iqn"), name, format_detail);
     }
     let lun = int(source, "lun").unwrap_or_default();
     checks::invalid(errors, &path.child("lun"), lun, names::is_in_range(lun, 0, 255));
@@ -85,20 +85,20 @@ pub(crate) fn check_iscsi_target(errors: &mut ErrorList, path: &Path, source: &V
     }
 }
 
-/// Who reaches it.
-pub(crate) fn check_iscsi_initiator(errors: &mut ErrorList, path: &Path, source: &Value, other: &str) {
-    if let Some(name) = some(source, "initiatorName").and_then(Value::as_str) {
-        check_iscsi_name(errors, &path.child("initiatorname"), name, other);
+/// Validates `initiatorName`, if set.
+pub(crate) fn check_iscsi_initiator(errors: &mut ErrorList, path: &Path, source: &Value, format_detail: &str) {
+    if let Some(name) = non_null(source, "initiatorName").and_then(Value::as_str) {
+        check_iscsi_name(errors, &path.child("initiatorname"), name, format_detail);
     }
 }
 
-fn check_iscsi_name(errors: &mut ErrorList, path: &Path, name: &str, other: &str) {
+fn check_iscsi_name(errors: &mut ErrorList, path: &Path, name: &str, format_detail: &str) {
     let regex = match name.get(..3) {
         Some("iqn") => &IQN,
         Some("eui") => &EUI,
         Some("naa") => &NAA,
         _ => {
-            errors.push(FieldError::invalid(path, name, other));
+            errors.push(FieldError::invalid(path, name, format_detail));
             return;
         }
     };
@@ -117,8 +117,8 @@ pub(crate) fn check_flocker(errors: &mut ErrorList, path: &Path, source: &Value,
         errors.push(FieldError::required(path, "one of datasetName and datasetUUID is required"));
     }
     if !name.is_empty() && !uuid.is_empty() {
-        let why = "datasetName and datasetUUID can not be specified simultaneously";
-        errors.push(FieldError::invalid(path, "resource", why));
+        let detail = "datasetName and datasetUUID can not be specified simultaneously";
+        errors.push(FieldError::invalid(path, "resource", detail));
     }
     if name.contains('/') {
         errors.push(FieldError::invalid(&path.child("datasetName"), name, "must not contain '/'"));
@@ -149,12 +149,12 @@ pub(crate) fn check_fc(errors: &mut ErrorList, path: &Path, source: &Value, _: &
     let (targets, ids) = (list(source, "targetWWNs"), list(source, "wwids"));
     let targets_path = path.child("targetWWNs");
     if targets.is_empty() && ids.is_empty() {
-        let why = "must specify either targetWWNs or wwids, but not both";
-        errors.push(FieldError::required(&targets_path, why));
+        let detail = "must specify either targetWWNs or wwids, but not both";
+        errors.push(FieldError::required(&targets_path, detail));
     }
     if !targets.is_empty() && !ids.is_empty() {
-        let why = "targetWWNs and wwids can not be specified simultaneously";
-        errors.push(FieldError::invalid(&targets_path, targets.to_vec(), why));
+        let detail = "targetWWNs and wwids can not be specified simultaneously";
+        errors.push(FieldError::invalid(&targets_path, targets.to_vec(), detail));
     }
     if targets.is_empty() {
         return;
@@ -173,8 +173,8 @@ pub(crate) fn check_flex(errors: &mut ErrorList, path: &Path, source: &Value, _:
         let namespace = key.split_once('/').map_or(key.as_str(), |(namespace, _)| namespace);
         let namespace = format!(".{}", namespace.to_lowercase());
         if namespace.ends_with(".kubernetes.io") || namespace.ends_with(".k8s.io") {
-            let why = "kubernetes.io and k8s.io namespaces are reserved";
-            errors.push(FieldError::invalid(&path.child("options").key(key), key.as_str(), why));
+            let detail = "kubernetes.io and k8s.io namespaces are reserved";
+            errors.push(FieldError::invalid(&path.child("options").key(key), key.as_str(), detail));
         }
     }
 }
@@ -185,10 +185,10 @@ pub(crate) fn check_azure_file(errors: &mut ErrorList, path: &Path, source: &Val
 
 pub(crate) fn check_azure_disk(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     require(errors, path, source, &["diskName", "diskURI"]);
-    if let Some(mode) = some(source, "cachingMode").and_then(Value::as_str) {
+    if let Some(mode) = non_null(source, "cachingMode").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("cachingMode"), mode, &["None", "ReadOnly", "ReadWrite"]);
     }
-    let Some(kind) = some(source, "kind").and_then(Value::as_str) else { return };
+    let Some(kind) = non_null(source, "kind").and_then(Value::as_str) else { return };
     checks::one_of(errors, &path.child("kind"), kind, &["Dedicated", "Managed", "Shared"]);
     let (prefix, example) = if kind == "Managed" {
         let disks = "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
@@ -230,22 +230,22 @@ pub(crate) fn check_storageos(errors: &mut ErrorList, path: &Path, source: &Valu
 }
 
 pub(crate) fn check_quobyte(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
-    const PAIRS: &str = "must be a host:port pair or multiple pairs separated by commas";
+    const REGISTRY_DETAIL: &str = "must be a host:port pair or multiple pairs separated by commas";
     let (registry, tenant) = (text(source, "registry"), text(source, "tenant"));
     if registry.is_empty() {
-        errors.push(FieldError::required(&path.child("registry"), PAIRS));
+        errors.push(FieldError::required(&path.child("registry"), REGISTRY_DETAIL));
     } else if tenant.len() >= 65 {
-        let why = "must be a UUID and may not exceed a length of 64 characters";
-        errors.push(FieldError::required(&path.child("tenant"), why));
+        let detail = "must be a UUID and may not exceed a length of 64 characters";
+        errors.push(FieldError::required(&path.child("tenant"), detail));
     } else {
         for _ in registry.split(',').filter(|pair| !is_host_and_port(pair)) {
-            errors.push(FieldError::invalid(&path.child("registry"), registry, PAIRS));
+            errors.push(FieldError::invalid(&path.child("registry"), registry, REGISTRY_DETAIL));
         }
     }
     require(errors, path, source, &["volume"]);
 }
 
-/// Whether a text can be split into a host and a port, as Go's `net.SplitHostPort` does.
+/// Whether Go's `net.SplitHostPort` accepts `pair`.
 fn is_host_and_port(pair: &str) -> bool {
     let Some((host, port)) = pair.rsplit_once(':') else { return false };
     let bracketed = host.starts_with('[') && host.ends_with(']');
@@ -255,7 +255,7 @@ fn is_host_and_port(pair: &str) -> bool {
 
 pub(crate) fn check_csi(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     check_driver_name(errors, &path.child("driver"), text(source, "driver"));
-    if some(source, "nodePublishSecretRef").is_some() {
+    if non_null(source, "nodePublishSecretRef").is_some() {
         let name = text(field(source, "nodePublishSecretRef"), "name");
         if checks::required(errors, &path.child("nodePublishSecretRef").child("name"), name) {
             checks::dns_subdomain(errors, &path.child("name"), name);
@@ -263,7 +263,7 @@ pub(crate) fn check_csi(errors: &mut ErrorList, path: &Path, source: &Value, _: 
     }
 }
 
-/// The name of a CSI driver.
+/// Validates a CSI driver name.
 pub(crate) fn check_driver_name(errors: &mut ErrorList, path: &Path, driver: &str) {
     if !checks::required(errors, path, driver) {
         return;

@@ -1,4 +1,4 @@
-//! Volumes that several sources are projected into.
+//! Validation of projected volumes.
 
 use std::collections::HashSet;
 
@@ -11,62 +11,63 @@ use super::{
 };
 use crate::{
     checks,
-    json::{int, list, some, text},
+    json::{int, list, non_null, text},
 };
 
 const CONFLICT: &str = "conflicting duplicate paths";
 
-/// Checks a projected volume.
+/// Validates a projected volume, whose file paths must be unique across sources.
 pub(crate) fn check(errors: &mut ErrorList, path: &Path, source: &Value, _: &Options) {
     check_mode(errors, &path.child("defaultMode"), int(source, "defaultMode"));
     let mut seen = HashSet::new();
     for (index, source) in list(source, "sources").iter().enumerate() {
-        let at = path.child("sources").index(index);
+        let source_path = path.child("sources").index(index);
         let mut count = 0;
         for name in ["secret", "configMap"] {
-            let Some(object) = some(source, name) else { continue };
+            let Some(object) = non_null(source, name) else { continue };
             count += 1;
-            let at = at.child(name);
+            let source_path = source_path.child(name);
             let object_name = text(object, "name");
-            checks::required(errors, &at.child("name"), object_name);
+            checks::required(errors, &source_path.child("name"), object_name);
             for (index, item) in list(object, "items").iter().enumerate() {
-                check_key_to_path(errors, &at.child("items").index(index), item);
+                check_key_to_path(errors, &source_path.child("items").index(index), item);
                 let file = text(item, "path");
                 if !file.is_empty() && !seen.insert(file) {
                     errors.push(FieldError::invalid(path, object_name, CONFLICT));
                 }
             }
         }
-        if let Some(downward) = some(source, "downwardAPI") {
+        if let Some(downward) = non_null(source, "downwardAPI") {
             count += 1;
-            let at = at.child("downwardAPI");
+            let source_path = source_path.child("downwardAPI");
             for file in list(downward, "items") {
-                check_downward_file(errors, &at, file);
+                check_downward_file(errors, &source_path, file);
                 let file = text(file, "path");
                 if !file.is_empty() && !seen.insert(file) {
                     errors.push(FieldError::invalid(path, file, CONFLICT));
                 }
             }
         }
-        if let Some(token) = some(source, "serviceAccountToken") {
+        if let Some(token) = non_null(source, "serviceAccountToken") {
             count += 1;
-            check_token(errors, path, &at.child("serviceAccountToken"), token);
+            check_token(errors, path, &source_path.child("serviceAccountToken"), token);
         }
         if count > 1 {
-            errors.push(FieldError::forbidden(&at, "may not specify more than 1 volume type per source"));
+            errors.push(FieldError::forbidden(&source_path, "may not specify more than 1 volume type per source"));
         }
     }
 }
 
-/// A token; what is wrong with its path is told of the volume.
-fn check_token(errors: &mut ErrorList, path: &Path, at: &Path, token: &Value) {
+/// Validates a `serviceAccountToken` source. Errors in its `path` field are reported at the volume's path, as in
+/// Kubernetes.
+fn check_token(errors: &mut ErrorList, path: &Path, source_path: &Path, token: &Value) {
     let seconds = int(token, "expirationSeconds").unwrap_or_default();
-    let why = match seconds {
+    let detail = match seconds {
         ..600 => Some("may not specify a duration less than 10 minutes"),
         0x1_0000_0001.. => Some("may not specify a duration larger than 2^32 seconds"),
         _ => None,
     };
-    errors.extend(why.map(|why| FieldError::invalid(&at.child("expirationSeconds"), seconds, why)));
+    errors.extend(detail.map(|detail| FieldError::invalid(&source_path.child("expirationSeconds"), seconds, detail)));
     let file = text(token, "path");
     if checks::required(errors, &path.child("path"), file) {
         check_local_path(errors, &path.child("path"), file);

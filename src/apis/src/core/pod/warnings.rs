@@ -1,4 +1,4 @@
-//! What a pod or a template may say and had better not.
+//! Warnings for Pods and Pod templates that are valid but use deprecated or error-prone settings.
 
 use std::collections::{HashMap, HashSet};
 
@@ -7,15 +7,15 @@ use serde_json::Value;
 
 use super::{
     affinity::{PREFERRED, REQUIRED},
-    resources::quantity,
+    resources::parse_quantity,
 };
 use crate::{
     ip,
-    json::{entries, field, has, int, list, some, text},
+    json::{entries, field, has, int, list, non_null, text},
 };
 
-/// Volumes that are no longer there, and what is said of them.
-const OLD_VOLUMES: &[(&str, &str, &str)] = &[
+/// Deprecated volume plugins, as (field, name in the warning, warning text).
+const DEPRECATED_VOLUMES: &[(&str, &str, &str)] = &[
     ("photonPersistentDisk", "photonPersistentDisk", "deprecated in v1.11, non-functional in v1.16+"),
     ("gitRepo", "gitRepo", "deprecated in v1.11, and disabled by default in v1.33+"),
     ("scaleIO", "scaleIO", "deprecated in v1.16, non-functional in v1.22+"),
@@ -26,8 +26,8 @@ const OLD_VOLUMES: &[(&str, &str, &str)] = &[
     ("cephfs", "cephfs", "deprecated in v1.28, non-functional in v1.31+"),
     ("rbd", "rbd", "deprecated in v1.28, non-functional in v1.31+"),
 ];
-/// Labels of nodes that have other names now.
-const OLD_LABELS: &[(&str, &str)] = &[
+/// Deprecated node labels and their warnings.
+const DEPRECATED_NODE_LABELS: &[(&str, &str)] = &[
     ("beta.kubernetes.io/arch", "deprecated since v1.14; use \"kubernetes.io/arch\" instead"),
     ("beta.kubernetes.io/os", "deprecated since v1.14; use \"kubernetes.io/os\" instead"),
     (
@@ -40,8 +40,8 @@ const OLD_LABELS: &[(&str, &str)] = &[
     ("scheduler.alpha.kubernetes.io/preferAvoidPods", "deprecated since v1.22; use Taints and Tolerations instead"),
     ("node-role.kubernetes.io/master", "use \"node-role.kubernetes.io/control-plane\" instead"),
 ];
-/// Annotations that nothing reads any more.
-const OLD_ANNOTATIONS: &[(&str, &str)] = &[
+/// Annotations that no longer have an effect, and their warnings.
+const DEPRECATED_ANNOTATIONS: &[(&str, &str)] = &[
     (
         "scheduler.alpha.kubernetes.io/critical-pod",
         "non-functional in v1.16+; use the \"priorityClassName\" field instead",
@@ -50,12 +50,12 @@ const OLD_ANNOTATIONS: &[(&str, &str)] = &[
     ("security.alpha.kubernetes.io/unsafe-sysctls", "non-functional in v1.11+; use the \"sysctls\" field instead"),
 ];
 
-/// Said of an annotation about AppArmor that has no field beside it.
+/// Warning for an AppArmor annotation without the corresponding field.
 pub(super) const APP_ARMOR: &str = "deprecated since v1.30; use the \"appArmorProfile\" field instead";
-/// Resources that are bytes.
-const BYTES: [&str; 2] = ["memory", "ephemeral-storage"];
+/// Resources measured in bytes.
+const BYTE_RESOURCES: [&str; 2] = ["memory", "ephemeral-storage"];
 
-/// Warnings about a new pod. Changes are made by programs, mostly, and often, so that nothing is said of them.
+/// Adds warnings for a new Pod. Updates get none, because they are frequent and mostly come from controllers.
 pub(crate) fn pod_warnings(pod: &Value, old: Option<&Value>, warnings: &mut Vec<String>) {
     if old.is_some() {
         return;
@@ -71,8 +71,8 @@ pub(crate) fn pod_warnings(pod: &Value, old: Option<&Value>, warnings: &mut Vec<
     spec_warnings(&Path::root(), pod, warnings);
 }
 
-/// The warning about a workload whose name becomes part of its pods' names.
-pub(crate) fn names_warning(object: &Value, warnings: &mut Vec<String>) {
+/// Warns if a workload's name, which becomes part of its Pods' names, is not a DNS label.
+pub(crate) fn warn_workload_name(object: &Value, warnings: &mut Vec<String>) {
     let name = text(field(object, "metadata"), "name");
     let problems = names::is_dns1123_label(name);
     if !problems.is_empty() {
@@ -83,7 +83,7 @@ pub(crate) fn names_warning(object: &Value, warnings: &mut Vec<String>) {
     }
 }
 
-/// Warnings about the spec and the metadata of the pod or, where `path` is not the root, of the template at `path`.
+/// Adds warnings for the spec and metadata of a Pod (`path` is the root) or of the template at `path`.
 pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>) {
     let spec = field(pod, "spec");
     let annotations = field(field(pod, "metadata"), "annotations");
@@ -91,21 +91,21 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
     let is_template = !path.as_str().is_empty();
     let path = &path.child("spec");
     for (key, _) in entries(spec, "nodeSelector") {
-        if let Some(why) = old_label(key) {
-            warnings.push(format!("{}: {why}", path.child("nodeSelector").key(key)));
+        if let Some(message) = node_label_deprecation(key) {
+            warnings.push(format!("{}: {message}", path.child("nodeSelector").key(key)));
         }
     }
     node_affinity_warnings(&path.child("affinity").child("nodeAffinity"), field(spec, "affinity"), warnings);
     for (index, constraint) in list(spec, "topologySpreadConstraints").iter().enumerate() {
         let path = path.child("topologySpreadConstraints").index(index);
         let key = text(constraint, "topologyKey");
-        if let Some(why) = old_label(key) {
-            warnings.push(format!("{}: {key} is {why}", path.child("topologyKey")));
+        if let Some(message) = node_label_deprecation(key) {
+            warnings.push(format!("{}: {key} is {message}", path.child("topologyKey")));
         }
-        null_selector(&path, constraint, warnings);
+        warn_null_selector(&path, constraint, warnings);
     }
-    for (key, why) in OLD_ANNOTATIONS.iter().filter(|(key, _)| has(annotations, key)) {
-        warnings.push(format!("{}: {why}", annotations_path.key(key)));
+    for (key, message) in DEPRECATED_ANNOTATIONS.iter().filter(|(key, _)| has(annotations, key)) {
+        warnings.push(format!("{}: {message}", annotations_path.key(key)));
     }
     volume_warnings(&path.child("volumes"), list(spec, "volumes"), warnings);
     let aliases = list(spec, "hostAliases");
@@ -121,11 +121,12 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
     for (index, _) in secrets.iter().enumerate().filter(|(_, secret)| text(secret, "name").is_empty()) {
         warnings.push(format!("{}: invalid empty name \"\"", secret_path(index)));
     }
-    for name in BYTES {
-        amount_warning(&path.child("overhead"), field(spec, "overhead"), name, warnings);
+    for name in BYTE_RESOURCES {
+        warn_fractional_bytes(&path.child("overhead"), field(spec, "overhead"), name, warnings);
     }
-    let profiles = Profiles { annotations, path: &annotations_path, pod: field(spec, "securityContext"), is_template };
-    profiles.warn_of_pod(warnings);
+    let profiles =
+        ProfileAnnotations { annotations, path: &annotations_path, pod: field(spec, "securityContext"), is_template };
+    profiles.warn_for_pod(warnings);
     let containers: Vec<_> = ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
         .flat_map(|name| {
@@ -134,7 +135,7 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
         })
         .collect();
     for (path, container) in &containers {
-        profiles.warn_of_container(container, warnings);
+        profiles.warn_for_container(container, warnings);
         container_warnings(path, container, warnings);
     }
     port_warnings(&containers, warnings);
@@ -152,17 +153,17 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
     }
 }
 
-/// Items of a list whose text `name` an earlier one has.
+/// Yields the index and value of each item whose string field `name` repeats that of an earlier item.
 fn duplicates<'a>(items: &'a [Value], name: &'a str) -> impl Iterator<Item = (usize, &'a str)> {
     let mut seen = HashSet::new();
     items.iter().map(move |item| text(item, name)).enumerate().filter(move |(_, value)| !seen.insert(*value))
 }
 
-fn old_label(key: &str) -> Option<&'static str> {
-    OLD_LABELS.iter().find(|(old, _)| *old == key).map(|(_, why)| *why)
+fn node_label_deprecation(key: &str) -> Option<&'static str> {
+    DEPRECATED_NODE_LABELS.iter().find(|(old, _)| *old == key).map(|(_, message)| *message)
 }
 
-fn null_selector(path: &Path, term: &Value, warnings: &mut Vec<String>) {
+fn warn_null_selector(path: &Path, term: &Value, warnings: &mut Vec<String>) {
     if !has(term, "labelSelector") {
         warnings.push(format!("{}: a null labelSelector results in matching no pod", path.child("labelSelector")));
     }
@@ -179,17 +180,17 @@ fn node_affinity_warnings(path: &Path, affinity: &Value, warnings: &mut Vec<Stri
     }
 }
 
-fn node_term_warnings(path: &Path, term: &Value, with_values: bool, warnings: &mut Vec<String>) {
+fn node_term_warnings(path: &Path, term: &Value, validate_values: bool, warnings: &mut Vec<String>) {
     for (index, expression) in list(term, "matchExpressions").iter().enumerate() {
         let path = path.child("matchExpressions").index(index);
         let key = text(expression, "key");
-        if let Some(why) = old_label(key) {
-            warnings.push(format!("{}: {key} is {why}", path.child("key")));
+        if let Some(message) = node_label_deprecation(key) {
+            warnings.push(format!("{}: {key} is {message}", path.child("key")));
         }
-        for (index, value) in list(expression, "values").iter().enumerate().filter(|_| with_values) {
+        for (index, value) in list(expression, "values").iter().enumerate().filter(|_| validate_values) {
             let value = value.as_str().unwrap_or_default();
-            for why in names::is_label_value(value) {
-                warnings.push(format!("{}: {value} is invalid, {why}", path.child("values").index(index)));
+            for message in names::is_label_value(value) {
+                warnings.push(format!("{}: {value} is invalid, {message}", path.child("values").index(index)));
             }
         }
     }
@@ -199,11 +200,11 @@ fn pod_affinity_warnings(path: &Path, affinity: &Value, warnings: &mut Vec<Strin
     for kind in ["podAffinity", "podAntiAffinity"] {
         let pods = field(affinity, kind);
         for (index, term) in list(pods, REQUIRED).iter().enumerate() {
-            null_selector(&path.child(kind).child(REQUIRED).index(index), term, warnings);
+            warn_null_selector(&path.child(kind).child(REQUIRED).index(index), term, warnings);
         }
         for (index, term) in list(pods, PREFERRED).iter().enumerate() {
             let path = path.child(kind).child(PREFERRED).index(index).child("podAffinityTerm");
-            null_selector(&path, field(term, "podAffinityTerm"), warnings);
+            warn_null_selector(&path, field(term, "podAffinityTerm"), warnings);
         }
     }
 }
@@ -211,8 +212,8 @@ fn pod_affinity_warnings(path: &Path, affinity: &Value, warnings: &mut Vec<Strin
 fn volume_warnings(path: &Path, volumes: &[Value], warnings: &mut Vec<String>) {
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
-        for (_, word, why) in OLD_VOLUMES.iter().filter(|(name, _, _)| has(volume, name)) {
-            warnings.push(format!("{}: {why}", path.child(word)));
+        for (_, warning_name, message) in DEPRECATED_VOLUMES.iter().filter(|(name, _, _)| has(volume, name)) {
+            warnings.push(format!("{}: {message}", path.child(warning_name)));
         }
         let claim = field(field(field(volume, "ephemeral"), "volumeClaimTemplate"), "spec");
         let claim_path = path.child("ephemeral").child("volumeClaimTemplate").child("spec");
@@ -228,42 +229,42 @@ fn volume_warnings(path: &Path, volumes: &[Value], warnings: &mut Vec<String>) {
     }
 }
 
-/// Warnings about the spec of a claim: bytes come whole.
+/// Warns about fractional byte quantities in a PVC spec.
 pub(crate) fn claim_warnings(path: &Path, spec: &Value, warnings: &mut Vec<String>) {
     let resources = field(spec, "resources");
     for kind in ["requests", "limits"] {
-        amount_warning(&path.child("resources").child(kind), field(resources, kind), "storage", warnings);
+        warn_fractional_bytes(&path.child("resources").child(kind), field(resources, kind), "storage", warnings);
     }
 }
 
-/// What is said of profiles in annotations that have no fields beside them.
-struct Profiles<'a> {
+/// Warns about seccomp and AppArmor annotations that lack the corresponding field.
+struct ProfileAnnotations<'a> {
     annotations: &'a Value,
     path: &'a Path,
-    /// The pod's security context.
+    /// The Pod's security context.
     pod: &'a Value,
     is_template: bool,
 }
 
-impl Profiles<'_> {
+impl ProfileAnnotations<'_> {
     const SECCOMP: &'static str = "non-functional in v1.27+; use the \"seccompProfile\" field instead";
 
-    fn warn_of_pod(&self, warnings: &mut Vec<String>) {
+    fn warn_for_pod(&self, warnings: &mut Vec<String>) {
         let key = "seccomp.security.alpha.kubernetes.io/pod";
         if !has(self.pod, "seccompProfile") && has(self.annotations, key) {
             warnings.push(format!("{}: {}", self.path.key(key), Self::SECCOMP));
         }
     }
 
-    fn warn_of_container(&self, container: &Value, warnings: &mut Vec<String>) {
+    fn warn_for_container(&self, container: &Value, warnings: &mut Vec<String>) {
         if self.annotations.is_null() {
             return;
         }
         let (context, name) = (field(container, "securityContext"), text(container, "name"));
-        let mut warn = |prefix: &str, why: &str| {
+        let mut warn = |prefix: &str, message: &str| {
             let key = format!("{prefix}{name}");
             if has(self.annotations, &key) {
-                warnings.push(format!("{}: {why}", self.path.key(&key)));
+                warnings.push(format!("{}: {message}", self.path.key(&key)));
             }
         };
         if !has(context, "seccompProfile") {
@@ -277,16 +278,16 @@ impl Profiles<'_> {
 
 fn container_warnings(path: &Path, container: &Value, warnings: &mut Vec<String>) {
     let resources = field(container, "resources");
-    for name in BYTES {
+    for name in BYTE_RESOURCES {
         for kind in ["limits", "requests"] {
-            amount_warning(&path.child("resources").child(kind), field(resources, kind), name, warnings);
+            warn_fractional_bytes(&path.child("resources").child(kind), field(resources, kind), name, warnings);
         }
     }
     let variables = list(container, "env");
     for (index, name) in duplicates(variables, "name") {
         let variable = &variables[index];
         let (value, reference) = (text(variable, "value"), format!("$({name})"));
-        // A value that adds to the one before is meant.
+        // A value that extends the previous definition is intentional.
         if has(variable, "valueFrom") || value == reference || !value.contains(&reference) {
             let (path, name) = (path.child("env").index(index), gotext::quote(name));
             warnings
@@ -295,34 +296,35 @@ fn container_warnings(path: &Path, container: &Value, warnings: &mut Vec<String>
     }
 }
 
-/// Bytes come whole.
-fn amount_warning(path: &Path, amounts: &Value, name: &str, warnings: &mut Vec<String>) {
-    let amount = some(amounts, name).and_then(quantity).filter(|amount| amount.milli_value() % 1000 != 0);
-    if let Some(amount) = amount {
-        let (path, shown) = (path.key(name), gotext::quote(&amount.canonical()));
-        warnings.push(format!("{path}: fractional byte value {shown} is invalid, must be an integer"));
+/// Warns if a quantity is not a whole number of bytes.
+fn warn_fractional_bytes(path: &Path, quantities: &Value, name: &str, warnings: &mut Vec<String>) {
+    let quantity =
+        non_null(quantities, name).and_then(parse_quantity).filter(|quantity| quantity.milli_value() % 1000 != 0);
+    if let Some(quantity) = quantity {
+        let (path, rendered) = (path.key(name), gotext::quote(&quantity.canonical()));
+        warnings.push(format!("{path}: fractional byte value {rendered} is invalid, must be an integer"));
     }
 }
 
-/// Ports that stand in each other's way, of all containers.
+/// Warns about duplicate, overlapping and ambiguous ports across all containers.
 fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
     let mut seen: HashMap<(i64, &str), Vec<(Path, &Value)>> = HashMap::new();
     for (path, container) in containers {
         for (index, port) in list(container, "ports").iter().enumerate() {
             let path = path.child("ports").index(index);
             let number = |port, name| int(port, name).unwrap_or_default();
-            let [own, host] = ["containerPort", "hostPort"].map(|name| number(port, name));
+            let [container_port, host] = ["containerPort", "hostPort"].map(|name| number(port, name));
             let [protocol, address, name] = ["protocol", "hostIP", "name"].map(|name| text(port, name));
             if host == 0 && !address.is_empty() {
                 warnings.push(format!(
-                    "{path}: hostIP set without hostPort: {{Name:{name} HostPort:{host} ContainerPort:{own} \
+                    "{path}: hostIP set without hostPort: {{Name:{name} HostPort:{host} ContainerPort:{container_port} \
                      Protocol:{protocol} HostIP:{address}}}"
                 ));
             }
-            let others = seen.entry((own, protocol)).or_default();
-            for (before, other) in others.iter() {
+            let others = seen.entry((container_port, protocol)).or_default();
+            for (other_path, other) in others.iter() {
                 let (other_host, other_address) = (number(other, "hostPort"), text(other, "hostIP"));
-                let how = if address == other_address && host == other_host {
+                let conflict = if address == other_address && host == other_host {
                     "duplicate"
                 } else if host == 0 || other_host == 0 {
                     "overlapping"
@@ -331,7 +333,7 @@ fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
                 } else {
                     continue;
                 };
-                warnings.push(format!("{path}: {how} port definition with {before}"));
+                warnings.push(format!("{path}: {conflict} port definition with {other_path}"));
             }
             others.push((path, port));
         }

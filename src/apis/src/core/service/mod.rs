@@ -1,7 +1,7 @@
-//! Services. What they are given (addresses, node ports) is chosen elsewhere; here is what a client may ask for.
+//! Defaulting and validation for Service. The API server allocates cluster IPs and node ports separately.
 
-mod addresses;
-mod carry_over;
+mod allocations;
+mod cluster_ips;
 pub(crate) mod validate;
 
 use apimachinery::{
@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use crate::{
     ip,
-    json::{self, default, default_text, each, field, has, list, text, with},
+    json::{self, default, default_string, field, for_each_item, has, list, text, with_field},
     kind::Kind,
 };
 
@@ -23,7 +23,7 @@ impl Kind for Service {
         true
     }
 
-    fn first_status(&self, _object: &Value) -> Value {
+    fn initial_status(&self, _object: &Value) -> Value {
         json!({"loadBalancer": {}})
     }
 
@@ -32,11 +32,11 @@ impl Kind for Service {
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {
-        with(object, "spec", spec_defaults);
-        if type_of(object) == "LoadBalancer" {
-            with(object, "status", |status| {
-                with(status, "loadBalancer", |balancer| {
-                    each(balancer, "ingress", |ingress| {
+        with_field(object, "spec", spec_defaults);
+        if service_type(object) == "LoadBalancer" {
+            with_field(object, "status", |status| {
+                with_field(status, "loadBalancer", |balancer| {
+                    for_each_item(balancer, "ingress", |ingress| {
                         if !text(ingress, "ip").is_empty() {
                             default(ingress, "ipMode", "VIP");
                         }
@@ -47,29 +47,29 @@ impl Kind for Service {
     }
 
     fn prepare_for_create(&self, object: &mut Value) {
-        with(object, "spec", addresses::infer);
+        with_field(object, "spec", cluster_ips::infer);
     }
 
     fn prepare_for_update(&self, subresource: Option<&str>, new: &mut Value, old: &Value) {
         if subresource.is_some() {
             return;
         }
-        with(new, "spec", |spec| {
-            carry_over::keep_given(spec, field(old, "spec"));
-            carry_over::drop_unneeded(spec, field(old, "spec"));
+        with_field(new, "spec", |spec| {
+            allocations::preserve_allocations(spec, field(old, "spec"));
+            allocations::drop_unneeded(spec, field(old, "spec"));
         });
-        if type_of(new) != "LoadBalancer" {
-            // The load balancer is on its way out; nobody is to use its address any more.
-            with(new, "status", |status| status["loadBalancer"] = json!({}));
+        if service_type(new) != "LoadBalancer" {
+            // The load balancer is being removed, so clients must stop using its address.
+            with_field(new, "status", |status| status["loadBalancer"] = json!({}));
         }
     }
 
     fn validate_create(&self, object: &Value, errors: &mut ErrorList) {
         let spec = field(object, "spec");
-        let wrong = addresses::check(spec, &Value::Null);
-        if !wrong.is_empty() {
-            // Nothing can be given out by such a request, so that nothing else of it is looked at.
-            *errors = wrong;
+        let ip_errors = cluster_ips::check(spec, &Value::Null);
+        if !ip_errors.is_empty() {
+            // No IP can be allocated for this request, so these are the only errors reported.
+            *errors = ip_errors;
             return;
         }
         validate::validate(object, &Value::Null, errors);
@@ -79,19 +79,19 @@ impl Kind for Service {
         let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
         if subresource == Some("status") {
             let status = field(field(new, "status"), "loadBalancer");
-            let before = field(field(old, "status"), "loadBalancer");
+            let old_status = field(field(old, "status"), "loadBalancer");
             let path = Path::new("status").child("loadBalancer");
-            validate::load_balancer_status(status, before, Some(text(spec, "type")), &path, errors);
+            validate::check_load_balancer_status(status, old_status, Some(text(spec, "type")), &path, errors);
             return;
         }
-        let wrong = addresses::check(spec, old_spec);
-        if !wrong.is_empty() {
-            *errors = wrong;
+        let ip_errors = cluster_ips::check(spec, old_spec);
+        if !ip_errors.is_empty() {
+            *errors = ip_errors;
             return;
         }
-        addresses::check_change(spec, old_spec, errors);
-        validate::balancer_class_change(spec, old_spec, errors);
-        validate::health_port_change(spec, old_spec, errors);
+        cluster_ips::check_update(spec, old_spec, errors);
+        validate::check_load_balancer_class_update(spec, old_spec, errors);
+        validate::check_health_check_port_update(spec, old_spec, errors);
         validate::validate(new, old_spec, errors);
     }
 
@@ -103,20 +103,20 @@ impl Kind for Service {
             ));
         }
         let (path, spec) = (Path::new("spec"), field(object, "spec"));
-        let texts = |name: &'static str| list(spec, name).iter().filter_map(Value::as_str).enumerate();
-        if kind_of(spec) != "ExternalName" && !matches!(text(spec, "clusterIP"), "" | "None") {
-            for (index, address) in texts("clusterIPs") {
+        let strings = |name: &'static str| list(spec, name).iter().filter_map(Value::as_str).enumerate();
+        if spec_type(spec) != "ExternalName" && !matches!(text(spec, "clusterIP"), "" | "None") {
+            for (index, address) in strings("clusterIPs") {
                 ip::warn(&path.child("clusterIPs").index(index), address, warnings);
             }
         }
-        for (index, address) in texts("externalIPs") {
+        for (index, address) in strings("externalIPs") {
             ip::warn(&path.child("externalIPs").index(index), address, warnings);
         }
         ip::warn(&path.child("loadBalancerIP"), text(spec, "loadBalancerIP"), warnings);
-        for (index, range) in texts("loadBalancerSourceRanges") {
-            ip::warn_range(&path.child("loadBalancerSourceRanges").index(index), range, warnings);
+        for (index, cidr) in strings("loadBalancerSourceRanges") {
+            ip::warn_cidr(&path.child("loadBalancerSourceRanges").index(index), cidr, warnings);
         }
-        if kind_of(spec) == "ExternalName" && has(spec, "externalIPs") {
+        if spec_type(spec) == "ExternalName" && has(spec, "externalIPs") {
             warnings.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".into());
         }
         if is_headless(spec) {
@@ -134,9 +134,9 @@ impl Kind for Service {
 }
 
 fn spec_defaults(spec: &mut Value) {
-    default_text(spec, "sessionAffinity", "None");
+    default_string(spec, "sessionAffinity", "None");
     match text(spec, "sessionAffinity") {
-        "None" => json::take(spec, "sessionAffinityConfig"),
+        "None" => json::remove_field(spec, "sessionAffinityConfig"),
         "ClientIP" => {
             let seconds = spec.pointer("/sessionAffinityConfig/clientIP/timeoutSeconds");
             if seconds.is_none_or(Value::is_null) {
@@ -145,11 +145,11 @@ fn spec_defaults(spec: &mut Value) {
         }
         _ => {}
     }
-    default_text(spec, "type", "ClusterIP");
-    let exposed = is_exposed(spec);
+    default_string(spec, "type", "ClusterIP");
+    let exposed = is_externally_accessible(spec);
     let kind = text(spec, "type").to_owned();
     if exposed {
-        default_text(spec, "externalTrafficPolicy", "Cluster");
+        default_string(spec, "externalTrafficPolicy", "Cluster");
     }
     if matches!(kind.as_str(), "NodePort" | "LoadBalancer" | "ClusterIP") {
         default(spec, "internalTrafficPolicy", "Cluster");
@@ -157,50 +157,50 @@ fn spec_defaults(spec: &mut Value) {
     if kind == "LoadBalancer" {
         default(spec, "allocateLoadBalancerNodePorts", true);
     }
-    each(spec, "ports", |port| {
-        default_text(port, "protocol", "TCP");
+    for_each_item(spec, "ports", |port| {
+        default_string(port, "protocol", "TCP");
         if matches!(field(port, "targetPort"), Value::Null) || port["targetPort"] == 0 || port["targetPort"] == "" {
             port["targetPort"] = field(port, "port").as_i64().unwrap_or_default().into();
         }
     });
 }
 
-fn type_of(object: &Value) -> &str {
-    kind_of(field(object, "spec"))
+fn service_type(object: &Value) -> &str {
+    spec_type(field(object, "spec"))
 }
 
-/// The type of a Service's spec.
-fn kind_of(spec: &Value) -> &str {
+/// Returns the `type` of a Service spec.
+fn spec_type(spec: &Value) -> &str {
     text(spec, "type")
 }
 
-/// Whether it has endpoints by name only.
+/// Whether the Service is headless (`clusterIP: None`).
 fn is_headless(spec: &Value) -> bool {
-    kind_of(spec) != "ExternalName"
-        && (matches!(list(spec, "clusterIPs"), [one] if one == "None") || text(spec, "clusterIP") == "None")
+    spec_type(spec) != "ExternalName"
+        && (matches!(list(spec, "clusterIPs"), [only] if only == "None") || text(spec, "clusterIP") == "None")
 }
 
-/// Whether it can be reached from outside.
-fn is_exposed(spec: &Value) -> bool {
-    match kind_of(spec) {
+/// Whether the Service is reachable from outside the cluster.
+fn is_externally_accessible(spec: &Value) -> bool {
+    match spec_type(spec) {
         "LoadBalancer" | "NodePort" => true,
         "ClusterIP" => !list(spec, "externalIPs").is_empty(),
         _ => false,
     }
 }
 
-/// Whether load balancers ask its nodes if they have endpoints.
+/// Whether the Service needs a `healthCheckNodePort`, on which load balancers check a node for local endpoints.
 fn needs_health_check(spec: &Value) -> bool {
-    kind_of(spec) == "LoadBalancer" && text(spec, "externalTrafficPolicy") == "Local"
+    spec_type(spec) == "LoadBalancer" && text(spec, "externalTrafficPolicy") == "Local"
 }
 
-fn needs_addresses(spec: &Value) -> bool {
-    kind_of(spec) != "ExternalName"
+fn needs_cluster_ip(spec: &Value) -> bool {
+    spec_type(spec) != "ExternalName"
 }
 
 fn needs_node_ports(spec: &Value) -> bool {
-    kind_of(spec) == "NodePort"
-        || (kind_of(spec) == "LoadBalancer" && field(spec, "allocateLoadBalancerNodePorts") != &Value::Bool(false))
+    spec_type(spec) == "NodePort"
+        || (spec_type(spec) == "LoadBalancer" && field(spec, "allocateLoadBalancerNodePorts") != &Value::Bool(false))
 }
 
 #[cfg(test)]
@@ -213,27 +213,30 @@ mod tests {
         object
     }
 
-    fn said(spec: Value) -> Vec<String> {
+    fn errors_for(spec: Value) -> Vec<String> {
         let errors = crate::validate_create("", "Service", &service(spec));
         errors.iter().map(|error| format!("{}: {}", error.field, error.kind)).collect()
     }
 
     #[test]
-    fn what_a_client_leaves_out_depends_on_the_type() {
+    fn defaults_depend_on_service_type() {
         let spec = |spec| service(spec)["spec"].clone();
-        let plain = spec(json!({"ports": [{"port": 80}]}));
-        assert_eq!(plain["ports"][0], json!({"port": 80, "protocol": "TCP", "targetPort": 80}));
-        assert_eq!((&plain["type"], &plain["internalTrafficPolicy"]), (&json!("ClusterIP"), &json!("Cluster")));
-        assert!(plain.get("externalTrafficPolicy").is_none());
-        let balanced = spec(json!({"type": "LoadBalancer", "sessionAffinity": "ClientIP"}));
-        assert_eq!(balanced["externalTrafficPolicy"], "Cluster");
-        assert_eq!(balanced["allocateLoadBalancerNodePorts"], true);
-        assert_eq!(balanced["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"], 10800);
+        let cluster_ip = spec(json!({"ports": [{"port": 80}]}));
+        assert_eq!(cluster_ip["ports"][0], json!({"port": 80, "protocol": "TCP", "targetPort": 80}));
+        assert_eq!(
+            (&cluster_ip["type"], &cluster_ip["internalTrafficPolicy"]),
+            (&json!("ClusterIP"), &json!("Cluster"))
+        );
+        assert!(cluster_ip.get("externalTrafficPolicy").is_none());
+        let load_balancer = spec(json!({"type": "LoadBalancer", "sessionAffinity": "ClientIP"}));
+        assert_eq!(load_balancer["externalTrafficPolicy"], "Cluster");
+        assert_eq!(load_balancer["allocateLoadBalancerNodePorts"], true);
+        assert_eq!(load_balancer["sessionAffinityConfig"]["clientIP"]["timeoutSeconds"], 10800);
         assert!(spec(json!({"type": "ExternalName"})).get("internalTrafficPolicy").is_none());
     }
 
     #[test]
-    fn a_change_of_the_type_gives_back_what_only_the_old_one_needed() {
+    fn type_change_releases_unneeded_allocations() {
         let mut old = service(json!({
             "type": "LoadBalancer", "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"],
             "ports": [{"name": "a", "port": 80, "nodePort": 30000}, {"name": "b", "port": 81, "nodePort": 30001}],
@@ -250,16 +253,16 @@ mod tests {
         crate::prepare_for_update("", "Service", None, &mut moved, &old);
         assert_eq!(moved["spec"]["ports"][0]["nodePort"], 30000);
         assert!(moved["spec"]["ports"][1].get("nodePort").is_none());
-        let plain = service(json!({"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ports": [{"port": 80}]}));
-        let mut named = plain.clone();
-        named["spec"]["type"] = "ExternalName".into();
-        crate::prepare_for_update("", "Service", None, &mut named, &plain);
-        assert!(named["spec"].get("clusterIP").is_none());
-        assert_eq!(named["spec"]["internalTrafficPolicy"], "Cluster");
+        let cluster_ip = service(json!({"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ports": [{"port": 80}]}));
+        let mut external_name = cluster_ip.clone();
+        external_name["spec"]["type"] = "ExternalName".into();
+        crate::prepare_for_update("", "Service", None, &mut external_name, &cluster_ip);
+        assert!(external_name["spec"].get("clusterIP").is_none());
+        assert_eq!(external_name["spec"]["internalTrafficPolicy"], "Cluster");
     }
 
     #[test]
-    fn a_service_is_told_what_is_wrong_with_it() {
+    fn invalid_services_report_field_errors() {
         let cases: &[(Value, &[&str])] = &[
             (json!({"ports": [{"port": 80}]}), &[]),
             (json!({}), &["spec.ports: Required value"]),
@@ -287,12 +290,12 @@ mod tests {
             (json!({"ports": [{"port": 80}], "externalIPs": ["127.0.0.1"]}), &["spec.externalIPs[0]: Invalid value"]),
         ];
         for (spec, expected) in cases {
-            assert_eq!(said(spec.clone()), *expected, "of {spec}");
+            assert_eq!(errors_for(spec.clone()), *expected, "{spec}");
         }
     }
 
     #[test]
-    fn a_changed_service_keeps_what_it_was_given() {
+    fn update_preserves_allocated_ips_and_ports() {
         let mut old = service(
             json!({"type": "NodePort", "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80, "nodePort": 30001}]}),
         );
@@ -312,8 +315,8 @@ mod tests {
     }
 
     #[test]
-    fn the_port_for_health_stays_and_annotations_agree() {
-        let balanced = |port: u16| {
+    fn health_check_node_port_is_immutable_and_topology_annotations_must_match() {
+        let load_balancer = |port: u16| {
             let mut object = service(
                 json!({"type": "LoadBalancer", "externalTrafficPolicy": "Local", "healthCheckNodePort": port,
                 "clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ipFamilies": ["IPv4"], "ipFamilyPolicy": "SingleStack", "ports": [{"port": 80}]}),
@@ -321,7 +324,7 @@ mod tests {
             object["metadata"]["resourceVersion"] = "1".into();
             object
         };
-        let errors = crate::validate_update("", "Service", None, &balanced(30001), &balanced(30002));
+        let errors = crate::validate_update("", "Service", None, &load_balancer(30001), &load_balancer(30002));
         assert_eq!(errors.to_string(), "spec.healthCheckNodePort: Forbidden: field is immutable");
         let mut object = service(json!({"ports": [{"port": 80}]}));
         object["metadata"]["annotations"] = json!({

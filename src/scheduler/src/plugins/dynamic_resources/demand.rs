@@ -60,7 +60,7 @@ pub struct Selector {
     /// The selector's location, for error messages.
     pub origin: String,
     /// The compiled expression, or the compile error.
-    pub program: Result<Program, String>,
+    pub program: Result<Program, cel::CompileError>,
 }
 
 /// A resource pool: the devices that a driver publishes under one pool name.

@@ -1,11 +1,11 @@
-//! A volume's spec as Go holds it.
+//! The internal Go layout of `PersistentVolumeSpec`, for error messages.
 
 use crate::{
     core::event::REFERENCE,
     golang::{Shape, Struct},
 };
 
-use Shape::{Any, Bool, Inline, Int, List, Pointer, Quantities, Text};
+use Shape::{Any, Bool, Inline, Int, List, Pointer, Quantities, Str};
 
 /// `PersistentVolumeSpec`.
 pub(crate) static SPEC: Struct = Struct(&[
@@ -13,8 +13,8 @@ pub(crate) static SPEC: Struct = Struct(&[
     ("", "", Inline(&SOURCE)),
     ("AccessModes", "accessModes", Any),
     ("ClaimRef", "claimRef", Pointer(&REFERENCE)),
-    ("PersistentVolumeReclaimPolicy", "persistentVolumeReclaimPolicy", Text),
-    ("StorageClassName", "storageClassName", Text),
+    ("PersistentVolumeReclaimPolicy", "persistentVolumeReclaimPolicy", Str),
+    ("StorageClassName", "storageClassName", Str),
     ("MountOptions", "mountOptions", Any),
     ("VolumeMode", "volumeMode", Any),
     ("NodeAffinity", "nodeAffinity", Pointer(&NODE_AFFINITY)),
@@ -55,52 +55,52 @@ static NODE_TERM: Struct = Struct(&[
     ("MatchFields", "matchFields", List(&NODE_REQUIREMENT)),
 ]);
 static NODE_REQUIREMENT: Struct =
-    Struct(&[("Key", "key", Text), ("Operator", "operator", Text), ("Values", "values", Any)]);
-static SECRET: Struct = Struct(&[("Name", "name", Text), ("Namespace", "namespace", Text)]);
+    Struct(&[("Key", "key", Str), ("Operator", "operator", Str), ("Values", "values", Any)]);
+static SECRET: Struct = Struct(&[("Name", "name", Str), ("Namespace", "namespace", Str)]);
 static GCE: Struct = Struct(&[
-    ("PDName", "pdName", Text),
-    ("FSType", "fsType", Text),
+    ("PDName", "pdName", Str),
+    ("FSType", "fsType", Str),
     ("Partition", "partition", Int),
     ("ReadOnly", "readOnly", Bool),
 ]);
 static AWS: Struct = Struct(&[
-    ("VolumeID", "volumeID", Text),
-    ("FSType", "fsType", Text),
+    ("VolumeID", "volumeID", Str),
+    ("FSType", "fsType", Str),
     ("Partition", "partition", Int),
     ("ReadOnly", "readOnly", Bool),
 ]);
-static HOST_PATH: Struct = Struct(&[("Path", "path", Text), ("Type", "type", Any)]);
+static HOST_PATH: Struct = Struct(&[("Path", "path", Str), ("Type", "type", Any)]);
 static GLUSTERFS: Struct = Struct(&[
-    ("EndpointsName", "endpoints", Text),
-    ("Path", "path", Text),
+    ("EndpointsName", "endpoints", Str),
+    ("Path", "path", Str),
     ("ReadOnly", "readOnly", Bool),
     ("EndpointsNamespace", "endpointsNamespace", Any),
 ]);
-static NFS: Struct = Struct(&[("Server", "server", Text), ("Path", "path", Text), ("ReadOnly", "readOnly", Bool)]);
+static NFS: Struct = Struct(&[("Server", "server", Str), ("Path", "path", Str), ("ReadOnly", "readOnly", Bool)]);
 static RBD: Struct = Struct(&[
     ("CephMonitors", "monitors", Any),
-    ("RBDImage", "image", Text),
-    ("FSType", "fsType", Text),
-    ("RBDPool", "pool", Text),
-    ("RadosUser", "user", Text),
-    ("Keyring", "keyring", Text),
+    ("RBDImage", "image", Str),
+    ("FSType", "fsType", Str),
+    ("RBDPool", "pool", Str),
+    ("RadosUser", "user", Str),
+    ("Keyring", "keyring", Str),
     ("SecretRef", "secretRef", Pointer(&SECRET)),
     ("ReadOnly", "readOnly", Bool),
 ]);
 static QUOBYTE: Struct = Struct(&[
-    ("Registry", "registry", Text),
-    ("Volume", "volume", Text),
+    ("Registry", "registry", Str),
+    ("Volume", "volume", Str),
     ("ReadOnly", "readOnly", Bool),
-    ("User", "user", Text),
-    ("Group", "group", Text),
-    ("Tenant", "tenant", Text),
+    ("User", "user", Str),
+    ("Group", "group", Str),
+    ("Tenant", "tenant", Str),
 ]);
 static ISCSI: Struct = Struct(&[
-    ("TargetPortal", "targetPortal", Text),
-    ("IQN", "iqn", Text),
+    ("TargetPortal", "targetPortal", Str),
+    ("IQN", "iqn", Str),
     ("Lun", "lun", Int),
-    ("ISCSIInterface", "iscsiInterface", Text),
-    ("FSType", "fsType", Text),
+    ("ISCSIInterface", "iscsiInterface", Str),
+    ("FSType", "fsType", Str),
     ("ReadOnly", "readOnly", Bool),
     ("Portals", "portals", Any),
     ("DiscoveryCHAPAuth", "chapAuthDiscovery", Bool),
@@ -109,82 +109,82 @@ static ISCSI: Struct = Struct(&[
     ("InitiatorName", "initiatorName", Any),
 ]);
 static FLEX: Struct = Struct(&[
-    ("Driver", "driver", Text),
-    ("FSType", "fsType", Text),
+    ("Driver", "driver", Str),
+    ("FSType", "fsType", Str),
     ("SecretRef", "secretRef", Pointer(&SECRET)),
     ("ReadOnly", "readOnly", Bool),
     ("Options", "options", Any),
 ]);
 static CINDER: Struct = Struct(&[
-    ("VolumeID", "volumeID", Text),
-    ("FSType", "fsType", Text),
+    ("VolumeID", "volumeID", Str),
+    ("FSType", "fsType", Str),
     ("ReadOnly", "readOnly", Bool),
     ("SecretRef", "secretRef", Pointer(&SECRET)),
 ]);
 static CEPHFS: Struct = Struct(&[
     ("Monitors", "monitors", Any),
-    ("Path", "path", Text),
-    ("User", "user", Text),
-    ("SecretFile", "secretFile", Text),
+    ("Path", "path", Str),
+    ("User", "user", Str),
+    ("SecretFile", "secretFile", Str),
     ("SecretRef", "secretRef", Pointer(&SECRET)),
     ("ReadOnly", "readOnly", Bool),
 ]);
 static FC: Struct = Struct(&[
     ("TargetWWNs", "targetWWNs", Any),
     ("Lun", "lun", Any),
-    ("FSType", "fsType", Text),
+    ("FSType", "fsType", Str),
     ("ReadOnly", "readOnly", Bool),
     ("WWIDs", "wwids", Any),
 ]);
-static FLOCKER: Struct = Struct(&[("DatasetName", "datasetName", Text), ("DatasetUUID", "datasetUUID", Text)]);
+static FLOCKER: Struct = Struct(&[("DatasetName", "datasetName", Str), ("DatasetUUID", "datasetUUID", Str)]);
 static AZURE_FILE: Struct = Struct(&[
-    ("SecretName", "secretName", Text),
-    ("ShareName", "shareName", Text),
+    ("SecretName", "secretName", Str),
+    ("ShareName", "shareName", Str),
     ("ReadOnly", "readOnly", Bool),
     ("SecretNamespace", "secretNamespace", Any),
 ]);
 static VSPHERE: Struct = Struct(&[
-    ("VolumePath", "volumePath", Text),
-    ("FSType", "fsType", Text),
-    ("StoragePolicyName", "storagePolicyName", Text),
-    ("StoragePolicyID", "storagePolicyID", Text),
+    ("VolumePath", "volumePath", Str),
+    ("FSType", "fsType", Str),
+    ("StoragePolicyName", "storagePolicyName", Str),
+    ("StoragePolicyID", "storagePolicyID", Str),
 ]);
 static AZURE_DISK: Struct = Struct(&[
-    ("DiskName", "diskName", Text),
-    ("DataDiskURI", "diskURI", Text),
+    ("DiskName", "diskName", Str),
+    ("DataDiskURI", "diskURI", Str),
     ("CachingMode", "cachingMode", Any),
     ("FSType", "fsType", Any),
     ("ReadOnly", "readOnly", Any),
     ("Kind", "kind", Any),
 ]);
-static PHOTON: Struct = Struct(&[("PdID", "pdID", Text), ("FSType", "fsType", Text)]);
+static PHOTON: Struct = Struct(&[("PdID", "pdID", Str), ("FSType", "fsType", Str)]);
 static PORTWORX: Struct =
-    Struct(&[("VolumeID", "volumeID", Text), ("FSType", "fsType", Text), ("ReadOnly", "readOnly", Bool)]);
+    Struct(&[("VolumeID", "volumeID", Str), ("FSType", "fsType", Str), ("ReadOnly", "readOnly", Bool)]);
 static SCALE_IO: Struct = Struct(&[
-    ("Gateway", "gateway", Text),
-    ("System", "system", Text),
+    ("Gateway", "gateway", Str),
+    ("System", "system", Str),
     ("SecretRef", "secretRef", Pointer(&SECRET)),
     ("SSLEnabled", "sslEnabled", Bool),
-    ("ProtectionDomain", "protectionDomain", Text),
-    ("StoragePool", "storagePool", Text),
-    ("StorageMode", "storageMode", Text),
-    ("VolumeName", "volumeName", Text),
-    ("FSType", "fsType", Text),
+    ("ProtectionDomain", "protectionDomain", Str),
+    ("StoragePool", "storagePool", Str),
+    ("StorageMode", "storageMode", Str),
+    ("VolumeName", "volumeName", Str),
+    ("FSType", "fsType", Str),
     ("ReadOnly", "readOnly", Bool),
 ]);
-static LOCAL: Struct = Struct(&[("Path", "path", Text), ("FSType", "fsType", Any)]);
+static LOCAL: Struct = Struct(&[("Path", "path", Str), ("FSType", "fsType", Any)]);
 static STORAGEOS: Struct = Struct(&[
-    ("VolumeName", "volumeName", Text),
-    ("VolumeNamespace", "volumeNamespace", Text),
-    ("FSType", "fsType", Text),
+    ("VolumeName", "volumeName", Str),
+    ("VolumeNamespace", "volumeNamespace", Str),
+    ("FSType", "fsType", Str),
     ("ReadOnly", "readOnly", Bool),
     ("SecretRef", "secretRef", Pointer(&REFERENCE)),
 ]);
 static CSI: Struct = Struct(&[
-    ("Driver", "driver", Text),
-    ("VolumeHandle", "volumeHandle", Text),
+    ("Driver", "driver", Str),
+    ("VolumeHandle", "volumeHandle", Str),
     ("ReadOnly", "readOnly", Bool),
-    ("FSType", "fsType", Text),
+    ("FSType", "fsType", Str),
     ("VolumeAttributes", "volumeAttributes", Any),
     ("ControllerPublishSecretRef", "controllerPublishSecretRef", Pointer(&SECRET)),
     ("NodeStageSecretRef", "nodeStageSecretRef", Pointer(&SECRET)),
