@@ -73,6 +73,7 @@ impl Struct {
                     Some(field) if !is_empty(field) => (field, *inner),
                     _ => continue,
                 },
+                Shape::Fixed(_) => (&Value::Null, shape),
                 shape => (json::field(value, wire), shape),
             };
             if !std::mem::take(first) {

@@ -11,14 +11,22 @@ use serde_json::{Map, Value, json};
 
 static NULL: Value = Value::Null;
 
+// Test builds check that `name` is in the schema of `object`.
+#[cfg(test)]
+use crate::schema_tests::record_lookup;
+
+#[cfg(not(test))]
+fn record_lookup(_object: &Value, _name: &str) {}
+
 /// Returns a field, or `null` if it is missing.
 pub(crate) fn field<'a>(object: &'a Value, name: &str) -> &'a Value {
+    record_lookup(object, name);
     object.get(name).unwrap_or(&NULL)
 }
 
 /// Returns a field unless it is missing or `null`.
 pub(crate) fn non_null<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    object.get(name).filter(|value| !value.is_null())
+    Some(field(object, name)).filter(|value| !value.is_null())
 }
 
 /// Whether a field is present and not `null`, like a non-nil Go pointer.
@@ -28,36 +36,37 @@ pub(crate) fn has(object: &Value, name: &str) -> bool {
 
 /// A text; empty when there is none.
 pub(crate) fn text<'a>(object: &'a Value, name: &str) -> &'a str {
-    object.get(name).and_then(Value::as_str).unwrap_or_default()
+    field(object, name).as_str().unwrap_or_default()
 }
 
 /// Returns an integer field.
 pub(crate) fn int(object: &Value, name: &str) -> Option<i64> {
-    object.get(name).and_then(Value::as_i64)
+    field(object, name).as_i64()
 }
 
 /// Returns a boolean field, or `false` if it is absent.
 pub(crate) fn flag(object: &Value, name: &str) -> bool {
-    object.get(name).and_then(Value::as_bool).unwrap_or_default()
+    field(object, name).as_bool().unwrap_or_default()
 }
 
 /// Returns an array field, or an empty slice if it is absent.
 pub(crate) fn list<'a>(object: &'a Value, name: &str) -> &'a [Value] {
-    object.get(name).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+    field(object, name).as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
 /// Iterates over a map field in key order.
 pub(crate) fn entries<'a>(object: &'a Value, name: &str) -> impl Iterator<Item = (&'a String, &'a Value)> {
-    object.get(name).and_then(Value::as_object).into_iter().flatten()
+    field(object, name).as_object().into_iter().flatten()
 }
 
 /// Returns a map field.
 pub(crate) fn map<'a>(object: &'a Value, name: &str) -> Option<&'a Map<String, Value>> {
-    object.get(name).and_then(Value::as_object)
+    field(object, name).as_object()
 }
 
 /// Sets a field if it is missing or `null`.
 pub(crate) fn default(object: &mut Value, name: &str, value: impl Into<Value>) {
+    record_lookup(object, name);
     if let Some(fields) = object.as_object_mut()
         && fields.get(name).is_none_or(Value::is_null)
     {
@@ -67,6 +76,7 @@ pub(crate) fn default(object: &mut Value, name: &str, value: impl Into<Value>) {
 
 /// Sets a string field if it is absent or empty. Go cannot distinguish the two in a non-pointer field.
 pub(crate) fn default_string(object: &mut Value, name: &str, value: &str) {
+    record_lookup(object, name);
     if let Some(fields) = object.as_object_mut()
         && fields.get(name).is_none_or(|value| value.is_null() || value == "")
     {
@@ -76,6 +86,7 @@ pub(crate) fn default_string(object: &mut Value, name: &str, value: &str) {
 
 /// Sets an integer field if it is absent or 0. Go cannot distinguish the two in a non-pointer field.
 pub(crate) fn default_int(object: &mut Value, name: &str, value: i64) {
+    record_lookup(object, name);
     if let Some(fields) = object.as_object_mut()
         && fields.get(name).is_none_or(|value| value.is_null() || value == 0)
     {
@@ -91,6 +102,7 @@ pub(crate) fn object_at<'a>(object: &'a mut Value, name: &str) -> Option<&'a mut
 
 /// Calls `change` on a field unless it is missing or `null`.
 pub(crate) fn with_field(object: &mut Value, name: &str, change: impl FnOnce(&mut Value)) {
+    record_lookup(object, name);
     if let Some(value) = object.get_mut(name).filter(|value| !value.is_null()) {
         change(value);
     }
@@ -98,12 +110,14 @@ pub(crate) fn with_field(object: &mut Value, name: &str, change: impl FnOnce(&mu
 
 /// Calls `change` on each object in an array field.
 pub(crate) fn for_each_item(object: &mut Value, name: &str, change: impl FnMut(&mut Value)) {
+    record_lookup(object, name);
     let list = object.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten();
     list.filter(|item| item.is_object()).for_each(change);
 }
 
 /// Sets a field unconditionally.
 pub(crate) fn set(object: &mut Value, name: &str, value: impl Into<Value>) {
+    record_lookup(object, name);
     if let Some(fields) = object.as_object_mut() {
         fields.insert(name.to_owned(), value.into());
     }
@@ -111,6 +125,7 @@ pub(crate) fn set(object: &mut Value, name: &str, value: impl Into<Value>) {
 
 /// Removes a field.
 pub(crate) fn remove_field(object: &mut Value, name: &str) {
+    record_lookup(object, name);
     if let Some(fields) = object.as_object_mut() {
         fields.remove(name);
     }
@@ -118,6 +133,7 @@ pub(crate) fn remove_field(object: &mut Value, name: &str) {
 
 /// Copies a field from `source`, or removes it if `source` lacks it.
 pub(crate) fn copy_field(object: &mut Value, source: &Value, name: &str) {
+    record_lookup(object, name);
     match (object.as_object_mut(), source.get(name)) {
         (Some(fields), Some(value)) => {
             fields.insert(name.to_owned(), value.clone());

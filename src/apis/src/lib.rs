@@ -40,6 +40,9 @@ mod resource;
 mod scheduling;
 mod storage;
 
+#[cfg(test)]
+mod schema_tests;
+
 use apimachinery::{
     field::{ErrorList, Path},
     names,

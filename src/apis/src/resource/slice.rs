@@ -82,7 +82,7 @@ fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorLi
         checks::immutable_string(errors, &path.child("driver"), spec, old, "driver");
         checks::immutable(errors, &path.child("nodeName"), spec, old, "nodeName");
     }
-    check_node_selection(spec, path, errors);
+    check_node_selection(spec, &["allNodes", "perDeviceNodeSelection"], path, errors);
     let (devices, counters) = (list(spec, "devices"), list(spec, "sharedCounters"));
     if !devices.is_empty() && !counters.is_empty() {
         errors.push(FieldError::invalid(path, "", "only one of `sharedCounters` or `devices` is allowed"));
@@ -100,8 +100,9 @@ fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorLi
     check_counters(counters, &path.child("sharedCounters"), errors);
 }
 
-/// Requires exactly one way of selecting the nodes that can use the devices.
-fn check_node_selection(object: &Value, path: &Path, errors: &mut ErrorList) {
+/// Requires exactly one way of selecting the nodes that can use the devices. `flags` are the boolean options that
+/// `object` has besides `nodeName` and `nodeSelector`.
+fn check_node_selection(object: &Value, flags: &[&str], path: &Path, errors: &mut ErrorList) {
     let mut set = Vec::new();
     if has(object, "nodeName") {
         let (path, name) = (path.child("nodeName"), text(object, "nodeName"));
@@ -124,7 +125,7 @@ fn check_node_selection(object: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, terms.unwrap_or_default(), detail));
         }
     }
-    for name in ["allNodes", "perDeviceNodeSelection"] {
+    for &name in flags {
         if !has(object, name) {
             continue;
         }
@@ -177,7 +178,7 @@ fn check_device(device: &Value, per_device: bool, path: &Path, errors: &mut Erro
     let node_fields = ["nodeName", "nodeSelector", "allNodes"].into_iter().filter(|name| has(device, name));
     let node_fields: Vec<String> = node_fields.map(|name| format!("`{name}`")).collect();
     if per_device {
-        check_node_selection(device, path, errors);
+        check_node_selection(device, &["allNodes"], path, errors);
     } else if !node_fields.is_empty() {
         let detail = "`nodeName`, `nodeSelector` and `allNodes` can only be set if `perDeviceNodeSelection` is set to true in the ResourceSlice spec";
         errors.push(FieldError::invalid(path, Value::Null, detail));

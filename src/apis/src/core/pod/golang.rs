@@ -30,7 +30,6 @@ pub(crate) fn render(spec: &Value) -> String {
 }
 
 static LOCAL_REF: Struct = Struct(&[("Name", "name", Str)]);
-static SECRET_REF: Struct = Struct(&[("Name", "name", Str), ("Namespace", "namespace", Str)]);
 static KEY_REF: Struct = Struct(&[("Name", "name", Str), ("Key", "key", Str), ("Optional", "optional", Any)]);
 static FIELD_REF: Struct = Struct(&[("APIVersion", "apiVersion", Str), ("FieldPath", "fieldPath", Str)]);
 static RESOURCE_REF: Struct =
@@ -273,7 +272,7 @@ static IMAGE: Struct = Struct(&[("Reference", "reference", Str), ("PullPolicy", 
 static FLEX: Struct = Struct(&[
     ("Driver", "driver", Str),
     ("FSType", "fsType", Str),
-    ("SecretRef", "secretRef", Pointer(&SECRET_REF)),
+    ("SecretRef", "secretRef", Pointer(&LOCAL_REF)),
     ("ReadOnly", "readOnly", Bool),
     ("Options", "options", Any),
 ]);
@@ -348,3 +347,14 @@ static SPEC: Struct = Struct(&[
     ("HostnameOverride", "hostnameOverride", Any),
     ("SchedulingGroup", "schedulingGroup", Any),
 ]);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn flex_volume_secret_renders_as_local_reference() {
+        let rendered = render(&json!({"volumes": [{"flexVolume": {"secretRef": {"name": "s"}}}]}));
+        assert!(rendered.contains(r#""SecretRef":{"Name":"s"},"#), "{rendered}");
+    }
+}
