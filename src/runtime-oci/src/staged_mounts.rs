@@ -145,7 +145,7 @@ fn make_reachable(dir: &Path) -> io::Result<()> {
     let is_private = |path: &&Path| fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 1 == 0);
     let Some(outermost) = dir.ancestors().skip(1).filter(is_private).last() else { return Ok(()) };
     let tree = Tree::at(dir)?;
-    rustix::mount::mount("folders", outermost, "tmpfs", MountFlags::empty(), c"size=64k,mode=755")?;
+    rustix::mount::mount("parents", outermost, "tmpfs", MountFlags::empty(), c"size=64k,mode=755")?;
     fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
     tree.put(dir)
 }

@@ -234,7 +234,7 @@ mod tests {
     fn missing_command_or_user_is_an_error() {
         let nothing = v1::ContainerConfig { command: Vec::new(), ..with(Default::default()) };
         assert!(build(&nothing, &Image::default()).expect_err("nothing to run").contains("no command"));
-        let image = Image { user: "nobody-knows".to_owned(), ..Image::default() };
-        assert!(build(&with(Default::default()), &image).expect_err("no such user").contains("nobody-knows"));
+        let image = Image { user: "no-such-user".to_owned(), ..Image::default() };
+        assert!(build(&with(Default::default()), &image).expect_err("no such user").contains("no-such-user"));
     }
 }

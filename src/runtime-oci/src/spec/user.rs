@@ -197,7 +197,7 @@ mod tests {
         assert_eq!(found("33"), found("web"));
         assert_eq!(found("web:staff"), Ok((33, 50, vec![50, 4], "/srv".to_owned())));
         assert_eq!(found("1000:7"), Ok((1000, 7, vec![7], "/".to_owned())));
-        assert!(found("nobody").expect_err("unknown").contains("unable to find user nobody"));
+        assert!(found("absent").expect_err("unknown").contains("unable to find user absent"));
         assert!(found("web:none").expect_err("unknown").contains("group none"));
         assert!(found("none").is_err());
         // These would truncate to root or to -1.
