@@ -1,9 +1,10 @@
-//! Spans of time as people read them: `kubectl`'s ages, and Go's duration texts.
+//! Formatting and parsing of durations: the ages that `kubectl get` prints, and Go's `time.Duration` syntax.
 
 use jiff::Timestamp;
 use serde_json::Value;
 
-/// An age in two or three significant figures: `5m3s`, `47h`, `3d4h`; `<invalid>` for the future.
+/// Formats an age with two or three significant figures, such as `5m3s`, `47h` or `3d4h` (upstream: `HumanDuration`).
+/// An age more than a second in the future is `<invalid>`.
 pub fn human(seconds: i64) -> String {
     match seconds {
         ..-1 => return "<invalid>".into(),
@@ -11,30 +12,30 @@ pub fn human(seconds: i64) -> String {
         0..120 => return format!("{seconds}s"),
         _ => {}
     }
-    let two = |large: i64, unit: char, small: i64, small_unit: char| {
+    let two_units = |large: i64, unit: char, small: i64, small_unit: char| {
         if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
     };
     let (minutes, hours) = (seconds / 60, seconds / 3600);
     if minutes < 10 {
-        two(minutes, 'm', seconds % 60, 's')
+        two_units(minutes, 'm', seconds % 60, 's')
     } else if minutes < 180 {
         format!("{minutes}m")
     } else if hours < 8 {
-        two(hours, 'h', minutes % 60, 'm')
+        two_units(hours, 'h', minutes % 60, 'm')
     } else if hours < 48 {
         format!("{hours}h")
     } else if hours < 24 * 8 {
-        two(hours / 24, 'd', hours % 24, 'h')
+        two_units(hours / 24, 'd', hours % 24, 'h')
     } else if hours < 24 * 365 * 2 {
         format!("{}d", hours / 24)
     } else if hours < 24 * 365 * 8 {
-        two(hours / 24 / 365, 'y', hours / 24 % 365, 'd')
+        two_units(hours / 24 / 365, 'y', hours / 24 % 365, 'd')
     } else {
         format!("{}y", hours / 24 / 365)
     }
 }
 
-/// The age of a time stamp at `now`; `<unknown>` for none.
+/// Formats the age of an RFC 3339 timestamp at `now`. A missing or malformed timestamp is `<unknown>`.
 pub fn since(time: Option<&Value>, now: Timestamp) -> String {
     let time = time.and_then(Value::as_str).and_then(|text| text.parse::<Timestamp>().ok());
     match time {
@@ -43,13 +44,13 @@ pub fn since(time: Option<&Value>, now: Timestamp) -> String {
     }
 }
 
-/// Whole seconds between two moments, cut towards zero.
+/// Returns the seconds from `from` to `to`, truncated towards zero.
 pub fn whole_seconds(from: Timestamp, to: Timestamp) -> i64 {
     to.duration_since(from).as_secs()
 }
 
-/// A span as Go's `time.Duration` writes it: `1h0m0s`, `1.5s`, `300ms`.
-pub fn go(nanos: i64) -> String {
+/// Formats nanoseconds as Go's `Duration.String` does: `1h0m0s`, `1.5s`, `300ms`.
+pub fn format_go(nanos: i64) -> String {
     let sign = if nanos < 0 { "-" } else { "" };
     let size = nanos.unsigned_abs();
     let decimal = |size: u64, unit: u64, suffix: &str| {
@@ -79,7 +80,7 @@ pub fn go(nanos: i64) -> String {
     format!("{sign}{text}")
 }
 
-/// Reads a span that Go's `time.ParseDuration` takes, in nanoseconds.
+/// Parses the syntax of Go's `time.ParseDuration` into nanoseconds. Returns `None` on a syntax error or overflow.
 pub fn parse_go(text: &str) -> Option<i64> {
     let (negative, mut rest) = match text.strip_prefix('-') {
         Some(rest) => (true, rest),
@@ -122,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ages_read_as_in_kubectl() {
+    fn ages_match_kubectl() {
         let cases = [
             (-5, "<invalid>"),
             (-1, "0s"),
@@ -149,16 +150,16 @@ mod tests {
     }
 
     #[test]
-    fn an_object_without_a_time_is_of_unknown_age() {
+    fn missing_timestamp_has_unknown_age() {
         assert_eq!(since(None, Timestamp::UNIX_EPOCH), "<unknown>");
         let time = Value::from("1970-01-01T00:00:00Z");
         assert_eq!(since(Some(&time), Timestamp::from_second(65).expect("in range")), "65s");
     }
 
     #[test]
-    fn spans_read_and_write_as_in_go() {
+    fn go_durations_round_trip() {
         for text in ["1h0m0s", "1.5s", "300ms", "2m30s", "0s", "-5s", "1ns"] {
-            assert_eq!(go(parse_go(text).expect(text)), text);
+            assert_eq!(format_go(parse_go(text).expect(text)), text);
         }
         assert_eq!(parse_go("5"), None);
         assert_eq!(parse_go(""), None);

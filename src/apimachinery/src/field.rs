@@ -1,4 +1,4 @@
-//! Where in an object something is wrong, and how the API words it: Kubernetes' `field.Path` and `field.Error`.
+//! Field paths and validation errors (upstream: `field.Path`, `field.Error` and `field.ErrorList`).
 
 use std::{collections::HashSet, fmt};
 
@@ -6,47 +6,47 @@ use serde_json::Value;
 
 use crate::gotext;
 
-/// The place of a field: `spec.containers[0].ports[http]`.
+/// The path to a field, such as `spec.containers[0].ports[http]`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 pub struct Path(String);
 
 impl Path {
-    /// A path from the root of an object; dots in `name` are taken as they are.
+    /// Creates a path from the root of an object. `name` is used verbatim, including any dots.
     pub fn new(name: impl Into<String>) -> Self {
         Self(name.into())
     }
 
-    /// The root itself, whose children have no prefix.
+    /// Returns the empty path, whose children have no prefix.
     pub fn root() -> Self {
         Self(String::new())
     }
 
-    /// A field of this one.
+    /// Appends `.name`.
     #[must_use]
     pub fn child(&self, name: &str) -> Self {
         if self.0.is_empty() { Self(name.to_owned()) } else { Self(format!("{}.{name}", self.0)) }
     }
 
-    /// An element of this list.
+    /// Appends the list index `[index]`.
     #[must_use]
     pub fn index(&self, index: usize) -> Self {
         Self(format!("{}[{index}]", self.0))
     }
 
-    /// A value of this map.
+    /// Appends the map key `[key]`.
     #[must_use]
     pub fn key(&self, key: &str) -> Self {
         Self(format!("{}[{key}]", self.0))
     }
 
-    /// The path as text; empty for the root.
+    /// Returns the path as a string. Unlike with `Display`, the root is empty.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 }
 
 impl fmt::Display for Path {
-    /// The root reads `<nil>`, as in Go.
+    /// The root prints as `<nil>`, as in Go.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.0.is_empty() { "<nil>" } else { &self.0 })
     }
@@ -58,38 +58,38 @@ impl From<&str> for Path {
     }
 }
 
-/// What is wrong with a field.
+/// The category of a validation error (upstream: `field.ErrorType`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Something it refers to is missing.
+    /// The value refers to something that does not exist.
     NotFound,
-    /// It must be set.
+    /// The field must be set.
     Required,
-    /// It must be unique.
+    /// The value must be unique.
     Duplicate,
-    /// Its value is wrong.
+    /// The value is malformed or out of range.
     Invalid,
-    /// Its value is none of an enumeration.
+    /// The value is not one of the enum's values.
     NotSupported,
-    /// It may not be set (to this) here.
+    /// The field or value is not allowed in this context.
     Forbidden,
-    /// A text is too long.
+    /// A string is too long.
     TooLong,
-    /// A list is too long.
+    /// A list has too many items.
     TooMany,
-    /// A list is too short.
+    /// A list has too few items.
     TooFew,
-    /// A text is too short.
+    /// A string is too short.
     TooShort,
-    /// It could not be checked.
+    /// Validation itself failed.
     Internal,
-    /// It is of a wrong type.
+    /// The value has the wrong type.
     TypeInvalid,
 }
 
 impl ErrorKind {
-    /// The reason of a status cause.
+    /// Returns the `reason` of the corresponding `StatusCause`.
     pub fn reason(self) -> &'static str {
         match self {
             Self::NotFound => "FieldValueNotFound",
@@ -126,21 +126,21 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// One finding of validation.
+/// A validation error for one field.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FieldError {
-    /// What is wrong.
+    /// The category, which determines the start of the message.
     pub kind: ErrorKind,
-    /// Where, as text.
+    /// The rendered path of the field.
     pub field: String,
-    /// The value that is wrong; `None` is not shown.
+    /// The offending value. `None` omits it from the message.
     pub value: Option<Value>,
-    /// More words; may be empty.
+    /// An explanation appended to the message. May be empty.
     pub detail: String,
 }
 
 impl FieldError {
-    /// An error of any kind.
+    /// Creates an error of any kind. Prefer the specific constructors.
     pub fn new(kind: ErrorKind, path: &Path, value: Option<Value>, detail: impl Into<String>) -> Self {
         Self { kind, field: path.to_string(), value, detail: detail.into() }
     }
@@ -155,12 +155,12 @@ impl FieldError {
         Self::new(ErrorKind::Invalid, path, Some(value.into()), detail)
     }
 
-    /// `Invalid value: "…": …` about a type.
+    /// `Invalid value: "…": …` for a value of the wrong type.
     pub fn type_invalid(path: &Path, value: impl Into<Value>, detail: impl Into<String>) -> Self {
         Self::new(ErrorKind::TypeInvalid, path, Some(value.into()), detail)
     }
 
-    /// `Unsupported value: "…": supported values: "…", "…"`, the values in the order given.
+    /// `Unsupported value: "…": supported values: "…", "…"`, listing `supported` in the given order.
     pub fn not_supported<T: AsRef<str>>(path: &Path, value: impl Into<Value>, supported: &[T]) -> Self {
         let quoted: Vec<_> = supported.iter().map(|value| gotext::quote(value.as_ref())).collect();
         let detail = if quoted.is_empty() { String::new() } else { format!("supported values: {}", quoted.join(", ")) };
@@ -211,9 +211,9 @@ impl FieldError {
         Self::new(ErrorKind::Internal, path, None, detail)
     }
 
-    /// The words without the field's name.
+    /// Returns the message without the field path (upstream: `ErrorBody`).
     pub fn body(&self) -> String {
-        let mut words = match &self.value {
+        let mut body = match &self.value {
             None => self.kind.to_string(),
             Some(Value::String(text)) => format!("{}: {}", self.kind, gotext::quote(text)),
             Some(Value::Number(number)) if number.is_f64() => {
@@ -222,10 +222,10 @@ impl FieldError {
             Some(value) => format!("{}: {}", self.kind, gotext::json(value)),
         };
         if !self.detail.is_empty() {
-            words.push_str(": ");
-            words.push_str(&self.detail);
+            body.push_str(": ");
+            body.push_str(&self.detail);
         }
-        words
+        body
     }
 }
 
@@ -237,53 +237,54 @@ impl fmt::Display for FieldError {
 
 impl std::error::Error for FieldError {}
 
-/// All findings of a validation, in the order found.
+/// Validation errors, in the order in which they were found.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct ErrorList(Vec<FieldError>);
 
 impl ErrorList {
-    /// Nothing found.
+    /// Creates an empty list.
     pub const fn new() -> Self {
         Self(Vec::new())
     }
 
-    /// Adds a finding.
+    /// Appends an error, without deduplicating.
     pub fn push(&mut self, error: FieldError) {
         self.0.push(error);
     }
 
-    /// Adds findings.
+    /// Appends several errors, without deduplicating.
     pub fn extend(&mut self, errors: impl IntoIterator<Item = FieldError>) {
         self.0.extend(errors);
     }
 
-    /// Whether nothing was found.
+    /// Returns whether validation passed.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// How much was found.
+    /// Returns the number of errors, including duplicates.
     pub fn len(&self) -> usize {
         self.0.len()
     }
 
-    /// One by one.
+    /// Iterates over the errors in insertion order.
     pub fn iter(&self) -> std::slice::Iter<'_, FieldError> {
         self.0.iter()
     }
 
-    /// All in one text, equal ones said once: alone as it is, more in brackets; `None` when nothing was found.
+    /// Deduplicates the messages and joins them with [`aggregate`].
     pub fn aggregate(&self) -> Option<String> {
         let mut seen = HashSet::new();
-        let texts: Vec<String> =
+        let messages: Vec<String> =
             self.0.iter().map(ToString::to_string).filter(|text| seen.insert(text.clone())).collect();
-        aggregate(&texts)
+        aggregate(&messages)
     }
 }
 
-/// Texts of several errors in one, as Go's `errors.Aggregate` says them.
-pub fn aggregate(texts: &[String]) -> Option<String> {
-    match texts {
+/// Joins messages as Go's `errors.Aggregate` does: one message verbatim, several in brackets. Returns `None` if there
+/// are none.
+pub fn aggregate(messages: &[String]) -> Option<String> {
+    match messages {
         [] => None,
         [one] => Some(one.clone()),
         many => Some(format!("[{}]", many.join(", "))),
@@ -344,12 +345,12 @@ mod tests {
 
     use super::*;
 
-    fn text(error: &FieldError) -> String {
+    fn message(error: &FieldError) -> String {
         error.to_string()
     }
 
     #[test]
-    fn a_path_reads_as_in_kubernetes() {
+    fn path_formats_as_in_kubernetes() {
         let path = Path::new("spec").child("containers").index(0).child("env").key("A").child("name");
         assert_eq!(path.to_string(), "spec.containers[0].env[A].name");
         assert_eq!(Path::root().to_string(), "<nil>");
@@ -357,23 +358,23 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_has_its_words() {
+    fn each_error_kind_has_upstream_message() {
         let path = Path::new("f");
-        assert_eq!(text(&FieldError::required(&path, "")), "f: Required value");
-        assert_eq!(text(&FieldError::required(&path, "is missing")), "f: Required value: is missing");
-        assert_eq!(text(&FieldError::invalid(&path, "a\"b", "no")), "f: Invalid value: \"a\\\"b\": no");
-        assert_eq!(text(&FieldError::invalid(&path, 5, "no")), "f: Invalid value: 5: no");
-        assert_eq!(text(&FieldError::invalid(&path, Value::Null, "no")), "f: Invalid value: null: no");
+        assert_eq!(message(&FieldError::required(&path, "")), "f: Required value");
+        assert_eq!(message(&FieldError::required(&path, "is missing")), "f: Required value: is missing");
+        assert_eq!(message(&FieldError::invalid(&path, "a\"b", "no")), "f: Invalid value: \"a\\\"b\": no");
+        assert_eq!(message(&FieldError::invalid(&path, 5, "no")), "f: Invalid value: 5: no");
+        assert_eq!(message(&FieldError::invalid(&path, Value::Null, "no")), "f: Invalid value: null: no");
         let supported = FieldError::not_supported(&path, json!(["Some"]), &["All"]);
-        assert_eq!(text(&supported), "f: Unsupported value: [\"Some\"]: supported values: \"All\"");
-        assert_eq!(text(&FieldError::duplicate(&path, json!({"Name": ""}))), "f: Duplicate value: {\"Name\":\"\"}");
-        assert_eq!(text(&FieldError::too_long(&path, 63)), "f: Too long: may not be more than 63 bytes");
-        assert_eq!(text(&FieldError::too_many(&path, 5, 1)), "f: Too many: 5: must have at most 1 item");
-        assert_eq!(text(&FieldError::forbidden(&path, "not now")), "f: Forbidden: not now");
+        assert_eq!(message(&supported), "f: Unsupported value: [\"Some\"]: supported values: \"All\"");
+        assert_eq!(message(&FieldError::duplicate(&path, json!({"Name": ""}))), "f: Duplicate value: {\"Name\":\"\"}");
+        assert_eq!(message(&FieldError::too_long(&path, 63)), "f: Too long: may not be more than 63 bytes");
+        assert_eq!(message(&FieldError::too_many(&path, 5, 1)), "f: Too many: 5: must have at most 1 item");
+        assert_eq!(message(&FieldError::forbidden(&path, "not now")), "f: Forbidden: not now");
     }
 
     #[test]
-    fn several_errors_stand_in_brackets() {
+    fn multiple_errors_are_bracketed() {
         let path = Path::new("f");
         let list = ErrorList::from(vec![FieldError::required(&path, ""), FieldError::forbidden(&path, "x")]);
         assert_eq!(list.aggregate().as_deref(), Some("[f: Required value, f: Forbidden: x]"));

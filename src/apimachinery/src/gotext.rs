@@ -1,10 +1,11 @@
-//! Texts as Go's `fmt` and `strconv` write them: clients and people read error messages, so they are part of the protocol.
+//! Formats values as Go's `fmt` and `strconv` do. Clients match on error messages, so their formatting is part of the
+//! API.
 
 use std::fmt::Write as _;
 
 use serde_json::Value;
 
-/// `%q` of a string.
+/// Formats a string as `%q`.
 pub fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
@@ -41,7 +42,7 @@ fn is_printable(c: char) -> bool {
         && !matches!(c as u32, 0xad | 0x200b..=0x200f | 0x2028..=0x202e | 0x2060..=0x206f | 0xfeff | 0xfff9..=0xfffb | 0xe000..=0xf8ff)
 }
 
-/// JSON as Go's `json.Marshal` writes it: keys in order, `<`, `>` and `&` escaped.
+/// Serializes as Go's `json.Marshal` does: keys are sorted, and `<`, `>` and `&` are escaped.
 pub fn json(value: &Value) -> String {
     let plain = value.to_string();
     if !plain.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
@@ -61,7 +62,7 @@ pub fn json(value: &Value) -> String {
     out
 }
 
-/// `%v` of a decoded JSON value: `map[a:1 b:[x y]]`, `<nil>`.
+/// Formats an unstructured value as `%v`, such as `map[a:1 b:[x y]]` or `<nil>`.
 pub fn plain(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".into(),
@@ -81,7 +82,7 @@ pub fn plain(value: &Value) -> String {
     }
 }
 
-/// `%T` of a decoded JSON value.
+/// Returns the Go type (`%T`) of an unstructured value.
 pub fn type_name(value: &Value) -> &'static str {
     match value {
         Value::Null => "<nil>",
@@ -94,7 +95,7 @@ pub fn type_name(value: &Value) -> &'static str {
     }
 }
 
-/// `%v` of a float: the shortest digits, with an exponent from 1e21 on and below 1e-4.
+/// Formats a float as `%v`: the shortest representation, with an exponent at or above 1e21 and below 1e-4.
 pub fn float(value: f64) -> String {
     if value == 0.0 {
         return "0".into();
@@ -130,12 +131,12 @@ mod tests {
     }
 
     #[test]
-    fn escapes_what_html_would_read() {
+    fn json_escapes_html_characters() {
         assert_eq!(json(&json!({"a": "<&>"})), "{\"a\":\"\\u003c\\u0026\\u003e\"}");
     }
 
     #[test]
-    fn floats_have_gos_exponents() {
+    fn floats_use_go_exponent_format() {
         assert_eq!(float(1.5), "1.5");
         assert_eq!(float(1e21), "1e+21");
         assert_eq!(float(0.00001), "1e-05");

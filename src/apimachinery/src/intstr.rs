@@ -1,22 +1,22 @@
-//! `IntOrString`: a number, or a name or percentage.
+//! `IntOrString`: a field that holds either an integer or a string, such as a port name or a percentage.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// A number or a text.
+/// An integer or a string (upstream: `intstr.IntOrString`).
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum IntOrString {
-    /// A number.
+    /// An absolute number, such as a port or a replica count.
     Int(i32),
-    /// A text.
+    /// A name, or a percentage such as `25%`.
     String(String),
 }
 
 impl IntOrString {
-    /// Reads a JSON value; `None` when it is neither.
+    /// Converts a JSON value. Returns `None` unless it is a string or fits an `i32`.
     pub fn from_json(value: &Value) -> Option<Self> {
         match value {
             Value::String(text) => Some(Self::String(text.clone())),
@@ -25,7 +25,8 @@ impl IntOrString {
         }
     }
 
-    /// The number it is or, when it is a percentage, that share of `total`, rounded up or down; `None` for another text.
+    /// Returns the integer, or the percentage of `total` rounded up or down (upstream:
+    /// `GetScaledValueFromIntOrPercent`). Returns `None` for any other string.
     pub fn scaled(&self, total: i64, round_up: bool) -> Option<i64> {
         match self {
             Self::Int(number) => Some(i64::from(*number)),
@@ -37,7 +38,7 @@ impl IntOrString {
         }
     }
 
-    /// The percentage it is; `None` when it is something else.
+    /// Returns `25` for `"25%"`, and `None` if the value is not a percentage.
     pub fn percent(&self) -> Option<i64> {
         match self {
             Self::Int(_) => None,
@@ -62,8 +63,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentages_round_as_asked() {
-        let quarter = IntOrString::from_json(&json!("25%")).expect("a text");
+    fn percentages_round_up_or_down() {
+        let quarter = IntOrString::from_json(&json!("25%")).expect("valid IntOrString");
         assert_eq!(quarter.scaled(10, true), Some(3));
         assert_eq!(quarter.scaled(10, false), Some(2));
         assert_eq!(IntOrString::Int(7).scaled(10, true), Some(7));
@@ -71,9 +72,9 @@ mod tests {
     }
 
     #[test]
-    fn it_is_written_as_it_was_read() {
+    fn json_round_trips() {
         for value in [json!(80), json!("http")] {
-            let read = IntOrString::from_json(&value).expect("either");
+            let read = IntOrString::from_json(&value).expect("valid IntOrString");
             assert_eq!(serde_json::to_value(read).expect("JSON"), value);
         }
         assert_eq!(IntOrString::from_json(&json!(true)), None);

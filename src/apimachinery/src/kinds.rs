@@ -1,7 +1,7 @@
-//! The table of kinds: every group, version and resource that the API serves, with its verbs, names and subresources.
+//! The registry of built-in API resources: every group, version and resource, with its verbs, names and subresources.
 //!
-//! The table is data (`data/discovery.json`), in the order in which discovery shows it. Routes, discovery, storage, OpenAPI and printing
-//! are driven by it; a kind that is not in it does not exist.
+//! It is loaded from `data/discovery.json`, in discovery order. Routing, discovery, storage, OpenAPI and table printing
+//! are all driven by it, so a built-in kind that is missing here is not served.
 
 use std::{collections::HashMap, sync::LazyLock};
 
@@ -9,103 +9,103 @@ use serde::Deserialize;
 
 const DISCOVERY: &str = include_str!("../data/discovery.json");
 
-/// A group, a version of it, and a kind there.
+/// Identifies a kind in one API group and version.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Default)]
 pub struct GroupVersionKind {
-    /// The group; empty for core.
+    /// The API group. Empty for the core group.
     pub group: String,
-    /// The version.
+    /// The API version, without the group.
     pub version: String,
-    /// The kind.
+    /// The kind, such as `Deployment`.
     pub kind: String,
 }
 
 impl GroupVersionKind {
-    /// Names a kind.
+    /// Creates a GVK without validating it.
     pub fn new(group: impl Into<String>, version: impl Into<String>, kind: impl Into<String>) -> Self {
         Self { group: group.into(), version: version.into(), kind: kind.into() }
     }
 
-    /// `apps/v1`, or `v1`.
+    /// Returns the `apiVersion`, such as `apps/v1` or `v1`.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)
     }
 }
 
-/// `apps/v1`, or `v1` in the core group.
+/// Joins a group and version into an `apiVersion`: `apps/v1`, or `v1` for the core group.
 pub fn api_version(group: &str, version: &str) -> String {
     if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") }
 }
 
-/// Group and version of an `apiVersion`; the group of `v1` is empty.
+/// Splits an `apiVersion` into group and version. The group of `v1` is empty.
 pub fn split_api_version(api_version: &str) -> (&str, &str) {
     api_version.split_once('/').unwrap_or(("", api_version))
 }
 
-/// Something below an object: `status`, `scale`, `log`.
+/// A subresource, such as `status`, `scale` or `log`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Subresource {
-    /// Its name, without the resource's.
+    /// The name, without the parent resource.
     pub name: String,
-    /// Group of its kind; empty (with an empty version) when it is that of the resource.
+    /// The group of its kind. Meaningful only if `version` is set.
     pub group: String,
-    /// Version of its kind; empty when group and version are those of the resource.
+    /// The version of its kind. Empty if the group and version are those of the parent resource.
     pub version: String,
-    /// Its kind.
+    /// The kind of its responses, such as `Scale`.
     pub kind: String,
-    /// What can be done with it, sorted.
+    /// The supported verbs, sorted.
     pub verbs: Vec<String>,
-    /// Kinds that it takes beside its own.
+    /// Further kinds that it accepts in requests.
     pub accepted_types: Vec<GroupVersionKind>,
 }
 
-/// One resource of one version.
+/// An API resource in one version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ResourceInfo {
-    /// The group; empty for core.
+    /// The API group. Empty for the core group.
     pub group: String,
-    /// The version.
+    /// The API version, without the group.
     pub version: String,
-    /// The plural name.
+    /// The plural name used in URLs, such as `pods`.
     pub resource: String,
-    /// The singular name.
+    /// The singular name, such as `pod`.
     pub singular: String,
     /// The kind of its objects.
     pub kind: String,
-    /// Whether its objects are in namespaces.
+    /// Whether the resource is namespaced rather than cluster-scoped.
     pub namespaced: bool,
-    /// What can be done with it, sorted.
+    /// The supported verbs, sorted.
     pub verbs: Vec<String>,
-    /// Short names, as `po`.
+    /// Short names, such as `po`.
     pub short_names: Vec<String>,
-    /// Categories, as `all`.
+    /// Categories, such as `all`.
     pub categories: Vec<String>,
-    /// What is below its objects.
+    /// The subresources of its objects.
     pub subresources: Vec<Subresource>,
 }
 
 impl ResourceInfo {
-    /// `apps/v1`, or `v1`.
+    /// Returns the `apiVersion`, such as `apps/v1` or `v1`.
     pub fn api_version(&self) -> String {
         api_version(&self.group, &self.version)
     }
 
-    /// The kind with its group and version.
+    /// Returns the group, version and kind of its objects.
     pub fn gvk(&self) -> GroupVersionKind {
         GroupVersionKind::new(&self.group, &self.version, &self.kind)
     }
 
-    /// Whether `verb` can be done with it.
+    /// Returns whether the resource supports `verb`.
     pub fn has_verb(&self, verb: &str) -> bool {
-        self.verbs.iter().any(|own| own == verb)
+        self.verbs.iter().any(|supported| supported == verb)
     }
 
-    /// A subresource by name.
+    /// Looks up a subresource by name.
     pub fn subresource(&self, name: &str) -> Option<&Subresource> {
         self.subresources.iter().find(|sub| sub.name == name)
     }
 
-    /// Group, version and kind of a subresource's objects.
+    /// Returns the GVK of a subresource, defaulting to this resource's group and version.
     pub fn subresource_gvk(&self, sub: &Subresource) -> GroupVersionKind {
         if sub.version.is_empty() {
             GroupVersionKind::new(&self.group, &self.version, &sub.kind)
@@ -114,28 +114,28 @@ impl ResourceInfo {
         }
     }
 
-    /// Whether its objects are kept, rather than answered and forgotten as reviews are.
+    /// Returns whether objects are persisted. Reviews and bindings are not.
     pub fn is_stored(&self) -> bool {
         self.has_verb("watch")
     }
 
-    /// `/api/v1` or `/apis/apps/v1`.
+    /// Returns the URL prefix, such as `/api/v1` or `/apis/apps/v1`.
     pub fn base_path(&self) -> String {
         base_path(&self.group, &self.version)
     }
 }
 
-/// `/api/v1` or `/apis/apps/v1`.
+/// Returns the URL prefix of a group version, such as `/api/v1` or `/apis/apps/v1`.
 pub fn base_path(group: &str, version: &str) -> String {
     if group.is_empty() { format!("/api/{version}") } else { format!("/apis/{group}/{version}") }
 }
 
-/// A group with its versions, preferred first.
+/// An API group and its served versions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// The group; empty for core.
+    /// The group name. Empty for the core group.
     pub name: String,
-    /// Its versions, preferred first.
+    /// The versions, with the preferred one first.
     pub versions: Vec<String>,
 }
 
@@ -149,17 +149,16 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// The table, read once.
+    /// Returns the registry, which is parsed on first use.
     pub fn builtin() -> &'static Self {
-        static TABLE: LazyLock<Registry> = LazyLock::new(|| {
-            let file: File = serde_json::from_str(DISCOVERY)
-                .expect("the embedded discovery data has the form that it was written in");
+        static REGISTRY: LazyLock<Registry> = LazyLock::new(|| {
+            let file: DiscoveryFile = serde_json::from_str(DISCOVERY).expect("embedded discovery.json is valid");
             Registry::from_file(file)
         });
-        &TABLE
+        &REGISTRY
     }
 
-    fn from_file(file: File) -> Self {
+    fn from_file(file: DiscoveryFile) -> Self {
         let mut groups = Vec::new();
         let mut resources = Vec::new();
         for group in file.core.items.into_iter().chain(file.groups.items) {
@@ -178,7 +177,7 @@ impl Registry {
         for (index, info) in resources.iter().enumerate() {
             let key = |name: &str| (info.group.clone(), info.version.clone(), name.to_owned());
             by_resource.insert(key(&info.resource), index);
-            // Bindings and the like share no kind with a stored resource; of two the stored one is meant.
+            // If two resources share a kind, the lookup by kind returns the one that is persisted.
             let slot = by_kind.entry(key(&info.kind)).or_insert(index);
             if info.is_stored() {
                 *slot = index;
@@ -187,40 +186,40 @@ impl Registry {
         Self { groups, resources, by_resource, by_kind }
     }
 
-    /// All groups, core first, in the order of discovery.
+    /// Returns all groups in discovery order, starting with the core group.
     pub fn groups(&self) -> &[GroupInfo] {
         &self.groups
     }
 
-    /// All resources, in the order of discovery.
+    /// Returns all resources in discovery order.
     pub fn resources(&self) -> &[ResourceInfo] {
         &self.resources
     }
 
-    /// The resources of one version.
-    pub fn of_version<'a>(&'a self, group: &'a str, version: &'a str) -> impl Iterator<Item = &'a ResourceInfo> {
+    /// Iterates over the resources of one group version.
+    pub fn resources_in<'a>(&'a self, group: &'a str, version: &'a str) -> impl Iterator<Item = &'a ResourceInfo> {
         self.resources.iter().filter(move |info| info.group == group && info.version == version)
     }
 
-    /// A resource by its plural name.
+    /// Looks up a resource by its plural name.
     pub fn resource(&self, group: &str, version: &str, resource: &str) -> Option<&ResourceInfo> {
         let index = self.by_resource.get(&(group.to_owned(), version.to_owned(), resource.to_owned()))?;
         self.resources.get(*index)
     }
 
-    /// A resource by its kind.
+    /// Looks up a resource by its kind.
     pub fn kind(&self, group: &str, version: &str, kind: &str) -> Option<&ResourceInfo> {
         let index = self.by_kind.get(&(group.to_owned(), version.to_owned(), kind.to_owned()))?;
         self.resources.get(*index)
     }
 
-    /// The resource in the preferred version that has it.
+    /// Looks up a resource by its plural name, in the most preferred version that serves it.
     pub fn preferred(&self, group: &str, resource: &str) -> Option<&ResourceInfo> {
         let group = self.groups.iter().find(|info| info.name == group)?;
         group.versions.iter().find_map(|version| self.resource(&group.name, version, resource))
     }
 
-    /// The resource of a kind in the preferred version that has it.
+    /// Looks up a resource by its kind, in the most preferred version that serves it.
     pub fn preferred_kind(&self, group: &str, kind: &str) -> Option<&ResourceInfo> {
         let group = self.groups.iter().find(|info| info.name == group)?;
         group.versions.iter().find_map(|version| self.kind(&group.name, version, kind))
@@ -228,15 +227,15 @@ impl Registry {
 }
 
 #[derive(Deserialize)]
-struct File {
+struct DiscoveryFile {
     #[serde(rename = "/api")]
-    core: List,
+    core: GroupList,
     #[serde(rename = "/apis")]
-    groups: List,
+    groups: GroupList,
 }
 
 #[derive(Deserialize)]
-struct List {
+struct GroupList {
     items: Vec<GroupEntry>,
 }
 
@@ -331,28 +330,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn well_known_kinds_are_there() {
-        let table = Registry::builtin();
-        let pods = table.resource("", "v1", "pods").expect("pods");
+    fn well_known_kinds_are_registered() {
+        let registry = Registry::builtin();
+        let pods = registry.resource("", "v1", "pods").expect("pods");
         assert!(pods.namespaced && pods.has_verb("watch") && pods.short_names == ["po"]);
-        assert_eq!(pods.subresource("status").expect("a status").kind, "Pod");
-        let deployments = table.kind("apps", "v1", "Deployment").expect("deployments");
-        let scale = deployments.subresource("scale").expect("a scale");
+        assert_eq!(pods.subresource("status").expect("status subresource").kind, "Pod");
+        let deployments = registry.kind("apps", "v1", "Deployment").expect("deployments");
+        let scale = deployments.subresource("scale").expect("scale subresource");
         assert_eq!(deployments.subresource_gvk(scale), GroupVersionKind::new("autoscaling", "v1", "Scale"));
-        assert_eq!(table.preferred("autoscaling", "horizontalpodautoscalers").expect("autoscalers").version, "v2");
-        assert!(table.resource("apps", "v1", "pods").is_none());
+        assert_eq!(registry.preferred("autoscaling", "horizontalpodautoscalers").expect("autoscalers").version, "v2");
+        assert!(registry.resource("apps", "v1", "pods").is_none());
     }
 
     #[test]
     fn reviews_and_bindings_are_not_stored() {
-        let table = Registry::builtin();
-        assert!(!table.resource("", "v1", "bindings").expect("bindings").is_stored());
-        assert!(!table.resource("authorization.k8s.io", "v1", "subjectaccessreviews").expect("reviews").is_stored());
-        assert!(table.resource("", "v1", "events").expect("events").is_stored());
+        let registry = Registry::builtin();
+        assert!(!registry.resource("", "v1", "bindings").expect("bindings").is_stored());
+        assert!(!registry.resource("authorization.k8s.io", "v1", "subjectaccessreviews").expect("reviews").is_stored());
+        assert!(registry.resource("", "v1", "events").expect("events").is_stored());
     }
 
     #[test]
-    fn names_of_versions_split_and_join() {
+    fn api_versions_split_and_join() {
         assert_eq!(split_api_version("v1"), ("", "v1"));
         assert_eq!(split_api_version("apps/v1"), ("apps", "v1"));
         assert_eq!(api_version("", "v1"), "v1");

@@ -1,5 +1,8 @@
-//! The words of the API, as pure functions: which kinds there are and what they look like, how objects are named, selected, compared,
-//! patched, decoded and printed, and how the API says no. Nothing here does I/O, and objects are plain JSON ([`serde_json::Value`]).
+//! Kubernetes API machinery: the built-in kinds and their schemas, names, selectors, quantities, patches, server-side
+//! apply, table printing and `Status` errors.
+//!
+//! Nothing here does I/O. Objects are unstructured JSON ([`serde_json::Value`]), read with the accessors in [`json`]
+//! and [`meta`]. [`typed`] decodes them into k8s-openapi types.
 
 pub mod addresses;
 pub mod cidr;
@@ -8,12 +11,14 @@ pub mod duration;
 pub mod field;
 pub mod gotext;
 pub mod intstr;
+pub mod json;
 pub mod kinds;
 pub mod load_balancer;
 pub mod meta;
 pub mod names;
 pub mod openapi;
 pub mod pod_resources;
+pub mod pod_spec;
 pub mod quantity;
 pub mod quota_scopes;
 pub mod quota_usage;
@@ -22,6 +27,7 @@ pub mod selectors;
 pub mod status;
 pub mod structured;
 pub mod tables;
+pub mod typed;
 
-/// What this build calls itself: the Kubernetes version whose API it serves, and its own.
+/// The server's `gitVersion`: the Kubernetes version whose API it serves, plus Coracle's own build metadata.
 pub const VERSION: &str = "v1.36.0+coracle.1";

@@ -1,46 +1,46 @@
-//! What nodes and the controller of load balancers tell each other, by the API alone.
+//! The protocol between nodes and the built-in load balancer controller, which communicate only through API objects.
 //!
 //! ```text
-//!   Node     annotation coracle.dev/load-balancer   it answers for Services of type LoadBalancer, but not at these ports
-//!   Service  status.loadBalancer.ingress            these nodes are to answer
-//!            condition coracle.dev/LoadBalancer     that stands there because the controller wrote it, and why no more do
+//!   Node     annotation coracle.dev/load-balancer   the node can serve LoadBalancer Services, except on the listed ports
+//!   Service  status.loadBalancer.ingress            the nodes that must serve this Service
+//!            condition coracle.dev/LoadBalancer     marks the ingress list as the controller's, and explains omitted nodes
 //! ```
 
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-/// The annotation of a node that answers for such Services: an [`Offer`].
+/// The annotation of a Node that can serve LoadBalancer Services. Its value is an [`Offer`].
 pub const OFFER: &str = "coracle.dev/load-balancer";
-/// The `loadBalancerClass` of a Service that wants these nodes and no other balancer.
+/// The `loadBalancerClass` that explicitly selects the built-in load balancer.
 pub const CLASS: &str = "coracle.dev/load-balancer";
-/// The condition of a Service that the controller looks after.
+/// The condition type that the controller sets on the Services that it manages.
 pub const CONDITION: &str = "coracle.dev/LoadBalancer";
 
-/// At which ports of its address a node can answer for Services. Its text is JSON.
+/// The ports on which a node can serve LoadBalancer Services. Serialized as JSON in the [`OFFER`] annotation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Offer {
-    /// Lower ports are not for this user to listen at.
+    /// The lowest port that the node has the privileges to bind.
     pub first_port: u16,
-    /// Ports (`80/TCP`) that others have, and what is known of that.
+    /// Ports that the node failed to bind, keyed by [`port_name`], each with the reason.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub refused: BTreeMap<String, String>,
 }
 
 impl Offer {
-    /// What an annotation says; `None` when that is no offer.
+    /// Parses the annotation value. Returns `None` if it is malformed.
     pub fn parse(text: &str) -> Option<Self> {
         serde_json::from_str(text).ok()
     }
 
-    /// Why the node cannot answer at a port; `None` when it can.
+    /// Returns why the node cannot serve a port, or `None` if it can.
     pub fn refusal(&self, protocol: &str, port: u16) -> Option<String> {
         if !matches!(protocol, "TCP" | "UDP") {
-            return Some(format!("nothing listens for {protocol}"));
+            return Some(format!("protocol {protocol} is not supported"));
         }
         if port < self.first_port {
-            return Some(format!("ports below {} need privileges that it does not have", self.first_port));
+            return Some(format!("ports below {} require privileges that the node lacks", self.first_port));
         }
         self.refused.get(&port_name(protocol, port)).cloned()
     }
@@ -52,7 +52,7 @@ impl fmt::Display for Offer {
     }
 }
 
-/// A port as people write it, `80/TCP`.
+/// Formats a port as `80/TCP`.
 pub fn port_name(protocol: &str, port: u16) -> String {
     format!("{port}/{protocol}")
 }
@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_offer_is_read_as_it_was_written() {
+    fn offer_round_trips_and_reports_unavailable_ports() {
         let refused = BTreeMap::from([(port_name("TCP", 8080), "address in use".to_owned())]);
         let offer = Offer { first_port: 1024, refused };
         assert_eq!(offer.to_string(), r#"{"firstPort":1024,"refused":{"8080/TCP":"address in use"}}"#);

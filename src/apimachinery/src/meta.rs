@@ -1,16 +1,18 @@
-//! An object's metadata, read and written where it stands: in plain JSON.
+//! Accessors for the `metadata` of an unstructured object.
 
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-/// The metadata of an object.
+use crate::json;
+
+/// Returns `metadata`, or `None` if it is missing or not an object.
 pub fn metadata(object: &Value) -> Option<&Map<String, Value>> {
     object.get("metadata")?.as_object()
 }
 
-/// The metadata of an object, made when it is missing. `None` when the object is none.
+/// Returns `metadata`, creating it if it is missing or null. Returns `None` if it or `object` is not a JSON object.
 pub fn metadata_mut(object: &mut Value) -> Option<&mut Map<String, Value>> {
     let entry = object.as_object_mut()?.entry("metadata").or_insert_with(|| Value::Object(Map::new()));
     if entry.is_null() {
@@ -19,141 +21,134 @@ pub fn metadata_mut(object: &mut Value) -> Option<&mut Map<String, Value>> {
     entry.as_object_mut()
 }
 
-/// A text of the metadata; empty when missing.
-pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    metadata(object).and_then(|meta| meta.get(field)).and_then(Value::as_str).unwrap_or_default()
+/// Returns the string in `metadata.<field>`, or `""`.
+pub fn str_field<'a>(object: &'a Value, field: &str) -> &'a str {
+    json::str_field(&object["metadata"], field)
 }
 
-/// The name.
+/// Returns `metadata.name`, or `""`.
 pub fn name(object: &Value) -> &str {
-    text(object, "name")
+    str_field(object, "name")
 }
 
-/// The namespace; empty when there is none.
+/// Returns `metadata.namespace`, or `""` for a cluster-scoped object.
 pub fn namespace(object: &Value) -> &str {
-    text(object, "namespace")
+    str_field(object, "namespace")
 }
 
-/// The uid.
+/// Returns `metadata.uid`, or `""`.
 pub fn uid(object: &Value) -> &str {
-    text(object, "uid")
+    str_field(object, "uid")
 }
 
-/// The revision it was read at.
+/// Returns `metadata.resourceVersion`, or `""`.
 pub fn resource_version(object: &Value) -> &str {
-    text(object, "resourceVersion")
+    str_field(object, "resourceVersion")
 }
 
-/// The generation; 0 when there is none.
+/// Returns `metadata.generation`, or 0.
 pub fn generation(object: &Value) -> i64 {
     metadata(object).and_then(|meta| meta.get("generation")).and_then(Value::as_i64).unwrap_or_default()
 }
 
-/// Whether its deletion has begun.
+/// Returns whether `metadata.deletionTimestamp` is set.
 pub fn is_deleting(object: &Value) -> bool {
-    !text(object, "deletionTimestamp").is_empty()
+    !str_field(object, "deletionTimestamp").is_empty()
 }
 
-/// Sets a field of the metadata.
+/// Sets `metadata.<field>`, creating `metadata` if needed.
 pub fn set(object: &mut Value, field: &str, value: impl Into<Value>) {
     if let Some(meta) = metadata_mut(object) {
         meta.insert(field.to_owned(), value.into());
     }
 }
 
-/// Removes a field of the metadata.
+/// Removes `metadata.<field>` and returns its previous value.
 pub fn remove(object: &mut Value, field: &str) -> Option<Value> {
     object.get_mut("metadata")?.as_object_mut()?.remove(field)
 }
 
-fn texts(object: &Value, field: &str) -> BTreeMap<String, String> {
+fn string_map(object: &Value, field: &str) -> BTreeMap<String, String> {
     let map = metadata(object).and_then(|meta| meta.get(field)).and_then(Value::as_object);
     let pairs = map.into_iter().flatten();
     pairs.filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned()))).collect()
 }
 
-/// The labels.
+/// Returns a copy of the labels.
 pub fn labels(object: &Value) -> BTreeMap<String, String> {
-    texts(object, "labels")
+    string_map(object, "labels")
 }
 
-/// The annotations.
+/// Returns a copy of the annotations.
 pub fn annotations(object: &Value) -> BTreeMap<String, String> {
-    texts(object, "annotations")
+    string_map(object, "annotations")
 }
 
-/// One annotation.
+/// Returns the annotation `key`, or `None` if it is absent.
 pub fn annotation<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     metadata(object)?.get("annotations")?.get(key)?.as_str()
 }
 
-/// One label.
+/// Returns the label `key`, or `None` if it is absent.
 pub fn label<'a>(object: &'a Value, key: &str) -> Option<&'a str> {
     metadata(object)?.get("labels")?.get(key)?.as_str()
 }
 
-/// What has to be done before it may go.
+/// Returns `metadata.finalizers`, in order.
 pub fn finalizers(object: &Value) -> Vec<&str> {
-    let list = metadata(object).and_then(|meta| meta.get("finalizers")).and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(Value::as_str).collect()
+    json::strs_field(&object["metadata"], "finalizers").collect()
 }
 
-/// One owner of an object.
+/// A borrowed entry of `metadata.ownerReferences`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OwnerReference<'a> {
-    /// Group and version of its kind.
+    /// The owner's `apiVersion`.
     pub api_version: &'a str,
-    /// Its kind.
+    /// The owner's kind.
     pub kind: &'a str,
-    /// Its name.
+    /// The owner's name.
     pub name: &'a str,
-    /// Its uid.
+    /// The owner's UID.
     pub uid: &'a str,
-    /// Whether it is the one that controls the object.
+    /// Whether the owner is the object's managing controller.
     pub controller: bool,
-    /// Whether its deletion in the foreground waits for the object.
+    /// Whether foreground deletion of the owner waits for this object.
     pub block_owner_deletion: bool,
 }
 
-/// The owners of an object.
+/// Returns `metadata.ownerReferences`, in order.
 pub fn owner_references(object: &Value) -> Vec<OwnerReference<'_>> {
-    let list = metadata(object).and_then(|meta| meta.get("ownerReferences")).and_then(Value::as_array);
-    let field = |entry: &'_ Value, name: &str| -> bool { entry.get(name).and_then(Value::as_bool).unwrap_or_default() };
-    list.into_iter()
-        .flatten()
-        .map(|entry| {
-            let text = |name: &str| entry.get(name).and_then(Value::as_str).unwrap_or_default();
-            OwnerReference {
-                api_version: text("apiVersion"),
-                kind: text("kind"),
-                name: text("name"),
-                uid: text("uid"),
-                controller: field(entry, "controller"),
-                block_owner_deletion: field(entry, "blockOwnerDeletion"),
-            }
+    json::array_field(&object["metadata"], "ownerReferences")
+        .iter()
+        .map(|entry| OwnerReference {
+            api_version: json::str_field(entry, "apiVersion"),
+            kind: json::str_field(entry, "kind"),
+            name: json::str_field(entry, "name"),
+            uid: json::str_field(entry, "uid"),
+            controller: entry["controller"] == true,
+            block_owner_deletion: entry["blockOwnerDeletion"] == true,
         })
         .collect()
 }
 
-/// The owner that controls an object.
+/// Returns the owner reference that has `controller: true`, if any.
 pub fn controller_of(object: &Value) -> Option<OwnerReference<'_>> {
     owner_references(object).into_iter().find(|owner| owner.controller)
 }
 
-/// A moment as objects carry it: RFC 3339 in whole seconds.
+/// Formats a `metav1.Time`: RFC 3339 in UTC, with second precision.
 pub fn time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
-/// A moment as leases and events carry it: RFC 3339 in microseconds.
+/// Formats a `metav1.MicroTime`, as used by Leases and Events: RFC 3339 in UTC, with microsecond precision.
 pub fn micro_time(at: Timestamp) -> String {
     at.strftime("%Y-%m-%dT%H:%M:%S.%6fZ").to_string()
 }
 
-/// `apiVersion` and `kind` of an object; empty when missing.
+/// Returns the object's `apiVersion` and `kind`. Each is `""` if missing.
 pub fn type_of(object: &Value) -> (&str, &str) {
-    let text = |field: &str| object.get(field).and_then(Value::as_str).unwrap_or_default();
-    (text("apiVersion"), text("kind"))
+    (json::str_field(object, "apiVersion"), json::str_field(object, "kind"))
 }
 
 #[cfg(test)]
@@ -173,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn the_controlling_owner_is_found() {
+    fn finds_controller_owner_reference() {
         let owners = json!([{"kind": "Node", "uid": "1"}, {"kind": "ReplicaSet", "uid": "2", "controller": true}]);
         let object = json!({"metadata": {"ownerReferences": owners}});
         assert_eq!(controller_of(&object).expect("a controller").kind, "ReplicaSet");
@@ -181,8 +176,8 @@ mod tests {
     }
 
     #[test]
-    fn moments_have_the_precision_of_their_field() {
-        let at: Timestamp = "2026-11-24T02:03:04.567891Z".parse().expect("a moment");
+    fn timestamps_have_second_or_microsecond_precision() {
+        let at: Timestamp = "2026-11-24T02:03:04.567891Z".parse().expect("valid timestamp");
         assert_eq!(time(at), "2026-11-24T02:03:04Z");
         assert_eq!(micro_time(at), "2026-11-24T02:03:04.567891Z");
     }

@@ -1,12 +1,14 @@
-//! What may be a name, a label or a key, and what is said when it may not: each check gives Kubernetes' messages, none when all is well.
+//! Validation of names, labels and keys (upstream: `pkg/util/validation`).
+//!
+//! As in Go, each `is_*` function returns the error messages for an invalid value, and an empty list for a valid one.
 
 use std::sync::LazyLock;
 
 use regex::Regex;
 
-/// Longest label, name part or label value.
+/// Maximum length of a DNS label, a label value, or the name part of a label key.
 pub const LABEL_MAX: usize = 63;
-/// Longest subdomain.
+/// Maximum length of a DNS subdomain.
 pub const SUBDOMAIN_MAX: usize = 253;
 
 const LABEL: &str = "[a-z0-9]([-a-z0-9]*[a-z0-9])?";
@@ -38,14 +40,14 @@ const CONFIG_KEY: &str = "[-._a-zA-Z0-9]+";
 const CONFIG_KEY_MESSAGE: &str = "a valid config key must consist of alphanumeric characters, '-', '_' or '.'";
 const HTTP_PATH: &str = r"[A-Za-z0-9/\-._~%!$&'()*+,;=:]+";
 
-/// A compiled pattern that has to match all of a text.
-fn whole(pattern: &str) -> Regex {
-    Regex::new(&format!("^(?:{pattern})$")).expect("the patterns of this file are valid")
+/// Compiles `pattern` so that it must match the entire string.
+fn anchored(pattern: &str) -> Regex {
+    Regex::new(&format!("^(?:{pattern})$")).expect("built-in pattern is valid")
 }
 
 macro_rules! pattern {
     ($name:ident, $pattern:expr) => {
-        static $name: LazyLock<Regex> = LazyLock::new(|| whole($pattern));
+        static $name: LazyLock<Regex> = LazyLock::new(|| anchored($pattern));
     };
 }
 
@@ -73,12 +75,12 @@ pub fn range_message(low: i64, high: i64) -> String {
     format!("must be between {low} and {high}, inclusive")
 }
 
-/// `must be no more than 63 bytes`, as keys and values of labels say it.
+/// `must be no more than 63 bytes`, the variant used for label keys and values.
 fn max_bytes_message(max: usize) -> String {
     format!("must be no more than {max} bytes")
 }
 
-/// A message with examples and the pattern.
+/// Appends examples and the pattern to `message` (upstream: `RegexError`).
 pub fn regex_message(message: &str, pattern: &str, examples: &[&str]) -> String {
     if examples.is_empty() {
         return format!("{message} (regex used for validation is '{pattern}')");
@@ -87,18 +89,18 @@ pub fn regex_message(message: &str, pattern: &str, examples: &[&str]) -> String 
     format!("{message} (e.g. {}regex used for validation is '{pattern}')", examples.join(" or "))
 }
 
-fn check(value: &str, max: usize, regex: &Regex, words: (&str, &str, &[&str])) -> Vec<String> {
+fn check(value: &str, max: usize, regex: &Regex, regex_error: (&str, &str, &[&str])) -> Vec<String> {
     let mut errors = Vec::new();
     if value.len() > max {
         errors.push(max_length_message(max));
     }
     if !regex.is_match(value) {
-        errors.push(regex_message(words.0, words.1, words.2));
+        errors.push(regex_message(regex_error.0, regex_error.1, regex_error.2));
     }
     errors
 }
 
-/// A DNS label, as most parts of names are.
+/// Validates an RFC 1123 DNS label, such as a namespace or container name.
 pub fn is_dns1123_label(value: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if value.len() > LABEL_MAX {
@@ -114,28 +116,29 @@ pub fn is_dns1123_label(value: &str) -> Vec<String> {
     errors
 }
 
-/// Labels with dots between, as most names are.
+/// Validates an RFC 1123 DNS subdomain, the format of most object names.
 pub fn is_dns1123_subdomain(value: &str) -> Vec<String> {
     check(value, SUBDOMAIN_MAX, &SUBDOMAIN_RE, (SUBDOMAIN_MESSAGE, SUBDOMAIN, &["example.com"]))
 }
 
-/// The same where underscores are taken.
+/// Like [`is_dns1123_subdomain`], but also allows underscores.
 pub fn is_dns1123_subdomain_with_underscore(value: &str) -> Vec<String> {
-    let words = (SUBDOMAIN_UNDERSCORE_MESSAGE, SUBDOMAIN_UNDERSCORE, &["example.com"] as &[_]);
-    check(value, SUBDOMAIN_MAX, &SUBDOMAIN_UNDERSCORE_RE, words)
+    let regex_error = (SUBDOMAIN_UNDERSCORE_MESSAGE, SUBDOMAIN_UNDERSCORE, &["example.com"] as &[_]);
+    check(value, SUBDOMAIN_MAX, &SUBDOMAIN_UNDERSCORE_RE, regex_error)
 }
 
-/// A DNS label that begins with a letter, as names of Services were.
+/// Validates an RFC 1035 DNS label, which must start with a letter. Service names originally required this.
 pub fn is_dns1035_label(value: &str) -> Vec<String> {
     check(value, LABEL_MAX, &DNS1035_RE, (DNS1035_MESSAGE, DNS1035, &["my-name", "abc-123"]))
 }
 
-/// `*.example.com`
+/// Validates a wildcard subdomain, such as `*.example.com`.
 pub fn is_wildcard_dns1123_subdomain(value: &str) -> Vec<String> {
     check(value, SUBDOMAIN_MAX, &WILDCARD_RE, (WILDCARD_MESSAGE, WILDCARD, &["*.example.com"]))
 }
 
-/// A key of labels, annotations, finalizers and the like: `prefix/name`.
+/// Validates a name with an optional DNS prefix (`prefix/name`), as used for label keys, annotation keys and
+/// finalizers.
 pub fn is_qualified_name(value: &str) -> Vec<String> {
     const EXAMPLES: &[&str] = &["MyName", "my.name", "123-abc"];
     let mut errors = Vec::new();
@@ -150,8 +153,8 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
                     errors.push(format!("prefix part {}", max_bytes_message(SUBDOMAIN_MAX)));
                 }
                 if !SUBDOMAIN_RE.is_match(prefix) {
-                    let why = regex_message(SUBDOMAIN_MESSAGE, SUBDOMAIN, &["example.com"]);
-                    errors.push(format!("prefix part {why}"));
+                    let message = regex_message(SUBDOMAIN_MESSAGE, SUBDOMAIN, &["example.com"]);
+                    errors.push(format!("prefix part {message}"));
                 }
             }
             name
@@ -173,7 +176,7 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
     errors
 }
 
-/// A value of a label.
+/// Validates a label value, which may be empty.
 pub fn is_label_value(value: &str) -> Vec<String> {
     let mut errors = check(value, usize::MAX, &VALUE_RE, (VALUE_MESSAGE, VALUE, &["MyValue", "my_value", "12345"]));
     if value.len() > LABEL_MAX {
@@ -182,27 +185,27 @@ pub fn is_label_value(value: &str) -> Vec<String> {
     errors
 }
 
-/// A name in C.
+/// Validates a C identifier.
 pub fn is_c_identifier(value: &str) -> Vec<String> {
     check(value, usize::MAX, &C_IDENTIFIER_RE, (C_IDENTIFIER_MESSAGE, C_IDENTIFIER, &["my_name", "MY_NAME", "MyName"]))
 }
 
-/// A number from 1 to 65535.
+/// Validates a port number (1 to 65535).
 pub fn is_valid_port_number(port: i64) -> Vec<String> {
     is_in_range(port, 1, 65535)
 }
 
-/// A number in a range.
+/// Validates that `value` is in the inclusive range.
 pub fn is_in_range(value: i64, low: i64, high: i64) -> Vec<String> {
     if (low..=high).contains(&value) { Vec::new() } else { vec![range_message(low, high)] }
 }
 
-/// A user's or group's number.
+/// Validates a Unix UID or GID (0 to `i32::MAX`).
 pub fn is_valid_user_id(id: i64) -> Vec<String> {
     is_in_range(id, 0, i64::from(i32::MAX))
 }
 
-/// A name of a port as IANA has it.
+/// Validates an IANA service name (RFC 6335), as used for named ports.
 pub fn is_valid_port_name(port: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if port.len() > 15 {
@@ -223,25 +226,25 @@ pub fn is_valid_port_name(port: &str) -> Vec<String> {
     errors
 }
 
-/// `25%`
+/// Validates a percentage, such as `25%`.
 pub fn is_valid_percent(value: &str) -> Vec<String> {
     check(value, usize::MAX, &PERCENT_RE, (PERCENT_MESSAGE, PERCENT, &["1%", "93%"]))
 }
 
-/// A name of an HTTP header.
+/// Validates an HTTP header name.
 pub fn is_http_header_name(value: &str) -> Vec<String> {
     check(value, usize::MAX, &HEADER_RE, (HEADER_MESSAGE, HEADER, &["X-Header-Name"]))
 }
 
-/// A name of an environment variable, strictly.
+/// Validates an environment variable name under the strict, legacy rules.
 pub fn is_env_var_name(value: &str) -> Vec<String> {
-    let words = (ENV_MESSAGE, ENV, &["my.env-name", "MY_ENV.NAME", "MyEnvName1"] as &[_]);
-    let mut errors = check(value, usize::MAX, &ENV_RE, words);
+    let regex_error = (ENV_MESSAGE, ENV, &["my.env-name", "MY_ENV.NAME", "MyEnvName1"] as &[_]);
+    let mut errors = check(value, usize::MAX, &ENV_RE, regex_error);
     errors.extend(has_change_dir_prefix(value));
     errors
 }
 
-/// A name of an environment variable, as newer servers take it.
+/// Validates an environment variable name under the relaxed rules: any printable ASCII except `=`.
 pub fn is_relaxed_env_var_name(value: &str) -> Vec<String> {
     let mut errors = Vec::new();
     if value.is_empty() {
@@ -253,10 +256,10 @@ pub fn is_relaxed_env_var_name(value: &str) -> Vec<String> {
     errors
 }
 
-/// A key of a ConfigMap or Secret.
+/// Validates a key of a ConfigMap or Secret.
 pub fn is_config_map_key(value: &str) -> Vec<String> {
-    let words = (CONFIG_KEY_MESSAGE, CONFIG_KEY, &["key.name", "KEY_NAME", "key-name"] as &[_]);
-    let mut errors = check(value, SUBDOMAIN_MAX, &CONFIG_KEY_RE, words);
+    let regex_error = (CONFIG_KEY_MESSAGE, CONFIG_KEY, &["key.name", "KEY_NAME", "key-name"] as &[_]);
+    let mut errors = check(value, SUBDOMAIN_MAX, &CONFIG_KEY_RE, regex_error);
     errors.extend(has_change_dir_prefix(value));
     errors
 }
@@ -270,7 +273,7 @@ fn has_change_dir_prefix(value: &str) -> Option<String> {
     }
 }
 
-/// A path with a domain before it: `acme.io/foo`.
+/// Validates a domain-prefixed path, such as `acme.io/foo`.
 pub fn is_domain_prefixed_path(value: &str) -> Vec<String> {
     let (host, path) = match value.split_once('/') {
         Some((host, path)) if !host.is_empty() && !path.is_empty() => (host, path),
@@ -283,7 +286,7 @@ pub fn is_domain_prefixed_path(value: &str) -> Vec<String> {
     errors
 }
 
-/// A name that can stand in a URL's path.
+/// Validates that a name can be used as a URL path segment.
 pub fn is_path_segment_name(name: &str) -> Vec<String> {
     if matches!(name, "." | "..") {
         return vec![format!("may not be '{name}'")];
@@ -291,12 +294,12 @@ pub fn is_path_segment_name(name: &str) -> Vec<String> {
     is_path_segment_prefix(name)
 }
 
-/// A prefix of such a name.
+/// Like [`is_path_segment_name`], but for a `generateName` prefix, which may be `.` or `..`.
 pub fn is_path_segment_prefix(name: &str) -> Vec<String> {
     ["/", "%"].iter().filter(|part| name.contains(**part)).map(|part| format!("may not contain '{part}'")).collect()
 }
 
-/// The base of a generated name: a trailing hyphen is taken for what will follow.
+/// Replaces a trailing dash with a letter, so that a `generateName` prefix can be validated as a complete name.
 pub fn mask_trailing_dash(name: &str) -> String {
     match name.strip_suffix('-') {
         Some(rest) if !rest.is_empty() => format!("{rest}a"),
@@ -311,7 +314,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn good_names_give_no_messages() {
+    fn valid_names_have_no_errors() {
         assert!(is_dns1123_label("a-1").is_empty());
         assert!(is_dns1123_subdomain("a.b-c.d").is_empty());
         assert!(is_dns1035_label("a-1").is_empty());
@@ -323,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_names_are_told_in_kubernetes_words() {
+    fn invalid_names_have_upstream_messages() {
         assert_eq!(is_dns1123_label("a.b"), ["must not contain dots"]);
         assert_eq!(
             is_config_map_key("Bad Key!"),
@@ -340,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_break_at_the_end_is_seen() {
+    fn trailing_newline_is_rejected() {
         assert!(!is_dns1123_label("a\n").is_empty());
         assert!(!is_label_value("a\n").is_empty());
     }

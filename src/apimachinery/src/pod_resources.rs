@@ -1,24 +1,24 @@
-//! What a pod as a whole asks for and may use: its containers together, against the init containers that run before them.
+//! The effective resource requests and limits of a Pod, and its QoS class.
 
 use std::collections::BTreeMap;
 
 use crate::quantity::Quantity;
 use serde_json::Value;
 
-/// Quantities by resource.
+/// Quantities by resource name (upstream: `ResourceList`).
 pub type Resources = BTreeMap<String, Quantity>;
 
-/// The quantities of a map in an object; what is none is left out.
+/// Parses a JSON `ResourceList`, skipping invalid quantities.
 pub fn read(map: Option<&Value>) -> Resources {
     let fields = map.and_then(Value::as_object).into_iter().flatten();
     fields.filter_map(|(name, value)| Some((name.clone(), Quantity::from_json(value).ok()?))).collect()
 }
 
-/// Adds `more` to `sum`.
+/// Adds each quantity of `more` to `sum`.
 pub fn add(sum: &mut Resources, more: &Resources) {
     for (name, quantity) in more {
         match sum.get_mut(name) {
-            Some(present) => present.add(quantity),
+            Some(current) => current.add(quantity),
             None => {
                 sum.insert(name.clone(), quantity.clone());
             }
@@ -26,11 +26,11 @@ pub fn add(sum: &mut Resources, more: &Resources) {
     }
 }
 
-/// Raises each quantity of `sum` to that of `least`, where that is more.
-pub fn raise(sum: &mut Resources, least: &Resources) {
-    for (name, quantity) in least {
+/// Sets each quantity in `sum` to the larger of itself and the one in `other` (upstream: `maxResourceList`).
+pub fn max_resources(sum: &mut Resources, other: &Resources) {
+    for (name, quantity) in other {
         match sum.get_mut(name) {
-            Some(present) if *present >= *quantity => {}
+            Some(current) if *current >= *quantity => {}
             _ => {
                 sum.insert(name.clone(), quantity.clone());
             }
@@ -38,67 +38,69 @@ pub fn raise(sum: &mut Resources, least: &Resources) {
     }
 }
 
-/// The containers of one list.
+/// Iterates over `spec.<list>`, where `list` is `containers`, `initContainers` or `ephemeralContainers`.
 pub fn containers<'a>(pod: &'a Value, list: &str) -> impl Iterator<Item = &'a Value> {
     pod.pointer(&format!("/spec/{list}")).and_then(Value::as_array).into_iter().flatten()
 }
 
-/// The most that containers have at a time: those that run side by side with the sidecars, or an init container with the
-/// sidecars that began before it. Of each init container it is told whether it is a sidecar. Amounts may be of any kind that
-/// can be added to another, and raised to it.
-pub fn at_most<A: Clone + Default>(
+/// Computes the peak usage of a Pod's containers. That is the larger of the regular containers plus all sidecars, and
+/// of any init container plus the sidecars that start before it.
+///
+/// Each item of `init` says whether the container is a sidecar. `A` is any resource type, with `add` and `max` updating
+/// their first argument in place.
+pub fn peak_usage<A: Clone + Default>(
     containers: impl IntoIterator<Item = A>,
     init: impl IntoIterator<Item = (A, bool)>,
     add: fn(&mut A, &A),
-    raise: fn(&mut A, &A),
+    max: fn(&mut A, &A),
 ) -> A {
-    let (mut sum, mut sidecars, mut before) = (A::default(), A::default(), A::default());
+    let (mut sum, mut sidecars, mut init_peak) = (A::default(), A::default(), A::default());
     containers.into_iter().for_each(|container| add(&mut sum, &container));
     for (container, is_sidecar) in init {
-        let mut beside = sidecars.clone();
-        add(&mut beside, &container);
-        raise(&mut before, &beside);
+        let mut with_sidecars = sidecars.clone();
+        add(&mut with_sidecars, &container);
+        max(&mut init_peak, &with_sidecars);
         if is_sidecar {
             add(&mut sum, &container);
-            sidecars = beside;
+            sidecars = with_sidecars;
         }
     }
-    raise(&mut sum, &before);
+    max(&mut sum, &init_peak);
     sum
 }
 
-/// What the containers of a pod's specification have of `side` (`requests` or `limits`) at a time.
-pub fn of_containers(spec: &Value, side: &str) -> Resources {
-    let of = |container: &Value| read(container.pointer(&format!("/resources/{side}")));
+/// Returns the [`peak_usage`] of a PodSpec's containers. `requirement` is `requests` or `limits`.
+pub fn container_totals(spec: &Value, requirement: &str) -> Resources {
+    let resources = |container: &Value| read(container.pointer(&format!("/resources/{requirement}")));
     let list = |name: &str| spec.get(name).and_then(Value::as_array).into_iter().flatten();
-    let init = list("initContainers").map(|container| (of(container), container["restartPolicy"] == "Always"));
-    at_most(list("containers").map(of), init, add, raise)
+    let init = list("initContainers").map(|container| (resources(container), container["restartPolicy"] == "Always"));
+    peak_usage(list("containers").map(resources), init, add, max_resources)
 }
 
-/// What a pod has of `side` (`requests` or `limits`).
-pub fn total(pod: &Value, side: &str) -> Resources {
-    let mut sum = of_containers(&pod["spec"], side);
-    // What is said of the pod as a whole counts instead.
-    sum.extend(read(pod.pointer(&format!("/spec/resources/{side}"))));
+/// Returns the effective `requests` or `limits` of a Pod, excluding overhead.
+pub fn total(pod: &Value, requirement: &str) -> Resources {
+    let mut sum = container_totals(&pod["spec"], requirement);
+    // Pod-level resources override the containers' total.
+    sum.extend(read(pod.pointer(&format!("/spec/resources/{requirement}"))));
     sum
 }
 
-/// A pod's quality of service, by its specification: `Guaranteed` where all have what they may use, `BestEffort` where nobody
-/// is promised anything, else `Burstable`. What is said of the pod as a whole counts alone.
-pub fn quality(spec: &Value) -> &'static str {
-    let said = |resources: &Value| ["requests", "limits"].map(|side| read(resources.get(side)));
-    let of_whole = said(&spec["resources"]);
-    let all = if of_whole.iter().any(|list| !list.is_empty()) {
-        vec![of_whole]
+/// Returns the QoS class of a PodSpec: `Guaranteed` if all CPU and memory requests equal their limits, `BestEffort` if
+/// none are set, and `Burstable` otherwise. If Pod-level resources are set, only they count.
+pub fn qos_class(spec: &Value) -> &'static str {
+    let requirements = |resources: &Value| ["requests", "limits"].map(|requirement| read(resources.get(requirement)));
+    let pod_level = requirements(&spec["resources"]);
+    let all = if pod_level.iter().any(|list| !list.is_empty()) {
+        vec![pod_level]
     } else {
         let lists = ["containers", "initContainers"].map(|name| spec.get(name).and_then(Value::as_array));
-        lists.into_iter().flatten().flatten().map(|container| said(&container["resources"])).collect()
+        lists.into_iter().flatten().flatten().map(|container| requirements(&container["resources"])).collect()
     };
     let (mut any, mut guaranteed) = (false, true);
     for [requests, limits] in &all {
         for name in ["cpu", "memory"] {
-            let amount = |list: &Resources| list.get(name).filter(|amount| !amount.is_zero()).cloned();
-            let (request, limit) = (amount(requests), amount(limits));
+            let quantity = |list: &Resources| list.get(name).filter(|quantity| !quantity.is_zero()).cloned();
+            let (request, limit) = (quantity(requests), quantity(limits));
             any |= request.is_some() || limit.is_some();
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
@@ -117,8 +119,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pod_asks_for_the_more_of_its_containers_and_its_init_containers() {
-        let cpu = |amount: &str| json!({"resources": {"requests": {"cpu": amount}}});
+    fn pod_request_is_the_peak_of_containers_and_init_containers() {
+        let cpu = |quantity: &str| json!({"resources": {"requests": {"cpu": quantity}}});
         let mut sidecar = cpu("100m");
         sidecar["restartPolicy"] = "Always".into();
         let pod = json!({"spec": {"containers": [cpu("1"), cpu("500m")], "initContainers": [sidecar, cpu("2")]}});
@@ -129,20 +131,23 @@ mod tests {
     }
 
     #[test]
-    fn the_whole_pods_resources_decide_its_quality_where_it_has_some() {
+    fn pod_level_resources_determine_qos_class() {
         let some = json!({"requests": {"cpu": "1", "memory": "1Gi"}, "limits": {"cpu": "1000m", "memory": "1Gi"}});
-        let of = |own: &Value, of_whole: &Value| {
-            quality(&json!({"resources": of_whole, "containers": [{"resources": own}]}))
+        let class = |container: &Value, pod_level: &Value| {
+            qos_class(&json!({"resources": pod_level, "containers": [{"resources": container}]}))
         };
         let none = json!({});
-        assert_eq!([of(&none, &none), of(&some, &none), of(&none, &some)], ["BestEffort", "Guaranteed", "Guaranteed"]);
-        assert_eq!(of(&some, &json!({"limits": {"cpu": "2"}})), "Burstable");
+        assert_eq!(
+            [class(&none, &none), class(&some, &none), class(&none, &some)],
+            ["BestEffort", "Guaranteed", "Guaranteed"]
+        );
+        assert_eq!(class(&some, &json!({"limits": {"cpu": "2"}})), "Burstable");
     }
 
     #[test]
-    fn sidecars_are_beside_what_comes_after_them_alone() {
+    fn sidecars_count_only_towards_later_init_containers() {
         let peak = |init: &[(u32, bool)]| {
-            at_most([1, 2], init.to_vec(), |sum, more| *sum += more, |sum, least| *sum = (*sum).max(*least))
+            peak_usage([1, 2], init.to_vec(), |sum, more| *sum += more, |sum, other| *sum = (*sum).max(*other))
         };
         assert_eq!(peak(&[]), 3);
         assert_eq!(peak(&[(9, false), (4, true)]), 9);

@@ -1,4 +1,5 @@
-//! Amounts of resources (`500m`, `1Gi`), parsed, compared, added and written exactly as Go's `resource.Quantity` does.
+//! Resource quantities (`500m`, `1Gi`), with the same parsing, comparison, arithmetic and formatting as Go's
+//! `resource.Quantity`.
 
 use std::{
     cmp::Ordering,
@@ -10,16 +11,16 @@ use std::{
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use serde_json::Value;
 
-/// Digits that an `i128` always holds.
+/// The number of decimal digits that always fit in an `i128`.
 const MAX_DIGITS: usize = 38;
-/// Finest amount there is: a billionth.
+/// The smallest scale. Finer values are rounded up to 1e-9.
 const NANO: i32 = -9;
-/// Digits that Go's fast path takes.
+/// The most digits that Go's `int64` fast path parses.
 const MAX_FAST_DIGITS: i64 = 18;
-/// Exponents beyond which an amount is only ever infinite or nothing.
+/// The largest accepted exponent. Beyond it a quantity would be effectively infinite or zero.
 const MAX_EXPONENT: i32 = 10_000;
 
-/// How an amount is written.
+/// The notation in which a quantity is formatted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Format {
     /// `12e6`
@@ -31,50 +32,50 @@ pub enum Format {
     DecimalSi,
 }
 
-/// Why a text is no quantity.
+/// The reason that a string is not a valid quantity. The messages match Go's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ParseError {
-    /// It has another form.
+    /// The string does not match the quantity grammar.
     #[error("quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'")]
     Format,
-    /// The number is none.
+    /// The numeric part is missing or too long.
     #[error("unable to parse numeric part of quantity")]
     Numeric,
-    /// The unit is unknown.
+    /// The suffix is unknown.
     #[error("unable to parse quantity's suffix")]
     Suffix,
 }
 
-/// An amount: `mantissa × 10^scale`.
+/// A fixed-point quantity, `mantissa × 10^scale`. Comparison and hashing ignore the format.
 #[derive(Debug, Clone, Default)]
 pub struct Quantity {
     mantissa: i128,
     scale: i32,
     format: Format,
-    /// The text it was read from, where Go keeps it.
+    /// The original string, in the cases where Go caches it instead of reformatting.
     text: Option<Box<str>>,
 }
 
 impl Quantity {
-    /// Nothing.
+    /// Returns zero, in decimal SI format.
     pub fn zero() -> Self {
         Self::default()
     }
 
-    /// A whole number of units.
+    /// Creates a quantity of `value` units.
     pub fn from_i64(value: i64, format: Format) -> Self {
         Self { mantissa: i128::from(value), scale: 0, format, text: None }
     }
 
-    /// Thousandths of a unit.
+    /// Creates a quantity of `value` thousandths of a unit.
     pub fn from_millis(value: i64, format: Format) -> Self {
         Self { mantissa: i128::from(value), scale: -3, format, text: None }
     }
 
-    /// Reads a JSON value: a string, a number, or nothing for null.
+    /// Parses a JSON string or number. `null` is zero.
     ///
     /// # Errors
-    /// When it is no quantity.
+    /// Fails if the value is not a valid quantity.
     pub fn from_json(value: &Value) -> Result<Self, ParseError> {
         match value {
             Value::Null => Ok(Self::default()),
@@ -83,12 +84,12 @@ impl Quantity {
         }
     }
 
-    /// How it is written.
+    /// Returns the notation used for formatting.
     pub fn format(&self) -> Format {
         self.format
     }
 
-    /// -1, 0 or 1.
+    /// Returns -1, 0 or 1.
     pub fn sign(&self) -> i32 {
         match self.mantissa.cmp(&0) {
             Ordering::Less => -1,
@@ -97,41 +98,41 @@ impl Quantity {
         }
     }
 
-    /// Whether it is nothing.
+    /// Returns whether the value is zero, in any format.
     pub fn is_zero(&self) -> bool {
         self.mantissa == 0
     }
 
-    /// Whole units, fractions rounded away from zero; saturates.
+    /// Returns the value in whole units, rounded away from zero. Saturates on overflow.
     pub fn value(&self) -> i64 {
         self.scaled_value(0)
     }
 
-    /// Thousandths of units, rounded away from zero; saturates.
+    /// Returns the value in thousandths, rounded away from zero. Saturates on overflow.
     pub fn milli_value(&self) -> i64 {
         self.scaled_value(-3)
     }
 
-    /// In units of `10^scale`, rounded away from zero; saturates.
+    /// Returns the value in units of `10^scale`, rounded away from zero. Saturates on overflow.
     pub fn scaled_value(&self, scale: i32) -> i64 {
         let (value, _) = self.at_scale(scale);
         i64::try_from(value).unwrap_or(if value < 0 { i64::MIN } else { i64::MAX })
     }
 
-    /// Whether it is a whole number that an `i64` holds, and which.
+    /// Returns the value if it is an integer that fits an `i64`.
     pub fn as_i64(&self) -> Option<i64> {
         let (value, exact) = self.at_scale(0);
         if exact { i64::try_from(value).ok() } else { None }
     }
 
-    /// The nearest float.
+    /// Returns the value as a float, possibly losing precision.
     pub fn as_f64(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "the nearest float is what is asked for")]
+        #[expect(clippy::cast_precision_loss, reason = "the result is documented as approximate")]
         let mantissa = self.mantissa as f64;
         mantissa * 10f64.powi(self.scale)
     }
 
-    /// Rounds away from zero so that nothing finer than `10^scale` is left; says whether nothing was lost.
+    /// Rounds away from zero to a multiple of `10^scale`. Returns whether the value was already exact.
     pub fn round_up(&mut self, scale: i32) -> bool {
         if self.scale >= scale {
             return true;
@@ -143,7 +144,7 @@ impl Quantity {
         exact
     }
 
-    /// Adds `other`. Zero takes the other's format.
+    /// Adds `other`. If `self` is zero, it adopts the format of `other`.
     pub fn add(&mut self, other: &Self) {
         self.text = None;
         if self.is_zero() {
@@ -152,7 +153,7 @@ impl Quantity {
         self.combine(other, i128::saturating_add);
     }
 
-    /// Takes `other` away. Zero takes the other's format.
+    /// Subtracts `other`. If `self` is zero, it adopts the format of `other`.
     pub fn sub(&mut self, other: &Self) {
         self.text = None;
         if self.is_zero() {
@@ -161,19 +162,19 @@ impl Quantity {
         self.combine(other, i128::saturating_sub);
     }
 
-    /// Turns the sign.
+    /// Negates the value in place.
     pub fn neg(&mut self) {
         self.text = None;
         self.mantissa = -self.mantissa;
     }
 
-    /// Multiplies by a whole number; saturates.
+    /// Multiplies by an integer. Saturates on overflow.
     pub fn mul(&mut self, factor: i64) {
         self.text = None;
         self.mantissa = self.mantissa.saturating_mul(i128::from(factor));
     }
 
-    /// The amount in its canonical form, whatever it was read from.
+    /// Formats the value in canonical form. Unlike `Display`, this never returns the original string.
     pub fn canonical(&self) -> String {
         if self.is_zero() {
             return "0".into();
@@ -181,11 +182,11 @@ impl Quantity {
         let mut format = self.format;
         if format == Format::BinarySi {
             let small = self.cmp_i64(-1024) == Ordering::Greater && self.cmp_i64(1024) == Ordering::Less;
-            let (whole, exact) = self.at_scale(0);
+            let (integer, exact) = self.at_scale(0);
             if small || !exact {
                 format = Format::DecimalSi;
             } else {
-                return binary(whole);
+                return binary(integer);
             }
         }
         self.decimal(format)
@@ -197,11 +198,11 @@ impl Quantity {
             mantissa /= 10;
             exponent += 1;
         }
-        let above = exponent.rem_euclid(3);
-        // At most two digits more than an i128 that had none to spare: then the finer exponent stays.
-        if let Some(wider) = mantissa.checked_mul(10i128.pow(above.unsigned_abs())) {
+        let excess = exponent.rem_euclid(3);
+        // Align the exponent to a multiple of three. If the wider mantissa would overflow, keep the exponent as it is.
+        if let Some(wider) = mantissa.checked_mul(10i128.pow(excess.unsigned_abs())) {
             mantissa = wider;
-            exponent -= above;
+            exponent -= excess;
         }
         if exponent == 0 {
             return mantissa.to_string();
@@ -225,7 +226,7 @@ impl Quantity {
         self.cmp(&Self::from_i64(value, Format::DecimalSi))
     }
 
-    /// The mantissa at another scale, rounded away from zero, and whether that is exact; saturates.
+    /// Returns the mantissa at another scale, rounded away from zero, and whether it is exact. Saturates on overflow.
     fn at_scale(&self, scale: i32) -> (i128, bool) {
         if self.scale >= scale {
             let shift = self.scale.saturating_sub(scale).unsigned_abs();
@@ -275,10 +276,10 @@ fn binary(mut value: i128) -> String {
     format!("{value}{}", SUFFIXES[suffix])
 }
 
-/// The parts of a text: sign, digits before and after the point, unit.
+/// The lexical parts of a quantity: sign, integer digits, fraction digits and suffix.
 struct Parts<'a> {
     positive: bool,
-    whole: &'a str,
+    integer: &'a str,
     fraction: &'a str,
     suffix: &'a str,
 }
@@ -291,7 +292,7 @@ fn split(text: &str) -> Result<Parts<'_>, ParseError> {
         _ => (true, text),
     };
     let rest = rest.trim_start_matches('0');
-    let (whole, rest) = rest.split_at(digits(rest));
+    let (integer, rest) = rest.split_at(digits(rest));
     let (fraction, suffix) = match rest.strip_prefix('.') {
         None => ("", rest),
         Some(rest) => rest.split_at(digits(rest)),
@@ -302,7 +303,7 @@ fn split(text: &str) -> Result<Parts<'_>, ParseError> {
     if digits(exponent) != exponent.len() {
         return Err(ParseError::Format);
     }
-    Ok(Parts { positive, whole: if whole.is_empty() { "0" } else { whole }, fraction, suffix })
+    Ok(Parts { positive, integer: if integer.is_empty() { "0" } else { integer }, fraction, suffix })
 }
 
 enum Base {
@@ -310,7 +311,7 @@ enum Base {
     Two(u32),
 }
 
-fn unit(suffix: &str) -> Result<(Base, Format), ParseError> {
+fn parse_suffix(suffix: &str) -> Result<(Base, Format), ParseError> {
     let decimal = |exponent| Ok((Base::Ten(exponent), Format::DecimalSi));
     let binary = |exponent| Ok((Base::Two(exponent), Format::BinarySi));
     match suffix {
@@ -331,7 +332,7 @@ fn unit(suffix: &str) -> Result<(Base, Format), ParseError> {
         "Pi" => binary(50),
         "Ei" => binary(60),
         other => {
-            let exponent = other.strip_prefix(['e', 'E']).and_then(|number| number.parse::<i32>().ok());
+            let exponent = other.strip_prefix(['e', 'E']).and_then(|digits| digits.parse::<i32>().ok());
             let exponent = exponent.filter(|exponent| exponent.abs() <= MAX_EXPONENT).ok_or(ParseError::Suffix)?;
             Ok((Base::Ten(exponent), Format::DecimalExponent))
         }
@@ -349,19 +350,19 @@ impl FromStr for Quantity {
             return Ok(Self { text: Some(text.into()), ..Self::default() });
         }
         let parts = split(text)?;
-        let (base, mut format) = unit(parts.suffix)?;
+        let (base, mut format) = parse_suffix(parts.suffix)?;
         if !text.bytes().any(|byte| byte.is_ascii_digit()) {
             return Err(ParseError::Numeric);
         }
-        let digits = format!("{}{}", parts.whole, parts.fraction);
+        let digits = format!("{}{}", parts.integer, parts.fraction);
         let fraction = i32::try_from(parts.fraction.len()).map_err(|_| ParseError::Numeric)?;
-        let keeps = keeps_text(&parts, &base, &digits, fraction);
-        let (mut mantissa, lost) = number(&digits);
-        let mut scale = lost - fraction;
+        let is_canonical = is_canonical_input(&parts, &base, &digits, fraction);
+        let (mut mantissa, dropped_digits) = parse_mantissa(&digits);
+        let mut scale = dropped_digits - fraction;
         match base {
             Base::Ten(exponent) => scale += exponent,
             Base::Two(exponent) => {
-                // Room is made below the point first, so that the product fits; what that loses is below a billionth.
+                // Drop low digits (rounding up) until the shift cannot overflow. The dropped digits are below 1e-9.
                 let limit = i128::MAX >> exponent;
                 while mantissa > limit {
                     mantissa = mantissa / 10 + i128::from(mantissa % 10 != 0);
@@ -370,29 +371,29 @@ impl FromStr for Quantity {
                 mantissa <<= exponent;
             }
         }
-        let mut amount = Self { mantissa, scale, format, text: None };
-        if amount.scale < NANO {
-            amount.round_up(NANO);
+        let mut quantity = Self { mantissa, scale, format, text: None };
+        if quantity.scale < NANO {
+            quantity.round_up(NANO);
         }
         if format == Format::BinarySi {
-            if amount.cmp_i64(i64::MAX) == Ordering::Greater {
-                amount = Self::from_i64(i64::MAX, format);
+            if quantity.cmp_i64(i64::MAX) == Ordering::Greater {
+                quantity = Self::from_i64(i64::MAX, format);
             }
-            if !amount.is_zero() && amount.cmp_i64(1) == Ordering::Less {
+            if !quantity.is_zero() && quantity.cmp_i64(1) == Ordering::Less {
                 format = Format::DecimalSi;
             }
         }
-        amount.format = format;
+        quantity.format = format;
         if !parts.positive {
-            amount.mantissa = -amount.mantissa;
+            quantity.mantissa = -quantity.mantissa;
         }
-        amount.text = keeps.then(|| text.into());
-        Ok(amount)
+        quantity.text = is_canonical.then(|| text.into());
+        Ok(quantity)
     }
 }
 
-/// Whether Go takes the text for canonical and keeps it.
-fn keeps_text(parts: &Parts<'_>, base: &Base, digits: &str, fraction: i32) -> bool {
+/// Returns whether Go considers the input canonical and caches it as the string form.
+fn is_canonical_input(parts: &Parts<'_>, base: &Base, digits: &str, fraction: i32) -> bool {
     let length = i64::try_from(digits.len()).unwrap_or(i64::MAX);
     match base {
         Base::Ten(exponent) => {
@@ -405,15 +406,15 @@ fn keeps_text(parts: &Parts<'_>, base: &Base, digits: &str, fraction: i32) -> bo
         }
         Base::Two(exponent) => {
             let precision =
-                15 - i64::try_from(parts.whole.len()).unwrap_or(i64::MAX) - i64::from(exponent * 3 / 10) - 1;
-            let odd = parts.whole.parse::<i64>().is_ok_and(|value| value & 7 != 0);
+                15 - i64::try_from(parts.integer.len()).unwrap_or(i64::MAX) - i64::from(exponent * 3 / 10) - 1;
+            let odd = parts.integer.parse::<i64>().is_ok_and(|value| value & 7 != 0);
             parts.fraction.is_empty() && precision >= 0 && odd
         }
     }
 }
 
-/// Digits as a number, and how many powers of ten are left over (beyond 38 digits it is rounded up).
-fn number(digits: &str) -> (i128, i32) {
+/// Parses digits into a mantissa and a power of ten. Digits beyond the 38th are rounded up.
+fn parse_mantissa(digits: &str) -> (i128, i32) {
     let digits = digits.trim_start_matches('0');
     let used = digits.len().min(MAX_DIGITS);
     let (head, tail) = digits.split_at(used);
@@ -444,7 +445,7 @@ impl Ord for Quantity {
         let right = shifted(other.mantissa, other.scale.abs_diff(scale));
         match (left, right) {
             (Some(left), Some(right)) => left.cmp(&right),
-            // What does not fit is larger than anything that does; only one of the two was shifted.
+            // Only one side was shifted. If it overflowed, it has the larger magnitude.
             (None, _) => self.sign().cmp(&0),
             (_, None) => 0.cmp(&self.sign()),
         }
@@ -502,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn canonical_forms_are_those_of_go() {
+    fn canonical_forms_match_go() {
         let cases = [
             ("0", "0"),
             ("0Ki", "0"),
@@ -535,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn a_text_that_go_takes_for_canonical_is_kept() {
+    fn input_that_go_considers_canonical_is_preserved() {
         for text in ["+1", "1.500", "1e3", "1001Ki", "100m"] {
             assert_eq!(q(text).to_string(), text);
         }
@@ -545,18 +546,18 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_quantity_is_refused_in_gos_words() {
+    fn invalid_quantities_return_go_errors() {
         for text in ["", "lots", "1 Gi", "1Gi ", "1.2.3", "true"] {
             assert_eq!(text.parse::<Quantity>().expect_err(text), ParseError::Format, "{text}");
         }
-        assert_eq!("1GiB".parse::<Quantity>().expect_err("no unit"), ParseError::Format);
-        assert_eq!("1mm".parse::<Quantity>().expect_err("no unit"), ParseError::Suffix);
+        assert_eq!("1GiB".parse::<Quantity>().expect_err("unknown suffix"), ParseError::Format);
+        assert_eq!("1mm".parse::<Quantity>().expect_err("unknown suffix"), ParseError::Suffix);
     }
 
     #[test]
-    fn numbers_of_json_are_quantities() {
+    fn json_numbers_and_null_parse() {
         assert_eq!(Quantity::from_json(&serde_json::json!(2)).expect("a number").to_string(), "2");
-        assert_eq!(Quantity::from_json(&Value::Null).expect("nothing").to_string(), "0");
+        assert_eq!(Quantity::from_json(&Value::Null).expect("null is zero").to_string(), "0");
         assert_eq!(Quantity::from_json(&serde_json::json!(1.5)).expect("a number").to_string(), "1500m");
     }
 
@@ -569,7 +570,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_is_written_in_the_format_of_its_first_part() {
+    fn sum_keeps_format_of_first_nonzero_operand() {
         let mut sum = q("1Gi");
         sum.add(&q("1M"));
         assert_eq!(sum.to_string(), "1074741824");
@@ -583,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn very_different_amounts_compare() {
+    fn quantities_of_very_different_scale_compare() {
         assert!(q("1e100") > q("1n"));
         assert!(q("-1e100") < q("1n"));
         assert_eq!(q("1Gi"), q("1073741824"));
@@ -592,16 +593,16 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_canonical_form_reads_back_as_the_same_amount(value in any::<i64>(), suffix in "(n|u|m||k|M|G|Ki|Mi)") {
-            let amount = q(&format!("{value}{suffix}"));
-            let again = q(&amount.canonical());
-            prop_assert_eq!(&again, &amount);
-            prop_assert_eq!(again.canonical(), amount.canonical());
+        fn canonical_form_round_trips(value in any::<i64>(), suffix in "(n|u|m||k|M|G|Ki|Mi)") {
+            let quantity = q(&format!("{value}{suffix}"));
+            let again = q(&quantity.canonical());
+            prop_assert_eq!(&again, &quantity);
+            prop_assert_eq!(again.canonical(), quantity.canonical());
         }
 
         #[test]
-        fn adding_and_taking_away_is_nothing(left in -1_000_000_000_000i64..1_000_000_000_000, right in -1_000_000_000i64..1_000_000_000, unit in "(m||Ki|Gi)") {
-            let (left, right) = (q(&left.to_string()), q(&format!("{right}{unit}")));
+        fn subtraction_undoes_addition(left in -1_000_000_000_000i64..1_000_000_000_000, right in -1_000_000_000i64..1_000_000_000, suffix in "(m||Ki|Gi)") {
+            let (left, right) = (q(&left.to_string()), q(&format!("{right}{suffix}")));
             let mut sum = left.clone();
             sum.add(&right);
             sum.sub(&right);
@@ -609,15 +610,15 @@ mod tests {
         }
 
         #[test]
-        fn order_is_that_of_numbers(left in any::<i32>(), right in any::<i32>()) {
+        fn ordering_matches_integers(left in any::<i32>(), right in any::<i32>()) {
             let (a, b) = (q(&format!("{left}m")), q(&format!("{right}m")));
             prop_assert_eq!(a.cmp(&b), left.cmp(&right));
         }
 
         #[test]
-        fn no_text_panics(text in "[-+]?[0-9.]{0,60}[eEinumkKMGTP]{0,2}[-+]?[0-9]{0,12}") {
-            if let Ok(amount) = text.parse::<Quantity>() {
-                let _ = (amount.canonical(), amount.value(), amount.milli_value(), amount.cmp(&Quantity::from_i64(1, Format::DecimalSi)));
+        fn arbitrary_input_never_panics(text in "[-+]?[0-9.]{0,60}[eEinumkKMGTP]{0,2}[-+]?[0-9]{0,12}") {
+            if let Ok(quantity) = text.parse::<Quantity>() {
+                let _ = (quantity.canonical(), quantity.value(), quantity.milli_value(), quantity.cmp(&Quantity::from_i64(1, Format::DecimalSi)));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! `Status` of meta/v1: how the API answers when it does not answer with an object, with the constructors and words of kube-apiserver.
+//! The meta/v1 `Status` object that the API returns for errors, with kube-apiserver's constructors and messages.
 
 use std::fmt;
 
@@ -6,17 +6,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::{field::ErrorList, gotext};
 
-/// A group with one of its resources (plural, lower case), as messages name it: `deployments.apps`.
+/// A group and a plural resource name. Displays as `deployments.apps`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupResource {
-    /// The API group; empty for the core group.
+    /// The API group. Empty for the core group.
     pub group: String,
-    /// The plural name.
+    /// The lower-case plural name, such as `deployments`.
     pub resource: String,
 }
 
 impl GroupResource {
-    /// Names a resource of a group.
+    /// Creates a `GroupResource` without validating it.
     pub fn new(group: impl Into<String>, resource: impl Into<String>) -> Self {
         Self { group: group.into(), resource: resource.into() }
     }
@@ -28,17 +28,17 @@ impl fmt::Display for GroupResource {
     }
 }
 
-/// A group with one of its kinds, as messages name it: `Deployment.apps`.
+/// A group and a kind. Displays as `Deployment.apps`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct GroupKind {
-    /// The API group; empty for the core group.
+    /// The API group. Empty for the core group.
     pub group: String,
-    /// The kind.
+    /// The kind, such as `Deployment`.
     pub kind: String,
 }
 
 impl GroupKind {
-    /// Names a kind of a group.
+    /// Creates a `GroupKind` without validating it.
     pub fn new(group: impl Into<String>, kind: impl Into<String>) -> Self {
         Self { group: group.into(), kind: kind.into() }
     }
@@ -50,7 +50,7 @@ impl fmt::Display for GroupKind {
     }
 }
 
-/// `name.group`, or `name` alone in the core group.
+/// Formats `name.group`, or just `name` for the core group.
 pub fn qualified(group: &str, name: &str) -> String {
     if group.is_empty() { name.to_owned() } else { format!("{name}.{group}") }
 }
@@ -62,7 +62,7 @@ pub struct StatusCause {
     /// Machine-readable reason, e.g. `FieldValueInvalid`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// What to tell a person.
+    /// A human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// Path of the field that caused it.
@@ -70,7 +70,7 @@ pub struct StatusCause {
     pub field: String,
 }
 
-/// What a failure is about.
+/// The object that a `Status` refers to, and the causes of the failure.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusDetails {
@@ -83,25 +83,25 @@ pub struct StatusDetails {
     /// Resource (or kind, for validation) of the object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
-    /// Uid of the object.
+    /// UID of the object.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
-    /// One by one.
+    /// The individual causes, such as one per invalid field.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub causes: Vec<StatusCause>,
-    /// When to try again; 0 says nothing.
+    /// Seconds to wait before retrying. 0 means unset.
     #[serde(skip_serializing_if = "is_zero")]
     pub retry_after_seconds: i32,
 }
 
-/// List metadata of a status: empty, unless a list was cut.
+/// The `ListMeta` of a `Status`. Empty except when a paginated list has expired.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct StatusMeta {
-    /// Revision of the answer.
+    /// The resource version of the response.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub resource_version: String,
-    /// Where an inconsistent list may go on.
+    /// A token for continuing the list, at the cost of consistency.
     #[serde(skip_serializing_if = "String::is_empty", rename = "continue")]
     pub continue_token: String,
 }
@@ -119,16 +119,16 @@ pub struct Status {
     /// `Success` or `Failure`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub status: String,
-    /// What to tell a person.
+    /// A human-readable description.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
     /// Machine-readable reason; empty when unknown.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason: String,
-    /// What it is about.
+    /// Further details, which depend on the reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub details: Option<Box<StatusDetails>>,
-    /// HTTP status code; 0 says nothing.
+    /// The HTTP status code. 0 means unset; see [`Status::code`].
     #[serde(skip_serializing_if = "is_zero")]
     pub code: i32,
 }
@@ -153,7 +153,7 @@ impl Default for Status {
 }
 
 impl Status {
-    /// A failure without details.
+    /// Creates a `Failure` status without details.
     pub fn failure(code: u16, reason: &str, message: impl Into<String>) -> Self {
         Self {
             status: "Failure".into(),
@@ -164,26 +164,26 @@ impl Status {
         }
     }
 
-    /// A plain success.
+    /// Creates a `Success` status without details.
     pub fn success() -> Self {
         Self { status: "Success".into(), ..Self::default() }
     }
 
-    /// The same with these details.
+    /// Replaces the details.
     #[must_use]
     pub fn with_details(mut self, details: StatusDetails) -> Self {
         self.details = Some(Box::new(details));
         self
     }
 
-    /// The same with a time to wait.
+    /// Sets `details.retryAfterSeconds`.
     #[must_use]
     pub fn with_retry_after(mut self, seconds: i32) -> Self {
         self.details.get_or_insert_default().retry_after_seconds = seconds;
         self
     }
 
-    fn about(self, group: &str, kind: &str, name: &str) -> Self {
+    fn for_object(self, group: &str, kind: &str, name: &str) -> Self {
         self.with_details(StatusDetails {
             name: name.into(),
             group: group.into(),
@@ -192,52 +192,52 @@ impl Status {
         })
     }
 
-    /// 404 for an object.
+    /// 404 for an object that does not exist.
     pub fn not_found(resource: &GroupResource, name: &str) -> Self {
         let message = format!("{resource} {} not found", gotext::quote(name));
-        Self::failure(404, "NotFound", message).about(&resource.group, &resource.resource, name)
+        Self::failure(404, "NotFound", message).for_object(&resource.group, &resource.resource, name)
     }
 
-    /// 404 for what is no resource.
+    /// 404 for a path that is not a known resource.
     pub fn no_resource() -> Self {
-        Self::failure(404, "NotFound", "the server could not find the requested resource").about("", "", "")
+        Self::failure(404, "NotFound", "the server could not find the requested resource").for_object("", "", "")
     }
 
-    /// 409: the name is taken.
+    /// 409 for a name that is already in use.
     pub fn already_exists(resource: &GroupResource, name: &str) -> Self {
         let message = format!("{resource} {} already exists", gotext::quote(name));
-        Self::failure(409, "AlreadyExists", message).about(&resource.group, &resource.resource, name)
+        Self::failure(409, "AlreadyExists", message).for_object(&resource.group, &resource.resource, name)
     }
 
-    /// 409: no free name was found for a `generateName`.
+    /// 409 when `generateName` found no unused name.
     pub fn generate_name_conflict(resource: &GroupResource, name: &str) -> Self {
         let name_quoted = gotext::quote(name);
         let message = format!(
             "{resource} {name_quoted} already exists, the server was not able to generate a unique name for the object"
         );
         Self::failure(409, "AlreadyExists", message)
-            .about(&resource.group, &resource.resource, name)
+            .for_object(&resource.group, &resource.resource, name)
             .with_retry_after(1)
     }
 
-    /// 409 because of `why`.
-    pub fn conflict(resource: &GroupResource, name: &str, why: &str) -> Self {
-        let message = format!("Operation cannot be fulfilled on {resource} {}: {why}", gotext::quote(name));
-        Self::failure(409, "Conflict", message).about(&resource.group, &resource.resource, name)
+    /// 409 Conflict, with `reason` appended to the message.
+    pub fn conflict(resource: &GroupResource, name: &str, reason: &str) -> Self {
+        let message = format!("Operation cannot be fulfilled on {resource} {}: {reason}", gotext::quote(name));
+        Self::failure(409, "Conflict", message).for_object(&resource.group, &resource.resource, name)
     }
 
-    /// 409: somebody else wrote the object meanwhile.
+    /// 409 for a stale `resourceVersion` (an optimistic concurrency failure).
     pub fn modified(resource: &GroupResource, name: &str) -> Self {
-        let why = "the object has been modified; please apply your changes to the latest version and try again";
-        Self::conflict(resource, name, why)
+        let reason = "the object has been modified; please apply your changes to the latest version and try again";
+        Self::conflict(resource, name, reason)
     }
 
-    /// 409: an apply would take fields of other managers.
+    /// 409 for a server-side apply that conflicts with other field managers.
     pub fn apply_conflict(message: impl Into<String>, causes: Vec<StatusCause>) -> Self {
         Self::failure(409, "Conflict", message).with_details(StatusDetails { causes, ..StatusDetails::default() })
     }
 
-    /// 422 with the errors of validation.
+    /// 422 with one cause per validation error.
     pub fn invalid(kind: &GroupKind, name: &str, errors: &ErrorList) -> Self {
         let quoted = gotext::quote(name);
         let message = match errors.aggregate() {
@@ -261,78 +261,78 @@ impl Status {
         })
     }
 
-    /// 422 without words: what is said of a patch that does not apply.
+    /// 422 with a generic message, returned for a patch that cannot be applied.
     pub fn unprocessable() -> Self {
         Self::failure(422, "Invalid", "the server rejected our request due to an error in our request")
-            .about("", "", "")
+            .for_object("", "", "")
     }
 
-    /// 400.
+    /// 400 Bad Request.
     pub fn bad_request(message: impl Into<String>) -> Self {
         Self::failure(400, "BadRequest", message)
     }
 
-    /// 401.
+    /// 401 Unauthorized.
     pub fn unauthorized() -> Self {
         Self::failure(401, "Unauthorized", "Unauthorized")
     }
 
-    /// 403 with `why` about an object, a collection (empty name) or a path (empty resource).
-    pub fn forbidden(resource: &GroupResource, name: &str, why: &str) -> Self {
+    /// 403 for an object, a collection (empty `name`) or a non-resource path (empty `resource`).
+    pub fn forbidden(resource: &GroupResource, name: &str, reason: &str) -> Self {
         let message = if resource.resource.is_empty() && resource.group.is_empty() {
-            format!("forbidden: {why}")
+            format!("forbidden: {reason}")
         } else if name.is_empty() {
-            format!("{resource} is forbidden: {why}")
+            format!("{resource} is forbidden: {reason}")
         } else {
-            format!("{resource} {} is forbidden: {why}", gotext::quote(name))
+            format!("{resource} {} is forbidden: {reason}", gotext::quote(name))
         };
-        Self::failure(403, "Forbidden", message).about(&resource.group, &resource.resource, name)
+        Self::failure(403, "Forbidden", message).for_object(&resource.group, &resource.resource, name)
     }
 
-    /// 405 for a resource that does not do `action`.
+    /// 405 for a resource that does not support `action`.
     pub fn method_not_supported(resource: &GroupResource, action: &str) -> Self {
         let message =
             format!("{action} is not supported on resources of kind {}", gotext::quote(&resource.to_string()));
-        Self::failure(405, "MethodNotAllowed", message).about(&resource.group, &resource.resource, "")
+        Self::failure(405, "MethodNotAllowed", message).for_object(&resource.group, &resource.resource, "")
     }
 
-    /// 405 for a path.
+    /// 405 for a path that does not support the HTTP method.
     pub fn method_not_allowed() -> Self {
         Self::failure(405, "MethodNotAllowed", "the server does not allow this method on the requested resource")
-            .about("", "", "")
+            .for_object("", "", "")
     }
 
-    /// 410: the revision is forgotten.
+    /// 410 for a resource version that has been compacted.
     pub fn expired(message: impl Into<String>) -> Self {
         Self::failure(410, "Expired", message)
     }
 
-    /// 410: gone for good.
+    /// 410 for something that is permanently unavailable.
     pub fn gone(message: impl Into<String>) -> Self {
         Self::failure(410, "Gone", message)
     }
 
-    /// 429 with a time to wait.
+    /// 429 with a retry delay.
     pub fn too_many_requests(message: impl Into<String>, retry_after_seconds: i32) -> Self {
         Self::failure(429, "TooManyRequests", message).with_retry_after(retry_after_seconds)
     }
 
-    /// 415.
+    /// 415 for an unsupported `Content-Type`.
     pub fn unsupported_media_type(message: impl Into<String>) -> Self {
         Self::failure(415, "UnsupportedMediaType", message)
     }
 
-    /// 406.
+    /// 406 for an `Accept` header that cannot be satisfied.
     pub fn not_acceptable(message: impl Into<String>) -> Self {
-        Self::failure(406, "NotAcceptable", message).about("", "", "")
+        Self::failure(406, "NotAcceptable", message).for_object("", "", "")
     }
 
-    /// 413.
+    /// 413 for a request that exceeds a size limit.
     pub fn request_entity_too_large(message: impl fmt::Display) -> Self {
         Self::failure(413, "RequestEntityTooLarge", format!("Request entity too large: {message}"))
     }
 
-    /// 500 as an internal error.
+    /// 500 with the reason `InternalError`.
     pub fn internal(message: impl fmt::Display) -> Self {
         let message = message.to_string();
         let cause = StatusCause { message: message.clone(), ..StatusCause::default() };
@@ -340,22 +340,22 @@ impl Status {
             .with_details(StatusDetails { causes: vec![cause], ..StatusDetails::default() })
     }
 
-    /// 500 without a reason, as Go's plain errors become.
+    /// 500 without a reason, which is how kube-apiserver reports a plain Go error.
     pub fn unknown(message: impl Into<String>) -> Self {
         Self::failure(500, "", message)
     }
 
-    /// 503.
+    /// 503 Service Unavailable.
     pub fn service_unavailable(message: impl Into<String>) -> Self {
         Self::failure(503, "ServiceUnavailable", message)
     }
 
-    /// 504: it took too long.
+    /// 504 for a request that timed out, with a retry delay.
     pub fn timeout(message: impl fmt::Display, retry_after_seconds: i32) -> Self {
         Self::failure(504, "Timeout", format!("Timeout: {message}")).with_retry_after(retry_after_seconds)
     }
 
-    /// The HTTP status code; 500 when none is set on a failure, 200 on a success.
+    /// Returns the HTTP status code. If unset, it is 200 for a success and 500 otherwise.
     pub fn code(&self) -> u16 {
         match u16::try_from(self.code) {
             Ok(code) if code != 0 => code,
@@ -364,17 +364,17 @@ impl Status {
         }
     }
 
-    /// Whether the object is not there.
+    /// Returns whether the reason is `NotFound`.
     pub fn is_not_found(&self) -> bool {
         self.reason == "NotFound"
     }
 
-    /// Whether somebody else was faster.
+    /// Returns whether the reason is `Conflict`, as after a concurrent write.
     pub fn is_conflict(&self) -> bool {
         self.reason == "Conflict"
     }
 
-    /// Whether the name is taken.
+    /// Returns whether the reason is `AlreadyExists`.
     pub fn is_already_exists(&self) -> bool {
         self.reason == "AlreadyExists"
     }
@@ -396,7 +396,7 @@ mod tests {
     use crate::field::{FieldError, Path};
 
     #[test]
-    fn a_missing_object_is_told_as_kube_apiserver_tells_it() {
+    fn not_found_matches_kube_apiserver() {
         let status = Status::not_found(&GroupResource::new("apps", "deployments"), "absent");
         let expected = json!({
             "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Failure", "code": 404, "reason": "NotFound",
@@ -407,19 +407,19 @@ mod tests {
     }
 
     #[test]
-    fn equal_errors_are_said_once_but_caused_as_often_as_found() {
+    fn duplicate_errors_appear_once_in_message_but_keep_their_causes() {
         let path = Path::new("spec").child("replicas");
         let error = FieldError::invalid(&path, -1, "must be greater than or equal to 0");
         let errors = ErrorList::from(vec![error.clone(), error]);
         let status = Status::invalid(&GroupKind::new("autoscaling", "Scale"), "d", &errors);
-        let wanted =
+        let expected =
             "Scale.autoscaling \"d\" is invalid: spec.replicas: Invalid value: -1: must be greater than or equal to 0";
-        assert_eq!(status.message, wanted);
+        assert_eq!(status.message, expected);
         assert_eq!(status.details.expect("details").causes.len(), 2);
     }
 
     #[test]
-    fn a_path_without_resource_is_forbidden_in_its_own_words() {
+    fn forbidden_path_has_no_resource_in_message() {
         let status =
             Status::forbidden(&GroupResource::default(), "", "User \"system:anonymous\" cannot get path \"/api\"");
         assert_eq!(status.message, "forbidden: User \"system:anonymous\" cannot get path \"/api\"");
@@ -427,9 +427,9 @@ mod tests {
     }
 
     #[test]
-    fn a_status_survives_json() {
+    fn status_round_trips_through_json() {
         let status = Status::internal("boom");
         let text = serde_json::to_string(&status).expect("a status is JSON");
-        assert_eq!(serde_json::from_str::<Status>(&text).expect("and back"), status);
+        assert_eq!(serde_json::from_str::<Status>(&text).expect("deserialize"), status);
     }
 }

@@ -1,12 +1,12 @@
-//! Writes `data/schemas.tsv` and `data/docs.json.gz` of crate `apimachinery`.
+//! Generates `data/schemas.tsv` and `data/docs.json.gz` for the `apimachinery` crate.
 //!
 //! ```text
 //! cargo run --manifest-path src/apimachinery/generate/Cargo.toml
 //! ```
 //!
-//! Which types and fields there are, which fields are required, and what they are for, comes from `k8s-openapi`. How a field is
-//! declared in Go (its type's name in error messages, whether an empty value is left out) and how lists and maps merge does
-//! not stand there, and is taken from the tables in `facts/`. Where the two disagree about which fields exist, this fails.
+//! Types, fields, required fields and descriptions come from `k8s-openapi`. It does not record the Go declarations
+//! (type names for error messages, `omitempty`) or the merge strategies of lists and maps, so those come from the
+//! tables in `facts/`. Generation fails if the two sources disagree on which fields exist.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,7 +20,7 @@ use k8s_openapi as k8s;
 use schemars::{SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Map, Value};
 
-/// Kinds and the definitions behind them.
+/// Maps an OpenAPI definition name to the `group/version/kind` strings that use it.
 type Kinds = BTreeMap<String, Vec<String>>;
 
 macro_rules! kinds {
@@ -78,16 +78,16 @@ fn kinds(generator: &mut SchemaGenerator) -> Kinds {
     kinds
 }
 
-/// One field as Go declares it.
+/// A row of `go-types.tsv`: the Go declaration of one field.
 struct GoField {
     name: String,
     type_text: String,
     flags: String,
-    via: String,
+    embedded_in: String,
     default: String,
 }
 
-/// How a field merges.
+/// A row of `merge-keys.tsv`: the list type and patch strategy of one field.
 #[derive(Default)]
 struct Merge {
     list: String,
@@ -101,14 +101,14 @@ fn rows(text: &str) -> impl Iterator<Item = Vec<&str>> {
 fn go_fields(text: &str) -> BTreeMap<String, Vec<GoField>> {
     let mut types = BTreeMap::<String, Vec<GoField>>::new();
     for row in rows(text) {
-        let [schema, name, type_text, flags, via, default] = row[..] else {
-            panic!("go-types.tsv: {row:?} has not six columns")
+        let [schema, name, type_text, flags, embedded_in, default] = row[..] else {
+            panic!("go-types.tsv: {row:?} does not have six columns")
         };
         let field = GoField {
             name: name.into(),
             type_text: type_text.into(),
             flags: flags.into(),
-            via: via.into(),
+            embedded_in: embedded_in.into(),
             default: default.into(),
         };
         types.entry(schema.into()).or_default().push(field);
@@ -119,7 +119,7 @@ fn go_fields(text: &str) -> BTreeMap<String, Vec<GoField>> {
 fn merges(text: &str) -> BTreeMap<(String, String), Merge> {
     let mut merges = BTreeMap::new();
     for row in rows(text) {
-        let cell = |at: usize| row.get(at).copied().unwrap_or_default();
+        let cell = |index: usize| row.get(index).copied().unwrap_or_default();
         let list = if cell(3).is_empty() { cell(2).to_owned() } else { format!("{}:{}", cell(2), cell(3)) };
         let patch = if cell(5).is_empty() { cell(4).to_owned() } else { format!("{}:{}", cell(4), cell(5)) };
         merges.insert((cell(0).to_owned(), cell(1).to_owned()), Merge { list, patch });
@@ -127,8 +127,8 @@ fn merges(text: &str) -> BTreeMap<(String, String), Merge> {
     merges
 }
 
-/// Definitions that are values to Go's decoder, with unmarshalling of their own.
-const VALUES: &[&str] = &[
+/// Definitions that have a custom `UnmarshalJSON` in Go, and so are treated as scalars rather than structs.
+const OPAQUE_TYPES: &[&str] = &[
     "io.k8s.apimachinery.pkg.api.resource.Quantity",
     "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1",
     "io.k8s.apimachinery.pkg.apis.meta.v1.MicroTime",
@@ -142,8 +142,8 @@ const VALUES: &[&str] = &[
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrStringArray",
 ];
 
-fn text(value: &Value, field: &str) -> String {
-    value.get(field).and_then(Value::as_str).unwrap_or_default().to_owned()
+fn description(schema: &Value) -> &str {
+    schema["description"].as_str().unwrap_or_default()
 }
 
 fn main() {
@@ -163,8 +163,8 @@ fn main() {
     let mut docs = Map::new();
     let mut problems = Vec::new();
     for (name, schema) in generator.definitions() {
-        let mut doc = Map::from_iter([(String::new(), Value::from(text(schema, "description")))]);
-        if VALUES.contains(&name.as_str()) {
+        let mut doc = Map::from_iter([(String::new(), Value::from(description(schema)))]);
+        if OPAQUE_TYPES.contains(&name.as_str()) {
             docs.insert(name.clone(), doc.into());
             continue;
         }
@@ -173,13 +173,13 @@ fn main() {
             if is_empty {
                 schemas.push_str(&format!("{name}\t\t\n"));
             } else {
-                problems.push(format!("{name}: no facts"));
+                problems.push(format!("{name}: missing from go-types.tsv"));
             }
             docs.insert(name.clone(), doc.into());
             continue;
         };
-        let own = merges.get(&(name.clone(), String::new()));
-        let map_type = own.map(|merge| merge.list.trim_start_matches("map:")).unwrap_or_default();
+        let type_merge = merges.get(&(name.clone(), String::new()));
+        let map_type = type_merge.map(|merge| merge.list.trim_start_matches("map:")).unwrap_or_default();
         schemas.push_str(&format!(
             "{name}\t{}\t{map_type}\n",
             kinds.get(name).map(|kinds| kinds.join(",")).unwrap_or_default()
@@ -190,7 +190,7 @@ fn main() {
             schema.get("required").and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str).collect();
         for field in fields {
             let Some(property) = properties.get(&field.name) else {
-                problems.push(format!("{name}: {} stands only in the facts", field.name));
+                problems.push(format!("{name}: {} is missing from k8s-openapi", field.name));
                 continue;
             };
             let no_merge = Merge::default();
@@ -201,23 +201,23 @@ fn main() {
             }
             schemas.push_str(&format!(
                 "\t{}\t{}\t{flags}\t{}\t{}\t{}\t{}\n",
-                field.name, field.type_text, field.via, merge.list, merge.patch, field.default
+                field.name, field.type_text, field.embedded_in, merge.list, merge.patch, field.default
             ));
-            doc.insert(field.name.clone(), text(property, "description").into());
+            doc.insert(field.name.clone(), description(property).into());
         }
         for field in properties.keys() {
             if !fields.iter().any(|known| known.name == *field) {
-                problems.push(format!("{name}: {field} has no facts"));
+                problems.push(format!("{name}: {field} is missing from go-types.tsv"));
             }
         }
         docs.insert(name.clone(), doc.into());
     }
-    assert!(problems.is_empty(), "k8s-openapi and the facts disagree:\n{}", problems.join("\n"));
+    assert!(problems.is_empty(), "k8s-openapi and go-types.tsv disagree:\n{}", problems.join("\n"));
 
-    let data = root.parent().expect("the generator lies in the crate's folder").join("data");
-    fs::write(data.join("schemas.tsv"), schemas).expect("the data folder can be written");
+    let data = root.parent().expect("generator is inside the apimachinery crate").join("data");
+    fs::write(data.join("schemas.tsv"), schemas).expect("failed to write schemas.tsv");
     let mut out = GzEncoder::new(Vec::new(), Compression::best());
-    out.write_all(Value::Object(docs).to_string().as_bytes()).expect("a vector takes what is written");
-    fs::write(data.join("docs.json.gz"), out.finish().expect("a vector takes what is written"))
-        .expect("the data folder can be written");
+    out.write_all(Value::Object(docs).to_string().as_bytes()).expect("writing to a Vec cannot fail");
+    fs::write(data.join("docs.json.gz"), out.finish().expect("writing to a Vec cannot fail"))
+        .expect("failed to write docs.json.gz");
 }

@@ -1,8 +1,8 @@
-//! The definitions of types.
+//! Builds the schema definitions of an OpenAPI document.
 
 use serde_json::{Map, Value, json};
 
-use super::{Described, Docs, Form, definition_name};
+use super::{Docs, ResourceSpec, SpecVersion, definition_name};
 use crate::schema::{Field, Kind, Merge, Schema, Struct, builtin};
 
 const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1";
@@ -22,24 +22,24 @@ const KIND: &str = "Kind is a string value representing the REST resource this o
     the endpoint the client submits requests to. Cannot be updated. In CamelCase. More info: \
     https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#types-kinds";
 
-/// Definitions as they are gathered.
+/// Collects the definitions of a document, keyed by name.
 pub(super) struct Definitions<'a> {
-    form: Form,
+    spec_version: SpecVersion,
     docs: &'a Docs,
-    all: Map<String, Value>,
+    definitions: Map<String, Value>,
 }
 
 impl<'a> Definitions<'a> {
-    pub(super) fn new(form: Form, docs: &'a Docs) -> Self {
-        Self { form, docs, all: Map::new() }
+    pub(super) fn new(spec_version: SpecVersion, docs: &'a Docs) -> Self {
+        Self { spec_version, docs, definitions: Map::new() }
     }
 
     pub(super) fn into_value(self) -> Value {
-        Value::Object(self.all)
+        Value::Object(self.definitions)
     }
 
-    /// Adds a resource's kind and its list; gives back the name of the kind's definition.
-    pub(super) fn add_kind(&mut self, resource: &Described) -> String {
+    /// Adds a resource's kind and list kind, and returns the name of the kind's definition.
+    pub(super) fn add_kind(&mut self, resource: &ResourceSpec) -> String {
         let info = &resource.info;
         let name = definition_name(&info.group, &info.version, &info.kind);
         match (&resource.custom, builtin::of(&info.group, &info.version, &info.kind)) {
@@ -49,7 +49,7 @@ impl<'a> Definitions<'a> {
                 self.add_custom(&name, resource, schema);
             }
         }
-        // What a deletion takes and what it answers.
+        // The request and response bodies of a DELETE.
         for name in ["DeleteOptions", "Status"] {
             self.add_named(&format!("{META}.{name}"));
         }
@@ -59,24 +59,24 @@ impl<'a> Definitions<'a> {
         name
     }
 
-    fn add_custom(&mut self, name: &str, resource: &Described, mut schema: Value) {
+    fn add_custom(&mut self, name: &str, resource: &ResourceSpec, mut schema: Value) {
         self.add_named(&format!("{META}.ObjectMeta"));
         if !schema["properties"].is_object() {
             schema["properties"] = json!({});
         }
-        let metadata = self.referring(&format!("{META}.ObjectMeta"), "Standard object's metadata.");
+        let metadata = self.reference_to(&format!("{META}.ObjectMeta"), "Standard object's metadata.");
         schema["properties"]["apiVersion"] = json!({"type": "string", "description": API_VERSION});
         schema["properties"]["kind"] = json!({"type": "string", "description": KIND});
         schema["properties"]["metadata"] = metadata;
         schema["x-kubernetes-group-version-kind"] = json!([gvk(resource, &resource.info.kind)]);
-        self.all.insert(name.to_owned(), schema);
+        self.definitions.insert(name.to_owned(), schema);
     }
 
-    fn add_list(&mut self, item: &str, resource: &Described) {
+    fn add_list(&mut self, item: &str, resource: &ResourceSpec) {
         self.add_named(&format!("{META}.ListMeta"));
         let kind = &resource.list_kind;
         let name = item.rsplit_once('.').map_or_else(|| kind.clone(), |(package, _)| format!("{package}.{kind}"));
-        let items = self.referring(item, "");
+        let items = self.reference_to(item, "");
         let list = json!({
             "description": format!("{kind} is a list of {}", resource.info.kind),
             "type": "object",
@@ -85,11 +85,11 @@ impl<'a> Definitions<'a> {
                 "apiVersion": {"type": "string", "description": API_VERSION},
                 "kind": {"type": "string", "description": KIND},
                 "items": {"type": "array", "items": items, "description": format!("Items is the list of {}.", resource.info.resource)},
-                "metadata": self.referring(&format!("{META}.ListMeta"), "Standard list metadata."),
+                "metadata": self.reference_to(&format!("{META}.ListMeta"), "Standard list metadata."),
             },
             "x-kubernetes-group-version-kind": [gvk(resource, kind)],
         });
-        self.all.insert(name, list);
+        self.definitions.insert(name, list);
     }
 
     fn add_named(&mut self, name: &str) {
@@ -98,7 +98,7 @@ impl<'a> Definitions<'a> {
         }
     }
 
-    /// Adds a structure and all that it refers to.
+    /// Adds a struct schema and every definition that it references.
     pub(super) fn add(&mut self, schema: &Schema) {
         if let Kind::Struct(structure) = &schema.kind {
             self.add_struct(structure);
@@ -106,18 +106,19 @@ impl<'a> Definitions<'a> {
     }
 
     fn add_struct(&mut self, structure: &Struct) {
-        if self.all.contains_key(&*structure.name) {
+        if self.definitions.contains_key(&*structure.name) {
             return;
         }
-        // Structures may contain themselves.
-        self.all.insert(structure.name.to_string(), Value::Null);
+        // Insert a placeholder first, because structs can be recursive.
+        self.definitions.insert(structure.name.to_string(), Value::Null);
         let mut definition = json!({"type": "object"});
         self.describe(&mut definition, &structure.name, "");
         let mut properties = Map::new();
         for field in &structure.fields {
             let mut property = self.property(&field.schema);
-            // In the newer form descriptions do not stand beside references, so those are wrapped; clients of the older one know no wrappers.
-            if self.form == Form::V3
+            // OpenAPI v3 ignores a description next to `$ref`, so wrap the reference in `allOf`. v2 clients do not
+            // understand that wrapper.
+            if self.spec_version == SpecVersion::V3
                 && let Some(reference) = property.get("$ref").cloned()
             {
                 property = json!({"allOf": [{"$ref": reference}]});
@@ -145,7 +146,7 @@ impl<'a> Definitions<'a> {
             });
             definition["x-kubernetes-group-version-kind"] = kinds.collect();
         }
-        self.all.insert(structure.name.to_string(), definition);
+        self.definitions.insert(structure.name.to_string(), definition);
     }
 
     fn describe(&self, definition: &mut Value, name: &str, field: &str) {
@@ -155,23 +156,23 @@ impl<'a> Definitions<'a> {
         }
     }
 
-    fn referring(&self, name: &str, description: &str) -> Value {
-        let reference = json!({"$ref": self.form.reference(name)});
-        match (description, self.form) {
+    fn reference_to(&self, name: &str, description: &str) -> Value {
+        let reference = json!({"$ref": self.spec_version.reference(name)});
+        match (description, self.spec_version) {
             ("", _) => reference,
-            (_, Form::V2) => json!({"$ref": self.form.reference(name), "description": description}),
-            (_, Form::V3) => json!({"allOf": [reference], "description": description}),
+            (_, SpecVersion::V2) => json!({"$ref": self.spec_version.reference(name), "description": description}),
+            (_, SpecVersion::V3) => json!({"allOf": [reference], "description": description}),
         }
     }
 
-    /// A value of a kind that has a definition of its own.
-    fn value(&mut self, name: &str, definition: Value) -> Value {
-        if !self.all.contains_key(name) {
+    /// Adds the definition of a named non-struct type, such as `Quantity`, and returns a reference to it.
+    fn named_type(&mut self, name: &str, definition: Value) -> Value {
+        if !self.definitions.contains_key(name) {
             let mut definition = definition;
             self.describe(&mut definition, name, "");
-            self.all.insert(name.to_owned(), definition);
+            self.definitions.insert(name.to_owned(), definition);
         }
-        self.referring(name, "")
+        self.reference_to(name, "")
     }
 
     fn property(&mut self, schema: &Schema) -> Value {
@@ -179,40 +180,40 @@ impl<'a> Definitions<'a> {
             Kind::Bool => json!({"type": "boolean"}),
             Kind::Int(bits) => json!({"type": "integer", "format": format!("int{bits}")}),
             Kind::Float => json!({"type": "number", "format": "double"}),
-            Kind::Text => json!({"type": "string"}),
+            Kind::String => json!({"type": "string"}),
             Kind::Bytes => json!({"type": "string", "format": "byte"}),
-            Kind::Time => self.value(TIME, json!({"type": "string", "format": "date-time"})),
-            Kind::MicroTime => self.value(MICRO_TIME, json!({"type": "string", "format": "date-time"})),
-            Kind::Quantity if self.form == Form::V3 => {
-                self.value(QUANTITY, json!({"oneOf": [{"type": "string"}, {"type": "number"}]}))
+            Kind::Time => self.named_type(TIME, json!({"type": "string", "format": "date-time"})),
+            Kind::MicroTime => self.named_type(MICRO_TIME, json!({"type": "string", "format": "date-time"})),
+            Kind::Quantity if self.spec_version == SpecVersion::V3 => {
+                self.named_type(QUANTITY, json!({"oneOf": [{"type": "string"}, {"type": "number"}]}))
             }
-            Kind::Quantity => self.value(QUANTITY, json!({"type": "string"})),
-            Kind::IntOrString if self.form == Form::V3 => {
+            Kind::Quantity => self.named_type(QUANTITY, json!({"type": "string"})),
+            Kind::IntOrString if self.spec_version == SpecVersion::V3 => {
                 let either = json!({"format": "int-or-string", "oneOf": [{"type": "integer"}, {"type": "string"}]});
-                self.value(INT_OR_STRING, either)
+                self.named_type(INT_OR_STRING, either)
             }
-            Kind::IntOrString => self.value(INT_OR_STRING, json!({"type": "string", "format": "int-or-string"})),
+            Kind::IntOrString => self.named_type(INT_OR_STRING, json!({"type": "string", "format": "int-or-string"})),
             Kind::Any => match &*schema.go {
-                "v1.FieldsV1" => self.value(FIELDS, json!({"type": "object"})),
-                "v1.JSON" => self.value(JSON, json!({})),
-                _ => self.value(RAW, json!({"type": "object"})),
+                "v1.FieldsV1" => self.named_type(FIELDS, json!({"type": "object"})),
+                "v1.JSON" => self.named_type(JSON, json!({})),
+                _ => self.named_type(RAW, json!({"type": "object"})),
             },
-            Kind::Union(_) => self.value(&format!("{EXTENSIONS}.{}", schema.go), json!({})),
+            Kind::Union(_) => self.named_type(&format!("{EXTENSIONS}.{}", schema.go), json!({})),
             Kind::List(items) => json!({"type": "array", "items": self.property(items)}),
             Kind::Map(values) => json!({"type": "object", "additionalProperties": self.property(values)}),
             Kind::Struct(structure) => {
                 self.add_struct(structure);
-                self.referring(&structure.name, "")
+                self.reference_to(&structure.name, "")
             }
         }
     }
 }
 
-fn gvk(resource: &Described, kind: &str) -> Value {
+fn gvk(resource: &ResourceSpec, kind: &str) -> Value {
     json!({"group": resource.info.group, "version": resource.info.version, "kind": kind})
 }
 
-/// Defaults, and how a field merges.
+/// Adds a field's default and its `x-kubernetes-*` merge extensions.
 fn annotate(property: &mut Value, field: &Field) {
     if let Some(default) = field.default() {
         property["default"] = default;
@@ -236,7 +237,7 @@ fn annotate(property: &mut Value, field: &Field) {
     let patch = &field.patch;
     if patch.merges || patch.retains_keys {
         let strategy = [(patch.merges, "merge"), (patch.retains_keys, "retainKeys")];
-        let strategy: Vec<&str> = strategy.into_iter().filter(|(is, _)| *is).map(|(_, name)| name).collect();
+        let strategy: Vec<&str> = strategy.into_iter().filter(|(enabled, _)| *enabled).map(|(_, name)| name).collect();
         property["x-kubernetes-patch-strategy"] = strategy.join(",").into();
     }
     if let Some(key) = &patch.key {

@@ -1,6 +1,8 @@
-//! OpenAPI documents, made of the schemas when they are asked for: what `kubectl explain` shows and what clients learn about parameters.
+//! OpenAPI v2 and v3 documents, generated on demand from the schemas. They back `kubectl explain` and tell clients
+//! which parameters the server supports.
 //!
-//! Descriptions are kept compressed (`data/docs.json.gz`) and only unpacked while a document is made.
+//! Descriptions are embedded compressed (`data/docs.json.gz`), and are decompressed only while a document is being
+//! built.
 
 mod definitions;
 mod paths;
@@ -16,19 +18,19 @@ use crate::{VERSION, kinds::ResourceInfo, schema::builtin};
 
 const DOCS: &[u8] = include_bytes!("../../data/docs.json.gz");
 
-/// Descriptions by type and field; those of types stand under the empty name.
+/// Descriptions by type name and field name. The description of the type itself has the empty field name.
 type Docs = BTreeMap<String, BTreeMap<String, String>>;
 
-/// Which form a document has.
+/// The version of the OpenAPI specification that a document follows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Form {
+pub enum SpecVersion {
     /// Swagger 2.0.
     V2,
     /// OpenAPI 3.0.
     V3,
 }
 
-impl Form {
+impl SpecVersion {
     fn reference(self, name: &str) -> String {
         match self {
             Self::V2 => format!("#/definitions/{name}"),
@@ -37,22 +39,22 @@ impl Form {
     }
 }
 
-/// A resource of a document.
+/// A resource to include in a document.
 #[derive(Debug, Clone)]
-pub struct Described {
-    /// What it is.
+pub struct ResourceSpec {
+    /// Its names, verbs and subresources.
     pub info: ResourceInfo,
-    /// The kind of its lists.
+    /// The kind of its lists, such as `PodList`.
     pub list_kind: String,
-    /// Its schema, when it is not built in; null when its definition has none.
+    /// The `openAPIV3Schema` of a custom resource (`null` if the CRD has none), or `None` for a built-in resource.
     pub custom: Option<Arc<Value>>,
 }
 
-/// The document of some resources.
-pub fn document(form: Form, resources: &[Described]) -> Value {
+/// Builds the document for `resources`.
+pub fn document(spec_version: SpecVersion, resources: &[ResourceSpec]) -> Value {
     let docs = docs();
-    let mut definitions = definitions::Definitions::new(form, &docs);
-    let mut all = serde_json::Map::new();
+    let mut definitions = definitions::Definitions::new(spec_version, &docs);
+    let mut path_items = serde_json::Map::new();
     for resource in resources {
         let object = definitions.add_kind(resource);
         for sub in &resource.info.subresources {
@@ -61,24 +63,26 @@ pub fn document(form: Form, resources: &[Described]) -> Value {
                 definitions.add(&schema);
             }
         }
-        paths::add(form, resource, &object, &mut all);
+        paths::add(spec_version, resource, &object, &mut path_items);
     }
     let info = json!({"title": "Kubernetes", "version": VERSION});
     let definitions = definitions.into_value();
-    match form {
-        Form::V2 => json!({"swagger": "2.0", "info": info, "paths": all, "definitions": definitions}),
-        Form::V3 => json!({"openapi": "3.0.0", "info": info, "paths": all, "components": {"schemas": definitions}}),
+    match spec_version {
+        SpecVersion::V2 => json!({"swagger": "2.0", "info": info, "paths": path_items, "definitions": definitions}),
+        SpecVersion::V3 => {
+            json!({"openapi": "3.0.0", "info": info, "paths": path_items, "components": {"schemas": definitions}})
+        }
     }
 }
 
 fn docs() -> Docs {
     let mut text = String::new();
     let read = GzDecoder::new(DOCS).read_to_string(&mut text);
-    read.expect("the embedded descriptions are what `generate` compressed");
-    serde_json::from_str(&text).expect("the embedded descriptions have the form in which `generate` wrote them")
+    read.expect("embedded docs.json.gz is valid gzip");
+    serde_json::from_str(&text).expect("embedded docs.json.gz is valid JSON")
 }
 
-/// The name of a definition: groups of custom resources backwards, as `test.example.v1.Thing`.
+/// Returns the name of a kind's definition. Custom resources use their reversed group, as in `test.example.v1.Thing`.
 fn definition_name(group: &str, version: &str, kind: &str) -> String {
     match builtin::of(group, version, kind).map(|schema| schema.kind) {
         Some(crate::schema::Kind::Struct(structure)) => structure.name.to_string(),
@@ -94,18 +98,18 @@ mod tests {
     use super::*;
     use crate::kinds::Registry;
 
-    fn described(group: &str, version: &str) -> Vec<Described> {
-        let infos = Registry::builtin().of_version(group, version);
+    fn builtin_resources(group: &str, version: &str) -> Vec<ResourceSpec> {
+        let infos = Registry::builtin().resources_in(group, version);
         infos
-            .map(|info| Described { info: info.clone(), list_kind: format!("{}List", info.kind), custom: None })
+            .map(|info| ResourceSpec { info: info.clone(), list_kind: format!("{}List", info.kind), custom: None })
             .collect()
     }
 
     #[test]
-    fn every_reference_leads_somewhere_and_every_field_is_described() {
+    fn references_resolve_and_fields_have_descriptions() {
         for group in Registry::builtin().groups() {
             for version in &group.versions {
-                let document = document(Form::V3, &described(&group.name, version));
+                let document = document(SpecVersion::V3, &builtin_resources(&group.name, version));
                 let schemas = document["components"]["schemas"].as_object().unwrap();
                 let text = document.to_string();
                 for reference in text.split("#/components/schemas/").skip(1) {
@@ -114,7 +118,7 @@ mod tests {
                 }
             }
         }
-        let core = document(Form::V3, &described("", "v1"));
+        let core = document(SpecVersion::V3, &builtin_resources("", "v1"));
         let pod = &core["components"]["schemas"]["io.k8s.api.core.v1.Pod"];
         assert_eq!(pod["x-kubernetes-group-version-kind"], json!([{"group": "", "version": "v1", "kind": "Pod"}]));
         let containers = &core["components"]["schemas"]["io.k8s.api.core.v1.PodSpec"]["properties"]["containers"];
@@ -123,8 +127,8 @@ mod tests {
     }
 
     #[test]
-    fn paths_name_kinds_and_parameters() {
-        let document = document(Form::V3, &described("apps", "v1"));
+    fn paths_list_kinds_and_parameters() {
+        let document = document(SpecVersion::V3, &builtin_resources("apps", "v1"));
         let item = &document["paths"]["/apis/apps/v1/namespaces/{namespace}/deployments/{name}"];
         assert_eq!(item["patch"]["x-kubernetes-group-version-kind"]["kind"], "Deployment");
         let parameters = item["patch"]["parameters"].as_array().unwrap();
@@ -134,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn a_custom_resource_is_described_by_its_own_schema() {
+    fn custom_resource_uses_its_crd_schema() {
         let info = ResourceInfo {
             group: "example.test".into(),
             version: "v1".into(),
@@ -148,8 +152,8 @@ mod tests {
             subresources: Vec::new(),
         };
         let schema = json!({"type": "object", "description": "A thing.", "properties": {"spec": {"type": "object"}}});
-        let thing = Described { info, list_kind: "ThingList".into(), custom: Some(schema.into()) };
-        let document = document(Form::V3, &[thing]);
+        let thing = ResourceSpec { info, list_kind: "ThingList".into(), custom: Some(schema.into()) };
+        let document = document(SpecVersion::V3, &[thing]);
         let thing = &document["components"]["schemas"]["test.example.v1.Thing"];
         assert_eq!(thing["description"], "A thing.");
         assert!(thing["properties"]["metadata"].is_object() && thing["properties"]["spec"].is_object());

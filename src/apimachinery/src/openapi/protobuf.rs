@@ -1,16 +1,18 @@
-//! Documents of the older form in protobuf (`openapi.v2.Document`), the only encoding in which kubectl and helm ask for it.
+//! Encodes an OpenAPI v2 document as protobuf (`openapi.v2.Document`), the only encoding in which kubectl and Helm
+//! request it.
 //!
-//! What is written is what clients read: paths with their parameters and kinds, and definitions. Extensions are written as YAML, which their JSON is.
+//! Only the parts that clients read are encoded: definitions, and paths with their parameters and kinds. Extension
+//! values must be YAML, so they are written as JSON, which is a subset.
 
 use serde_json::{Map, Value};
 
-/// A document of form [`super::Form::V2`] as protobuf.
+/// Encodes a [`super::SpecVersion::V2`] document as protobuf.
 pub fn encode(document: &Value) -> Vec<u8> {
     let mut out = Message::default();
-    out.text(1, &document["swagger"]);
+    out.string(1, &document["swagger"]);
     let mut info = Message::default();
-    info.text(1, &document["info"]["title"]);
-    info.text(2, &document["info"]["version"]);
+    info.string(1, &document["info"]["title"]);
+    info.string(2, &document["info"]["version"]);
     out.message(2, info);
     let mut paths = Message::default();
     for (name, item) in fields(&document["paths"]) {
@@ -25,7 +27,7 @@ pub fn encode(document: &Value) -> Vec<u8> {
     out.0
 }
 
-/// A message as it is written.
+/// The encoded bytes of a protobuf message under construction.
 #[derive(Default)]
 struct Message(Vec<u8>);
 
@@ -48,15 +50,15 @@ impl Message {
         self.bytes(field, &message.0);
     }
 
-    fn text(&mut self, field: u64, text: &Value) {
-        if let Some(text) = text.as_str().filter(|text| !text.is_empty()) {
-            self.bytes(field, text.as_bytes());
+    fn string(&mut self, field: u64, string: &Value) {
+        if let Some(string) = string.as_str().filter(|string| !string.is_empty()) {
+            self.bytes(field, string.as_bytes());
         }
     }
 
-    fn texts(&mut self, field: u64, texts: &Value) {
-        for text in texts.as_array().into_iter().flatten() {
-            self.text(field, text);
+    fn strings(&mut self, field: u64, strings: &Value) {
+        for string in strings.as_array().into_iter().flatten() {
+            self.string(field, string);
         }
     }
 
@@ -67,7 +69,7 @@ impl Message {
         }
     }
 
-    /// An entry of a map: its name and its value.
+    /// Writes a map entry (a `Named*` message with a name and a value).
     fn named(&mut self, field: u64, name: &str, value: Self) {
         let mut entry = Self::default();
         entry.bytes(1, name.as_bytes());
@@ -75,7 +77,7 @@ impl Message {
         self.message(field, entry);
     }
 
-    /// Any value, as YAML.
+    /// Writes an arbitrary value as an `Any` message holding YAML.
     fn any(&mut self, field: u64, value: &Value) {
         let mut any = Self::default();
         any.bytes(2, value.to_string().as_bytes());
@@ -98,47 +100,47 @@ fn fields(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
 fn path_item(item: &Value) -> Message {
     let mut out = Message::default();
     for (field, method) in [(2, "get"), (3, "put"), (4, "post"), (5, "delete"), (8, "patch")] {
-        if let Some(done) = item.get(method) {
-            out.message(field, operation(done));
+        if let Some(spec) = item.get(method) {
+            out.message(field, operation(spec));
         }
     }
-    for given in item["parameters"].as_array().into_iter().flatten() {
-        out.message(9, parameter(given));
+    for param in item["parameters"].as_array().into_iter().flatten() {
+        out.message(9, parameter(param));
     }
     out
 }
 
-fn operation(done: &Value) -> Message {
+fn operation(spec: &Value) -> Message {
     let mut out = Message::default();
-    out.texts(1, &done["tags"]);
-    out.text(3, &done["description"]);
-    out.text(5, &done["operationId"]);
-    for given in done["parameters"].as_array().into_iter().flatten() {
-        out.message(8, parameter(given));
+    out.strings(1, &spec["tags"]);
+    out.string(3, &spec["description"]);
+    out.string(5, &spec["operationId"]);
+    for param in spec["parameters"].as_array().into_iter().flatten() {
+        out.message(8, parameter(param));
     }
-    out.extensions(13, done);
+    out.extensions(13, spec);
     out
 }
 
-fn parameter(given: &Value) -> Message {
+fn parameter(param: &Value) -> Message {
     let (mut out, mut item) = (Message::default(), Message::default());
-    if given["in"] == "body" {
+    if param["in"] == "body" {
         let mut body = Message::default();
-        body.text(2, &given["name"]);
-        body.text(3, &given["in"]);
-        body.flag(4, &given["required"]);
-        body.message(5, schema(&given["schema"]));
+        body.string(2, &param["name"]);
+        body.string(3, &param["in"]);
+        body.flag(4, &param["required"]);
+        body.message(5, schema(&param["schema"]));
         out.message(1, body);
     } else {
-        // Parameters of paths have one field less, which moves the type.
-        let (place, kind) = if given["in"] == "path" { (4, 5) } else { (3, 6) };
+        // Path parameters lack `allow_empty_value`, so their `type` has a lower field number.
+        let (variant, kind) = if param["in"] == "path" { (4, 5) } else { (3, 6) };
         let mut sub = Message::default();
-        sub.flag(1, &given["required"]);
-        sub.text(2, &given["in"]);
-        sub.text(4, &given["name"]);
-        sub.text(kind, &given["type"]);
+        sub.flag(1, &param["required"]);
+        sub.string(2, &param["in"]);
+        sub.string(4, &param["name"]);
+        sub.string(kind, &param["type"]);
         let mut other = Message::default();
-        other.message(place, sub);
+        other.message(variant, sub);
         out.message(2, other);
     }
     item.message(1, out);
@@ -147,14 +149,14 @@ fn parameter(given: &Value) -> Message {
 
 fn schema(definition: &Value) -> Message {
     let mut out = Message::default();
-    out.text(1, &definition["$ref"]);
-    out.text(2, &definition["format"]);
-    out.text(4, &definition["description"]);
+    out.string(1, &definition["$ref"]);
+    out.string(2, &definition["format"]);
+    out.string(4, &definition["description"]);
     if let Some(default) = definition.get("default") {
         out.any(5, default);
     }
-    out.text(13, &definition["pattern"]);
-    out.texts(19, &definition["required"]);
+    out.string(13, &definition["pattern"]);
+    out.strings(19, &definition["required"]);
     for allowed in definition["enum"].as_array().into_iter().flatten() {
         out.any(20, allowed);
     }
@@ -168,7 +170,7 @@ fn schema(definition: &Value) -> Message {
     }
     if definition["type"].is_string() {
         let mut kind = Message::default();
-        kind.text(1, &definition["type"]);
+        kind.string(1, &definition["type"]);
         out.message(22, kind);
     }
     if let Some(items) = definition.get("items") {
@@ -193,7 +195,7 @@ mod tests {
 
     use super::*;
 
-    /// The fields of a message: number and bytes; every field but flags has bytes.
+    /// Splits a message into field numbers and payloads. A varint field yields its value as one byte.
     fn read(mut bytes: &[u8]) -> Vec<(u64, Vec<u8>)> {
         fn varint(bytes: &mut &[u8]) -> u64 {
             let mut number = 0;
@@ -223,13 +225,13 @@ mod tests {
     }
 
     fn get(bytes: &[u8], path: &[u64]) -> Vec<u8> {
-        path.iter().fold(bytes.to_vec(), |bytes, wanted| {
-            read(&bytes).into_iter().find(|(field, _)| field == wanted).expect("the field is there").1
+        path.iter().fold(bytes.to_vec(), |bytes, number| {
+            read(&bytes).into_iter().find(|(field, _)| field == number).expect("field is present").1
         })
     }
 
     #[test]
-    fn clients_find_kinds_and_parameters_where_the_format_has_them() {
+    fn kinds_and_parameters_use_the_expected_field_numbers() {
         let document = json!({
             "swagger": "2.0", "info": {"title": "Kubernetes", "version": "v1"},
             "paths": {"/x": {"patch": {

@@ -1,4 +1,4 @@
-//! The schemas of all built-in kinds: a table (`data/schemas.tsv`, written by `generate`) that is read once.
+//! The schemas of all built-in kinds, parsed on first use from `data/schemas.tsv` (which `generate` writes).
 
 use std::{
     collections::HashMap,
@@ -11,7 +11,7 @@ const TABLE: &str = include_str!("../../data/schemas.tsv");
 
 const JSON_SCHEMA: &str = "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaProps";
 
-/// All structures.
+/// Every built-in struct, indexed by OpenAPI name and by `group/version/kind`.
 #[derive(Debug)]
 struct Builtin {
     structs: Vec<Struct>,
@@ -24,40 +24,40 @@ fn table() -> &'static Builtin {
     &BUILTIN
 }
 
-/// The schema of the objects of a kind; `None` when the kind is not built in.
+/// Returns the schema of a kind, or `None` if the kind is not built in.
 pub fn of(group: &str, version: &str, kind: &str) -> Option<Schema> {
-    let at = *table().by_kind.get(format!("{group}/{version}/{kind}").as_str())?;
-    Some(Schema::new(Kind::Struct(StructRef::Builtin(at)), self::at(at).go.clone()))
+    let index = *table().by_kind.get(format!("{group}/{version}/{kind}").as_str())?;
+    Some(Schema::new(Kind::Struct(StructRef::Builtin(index)), struct_at(index).go.clone()))
 }
 
-/// The schema of a type by its full name, as `io.k8s.api.core.v1.PodSpec`.
+/// Looks up a schema by its OpenAPI name, such as `io.k8s.api.core.v1.PodSpec`.
 pub fn named(name: &str) -> Option<Schema> {
-    let at = *table().by_name.get(name)?;
-    Some(Schema::new(Kind::Struct(StructRef::Builtin(at)), self::at(at).go.clone()))
+    let index = *table().by_name.get(name)?;
+    Some(Schema::new(Kind::Struct(StructRef::Builtin(index)), struct_at(index).go.clone()))
 }
 
-/// `group/version/kind` of a structure that is a kind; none for others.
+/// Returns the sorted `group/version/kind` strings of a struct. Empty if it is not a top-level kind.
 pub fn kinds_of(structure: &Struct) -> Vec<&'static str> {
-    let at = table().by_name.get(&*structure.name);
-    let kinds = table().by_kind.iter().filter(|(_, kind)| Some(*kind) == at);
+    let index = table().by_name.get(&*structure.name);
+    let kinds = table().by_kind.iter().filter(|(_, kind)| Some(*kind) == index);
     let mut kinds: Vec<&str> = kinds.map(|(name, _)| *name).collect();
     kinds.sort_unstable();
     kinds
 }
 
-pub(super) fn at(at: usize) -> &'static Struct {
-    &table().structs[at]
+pub(super) fn struct_at(index: usize) -> &'static Struct {
+    &table().structs[index]
 }
 
-/// The structure of a JSON schema in a custom resource's definition.
+/// Returns the `JSONSchemaProps` struct, which describes the schemas inside a CRD.
 pub(super) fn json_schema_props() -> &'static Struct {
-    at(table().by_name[JSON_SCHEMA])
+    struct_at(table().by_name[JSON_SCHEMA])
 }
 
-/// The schema of a JSON schema.
+/// Returns [`json_schema_props`] as a schema.
 pub(super) fn json_schema() -> Schema {
-    let at = table().by_name[JSON_SCHEMA];
-    Schema::new(Kind::Struct(StructRef::Builtin(at)), self::at(at).go.clone())
+    let index = table().by_name[JSON_SCHEMA];
+    Schema::new(Kind::Struct(StructRef::Builtin(index)), struct_at(index).go.clone())
 }
 
 impl Builtin {
@@ -66,12 +66,12 @@ impl Builtin {
         let mut by_name = HashMap::new();
         let mut by_kind = HashMap::new();
         let mut atomic = HashMap::new();
-        for (at, row) in rows().filter(|row| !row.starts_with('\t')).enumerate() {
+        for (index, row) in rows().filter(|row| !row.starts_with('\t')).enumerate() {
             let mut cells = row.split('\t');
             let name = cells.next().unwrap_or_default();
-            by_name.insert(name, at);
+            by_name.insert(name, index);
             by_kind.extend(
-                cells.next().unwrap_or_default().split(',').filter(|kind| !kind.is_empty()).map(|kind| (kind, at)),
+                cells.next().unwrap_or_default().split(',').filter(|kind| !kind.is_empty()).map(|kind| (kind, index)),
             );
             atomic.insert(name, cells.next() == Some("atomic"));
         }
@@ -80,7 +80,7 @@ impl Builtin {
         for row in rows() {
             if let Some(row) = row.strip_prefix('\t') {
                 let field = builtin.field(row, &atomic, &mut names);
-                builtin.structs.last_mut().expect("the table begins with a structure").fields.push(field);
+                builtin.structs.last_mut().expect("schemas.tsv starts with a struct row").fields.push(field);
             } else {
                 let name = row.split('\t').next().unwrap_or_default();
                 builtin.structs.push(Struct {
@@ -89,7 +89,7 @@ impl Builtin {
                     fields: Vec::new(),
                     rest: None,
                     atomic: atomic[name],
-                    keeps_unknown: false,
+                    preserves_unknown: false,
                 });
             }
         }
@@ -98,7 +98,7 @@ impl Builtin {
 
     fn field(&self, row: &'static str, atomic: &HashMap<&str, bool>, names: &mut HashMap<String, Arc<str>>) -> Field {
         let cells: Vec<&str> = row.split('\t').collect();
-        let cell = |at: usize| cells.get(at).copied().unwrap_or_default();
+        let cell = |index: usize| cells.get(index).copied().unwrap_or_default();
         let mut schema = self.schema(cell(1), names);
         schema.merge = match cell(4) {
             "" if matches!(&schema.kind, Kind::Struct(_)) && atomic.get(&cell(1)[1..]) == Some(&true) => Merge::Atomic,
@@ -117,7 +117,7 @@ impl Builtin {
             omit_empty: cell(2).contains('o'),
             omit_zero: cell(2).contains('z'),
             required: cell(2).contains('r'),
-            via: cell(3).into(),
+            embedded_in: cell(3).into(),
             patch: Patch {
                 merges: strategies.split(',').any(|strategy| strategy == "merge"),
                 retains_keys: strategies.contains("retainKeys"),
@@ -127,7 +127,7 @@ impl Builtin {
         }
     }
 
-    /// Reads a type as the table writes it.
+    /// Parses a type expression from `schemas.tsv`.
     fn schema(&self, text: &str, names: &mut HashMap<String, Arc<str>>) -> Schema {
         let mut intern = |name: String| names.entry(name).or_insert_with_key(|name| name.as_str().into()).clone();
         if let Some(items) = text.strip_prefix("[]") {
@@ -147,8 +147,8 @@ impl Builtin {
             );
         }
         if let Some(name) = text.strip_prefix('&') {
-            let at = *self.by_name.get(name).expect("every structure that the table names stands in it");
-            return Schema::new(Kind::Struct(StructRef::Builtin(at)), intern(go_name(name)));
+            let index = *self.by_name.get(name).expect("schemas.tsv defines every struct that it references");
+            return Schema::new(Kind::Struct(StructRef::Builtin(index)), intern(go_name(name)));
         }
         let (name, underlying) = text.split_once('=').unwrap_or((text, text));
         let value = |kind: Kind, go: &str| (kind, go.to_owned());
@@ -157,7 +157,7 @@ impl Builtin {
             "int32" => value(Kind::Int(32), name),
             "int64" | "int" => value(Kind::Int(64), name),
             "float64" => value(Kind::Float, name),
-            "string" => value(Kind::Text, name),
+            "string" => value(Kind::String, name),
             "!Bytes" => value(Kind::Bytes, "[]uint8"),
             "!Quantity" => value(Kind::Quantity, "resource.Quantity"),
             "!IntOrString" => value(Kind::IntOrString, "intstr.IntOrString"),
@@ -168,7 +168,7 @@ impl Builtin {
             "!JSON" => value(Kind::Any, "v1.JSON"),
             "!JSONSchemaPropsOrBool" => value(Kind::Union(Union::Bool), "v1.JSONSchemaPropsOrBool"),
             "!JSONSchemaPropsOrArray" => value(Kind::Union(Union::Array), "v1.JSONSchemaPropsOrArray"),
-            "!JSONSchemaPropsOrStringArray" => value(Kind::Union(Union::Texts), "v1.JSONSchemaPropsOrStringArray"),
+            "!JSONSchemaPropsOrStringArray" => value(Kind::Union(Union::Strings), "v1.JSONSchemaPropsOrStringArray"),
             _ => {
                 let inner = self.schema(underlying, names);
                 return Schema { go: name.into(), ..inner };
@@ -178,7 +178,7 @@ impl Builtin {
     }
 }
 
-/// `io.k8s.api.core.v1.PodSpec` as Go names it: `v1.PodSpec`.
+/// Converts an OpenAPI name (`io.k8s.api.core.v1.PodSpec`) to the Go type name (`v1.PodSpec`).
 fn go_name(name: &str) -> String {
     let mut parts = name.rsplit('.');
     let last = parts.next().unwrap_or_default();
@@ -191,7 +191,7 @@ mod tests {
     use crate::kinds::Registry;
 
     #[test]
-    fn every_kind_that_is_served_has_a_schema() {
+    fn every_served_kind_has_a_schema() {
         for info in Registry::builtin().resources() {
             assert!(of(&info.group, &info.version, &info.kind).is_some(), "{:?}", info.gvk());
         }
@@ -199,12 +199,12 @@ mod tests {
     }
 
     #[test]
-    fn a_schema_knows_types_and_merges_as_the_api_declares_them() {
+    fn schemas_have_upstream_go_types_and_merge_strategies() {
         let pod = of("", "v1", "Pod").unwrap();
         let containers = pod.field("spec").unwrap().field("containers").unwrap();
         assert_eq!((&*containers.go, &containers.merge), ("[]v1.Container", &Merge::Keyed(["name".into()].into())));
         let container = containers.items().unwrap();
-        let Kind::Struct(fields) = &container.kind else { panic!("a container is a structure") };
+        let Kind::Struct(fields) = &container.kind else { panic!("Container must be a struct") };
         let ports = fields.field("ports").unwrap();
         assert_eq!(ports.schema.merge, Merge::Keyed(["containerPort".into(), "protocol".into()].into()));
         assert_eq!(ports.patch, Patch { merges: true, retains_keys: false, key: Some("containerPort".into()) });
@@ -213,7 +213,7 @@ mod tests {
         let props = json_schema();
         assert!(
             matches!(props.field("properties").unwrap().field("x").unwrap().kind, Kind::Struct(_)),
-            "schemas contain schemas"
+            "JSONSchemaProps is recursive"
         );
     }
 }

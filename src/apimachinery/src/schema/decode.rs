@@ -1,5 +1,6 @@
-//! Decoding as Go's `encoding/json` decodes into the API's types: what has the wrong type is refused in its words, what is not known is named
-//! and dropped, and what comes out has the form in which kube-apiserver gives objects back, with empty fields left out or filled in as Go does.
+//! Decodes objects as Go's `encoding/json` does for the API types. Type mismatches fail with Go's messages, and unknown
+//! fields are reported and dropped. The result is in kube-apiserver's canonical form, with empty fields omitted or
+//! zero-filled as in Go.
 
 use base64::{
     Engine, alphabet,
@@ -10,60 +11,61 @@ use serde_json::{Map, Number, Value};
 use super::{Field, Kind, Schema, Struct, Tree, Union, builtin, time};
 use crate::quantity::Quantity;
 
-/// How many unknown and duplicate fields are named at most.
-const PROBLEMS_MAX: usize = 100;
+/// The maximum number of unknown and duplicate fields to report.
+const MAX_STRICT_ERRORS: usize = 100;
 
-/// A decoded object.
+/// A decoded object and its strict decoding errors.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Decoded {
+pub struct DecodeOutput {
     /// The object in canonical form.
     pub value: Value,
-    /// Unknown and duplicate fields, as strict decoding complains about them.
+    /// One message for each unknown or duplicate field.
     pub problems: Vec<String>,
 }
 
-/// Decodes an object.
+/// Decodes an object into canonical form.
 ///
 /// # Errors
-/// In the words of Go's decoder.
-pub fn decode(schema: &Schema, tree: Tree) -> Result<Decoded, String> {
+/// Fails, with the message of Go's decoder, if a value has the wrong type or format.
+pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, String> {
     let mut decoder = Decoder::default();
     let value = decoder.value(schema, tree)?;
-    match decoder.saved {
+    match decoder.saved_error {
         Some(error) => Err(error),
-        None => Ok(Decoded { value: value.unwrap_or_else(|| zero(schema)), problems: decoder.problems }),
+        None => Ok(DecodeOutput { value: value.unwrap_or_else(|| zero(schema)), problems: decoder.problems }),
     }
 }
 
-/// An object as it comes back from the store, which does not tell an empty list or map from none.
+/// Returns the object as it would be read back from storage, which does not distinguish an empty list or map from an
+/// absent one.
 ///
 /// # Errors
-/// As [`decode`].
-pub fn stored(schema: &Schema, tree: Tree) -> Result<Value, String> {
+/// Fails as [`decode`] does.
+pub fn decode_stored(schema: &Schema, tree: Tree) -> Result<Value, String> {
     let mut decoder = Decoder { is_stored: true, ..Decoder::default() };
     let value = decoder.value(schema, tree)?;
-    match decoder.saved {
+    match decoder.saved_error {
         Some(error) => Err(error),
         None => Ok(value.unwrap_or_else(|| zero(schema))),
     }
 }
 
-/// The fields that are there more than once, as strict decoding complains about them.
+/// Returns a strict decoding error for each duplicate field.
 pub fn duplicates(tree: &Tree) -> Vec<String> {
     fn walk(decoder: &mut Decoder, tree: &Tree) {
         match tree {
             Tree::List(items) => {
                 let length = decoder.path.len();
-                for (at, item) in items.iter().enumerate() {
-                    decoder.path.push_str(&format!("[{at}]"));
+                for (index, item) in items.iter().enumerate() {
+                    decoder.path.push_str(&format!("[{index}]"));
                     walk(decoder, item);
                     decoder.path.truncate(length);
                 }
             }
             Tree::Map(fields) => {
-                for (at, (name, value)) in fields.iter().enumerate() {
-                    if fields[..at].iter().any(|(same, _)| same == name) {
-                        decoder.problem("duplicate", name);
+                for (index, (name, value)) in fields.iter().enumerate() {
+                    if fields[..index].iter().any(|(earlier, _)| earlier == name) {
+                        decoder.report_field("duplicate", name);
                     }
                     let length = decoder.enter(name);
                     walk(decoder, value);
@@ -78,28 +80,30 @@ pub fn duplicates(tree: &Tree) -> Vec<String> {
     decoder.problems
 }
 
-/// What an empty value of a schema looks like in JSON: Go writes fields that are no pointers even when they are empty.
+/// Returns the JSON of the schema's Go zero value. Go serializes non-pointer fields without `omitempty` even when they
+/// are empty.
 pub fn zero(schema: &Schema) -> Value {
     match &schema.kind {
         Kind::Bool => Value::Bool(false),
         Kind::Int(_) | Kind::Float | Kind::IntOrString => 0.into(),
-        Kind::Text | Kind::Bytes => "".into(),
+        Kind::String | Kind::Bytes => "".into(),
         Kind::Quantity => "0".into(),
         Kind::Time | Kind::MicroTime | Kind::Any | Kind::Union(_) | Kind::List(_) | Kind::Map(_) => Value::Null,
         Kind::Struct(structure) => {
-            let fields = structure.fields.iter().filter_map(|field| Some((field.name.to_string(), absent(field)?)));
+            let fields =
+                structure.fields.iter().filter_map(|field| Some((field.name.to_string(), absent_value(field)?)));
             Value::Object(fields.collect())
         }
     }
 }
 
-/// What stands for a field that is not there.
-fn absent(field: &Field) -> Option<Value> {
+/// Returns the value that Go serializes for an absent field, or `None` if it omits the field.
+fn absent_value(field: &Field) -> Option<Value> {
     if field.pointer {
         return (!field.omit_empty).then_some(Value::Null);
     }
     match &field.schema.kind {
-        // To Go a structure is never empty.
+        // `omitempty` never omits a Go struct.
         Kind::Struct(_) | Kind::Time | Kind::MicroTime | Kind::Quantity | Kind::IntOrString | Kind::Any => {
             (!field.omit_zero).then(|| zero(&field.schema))
         }
@@ -108,8 +112,8 @@ fn absent(field: &Field) -> Option<Value> {
     }
 }
 
-/// What is written for a field that is there.
-fn present(field: &Field, value: Value, is_stored: bool) -> Option<Value> {
+/// Returns the value that Go serializes for a field set to `value`, or `None` if it omits the field.
+fn present_value(field: &Field, value: Value, is_stored: bool) -> Option<Value> {
     if field.pointer || !is_stored && !field.omit_empty && matches!(value, Value::Array(_) | Value::Object(_)) {
         return Some(value);
     }
@@ -125,13 +129,14 @@ fn present(field: &Field, value: Value, is_stored: bool) -> Option<Value> {
             _ => false,
         },
     };
-    if empty { absent(field) } else { Some(value) }
+    if empty { absent_value(field) } else { Some(value) }
 }
 
-/// Why a value cannot be converted to its type, in the words of `FromUnstructured`: how kube-apiserver takes in what a strategic merge patch made.
+/// Checks that a value converts to its Go type as in `FromUnstructured`, which kube-apiserver runs on the result of a
+/// strategic merge patch.
 ///
 /// # Errors
-/// The first reason, in the order of the type's fields.
+/// Returns Go's message for the first mismatch, in field declaration order.
 pub fn check_conversion(schema: &Schema, value: &Value) -> Result<(), String> {
     let unrecognized = |kind: &str| Err(format!("unrecognized type: {kind}"));
     match (&schema.kind, value) {
@@ -139,20 +144,20 @@ pub fn check_conversion(schema: &Schema, value: &Value) -> Result<(), String> {
         | (_, Value::Null)
         | (Kind::Bool, Value::Bool(_))
         | (Kind::Float, Value::Number(_))
-        | (Kind::Text | Kind::Bytes, Value::String(_)) => Ok(()),
+        | (Kind::String | Kind::Bytes, Value::String(_)) => Ok(()),
         (Kind::Int(_), Value::Number(number)) => match number.as_f64() {
             Some(value) if number.is_f64() && value.fract() != 0.0 => {
                 Err(format!("cannot convert float64 to {}", schema.go))
             }
             _ => Ok(()),
         },
-        (Kind::Text, Value::Number(number)) if !number.is_f64() => {
+        (Kind::String, Value::Number(number)) if !number.is_f64() => {
             Err(format!("cannot convert int64 to {}", schema.go))
         }
         (Kind::Bool, _) => unrecognized("bool"),
         (Kind::Int(bits), _) => unrecognized(&format!("int{bits}")),
         (Kind::Float, _) => unrecognized("float64"),
-        (Kind::Text, _) => unrecognized("string"),
+        (Kind::String, _) => unrecognized("string"),
         (Kind::List(items), Value::Array(list)) => list.iter().try_for_each(|item| check_conversion(items, item)),
         (Kind::Map(values), Value::Object(fields)) => {
             fields.values().try_for_each(|value| check_conversion(values, value))
@@ -160,14 +165,14 @@ pub fn check_conversion(schema: &Schema, value: &Value) -> Result<(), String> {
         (Kind::Struct(structure), Value::Object(fields)) => structure.fields.iter().try_for_each(|field| {
             fields.get(&*field.name).map_or(Ok(()), |value| check_conversion(&field.schema, value))
         }),
-        (Kind::List(_) | Kind::Bytes, _) => Err(format!("cannot restore slice from {}", reflected(value))),
-        (Kind::Map(_), _) => Err(format!("cannot restore map from {}", reflected(value))),
-        (Kind::Struct(_), _) => Err(format!("cannot restore struct from: {}", reflected(value))),
+        (Kind::List(_) | Kind::Bytes, _) => Err(format!("cannot restore slice from {}", reflect_kind(value))),
+        (Kind::Map(_), _) => Err(format!("cannot restore map from {}", reflect_kind(value))),
+        (Kind::Struct(_), _) => Err(format!("cannot restore struct from: {}", reflect_kind(value))),
     }
 }
 
-/// Go's kind of a decoded value.
-fn reflected(value: &Value) -> &'static str {
+/// Returns the `reflect.Kind` of an unstructured value.
+fn reflect_kind(value: &Value) -> &'static str {
     match value {
         Value::Null => "invalid",
         Value::Bool(_) => "bool",
@@ -181,38 +186,38 @@ fn reflected(value: &Value) -> &'static str {
 
 #[derive(Default)]
 struct Decoder {
-    /// The first error after which Go goes on.
-    saved: Option<String>,
+    /// The first non-fatal error. Go keeps decoding after it, and a later fatal error takes precedence.
+    saved_error: Option<String>,
     problems: Vec<String>,
-    /// The place, as strict errors name it.
+    /// The current path, as strict decoding errors print it.
     path: String,
-    /// The place, as type errors name it.
+    /// The current path, as type errors print it.
     stack: String,
-    /// The structure that it lies in.
+    /// The name of the enclosing Go struct.
     structure: String,
-    /// Whether it comes from the store.
+    /// Whether to apply the storage round trip of [`decode_stored`].
     is_stored: bool,
 }
 
-type Decoding = Result<Option<Value>, String>;
+type DecodeResult = Result<Option<Value>, String>;
 
 impl Decoder {
-    /// Decodes a value; `None` when it is null or of the wrong type, which is remembered.
-    fn value(&mut self, schema: &Schema, tree: Tree) -> Decoding {
+    /// Decodes a value. Returns `None` for `null`, and for a type mismatch, which is saved as an error.
+    fn value(&mut self, schema: &Schema, tree: Tree) -> DecodeResult {
         match (&schema.kind, tree) {
             (Kind::Any, tree) => Ok(Some(tree.into())),
             (_, Tree::Null) => Ok(None),
             (Kind::Bool, Tree::Bool(value)) => Ok(Some(value.into())),
-            (Kind::Text, Tree::Text(text)) => Ok(Some(text.into())),
+            (Kind::String, Tree::String(text)) => Ok(Some(text.into())),
             (Kind::Float, Tree::Number(number)) => Ok(Some(number.into())),
-            (Kind::Int(bits), Tree::Number(number)) => match whole(&number, *bits) {
+            (Kind::Int(bits), Tree::Number(number)) => match as_integer(&number, *bits) {
                 Some(value) => Ok(Some(value.into())),
-                None => Ok(self.save(&format!("number {number}"), &schema.go)),
+                None => Ok(self.save_type_error(&format!("number {number}"), &schema.go)),
             },
-            (Kind::Bytes, Tree::Text(text)) => match bytes(&text) {
+            (Kind::Bytes, Tree::String(text)) => match bytes(&text) {
                 Ok(text) => Ok(Some(text.into())),
-                Err(at) => {
-                    self.saved.get_or_insert(format!("illegal base64 data at input byte {at}"));
+                Err(index) => {
+                    self.saved_error.get_or_insert(format!("illegal base64 data at input byte {index}"));
                     Ok(None)
                 }
             },
@@ -220,21 +225,21 @@ impl Decoder {
                 let quantity = Quantity::from_json(&tree.into()).map_err(|error| error.to_string())?;
                 Ok(Some(quantity.to_string().into()))
             }
-            (Kind::IntOrString, Tree::Text(text)) => Ok(Some(text.into())),
-            (Kind::IntOrString, Tree::Number(number)) => match whole(&number, 32) {
+            (Kind::IntOrString, Tree::String(text)) => Ok(Some(text.into())),
+            (Kind::IntOrString, Tree::Number(number)) => match as_integer(&number, 32) {
                 Some(value) => Ok(Some(value.into())),
-                None => Err(self.wrong(&format!("number {number}"), "int32")),
+                None => Err(self.type_error(&format!("number {number}"), "int32")),
             },
-            (Kind::IntOrString, tree) => Err(self.wrong(tree.go_kind(), "int32")),
-            (Kind::Time, Tree::Text(text)) => Ok(Some(time::seconds(&text)?.into())),
-            (Kind::MicroTime, Tree::Text(text)) => Ok(Some(time::micros(&text)?.into())),
-            (Kind::Time | Kind::MicroTime, tree) => Err(self.wrong(tree.go_kind(), "string")),
+            (Kind::IntOrString, tree) => Err(self.type_error(tree.go_kind(), "int32")),
+            (Kind::Time, Tree::String(text)) => Ok(Some(time::seconds(&text)?.into())),
+            (Kind::MicroTime, Tree::String(text)) => Ok(Some(time::micros(&text)?.into())),
+            (Kind::Time | Kind::MicroTime, tree) => Err(self.type_error(tree.go_kind(), "string")),
             (Kind::Union(union), tree) => self.union(*union, tree),
             (Kind::List(items), Tree::List(list)) => {
                 let mut out = Vec::with_capacity(list.len());
                 let length = self.path.len();
-                for (at, item) in list.into_iter().enumerate() {
-                    self.path.push_str(&format!("[{at}]"));
+                for (index, item) in list.into_iter().enumerate() {
+                    self.path.push_str(&format!("[{index}]"));
                     out.push(self.value(items, item)?.unwrap_or_else(|| zero(items)));
                     self.path.truncate(length);
                 }
@@ -244,7 +249,7 @@ impl Decoder {
                 let mut out = Map::new();
                 for (name, value) in fields {
                     if out.contains_key(&name) {
-                        self.problem("duplicate", &name);
+                        self.report_field("duplicate", &name);
                     }
                     let length = self.enter(&name);
                     let value = self.value(values, value)?.unwrap_or_else(|| zero(values));
@@ -254,32 +259,32 @@ impl Decoder {
                 Ok(Some(out.into()))
             }
             (Kind::Struct(structure), Tree::Map(fields)) => self.fields(structure, fields).map(Some),
-            (_, tree) => Ok(self.save(tree.go_kind(), &schema.go)),
+            (_, tree) => Ok(self.save_type_error(tree.go_kind(), &schema.go)),
         }
     }
 
     fn fields(&mut self, structure: &Struct, fields: Vec<(String, Tree)>) -> Result<Value, String> {
         let mut values: Vec<Option<Value>> = vec![None; structure.fields.len()];
         let mut seen = vec![false; structure.fields.len()];
-        let outer = std::mem::replace(&mut self.structure, structure.short().to_owned());
+        let outer = std::mem::replace(&mut self.structure, structure.short_name().to_owned());
         for (name, tree) in fields {
-            let Some(at) = structure.fields.iter().position(|field| *field.name == *name) else {
-                self.problem("unknown", &name);
+            let Some(index) = structure.fields.iter().position(|field| *field.name == *name) else {
+                self.report_field("unknown", &name);
                 continue;
             };
-            if std::mem::replace(&mut seen[at], true) {
-                self.problem("duplicate", &name);
+            if std::mem::replace(&mut seen[index], true) {
+                self.report_field("duplicate", &name);
             }
-            let field = &structure.fields[at];
+            let field = &structure.fields[index];
             let (length, depth) = (self.enter(&name), self.stack.len());
             if depth > 0 {
                 self.stack.push('.');
             }
-            self.stack.push_str(&field.via);
+            self.stack.push_str(&field.embedded_in);
             self.stack.push_str(&name);
             let value = if field.pointer && tree == Tree::Null { None } else { self.value(&field.schema, tree)? };
             if value.is_some() {
-                values[at] = value;
+                values[index] = value;
             }
             self.path.truncate(length);
             self.stack.truncate(depth);
@@ -288,8 +293,8 @@ impl Decoder {
         let mut out = Map::new();
         for (field, value) in structure.fields.iter().zip(values) {
             let value = match value {
-                Some(value) => present(field, value, self.is_stored),
-                None => absent(field),
+                Some(value) => present_value(field, value, self.is_stored),
+                None => absent_value(field),
             };
             if let Some(value) = value {
                 out.insert(field.name.to_string(), value);
@@ -298,8 +303,8 @@ impl Decoder {
         Ok(Value::Object(out))
     }
 
-    fn union(&mut self, union: Union, tree: Tree) -> Decoding {
-        // Go decodes these apart from what surrounds them, and never strictly.
+    fn union(&mut self, union: Union, tree: Tree) -> DecodeResult {
+        // Go decodes these unions with their own unmarshaler, which is never strict.
         let problems = self.problems.len();
         let schema = builtin::json_schema();
         let value = match (union, tree) {
@@ -313,15 +318,15 @@ impl Decoder {
                 }
                 Some(schemas.into())
             }
-            (Union::Texts, Tree::List(items)) => {
-                let mut texts = Vec::with_capacity(items.len());
+            (Union::Strings, Tree::List(items)) => {
+                let mut strings = Vec::with_capacity(items.len());
                 for item in items {
                     match item {
-                        Tree::Text(text) => texts.push(Value::from(text)),
-                        other => return Err(self.wrong(other.go_kind(), "string")),
+                        Tree::String(text) => strings.push(Value::from(text)),
+                        other => return Err(self.type_error(other.go_kind(), "string")),
                     }
                 }
-                Some(texts.into())
+                Some(strings.into())
             }
             _ => None,
         };
@@ -329,7 +334,7 @@ impl Decoder {
         Ok(value)
     }
 
-    /// Goes into a field; gives back where the path ended.
+    /// Appends `name` to the path and returns the previous length, for restoring it.
     fn enter(&mut self, name: &str) -> usize {
         let length = self.path.len();
         if length > 0 {
@@ -339,37 +344,37 @@ impl Decoder {
         length
     }
 
-    fn problem(&mut self, what: &str, name: &str) {
+    fn report_field(&mut self, what: &str, name: &str) {
         let path = if self.path.is_empty() { name.to_owned() } else { format!("{}.{name}", self.path) };
-        let problem = format!("{what} field {}", crate::gotext::quote(&path));
-        if self.problems.len() < PROBLEMS_MAX && !self.problems.contains(&problem) {
-            self.problems.push(problem);
+        let message = format!("{what} field {}", crate::gotext::quote(&path));
+        if self.problems.len() < MAX_STRICT_ERRORS && !self.problems.contains(&message) {
+            self.problems.push(message);
         }
     }
 
-    fn save(&mut self, found: &str, wanted: &str) -> Option<Value> {
-        if self.saved.is_none() {
-            self.saved = Some(self.wrong(found, wanted));
+    fn save_type_error(&mut self, actual: &str, expected: &str) -> Option<Value> {
+        if self.saved_error.is_none() {
+            self.saved_error = Some(self.type_error(actual, expected));
         }
         None
     }
 
-    fn wrong(&self, found: &str, wanted: &str) -> String {
-        let place = if self.stack.is_empty() {
+    fn type_error(&self, actual: &str, expected: &str) -> String {
+        let target = if self.stack.is_empty() {
             "value".into()
         } else {
             format!("struct field {}.{}", self.structure, self.stack)
         };
-        format!("json: cannot unmarshal {found} into Go {place} of type {wanted}")
+        format!("json: cannot unmarshal {actual} into Go {target} of type {expected}")
     }
 }
 
-/// A whole number of so many bits.
-fn whole(number: &Number, bits: u32) -> Option<i64> {
+/// Returns the number if it is an integer that fits in `bits` bits.
+fn as_integer(number: &Number, bits: u32) -> Option<i64> {
     number.as_i64().filter(|value| bits == 64 || i32::try_from(*value).is_ok())
 }
 
-/// Bytes as canonical base64; where they are none, as Go counts.
+/// Re-encodes base64 canonically. On failure, returns the byte offset that Go reports.
 fn bytes(text: &str) -> Result<String, usize> {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &alphabet::STANDARD,
@@ -385,15 +390,15 @@ fn bytes(text: &str) -> Result<String, usize> {
 fn check_base64(text: &[u8]) -> Result<(), usize> {
     let mut significant = text.iter().enumerate().filter(|(_, byte)| !matches!(byte, b'\r' | b'\n'));
     loop {
-        for place in 0..4 {
+        for position in 0..4 {
             match significant.next() {
-                None if place == 0 => return Ok(()),
-                None => return Err(text.len() - place),
+                None if position == 0 => return Ok(()),
+                None => return Err(text.len() - position),
                 Some((_, byte)) if byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/') => {}
-                Some((at, b'=')) if place < 2 => return Err(at),
-                Some((at, b'=')) => {
-                    let mut end = at;
-                    if place == 2 {
+                Some((index, b'=')) if position < 2 => return Err(index),
+                Some((index, b'=')) => {
+                    let mut end = index;
+                    if position == 2 {
                         match significant.next() {
                             None => return Err(text.len()),
                             Some((next, b'=')) => end = next,
@@ -401,9 +406,9 @@ fn check_base64(text: &[u8]) -> Result<(), usize> {
                         }
                     }
                     let _ = end;
-                    return significant.next().map_or(Ok(()), |(at, _)| Err(at));
+                    return significant.next().map_or(Ok(()), |(index, _)| Err(index));
                 }
-                Some((at, _)) => return Err(at),
+                Some((index, _)) => return Err(index),
             }
         }
     }
@@ -416,14 +421,14 @@ mod tests {
 
     use super::*;
 
-    fn decoded(group: &str, version: &str, kind: &str, text: &str) -> Result<Decoded, String> {
+    fn decoded(group: &str, version: &str, kind: &str, text: &str) -> Result<DecodeOutput, String> {
         let schema = builtin::of(group, version, kind).expect("a built-in kind");
         decode(&schema, serde_json::from_str(text).expect("JSON"))
     }
 
     #[test]
-    fn what_has_the_wrong_type_is_refused_in_the_words_of_go() {
-        for (kind, text, why) in [
+    fn type_mismatches_have_go_messages() {
+        for (kind, text, message) in [
             (
                 "Pod",
                 r#"{"spec":{"containers":{}}}"#,
@@ -456,17 +461,17 @@ mod tests {
                 "number into Go struct field PodSpec.spec.restartPolicy of type v1.RestartPolicy",
             ),
         ] {
-            assert_eq!(decoded("", "v1", kind, text), Err(format!("json: cannot unmarshal {why}")), "{text}");
+            assert_eq!(decoded("", "v1", kind, text), Err(format!("json: cannot unmarshal {message}")), "{text}");
         }
         let pod = r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"x"}}}],"hostname":1}}"#;
         assert!(
             decoded("", "v1", "Pod", pod).unwrap_err().starts_with("quantities must match"),
-            "goes before what Go only remembers"
+            "a fatal error takes precedence over a saved one"
         );
     }
 
     #[test]
-    fn unknown_and_duplicate_fields_are_named_in_the_order_of_the_text() {
+    fn unknown_and_duplicate_fields_are_reported_in_source_order() {
         let text = r#"{"spec":{"foo":1,"containers":[{"name":"a","imag":"x","name":"b"}]},"data":{},"metadata":{"labels":{"a":"1","a":"2"}}}"#;
         let decoded = decoded("", "v1", "Pod", text).unwrap();
         assert_eq!(
@@ -483,7 +488,7 @@ mod tests {
     }
 
     #[test]
-    fn empty_fields_are_left_out_or_filled_in_as_go_does() {
+    fn empty_fields_are_omitted_or_zero_filled_as_in_go() {
         let text = r#"{"metadata":{"labels":{},"creationTimestamp":null},"spec":{"replicas":0,"minReadySeconds":0,"template":{"spec":{"volumes":[]}}}}"#;
         let template = json!({"metadata": {}, "spec": {"containers": null}});
         assert_eq!(
@@ -497,15 +502,15 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_list_that_is_always_written_is_lost_in_the_store() {
+    fn storage_turns_empty_list_into_null() {
         let node = || serde_json::from_str(r#"{"spec":{"drivers":[]}}"#).unwrap();
         let schema = builtin::of("storage.k8s.io", "v1", "CSINode").unwrap();
         assert_eq!(decode(&schema, node()).unwrap().value["spec"], json!({"drivers": []}));
-        assert_eq!(stored(&schema, node()).unwrap()["spec"], json!({"drivers": null}));
+        assert_eq!(decode_stored(&schema, node()).unwrap()["spec"], json!({"drivers": null}));
     }
 
     #[test]
-    fn values_take_their_canonical_form() {
+    fn values_are_canonicalized() {
         let text = r#"{"metadata":{"deletionTimestamp":"2026-01-02T03:04:05+01:00"},"spec":{"containers":[{"resources":{"limits":{"cpu":"0.5","memory":1024}}}]}}"#;
         let pod = decoded("", "v1", "Pod", text).unwrap().value;
         assert_eq!(pod["metadata"]["deletionTimestamp"], "2026-01-02T02:04:05Z");
@@ -513,15 +518,15 @@ mod tests {
     }
 
     #[test]
-    fn broken_base64_is_refused_where_go_refuses_it() {
-        for (text, at) in [("*", 0), ("YQ=", 3), ("abc", 0), ("YWJjYQ", 4), ("YQ==YQ==", 4), ("Y===", 1)] {
-            assert_eq!(bytes(text), Err(at), "{text}");
+    fn invalid_base64_fails_at_same_offset_as_go() {
+        for (text, index) in [("*", 0), ("YQ=", 3), ("abc", 0), ("YWJjYQ", 4), ("YQ==YQ==", 4), ("Y===", 1)] {
+            assert_eq!(bytes(text), Err(index), "{text}");
         }
         assert_eq!(bytes("YW\nJj").as_deref(), Ok("YWJj"));
     }
 
     #[test]
-    fn the_definition_of_a_custom_resource_takes_schemas_and_what_stands_for_them() {
+    fn crd_schema_unions_decode() {
         let text = r#"{"spec":{"versions":[{"schema":{"openAPIV3Schema":{"properties":{"a":{"items":{"type":"string"},"additionalProperties":false,"default":{"x":1}}}}}}]}}"#;
         let value = decoded("apiextensions.k8s.io", "v1", "CustomResourceDefinition", text).unwrap().value;
         let a = &value["spec"]["versions"][0]["schema"]["openAPIV3Schema"]["properties"]["a"];
@@ -562,7 +567,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_decoded_once_stays_as_it_is(value in tree()) {
+        fn decoding_is_idempotent(value in tree()) {
             let schema = builtin::of("", "v1", "Pod").unwrap();
             if let Ok(first) = decode(&schema, value.into()) {
                 let again = decode(&schema, first.value.clone().into()).unwrap();

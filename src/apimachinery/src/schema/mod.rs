@@ -1,9 +1,9 @@
-//! What objects look like: one engine for the built-in kinds and for custom resources.
+//! One schema engine for both built-in kinds and custom resources.
 //!
-//! A [`Schema`] says of one place what kind of value is there, what Go calls its type (error messages name it) and how it merges. Schemas of
-//! built-in kinds are data ([`builtin`]); those of custom resources are read from their definitions ([`custom`]). Everything that is done with
-//! objects by their shape is written once, over schemas: decoding and canonical form ([`decode`]), strategic merge patches ([`strategic`]),
-//! and server-side apply ([`crate::structured`]).
+//! A [`Schema`] gives a value's type, its Go type name (which error messages include) and its merge strategy. Built-in
+//! schemas are loaded from a table ([`builtin`]), and those of custom resources are compiled from their CRDs
+//! ([`custom`]). Every schema-driven operation is implemented once for both: decoding and canonicalization
+//! ([`decode`]), strategic merge patch ([`strategic`]) and server-side apply ([`crate::structured`]).
 
 pub mod builtin;
 pub mod custom;
@@ -18,26 +18,26 @@ use serde_json::Value;
 
 pub use self::tree::Tree;
 
-/// What is at one place of an object.
+/// The schema of one value in an object.
 #[derive(Debug, Clone)]
 pub struct Schema {
-    /// What kind of value.
+    /// The type of the value.
     pub kind: Kind,
-    /// What Go calls the type, in error messages; empty in custom resources.
+    /// The Go type name, for error messages. Empty for custom resources.
     pub go: Arc<str>,
-    /// How two values merge.
+    /// How server-side apply merges the value.
     pub merge: Merge,
-    /// What a custom resource's definition demands beyond that.
+    /// The OpenAPI constraints from the CRD. `None` for built-in types.
     pub rules: Option<Arc<custom::Rules>>,
 }
 
 impl Schema {
-    /// A schema without demands.
+    /// Creates a schema with the default merge strategy and no constraints.
     pub fn new(kind: Kind, go: impl Into<Arc<str>>) -> Self {
         Self { kind, go: go.into(), merge: Merge::Default, rules: None }
     }
 
-    /// The schema of a field, or of a map's values; `None` when there is none of that name.
+    /// Returns the schema of a struct field or of a map's values, or `None` if `name` is not allowed.
     pub fn field(&self, name: &str) -> Option<&Schema> {
         match &self.kind {
             Kind::Map(values) => Some(values),
@@ -47,150 +47,150 @@ impl Schema {
         }
     }
 
-    /// The schema of a list's items.
+    /// Returns the schema of a list's items, or `None` if this is not a list.
     pub fn items(&self) -> Option<&Schema> {
         if let Kind::List(items) = &self.kind { Some(items) } else { None }
     }
 }
 
-/// Kinds of values.
+/// The type of a value.
 #[derive(Debug, Clone)]
 pub enum Kind {
     /// A boolean.
     Bool,
-    /// A whole number of so many bits.
+    /// An integer with this many bits.
     Int(u32),
-    /// A number.
+    /// A floating-point number.
     Float,
-    /// Text.
-    Text,
-    /// Bytes, written as base64.
+    /// A string.
+    String,
+    /// Bytes, encoded as base64.
     Bytes,
-    /// An amount.
+    /// A resource quantity, such as `500m`.
     Quantity,
-    /// A whole number or text.
+    /// An `i32` or a string.
     IntOrString,
-    /// A moment in whole seconds.
+    /// A timestamp with second precision.
     Time,
-    /// A moment in microseconds.
+    /// A timestamp with microsecond precision.
     MicroTime,
-    /// Anything, kept as it is.
+    /// Arbitrary JSON, preserved as it is.
     Any,
-    /// A JSON schema, or what stands for one in places of a custom resource's definition.
+    /// One of the `JSONSchemaPropsOr*` types of a CRD: a JSON schema or the given alternative.
     Union(Union),
-    /// A list.
+    /// A list with this item schema.
     List(Arc<Schema>),
-    /// A map of any keys.
+    /// A map with arbitrary keys and this value schema.
     Map(Arc<Schema>),
-    /// A map of known keys.
+    /// An object with declared fields.
     Struct(StructRef),
 }
 
-/// What may stand beside a JSON schema.
+/// The alternative to a JSON schema in a [`Kind::Union`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Union {
     /// A boolean.
     Bool,
     /// A list of JSON schemas.
     Array,
-    /// A list of texts.
-    Texts,
+    /// A list of strings.
+    Strings,
 }
 
-/// How the values at a place merge.
+/// How server-side apply merges a value (`x-kubernetes-list-type` and `x-kubernetes-map-type`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Merge {
-    /// As their kind does: maps by field, everything else as a whole.
+    /// Maps and structs merge by field, and everything else is replaced.
     Default,
-    /// As a whole.
+    /// The value is replaced as a whole.
     Atomic,
-    /// A list as a set of its values.
+    /// A list that merges as a set of scalars.
     Set,
-    /// A list whose items are told apart by these keys.
+    /// A list whose items are identified by these key fields.
     Keyed(Arc<[Box<str>]>),
 }
 
-/// How a strategic merge patch merges a field.
+/// A field's strategic merge patch strategy (`patchStrategy` and `patchMergeKey`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Patch {
-    /// Whether a list merges, rather than being replaced.
+    /// Whether a list is merged instead of replaced.
     pub merges: bool,
-    /// Whether only the keys that a patch names are kept.
+    /// Whether the field has the `retainKeys` strategy.
     pub retains_keys: bool,
-    /// The key by which items are told apart; none for lists of scalars.
+    /// The merge key that identifies items. `None` for lists of scalars.
     pub key: Option<Box<str>>,
 }
 
-/// A field of a structure.
+/// A field of a struct.
 #[derive(Debug, Clone)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a fact of its own of a Go declaration")]
+#[allow(clippy::struct_excessive_bools, reason = "each flag is an independent property of the Go declaration")]
 pub struct Field {
-    /// Its name in JSON.
+    /// The JSON name.
     pub name: Box<str>,
-    /// What is there.
+    /// The schema of the field's value.
     pub schema: Schema,
-    /// Whether it can be told apart from its empty value.
+    /// Whether the Go field is a pointer, so that unset differs from the zero value.
     pub pointer: bool,
-    /// Whether it is left out when it is empty.
+    /// Whether the Go field is tagged `omitempty`.
     pub omit_empty: bool,
-    /// Whether a structure is left out when all in it is empty.
+    /// Whether the Go field is tagged `omitzero`, which also omits a zero struct.
     pub omit_zero: bool,
-    /// Whether the API says that it must be there.
+    /// Whether OpenAPI lists the field as required.
     pub required: bool,
-    /// Names of the Go structures in which it is embedded, each with a dot; error messages name them.
-    pub via: Box<str>,
-    /// How strategic merge patches treat it.
+    /// The names of the embedded Go structs that contain the field, each followed by a dot. Type errors include them.
+    pub embedded_in: Box<str>,
+    /// The strategic merge patch strategy.
     pub patch: Patch,
-    /// What it is when left out, as the API documents it; counts for keys of lists.
+    /// The documented default. It is used when a list item omits one of its keys.
     pub default: Option<Value>,
 }
 
 impl Field {
-    /// What it is when it is left out: what the API documents, or the empty value of what is always written.
+    /// Returns the effective default: the documented one, or the zero value of a scalar that Go always serializes.
     pub fn default(&self) -> Option<Value> {
         let is_written = !self.pointer
             && !self.omit_empty
-            && matches!(self.schema.kind, Kind::Bool | Kind::Int(_) | Kind::Float | Kind::Text);
+            && matches!(self.schema.kind, Kind::Bool | Kind::Int(_) | Kind::Float | Kind::String);
         self.default.clone().or_else(|| is_written.then(|| decode::zero(&self.schema)))
     }
 }
 
-/// A structure.
+/// The schema of an object with declared fields.
 #[derive(Debug)]
 pub struct Struct {
-    /// The full name in OpenAPI; empty in custom resources.
+    /// The full OpenAPI name. Empty for custom resources.
     pub name: Box<str>,
-    /// `v1.PodSpec`, as Go names it.
+    /// The Go type name, such as `v1.PodSpec`.
     pub go: Arc<str>,
-    /// Its fields.
+    /// The declared fields, in Go declaration order for built-in types.
     pub fields: Vec<Field>,
-    /// What other fields are, where those are allowed.
+    /// The schema of undeclared fields (`additionalProperties`), if they are allowed.
     pub rest: Option<Arc<Schema>>,
-    /// Whether two merge as a whole.
+    /// Whether server-side apply replaces the struct as a whole.
     pub atomic: bool,
-    /// Whether fields that it does not know are kept.
-    pub keeps_unknown: bool,
+    /// Whether unknown fields are preserved instead of pruned.
+    pub preserves_unknown: bool,
 }
 
 impl Struct {
-    /// A field by its name.
+    /// Looks up a declared field by its JSON name.
     pub fn field(&self, name: &str) -> Option<&Field> {
         self.fields.iter().find(|field| &*field.name == name)
     }
 
-    /// `PodSpec`: the Go name without its package.
-    pub fn short(&self) -> &str {
+    /// Returns the Go type name without its package, such as `PodSpec`.
+    pub fn short_name(&self) -> &str {
         self.go.rsplit('.').next().unwrap_or_default()
     }
 }
 
-/// A structure of the built-in table, by its place there, or one that a schema owns. Built-in structures may contain themselves.
+/// A reference to a struct schema. Built-in structs are referenced by index because they can be recursive.
 #[derive(Debug, Clone)]
 pub enum StructRef {
-    /// Of the table.
+    /// An index into the table of built-in structs.
     Builtin(usize),
-    /// Its own.
-    Own(Arc<Struct>),
+    /// A struct compiled from a CRD.
+    Custom(Arc<Struct>),
 }
 
 impl Deref for StructRef {
@@ -198,8 +198,8 @@ impl Deref for StructRef {
 
     fn deref(&self) -> &Struct {
         match self {
-            Self::Builtin(at) => builtin::at(*at),
-            Self::Own(structure) => structure,
+            Self::Builtin(index) => builtin::struct_at(*index),
+            Self::Custom(structure) => structure,
         }
     }
 }

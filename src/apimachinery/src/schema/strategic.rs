@@ -1,6 +1,7 @@
-//! Strategic merge patches: merge patches whose lists merge by the keys that the schema names, steered by directives.
+//! Strategic merge patch: a merge patch in which lists merge by the keys that the schema declares.
 //!
-//! `$patch: replace|delete|merge` in a map, `$retainKeys`, and beside a list `$setElementOrder/LIST` and `$deleteFromPrimitiveList/LIST`.
+//! Supported directives are `$patch: replace|delete|merge` and `$retainKeys` inside a map, and `$setElementOrder/LIST`
+//! and `$deleteFromPrimitiveList/LIST` next to a list.
 
 use serde_json::{Map, Value};
 
@@ -12,32 +13,32 @@ const RETAIN: &str = "$retainKeys";
 const ORDER: &str = "$setElementOrder/";
 const DELETE: &str = "$deleteFromPrimitiveList/";
 
-/// Why a patch cannot be applied, in Kubernetes' words.
+/// The reason that a patch cannot be applied. The messages match Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// The patch itself has a form that it must not have.
+    /// A directive has an invalid format.
     #[error("{0}")]
     Malformed(&'static str),
-    /// It does not fit the object.
+    /// The patch cannot be merged into this object.
     #[error("{0}")]
-    Unfit(String),
+    Unmergeable(String),
 }
 
 const BAD_ORDER: Error = Error::Malformed("invalid patch format of setElementOrder list");
 const BAD_RETAIN: Error = Error::Malformed("invalid patch format of retainKeys");
 const BAD_DELETE: Error = Error::Malformed("invalid patch format of primitive list");
 
-/// The object that `patch` makes of `object`.
+/// Applies `patch` to `object` and returns the result.
 ///
 /// # Errors
-/// When a directive is unknown, or an item has no key.
+/// Fails if a directive is unknown or malformed, or a list item lacks its merge key.
 pub fn apply(schema: &Schema, object: &Value, patch: &Value) -> Result<Value, Error> {
     let (Value::Object(fields), Value::Object(changes)) = (object, patch) else { return Ok(patch.clone()) };
     merge_map(Some(schema), fields.clone(), changes).map(Value::Object)
 }
 
-/// The schema of a field and how it merges.
-fn place<'a>(schema: Option<&'a Schema>, name: &str) -> (Option<&'a Schema>, Patch) {
+/// Returns the schema and patch strategy of a field.
+fn field_strategy<'a>(schema: Option<&'a Schema>, name: &str) -> (Option<&'a Schema>, Patch) {
     let Some(schema) = schema else { return (None, Patch::default()) };
     let patch = match &schema.kind {
         Kind::Struct(structure) => structure.field(name).map(|field| field.patch.clone()).unwrap_or_default(),
@@ -46,9 +47,9 @@ fn place<'a>(schema: Option<&'a Schema>, name: &str) -> (Option<&'a Schema>, Pat
     (schema.field(name), patch)
 }
 
-type Merged = Result<Map<String, Value>, Error>;
+type MergeResult = Result<Map<String, Value>, Error>;
 
-fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Map<String, Value>) -> Merged {
+fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Map<String, Value>) -> MergeResult {
     match patch.get(DIRECTIVE) {
         None => {}
         Some(Value::String(directive)) if directive == "replace" => {
@@ -61,7 +62,7 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
     }
     if let Some(retained) = patch.get(RETAIN) {
         let retained = retained.as_array().ok_or(BAD_RETAIN)?;
-        let is_retained = |name: &String| retained.iter().any(|kept| kept == name);
+        let is_retained = |name: &String| retained.iter().any(|key| key == name);
         let sets = |(name, value): (&String, &Value)| !value.is_null() && !name.starts_with('$') && !is_retained(name);
         if patch.iter().any(sets) {
             return Err(BAD_RETAIN);
@@ -82,9 +83,9 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
             continue;
         }
         if let Some(name) = key.strip_prefix(DELETE) {
-            let gone = change.as_array().ok_or(BAD_DELETE)?;
+            let deleted = change.as_array().ok_or(BAD_DELETE)?;
             if let Some(Value::Array(items)) = fields.get_mut(name) {
-                items.retain(|item| !gone.contains(item));
+                items.retain(|item| !deleted.contains(item));
             }
             continue;
         }
@@ -92,11 +93,13 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
             fields.remove(key);
             continue;
         }
-        let (below, strategy) = place(schema, key);
+        let (child, strategy) = field_strategy(schema, key);
         let merged = match (fields.remove(key), change) {
-            (Some(Value::Object(present)), Value::Object(changes)) => Some(merge_map(below, present, changes)?.into()),
-            (Some(Value::Array(present)), Value::Array(changes)) if strategy.merges => {
-                Some(merge_list(below, &strategy, present, changes)?.into())
+            (Some(Value::Object(original)), Value::Object(changes)) => {
+                Some(merge_map(child, original, changes)?.into())
+            }
+            (Some(Value::Array(original)), Value::Array(changes)) if strategy.merges => {
+                Some(merge_list(child, &strategy, original, changes)?.into())
             }
             (Some(Value::Array(_)), Value::Array(changes)) => Some(changes.clone().into()),
             _ => without_directives(change),
@@ -108,61 +111,63 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
     Ok(fields)
 }
 
-/// What is left of a patch where there is nothing to patch: no directives, and no nulls, which would remove.
+/// Strips directives and nulls (which mean deletion) from a patch value that has nothing to merge into.
 fn without_directives(patch: &Value) -> Option<Value> {
     match patch {
         Value::Object(fields) if fields.contains_key(DIRECTIVE) => None,
         Value::Object(fields) => {
             let fields = fields.iter().filter(|(_, value)| !value.is_null());
-            let kept = fields.filter_map(|(name, value)| Some((name.clone(), without_directives(value)?)));
-            Some(Value::Object(kept.collect()))
+            let stripped = fields.filter_map(|(name, value)| Some((name.clone(), without_directives(value)?)));
+            Some(Value::Object(stripped.collect()))
         }
         Value::Array(items) => Some(items.iter().filter_map(without_directives).collect()),
         other => Some(other.clone()),
     }
 }
 
-/// A list whose order the patch gives; `None` when there is none.
+/// Merges a list that has a `$setElementOrder` directive. Returns `None` if neither side has the list.
 fn merge_ordered(
     schema: Option<&Schema>,
     name: &str,
-    present: Option<&Value>,
+    original: Option<&Value>,
     change: Option<&Value>,
     order: &[Value],
 ) -> Result<Option<Vec<Value>>, Error> {
     let list = |value: Option<&Value>| match value {
         None | Some(Value::Null) => Ok(None),
         Some(Value::Array(items)) => Ok(Some(items.clone())),
-        Some(other) => Err(Error::Unfit(format!("expected a []interface {{}}, but received a {}", go_type(other)))),
+        Some(other) => {
+            Err(Error::Unmergeable(format!("expected a []interface {{}}, but received a {}", go_type(other))))
+        }
     };
-    let (present, change) = (list(present)?, list(change)?);
-    let (below, strategy) = place(schema, name);
+    let (original, change) = (list(original)?, list(change)?);
+    let (child, strategy) = field_strategy(schema, name);
     let key = strategy.key.as_deref();
     if let Some(change) = &change {
         check_order(change, order, key)?;
     }
-    let server = present.clone().unwrap_or_default();
-    let merged = match (present, change) {
+    let server = original.clone().unwrap_or_default();
+    let merged = match (original, change) {
         (None, None) => return Ok(None),
-        (Some(present), None) => present,
+        (Some(original), None) => original,
         (None, Some(change)) => change.iter().filter_map(without_directives).collect(),
-        (Some(present), Some(change)) if strategy.merges => merge_list(below, &strategy, present, &change)?,
+        (Some(original), Some(change)) if strategy.merges => merge_list(child, &strategy, original, &change)?,
         (Some(_), Some(change)) => change,
     };
-    arrange(merged, order, &server, key).map(Some)
+    normalize_order(merged, order, &server, key).map(Some)
 }
 
-/// Refuses a patch whose items come in another order than it asks for.
+/// Rejects a patch whose items are not in the order of its `$setElementOrder` directive.
 fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(), Error> {
     if order.is_empty() || change.is_empty() {
         return Ok(());
     }
-    let mut wanted = order.iter();
+    let mut remaining = order.iter();
     for item in change.iter().filter(|item| item.get(DIRECTIVE).is_none()) {
-        let id = identity(item, key)?.clone();
+        let id = merge_key_value(item, key)?.clone();
         let mut found = false;
-        for other in wanted.by_ref() {
-            if *identity(other, key)? == id {
+        for other in remaining.by_ref() {
+            if *merge_key_value(other, key)? == id {
                 found = true;
                 break;
             }
@@ -170,7 +175,7 @@ fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(
         if !found {
             let (change, order) = (gotext::plain(&Value::from(change)), gotext::plain(&Value::from(order)));
             let list = ORDER.trim_end_matches('/');
-            return Err(Error::Unfit(format!(
+            return Err(Error::Unmergeable(format!(
                 "The order in patch list:\n{change}\n doesn't match {list} list:\n{order}\n"
             )));
         }
@@ -181,32 +186,32 @@ fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(
 fn merge_list(
     items: Option<&Schema>,
     strategy: &Patch,
-    mut present: Vec<Value>,
+    mut original: Vec<Value>,
     changes: &[Value],
 ) -> Result<Vec<Value>, Error> {
-    let Some(sample) = present.first().or(changes.first()) else { return Ok(present) };
+    let Some(sample) = original.first().or(changes.first()) else { return Ok(original) };
     if !sample.is_object() {
-        let server = present.clone();
-        present.extend(changes.iter().cloned());
-        let mut merged: Vec<Value> = Vec::with_capacity(present.len());
-        for item in present {
+        let server = original.clone();
+        original.extend(changes.iter().cloned());
+        let mut merged: Vec<Value> = Vec::with_capacity(original.len());
+        for item in original {
             if !merged.contains(&item) {
                 merged.push(item);
             }
         }
-        return arrange(merged, changes, &server, None);
+        return normalize_order(merged, changes, &server, None);
     }
     let items = items.and_then(Schema::items);
     let key = strategy.key.as_deref().unwrap_or_default();
     if key.is_empty() {
         let name = items.map(|items| items.go.rsplit('.').next().unwrap_or_default()).unwrap_or_default();
-        return Err(Error::Unfit(format!("cannot merge lists without merge key for {name}")));
+        return Err(Error::Unmergeable(format!("cannot merge lists without merge key for {name}")));
     }
     let mut replaces = false;
     let mut plain = Vec::new();
     for change in changes {
         let Value::Object(fields) = change else {
-            return Err(Error::Unfit(format!(
+            return Err(Error::Unmergeable(format!(
                 "expected a map[string]interface {{}}, but received a {}",
                 go_type(change)
             )));
@@ -214,12 +219,12 @@ fn merge_list(
         match fields.get(DIRECTIVE) {
             None => plain.push(change),
             Some(Value::String(directive)) if directive == "delete" => {
-                let id = identity(change, Some(key))?;
-                present.retain(|item| item.get(key) != Some(id));
+                let id = merge_key_value(change, Some(key))?;
+                original.retain(|item| item.get(key) != Some(id));
             }
             Some(Value::String(directive)) if directive == "replace" => replaces = true,
             Some(Value::String(directive)) if directive == "merge" => {
-                return Err(Error::Unfit("merging lists cannot yet be specified in the patch".into()));
+                return Err(Error::Unmergeable("merging lists cannot yet be specified in the patch".into()));
             }
             Some(other) => return Err(unknown_directive(other, fields)),
         }
@@ -227,10 +232,10 @@ fn merge_list(
     if replaces {
         return Ok(plain.into_iter().cloned().collect());
     }
-    let server = present.clone();
-    let mut merged = present;
+    let server = original.clone();
+    let mut merged = original;
     for change in &plain {
-        let id = identity(change, Some(key))?;
+        let id = merge_key_value(change, Some(key))?;
         match merged.iter_mut().find(|item| item.get(key) == Some(id)) {
             Some(item) => {
                 if let (Value::Object(fields), Value::Object(changes)) = (item.take(), change) {
@@ -241,51 +246,57 @@ fn merge_list(
         }
     }
     let order: Vec<Value> = plain.into_iter().cloned().collect();
-    arrange(merged, &order, &server, Some(key))
+    normalize_order(merged, &order, &server, Some(key))
 }
 
-/// What tells an item apart from others.
-fn identity<'a>(item: &'a Value, key: Option<&str>) -> Result<&'a Value, Error> {
+/// Returns the item's merge key value, or the item itself in a list of primitives.
+fn merge_key_value<'a>(item: &'a Value, key: Option<&str>) -> Result<&'a Value, Error> {
     let Some(key) = key else { return Ok(item) };
-    item.get(key)
-        .ok_or_else(|| Error::Unfit(format!("map: {} does not contain declared merge key: {key}", gotext::plain(item))))
+    item.get(key).ok_or_else(|| {
+        Error::Unmergeable(format!("map: {} does not contain declared merge key: {key}", gotext::plain(item)))
+    })
 }
 
-/// Puts items that the patch orders in its order, and all others where they stood between them.
-fn arrange(items: Vec<Value>, order: &[Value], server: &[Value], key: Option<&str>) -> Result<Vec<Value>, Error> {
-    let place = |list: &[Value], item: &Value| -> Result<Option<usize>, Error> {
-        let id = identity(item, key)?;
+/// Sorts the items listed in `order` accordingly, and interleaves the others at their original positions in `server`.
+fn normalize_order(
+    items: Vec<Value>,
+    order: &[Value],
+    server: &[Value],
+    key: Option<&str>,
+) -> Result<Vec<Value>, Error> {
+    let position = |list: &[Value], item: &Value| -> Result<Option<usize>, Error> {
+        let id = merge_key_value(item, key)?;
         Ok(list.iter().position(|other| key.map_or(Some(other), |key| other.get(key)) == Some(id)))
     };
-    let (mut patched, mut kept) = (Vec::new(), Vec::new());
+    let (mut patched, mut server_only) = (Vec::new(), Vec::new());
     for item in items {
-        let at_server = place(server, &item)?;
-        match place(order, &item)? {
-            Some(at) => patched.push((at, at_server, item)),
-            None => kept.push((at_server.unwrap_or(usize::MAX), at_server, item)),
+        let server_index = position(server, &item)?;
+        match position(order, &item)? {
+            Some(index) => patched.push((index, server_index, item)),
+            None => server_only.push((server_index.unwrap_or(usize::MAX), server_index, item)),
         }
     }
-    patched.sort_by_key(|(at, ..)| *at);
-    kept.sort_by_key(|(at, ..)| *at);
-    let mut arranged = Vec::with_capacity(patched.len() + kept.len());
-    let (mut patched, mut kept) = (patched.into_iter().peekable(), kept.into_iter().peekable());
+    patched.sort_by_key(|(index, ..)| *index);
+    server_only.sort_by_key(|(index, ..)| *index);
+    let mut arranged = Vec::with_capacity(patched.len() + server_only.len());
+    let (mut patched, mut server_only) = (patched.into_iter().peekable(), server_only.into_iter().peekable());
     loop {
-        let keeps_first = match (kept.peek(), patched.peek()) {
+        let server_first = match (server_only.peek(), patched.peek()) {
             (None, None) => return Ok(arranged),
             (Some((_, Some(left), _)), Some((_, Some(right), _))) => left < right,
             (_, Some(_)) => false,
             (Some(_), None) => true,
         };
-        arranged.extend(if keeps_first { kept.next() } else { patched.next() }.map(|(.., item)| item));
+        arranged.extend(if server_first { server_only.next() } else { patched.next() }.map(|(.., item)| item));
     }
 }
 
 fn unknown_directive(directive: &Value, patch: &Map<String, Value>) -> Error {
     let map = gotext::plain(&Value::Object(patch.clone()));
-    Error::Unfit(format!("unknown patch type: {} in map: {map}", gotext::plain(directive)))
+    Error::Unmergeable(format!("unknown patch type: {} in map: {map}", gotext::plain(directive)))
 }
 
-/// `%s` of a value's reflected type, of which null has none.
+/// Formats the value's `reflect.Type` as `%s`. `null` has no type.
 fn go_type(value: &Value) -> &'static str {
     if value.is_null() { "%!s(<nil>)" } else { gotext::type_name(value) }
 }
@@ -303,11 +314,11 @@ mod tests {
     }
 
     #[test]
-    fn lists_merge_as_the_schema_says_and_directives_steer_it() {
+    fn lists_merge_by_schema_and_directives() {
         let containers = |list: Value| json!({"spec": {"containers": list}});
-        for (what, object, patch, want) in [
+        for (case, object, patch, expected) in [
             (
-                "items by key, new ones first, ports by port, arguments as a whole",
+                "containers and ports merge by key with new items first, and args are replaced",
                 containers(json!([{"name": "a", "args": ["x"], "ports": [{"containerPort": 1}]}, {"name": "b"}])),
                 containers(json!([{"name": "n"}, {"name": "a", "args": ["y", "z"], "ports": [{"containerPort": 2}]}])),
                 containers(
@@ -333,19 +344,19 @@ mod tests {
                 json!({"metadata": {"labels": {"b": "2"}}}),
             ),
             (
-                "an order is set, and what the patch does not know stays before what it stood before",
+                "$setElementOrder reorders items, and server-only items keep their relative position",
                 containers(json!([{"name": "a"}, {"name": "server"}, {"name": "b"}])),
                 json!({"spec": {"$setElementOrder/containers": [{"name": "b"}, {"name": "n"}, {"name": "a"}], "containers": [{"name": "n"}]}}),
                 containers(json!([{"name": "server"}, {"name": "b"}, {"name": "n"}, {"name": "a"}])),
             ),
             (
-                "items of a list of texts are deleted",
+                "items are deleted from a primitive list",
                 json!({"metadata": {"finalizers": ["f", "g"]}}),
                 json!({"metadata": {"$deleteFromPrimitiveList/finalizers": ["f"]}}),
                 json!({"metadata": {"finalizers": ["g"]}}),
             ),
             (
-                "lists of texts merge as sets where the schema says so",
+                "primitive lists with a merge strategy merge as sets",
                 json!({"metadata": {"finalizers": ["f"]}}),
                 json!({"metadata": {"finalizers": ["g", "f"]}}),
                 json!({"metadata": {"finalizers": ["g", "f"]}}),
@@ -357,20 +368,20 @@ mod tests {
                 json!({"spec": {"volumes": [{"name": "v", "hostPath": {"path": "/"}}]}}),
             ),
             (
-                "nulls remove, and are not kept in what is new",
+                "null deletes a key, and is dropped from new maps",
                 json!({"metadata": {"labels": {"a": "1"}}}),
                 json!({"metadata": {"labels": {"a": null}, "annotations": {"x": null, "y": "z"}}}),
                 json!({"metadata": {"labels": {}, "annotations": {"y": "z"}}}),
             ),
         ] {
-            assert_eq!(patched(&object, &patch), Ok(want), "{what}");
+            assert_eq!(patched(&object, &patch), Ok(expected), "{case}");
         }
     }
 
     #[test]
-    fn a_patch_that_makes_no_sense_is_refused_in_kubernetes_words() {
+    fn invalid_patches_have_upstream_messages() {
         let object = json!({"spec": {"containers": [{"name": "a"}]}});
-        for (patch, why) in [
+        for (patch, message) in [
             (
                 json!({"spec": {"containers": [{"image": "x"}]}}),
                 "map: map[image:x] does not contain declared merge key: name",
@@ -382,14 +393,14 @@ mod tests {
             (json!({"spec": {"$setElementOrder/containers": {}}}), "invalid patch format of setElementOrder list"),
             (json!({"spec": {"$retainKeys": ["volumes"], "hostname": "x"}}), "invalid patch format of retainKeys"),
         ] {
-            assert_eq!(patched(&object, &patch).unwrap_err().to_string(), why);
+            assert_eq!(patched(&object, &patch).unwrap_err().to_string(), message);
         }
     }
 
     proptest! {
         #[test]
-        fn a_patch_without_deletions_applied_twice_is_applied_once(
-            present in prop::collection::btree_map("[a-d]", "[x-z]", 0..4),
+        fn patch_without_deletions_is_idempotent(
+            original in prop::collection::btree_map("[a-d]", "[x-z]", 0..4),
             change in prop::collection::btree_map("[a-f]", "[x-z]", 0..4),
         ) {
             let pod = |images: &std::collections::BTreeMap<String, String>| {
@@ -397,12 +408,12 @@ mod tests {
                 json!({"spec": {"containers": list}})
             };
             let patch = pod(&change);
-            let once = patched(&pod(&present), &patch).unwrap();
+            let once = patched(&pod(&original), &patch).unwrap();
             prop_assert_eq!(patched(&once, &patch).unwrap(), once.clone());
             let mut names: Vec<_> = once["spec"]["containers"].as_array().unwrap().iter().map(|c| c["name"].to_string()).collect();
             names.sort();
             names.dedup();
-            prop_assert_eq!(names.len(), present.keys().chain(change.keys()).collect::<std::collections::BTreeSet<_>>().len());
+            prop_assert_eq!(names.len(), original.keys().chain(change.keys()).collect::<std::collections::BTreeSet<_>>().len());
         }
     }
 }

@@ -1,11 +1,11 @@
-//! JSON with its fields in the order in which they were written, duplicates included: what Go's decoder complains about depends on it.
+//! JSON that preserves field order and duplicate keys. The errors of Go's decoder depend on both.
 
 use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::{Number, Value};
 
-/// A JSON value in the order of its text.
+/// A JSON value with object fields in source order.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Tree {
     /// `null`
@@ -14,22 +14,22 @@ pub enum Tree {
     Bool(bool),
     /// A number.
     Number(Number),
-    /// Text.
-    Text(String),
-    /// A list.
+    /// A string.
+    String(String),
+    /// An array.
     List(Vec<Tree>),
-    /// Fields in order; a name may be there twice.
+    /// An object's fields in source order, possibly with duplicate names.
     Map(Vec<(String, Tree)>),
 }
 
 impl Tree {
-    /// What Go calls this kind of value.
+    /// Returns the name that Go's `UnmarshalTypeError` uses for this kind of value.
     pub(super) fn go_kind(&self) -> &'static str {
         match self {
             Self::Null => "null",
             Self::Bool(_) => "bool",
             Self::Number(_) => "number",
-            Self::Text(_) => "string",
+            Self::String(_) => "string",
             Self::List(_) => "array",
             Self::Map(_) => "object",
         }
@@ -42,7 +42,7 @@ impl From<Value> for Tree {
             Value::Null => Self::Null,
             Value::Bool(value) => Self::Bool(value),
             Value::Number(number) => Self::Number(number),
-            Value::String(text) => Self::Text(text),
+            Value::String(text) => Self::String(text),
             Value::Array(items) => Self::List(items.into_iter().map(Self::from).collect()),
             Value::Object(fields) => Self::Map(fields.into_iter().map(|(name, value)| (name, value.into())).collect()),
         }
@@ -55,7 +55,7 @@ impl From<Tree> for Value {
             Tree::Null => Self::Null,
             Tree::Bool(value) => Self::Bool(value),
             Tree::Number(number) => Self::Number(number),
-            Tree::Text(text) => Self::String(text),
+            Tree::String(text) => Self::String(text),
             Tree::List(items) => Self::Array(items.into_iter().map(Self::from).collect()),
             Tree::Map(fields) => Self::Object(fields.into_iter().map(|(name, value)| (name, value.into())).collect()),
         }
@@ -64,9 +64,9 @@ impl From<Tree> for Value {
 
 impl<'de> Deserialize<'de> for Tree {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        struct Reader;
+        struct TreeVisitor;
 
-        impl<'de> Visitor<'de> for Reader {
+        impl<'de> Visitor<'de> for TreeVisitor {
             type Value = Tree;
 
             fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -94,11 +94,11 @@ impl<'de> Deserialize<'de> for Tree {
             }
 
             fn visit_str<E>(self, value: &str) -> Result<Tree, E> {
-                Ok(Tree::Text(value.to_owned()))
+                Ok(Tree::String(value.to_owned()))
             }
 
             fn visit_string<E>(self, value: String) -> Result<Tree, E> {
-                Ok(Tree::Text(value))
+                Ok(Tree::String(value))
             }
 
             fn visit_seq<A: SeqAccess<'de>>(self, mut access: A) -> Result<Tree, A::Error> {
@@ -118,6 +118,6 @@ impl<'de> Deserialize<'de> for Tree {
             }
         }
 
-        deserializer.deserialize_any(Reader)
+        deserializer.deserialize_any(TreeVisitor)
     }
 }

@@ -7,23 +7,23 @@ use super::SelectorError;
 /// One term of a field selector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FieldRequirement {
-    /// Path of the field.
+    /// The path of the field, such as `status.phase`.
     pub field: String,
-    /// Whether the value has to be equal, rather than different.
+    /// `true` for `=` and `==`, `false` for `!=`.
     pub equal: bool,
-    /// The value.
+    /// The value to compare with, unescaped.
     pub value: String,
 }
 
-/// Terms that all have to hold.
+/// A conjunction of field requirements.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSelector(Vec<FieldRequirement>);
 
 impl FieldSelector {
-    /// Reads a selector.
+    /// Parses the `fieldSelector` query syntax.
     ///
     /// # Errors
-    /// When it does not parse, in Kubernetes' words.
+    /// Returns the Kubernetes message for a syntax error.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
         let mut parts = split_terms(text);
         parts.sort_unstable();
@@ -37,22 +37,22 @@ impl FieldSelector {
         Ok(Self(terms))
     }
 
-    /// The terms as (field, equal, value).
+    /// Iterates over the terms as `(field, equal, value)`.
     pub fn requirements(&self) -> impl Iterator<Item = (&str, bool, &str)> {
         self.0.iter().map(|term| (term.field.as_str(), term.equal, term.value.as_str()))
     }
 
-    /// Whether it selects everything.
+    /// Returns whether the selector has no terms, and so matches everything.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether it selects what has these fields; a missing one is empty.
+    /// Returns whether the fields that `field` looks up satisfy every term. A missing field is the empty string.
     pub fn matches<'a>(&self, field: impl Fn(&str) -> Option<&'a str>) -> bool {
         self.0.iter().all(|term| (field(&term.field).unwrap_or_default() == term.value) == term.equal)
     }
 
-    /// The value that a field must have.
+    /// Returns the value that `field` is required to equal, if any (upstream: `RequiresExactMatch`).
     pub fn exact(&self, field: &str) -> Option<&str> {
         self.0.iter().find(|term| term.equal && term.field == field).map(|term| term.value.as_str())
     }
@@ -72,14 +72,14 @@ impl fmt::Display for FieldSelector {
 
 fn split_terms(text: &str) -> Vec<&str> {
     let (mut terms, mut start, mut escaped) = (Vec::new(), 0, false);
-    for (at, c) in text.char_indices() {
+    for (index, c) in text.char_indices() {
         if escaped {
             escaped = false;
         } else if c == '\\' {
             escaped = true;
         } else if c == ',' {
-            terms.push(&text[start..at]);
-            start = at + 1;
+            terms.push(&text[start..index]);
+            start = index + 1;
         }
     }
     terms.push(&text[start..]);
@@ -87,8 +87,8 @@ fn split_terms(text: &str) -> Vec<&str> {
 }
 
 fn split_term(term: &str) -> Option<(&str, bool, &str)> {
-    for (at, _) in term.char_indices() {
-        let (field, rest) = term.split_at(at);
+    for (index, _) in term.char_indices() {
+        let (field, rest) = term.split_at(index);
         for (operator, equal) in [("!=", false), ("==", true), ("=", true)] {
             if let Some(value) = rest.strip_prefix(operator) {
                 return Some((field, equal, value));
@@ -125,8 +125,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terms_are_read_with_their_operators() {
-        let selector = FieldSelector::parse("metadata.name=a,status.phase!=Running,x==1").expect("a selector");
+    fn parses_terms_and_operators() {
+        let selector = FieldSelector::parse("metadata.name=a,status.phase!=Running,x==1").expect("valid selector");
         let terms: Vec<_> = selector.requirements().collect();
         assert_eq!(terms, [("metadata.name", true, "a"), ("status.phase", false, "Running"), ("x", true, "1")]);
         assert_eq!(selector.exact("metadata.name"), Some("a"));
@@ -136,16 +136,16 @@ mod tests {
 
     #[test]
     fn commas_in_values_are_escaped() {
-        let selector = FieldSelector::parse("a=b\\,c\\=d").expect("a selector");
+        let selector = FieldSelector::parse("a=b\\,c\\=d").expect("valid selector");
         assert_eq!(selector.exact("a"), Some("b,c=d"));
         assert_eq!(selector.to_string(), "a=b\\,c\\=d");
     }
 
     #[test]
-    fn nonsense_is_refused_in_kubernetes_words() {
-        let error = FieldSelector::parse("nonsense").expect_err("no selector");
+    fn syntax_errors_have_upstream_messages() {
+        let error = FieldSelector::parse("nonsense").expect_err("invalid selector");
         assert_eq!(error.to_string(), "invalid selector: 'nonsense'; can't understand 'nonsense'");
-        let error = FieldSelector::parse("a=b\\x").expect_err("no selector");
+        let error = FieldSelector::parse("a=b\\x").expect_err("invalid selector");
         assert_eq!(error.to_string(), "invalid field selector: invalid escape sequence: \\x");
         assert!(FieldSelector::parse("").expect("everything").is_empty());
     }

@@ -1,19 +1,24 @@
-//! Label selectors, from texts (`a=b,c in (d,e),!f`) and from objects (`matchLabels`, `matchExpressions`).
+//! Label selectors, parsed from strings (`a=b,c in (d,e),!f`) or converted from objects (`matchLabels`,
+//! `matchExpressions`).
 
 use std::{
+    cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
-    fmt,
+    fmt, slice,
 };
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1;
 use serde_json::Value;
 
 use super::lexer::{Token, scan};
 use crate::{
     field::{ErrorList, FieldError, Path},
-    gotext, names,
+    gotext,
+    json::{array_field, str_field, strs_field},
+    names,
 };
 
-/// Why a selector is none, in Kubernetes' words.
+/// An invalid label or field selector. The message matches Kubernetes.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct SelectorError(String);
@@ -24,64 +29,117 @@ impl SelectorError {
     }
 }
 
-/// How a label relates to values.
+/// The relation between a label and the values of a requirement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Operator {
-    /// One of them.
+    /// The label is one of the values.
     In,
-    /// None of them, or no label.
+    /// The label is absent or is none of the values.
     NotIn,
-    /// There is a label.
+    /// The label is present.
     Exists,
-    /// There is no label.
+    /// The label is absent.
     DoesNotExist,
-    /// It is this one.
+    /// The label equals the value (`=`).
     Equals,
-    /// It is this one, written `==`.
+    /// The label equals the value (`==`).
     DoubleEquals,
-    /// It is not this one, or there is no label.
+    /// The label is absent or differs from the value.
     NotEquals,
-    /// It is a larger number.
+    /// The label is an integer greater than the value.
     GreaterThan,
-    /// It is a smaller number.
+    /// The label is an integer less than the value.
     LessThan,
 }
 
-/// One condition on labels.
+impl Operator {
+    /// Parses the `operator` of a `LabelSelectorRequirement` or `NodeSelectorRequirement`. Only the latter may use `Gt` and `Lt`.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Some(match name {
+            "In" => Self::In,
+            "NotIn" => Self::NotIn,
+            "Exists" => Self::Exists,
+            "DoesNotExist" => Self::DoesNotExist,
+            "Gt" => Self::GreaterThan,
+            "Lt" => Self::LessThan,
+            _ => return None,
+        })
+    }
+
+    /// Returns whether a label's value (`None` if the label is absent) satisfies this operator with `values`.
+    pub fn matches(self, label: Option<&str>, values: &[String]) -> bool {
+        let is_listed = label.is_some_and(|label| values.iter().any(|value| value == label));
+        let ordering = || {
+            let [bound] = values else { return None };
+            Some(label?.parse::<i64>().ok()?.cmp(&bound.parse().ok()?))
+        };
+        match self {
+            Self::In | Self::Equals | Self::DoubleEquals => is_listed,
+            Self::NotIn | Self::NotEquals => !is_listed,
+            Self::Exists => label.is_some(),
+            Self::DoesNotExist => label.is_none(),
+            Self::GreaterThan => ordering() == Some(Ordering::Greater),
+            Self::LessThan => ordering() == Some(Ordering::Less),
+        }
+    }
+}
+
+/// Returns whether `labels` contains every pair of a plain map selector, such as a Service's `selector` or a Pod's
+/// `nodeSelector`. An empty selector matches everything.
+pub fn matches_map(selector: &BTreeMap<String, String>, labels: &BTreeMap<String, String>) -> bool {
+    selector
+        .iter()
+        .all(|(key, value)| Operator::Equals.matches(labels.get(key).map(String::as_str), slice::from_ref(value)))
+}
+
+/// Returns whether `labels` satisfy a typed selector. `None` matches nothing, and an empty selector matches everything.
+///
+/// Unlike [`LabelSelector::from_typed`], this neither validates nor allocates. An unknown operator matches nothing.
+pub fn matches_typed(selector: Option<&v1::LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
+    let Some(selector) = selector else { return false };
+    selector.match_labels.as_ref().is_none_or(|required| matches_map(required, labels))
+        && selector.match_expressions.iter().flatten().all(|expression| {
+            let (label, values) = (labels.get(&expression.key), expression.values.as_deref().unwrap_or_default());
+            Operator::from_name(&expression.operator)
+                .is_some_and(|operator| operator.matches(label.map(String::as_str), values))
+        })
+}
+
+/// One requirement of a label selector.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Requirement {
-    /// The label.
+    /// The label key.
     pub key: String,
-    /// How it relates.
+    /// How the label is compared with `values`.
     pub operator: Operator,
-    /// To what.
+    /// Empty for `Exists` and `DoesNotExist`, any number for `In` and `NotIn`, and exactly one otherwise.
     pub values: Vec<String>,
 }
 
 impl Requirement {
-    /// A checked condition; `path` is where it stands.
-    fn checked(key: String, operator: Operator, values: Vec<String>, path: &Path) -> Result<Self, SelectorError> {
+    /// Creates a validated requirement. Errors are reported under `path`.
+    fn new_validated(key: String, operator: Operator, values: Vec<String>, path: &Path) -> Result<Self, SelectorError> {
         let mut errors = ErrorList::new();
         errors.extend(check_key(&key, &path.child("key")));
-        let at = path.child("values");
-        let wrong = |detail: &str| FieldError::invalid(&at, Value::from(values.clone()), detail);
+        let values_path = path.child("values");
+        let invalid = |detail: &str| FieldError::invalid(&values_path, Value::from(values.clone()), detail);
         match operator {
             Operator::In | Operator::NotIn if values.is_empty() => {
-                errors.push(wrong("for 'in', 'notin' operators, values set can't be empty"));
+                errors.push(invalid("for 'in', 'notin' operators, values set can't be empty"));
             }
             Operator::Equals | Operator::DoubleEquals | Operator::NotEquals if values.len() != 1 => {
-                errors.push(wrong("exact-match compatibility requires one single value"));
+                errors.push(invalid("exact-match compatibility requires one single value"));
             }
             Operator::Exists | Operator::DoesNotExist if !values.is_empty() => {
-                errors.push(wrong("values set must be empty for exists and does not exist"));
+                errors.push(invalid("values set must be empty for exists and does not exist"));
             }
             Operator::GreaterThan | Operator::LessThan => {
                 if values.len() != 1 {
-                    errors.push(wrong("for 'Gt', 'Lt' operators, exactly one value is required"));
+                    errors.push(invalid("for 'Gt', 'Lt' operators, exactly one value is required"));
                 }
                 for (index, value) in values.iter().enumerate().filter(|(_, value)| value.parse::<i64>().is_err()) {
                     let detail = "for 'Gt', 'Lt' operators, the value must be an integer";
-                    errors.push(FieldError::invalid(&at.index(index), value.as_str(), detail));
+                    errors.push(FieldError::invalid(&values_path.index(index), value.as_str(), detail));
                 }
             }
             _ => {}
@@ -89,31 +147,16 @@ impl Requirement {
         for (index, value) in values.iter().enumerate() {
             let messages = names::is_label_value(value);
             if !messages.is_empty() {
-                errors.push(FieldError::invalid(&at.index(index).key(&key), value.as_str(), messages.join("; ")));
+                errors.push(FieldError::invalid(
+                    &values_path.index(index).key(&key),
+                    value.as_str(),
+                    messages.join("; "),
+                ));
             }
         }
         match errors.aggregate() {
             Some(message) => Err(SelectorError(message)),
             None => Ok(Self { key, operator, values }),
-        }
-    }
-
-    fn holds(&self, value: Option<&str>) -> bool {
-        let listed = |value: &str| self.values.iter().any(|own| own == value);
-        match (self.operator, value) {
-            (Operator::In | Operator::Equals | Operator::DoubleEquals, value) => value.is_some_and(listed),
-            (Operator::NotIn | Operator::NotEquals, value) => !value.is_some_and(listed),
-            (Operator::Exists, value) => value.is_some(),
-            (Operator::DoesNotExist, value) => value.is_none(),
-            (Operator::GreaterThan | Operator::LessThan, value) => {
-                let number = value.and_then(|value| value.parse::<i64>().ok());
-                let [bound] = self.values.as_slice() else { return false };
-                match (number, bound.parse::<i64>()) {
-                    (Some(number), Ok(bound)) if self.operator == Operator::GreaterThan => number > bound,
-                    (Some(number), Ok(bound)) => number < bound,
-                    _ => false,
-                }
-            }
         }
     }
 }
@@ -137,7 +180,7 @@ impl fmt::Display for Requirement {
     }
 }
 
-/// Conditions that all have to hold, or nothing at all.
+/// A conjunction of requirements, or the selector that matches nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LabelSelector {
     requirements: Vec<Requirement>,
@@ -145,27 +188,27 @@ pub struct LabelSelector {
 }
 
 impl LabelSelector {
-    /// Selects everything.
+    /// Returns the empty selector, which matches all labels.
     pub fn everything() -> Self {
         Self::default()
     }
 
-    /// Selects nothing.
+    /// Returns the selector that matches no labels, which is what a null selector means.
     pub fn nothing() -> Self {
         Self { requirements: Vec::new(), nothing: true }
     }
 
-    /// Reads a text.
+    /// Parses the `labelSelector` query syntax.
     ///
     /// # Errors
-    /// When it does not parse, in Kubernetes' words.
+    /// Returns the Kubernetes message for a syntax error or an invalid key or value.
     pub fn parse(text: &str) -> Result<Self, SelectorError> {
-        let mut requirements = Parser { words: scan(text), at: 0 }.parse()?;
+        let mut requirements = Parser { tokens: scan(text), position: 0 }.parse()?;
         requirements.sort_by(|left, right| left.key.cmp(&right.key));
         Ok(Self { requirements, nothing: false })
     }
 
-    /// Selects by these labels.
+    /// Builds a selector that requires each of `labels`, without validating them.
     pub fn from_labels<'a>(labels: impl IntoIterator<Item = (&'a String, &'a String)>) -> Self {
         let mut requirements: Vec<_> = labels
             .into_iter()
@@ -179,39 +222,48 @@ impl LabelSelector {
         Self { requirements, nothing: false }
     }
 
-    /// Reads a `LabelSelector` object: null selects nothing, an empty one everything.
+    /// Converts a JSON `LabelSelector` (upstream: `LabelSelectorAsSelector`). `null` matches nothing, and an empty
+    /// selector matches everything.
     ///
     /// # Errors
-    /// When a key, value or operator is none.
+    /// Fails if a key, value or operator is invalid.
     pub fn from_value(selector: &Value) -> Result<Self, SelectorError> {
         let Some(fields) = selector.as_object() else { return Ok(Self::nothing()) };
         let mut requirements = Vec::new();
         let root = Path::root();
         for (key, value) in fields.get("matchLabels").and_then(Value::as_object).into_iter().flatten() {
             let value = value.as_str().unwrap_or_default().to_owned();
-            requirements.push(Requirement::checked(key.clone(), Operator::Equals, vec![value], &root)?);
+            requirements.push(Requirement::new_validated(key.clone(), Operator::Equals, vec![value], &root)?);
         }
-        for expression in fields.get("matchExpressions").and_then(Value::as_array).into_iter().flatten() {
-            let text = |field: &str| expression.get(field).and_then(Value::as_str).unwrap_or_default();
-            let operator = match text("operator") {
-                "In" => Operator::In,
-                "NotIn" => Operator::NotIn,
-                "Exists" => Operator::Exists,
-                "DoesNotExist" => Operator::DoesNotExist,
-                other => {
-                    let message = format!("{} is not a valid label selector operator", gotext::quote(other));
-                    return Err(SelectorError(message));
-                }
+        for expression in array_field(selector, "matchExpressions") {
+            let name = str_field(expression, "operator");
+            let operator = Operator::from_name(name)
+                .filter(|operator| !matches!(operator, Operator::GreaterThan | Operator::LessThan));
+            let Some(operator) = operator else {
+                return Err(SelectorError(format!("{} is not a valid label selector operator", gotext::quote(name))));
             };
-            let values = expression.get("values").and_then(Value::as_array).into_iter().flatten();
-            let values = values.filter_map(Value::as_str).map(str::to_owned).collect();
-            requirements.push(Requirement::checked(text("key").to_owned(), operator, values, &root)?);
+            let values = strs_field(expression, "values").map(str::to_owned).collect();
+            requirements.push(Requirement::new_validated(
+                str_field(expression, "key").to_owned(),
+                operator,
+                values,
+                &root,
+            )?);
         }
         requirements.sort_by(|left, right| left.key.cmp(&right.key));
         Ok(Self { requirements, nothing: false })
     }
 
-    /// Reads a plain map of labels, as Services and ReplicationControllers have: no map or an empty one selects everything.
+    /// Like [`Self::from_value`], but for a typed selector. `None` matches nothing.
+    ///
+    /// # Errors
+    /// Fails if a key, value or operator is invalid.
+    pub fn from_typed(selector: Option<&v1::LabelSelector>) -> Result<Self, SelectorError> {
+        Self::from_value(&serde_json::json!(selector))
+    }
+
+    /// Converts a plain JSON label map, as used by Services and ReplicationControllers. A null or empty map matches
+    /// everything.
     pub fn from_map(labels: &Value) -> Self {
         let labels = labels.as_object().into_iter().flatten();
         let labels: BTreeMap<String, String> =
@@ -219,37 +271,41 @@ impl LabelSelector {
         Self::from_labels(&labels)
     }
 
-    /// The conditions.
+    /// Returns the requirements, sorted by key.
     pub fn requirements(&self) -> &[Requirement] {
         &self.requirements
     }
 
-    /// Whether it selects everything.
+    /// Returns whether the selector matches everything.
     pub fn is_empty(&self) -> bool {
         self.requirements.is_empty() && !self.nothing
     }
 
-    /// Whether it selects what has these labels.
+    /// Returns whether `labels` satisfy every requirement.
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.matches_by(|key| labels.get(key).map(String::as_str))
     }
 
-    /// Whether it selects the object.
+    /// Returns whether the object's `metadata.labels` satisfy every requirement.
     pub fn matches_object(&self, object: &Value) -> bool {
         let labels = object.pointer("/metadata/labels");
         self.matches_by(|key| labels.and_then(|labels| labels.get(key)).and_then(Value::as_str))
     }
 
-    /// Whether it selects what has the labels that `label` gives.
+    /// Returns whether the labels that `label` looks up satisfy every requirement.
     pub fn matches_by<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
-        !self.nothing && self.requirements.iter().all(|requirement| requirement.holds(label(&requirement.key)))
+        !self.nothing
+            && self
+                .requirements
+                .iter()
+                .all(|requirement| requirement.operator.matches(label(&requirement.key), &requirement.values))
     }
 }
 
 impl fmt::Display for LabelSelector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let texts: Vec<_> = self.requirements.iter().map(ToString::to_string).collect();
-        f.write_str(&texts.join(","))
+        let terms: Vec<_> = self.requirements.iter().map(ToString::to_string).collect();
+        f.write_str(&terms.join(","))
     }
 }
 
@@ -258,94 +314,95 @@ fn check_key(key: &str, path: &Path) -> Option<FieldError> {
     (!messages.is_empty()).then(|| FieldError::invalid(path, key, messages.join("; ")))
 }
 
-/// Reads words by recursive descent, as apimachinery's parser does: what it expects is what its errors say.
+/// A recursive descent parser with the same structure as upstream's, so that its "expected" messages match.
 struct Parser {
-    words: Vec<(Token, String)>,
-    at: usize,
+    tokens: Vec<(Token, String)>,
+    position: usize,
 }
 
-/// Whether `in` and `notin` are words or operators.
+/// Determines whether `in` and `notin` are identifiers or operators.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reading {
+enum Context {
     Values,
     Operators,
 }
 
-type Parsed<T> = Result<T, SelectorError>;
+type ParseResult<T> = Result<T, SelectorError>;
 
 impl Parser {
-    fn look(&self, reading: Reading) -> (Token, &str) {
-        let (token, text) = self.words.get(self.at).map_or((Token::End, ""), |(token, text)| (*token, text.as_str()));
-        match (reading, token) {
-            (Reading::Values, Token::In | Token::NotIn) => (Token::Identifier, text),
+    fn lookahead(&self, context: Context) -> (Token, &str) {
+        let (token, text) =
+            self.tokens.get(self.position).map_or((Token::End, ""), |(token, text)| (*token, text.as_str()));
+        match (context, token) {
+            (Context::Values, Token::In | Token::NotIn) => (Token::Identifier, text),
             _ => (token, text),
         }
     }
 
-    fn take(&mut self, reading: Reading) -> (Token, String) {
-        let (token, text) = self.look(reading);
-        let taken = (token, text.to_owned());
-        self.at += 1;
-        taken
+    fn consume(&mut self, context: Context) -> (Token, String) {
+        let (token, text) = self.lookahead(context);
+        let consumed = (token, text.to_owned());
+        self.position += 1;
+        consumed
     }
 
-    fn parse(mut self) -> Parsed<Vec<Requirement>> {
+    fn parse(mut self) -> ParseResult<Vec<Requirement>> {
         let mut requirements = Vec::new();
         loop {
-            match self.look(Reading::Values) {
+            match self.lookahead(Context::Values) {
                 (Token::Identifier | Token::Not, _) => {
                     let requirement = self.requirement();
                     let wrap = |error: SelectorError| SelectorError(format!("unable to parse requirement: {error}"));
                     requirements.push(requirement.map_err(wrap)?);
-                    match self.take(Reading::Values) {
+                    match self.consume(Context::Values) {
                         (Token::End, _) => return Ok(requirements),
                         (Token::Comma, _) => {
-                            let (token, text) = self.look(Reading::Values);
+                            let (token, text) = self.lookahead(Context::Values);
                             if !matches!(token, Token::Identifier | Token::Not) {
-                                return Err(found(text, "identifier after ','"));
+                                return Err(unexpected(text, "identifier after ','"));
                             }
                         }
-                        (_, text) => return Err(found(&text, "',' or 'end of string'")),
+                        (_, text) => return Err(unexpected(&text, "',' or 'end of string'")),
                     }
                 }
                 (Token::End, _) => return Ok(requirements),
-                (_, text) => return Err(found(text, "!, identifier, or 'end of string'")),
+                (_, text) => return Err(unexpected(text, "!, identifier, or 'end of string'")),
             }
         }
     }
 
-    fn requirement(&mut self) -> Parsed<Requirement> {
+    fn requirement(&mut self) -> ParseResult<Requirement> {
         let (key, operator) = self.key()?;
         let root = Path::root();
         if let Some(operator) = operator {
-            return Requirement::checked(key, operator, Vec::new(), &root);
+            return Requirement::new_validated(key, operator, Vec::new(), &root);
         }
         let operator = self.operator()?;
         let values = if matches!(operator, Operator::In | Operator::NotIn) { self.values()? } else { self.exact()? };
-        Requirement::checked(key, operator, values.into_iter().collect(), &root)
+        Requirement::new_validated(key, operator, values.into_iter().collect(), &root)
     }
 
-    fn key(&mut self) -> Parsed<(String, Option<Operator>)> {
+    fn key(&mut self) -> ParseResult<(String, Option<Operator>)> {
         let mut operator = None;
-        let (mut token, mut text) = self.take(Reading::Values);
+        let (mut token, mut text) = self.consume(Context::Values);
         if token == Token::Not {
             operator = Some(Operator::DoesNotExist);
-            (token, text) = self.take(Reading::Values);
+            (token, text) = self.consume(Context::Values);
         }
         if token != Token::Identifier {
-            return Err(found(&text, "identifier"));
+            return Err(unexpected(&text, "identifier"));
         }
         if let Some(error) = check_key(&text, &Path::root()) {
             return Err(SelectorError(error.to_string()));
         }
-        if operator.is_none() && matches!(self.look(Reading::Values).0, Token::End | Token::Comma) {
+        if operator.is_none() && matches!(self.lookahead(Context::Values).0, Token::End | Token::Comma) {
             operator = Some(Operator::Exists);
         }
         Ok((text, operator))
     }
 
-    fn operator(&mut self) -> Parsed<Operator> {
-        match self.take(Reading::Operators) {
+    fn operator(&mut self) -> ParseResult<Operator> {
+        match self.consume(Context::Operators) {
             (Token::In, _) => Ok(Operator::In),
             (Token::NotIn, _) => Ok(Operator::NotIn),
             (Token::Equals, _) => Ok(Operator::Equals),
@@ -353,79 +410,79 @@ impl Parser {
             (Token::NotEquals, _) => Ok(Operator::NotEquals),
             (Token::GreaterThan, _) => Ok(Operator::GreaterThan),
             (Token::LessThan, _) => Ok(Operator::LessThan),
-            (_, text) => Err(found(&text, "in, notin, =, ==, !=, gt, lt")),
+            (_, text) => Err(unexpected(&text, "in, notin, =, ==, !=, gt, lt")),
         }
     }
 
-    fn values(&mut self) -> Parsed<BTreeSet<String>> {
-        let (token, text) = self.take(Reading::Values);
+    fn values(&mut self) -> ParseResult<BTreeSet<String>> {
+        let (token, text) = self.consume(Context::Values);
         if token != Token::OpenParenthesis {
             return Err(SelectorError(format!("found '{text}' expected: '('")));
         }
-        match self.look(Reading::Values) {
+        match self.lookahead(Context::Values) {
             (Token::Identifier | Token::Comma, first) => {
                 let first = first.to_owned();
                 let values = self.list()?;
-                if self.take(Reading::Values).0 == Token::CloseParenthesis {
+                if self.consume(Context::Values).0 == Token::CloseParenthesis {
                     Ok(values)
                 } else {
-                    Err(found(&first, "')'"))
+                    Err(unexpected(&first, "')'"))
                 }
             }
             (Token::CloseParenthesis, _) => {
-                // As kube-apiserver reads it: the one empty value.
-                self.at += 1;
+                // kube-apiserver reads `()` as a set that contains the empty string.
+                self.position += 1;
                 Ok(BTreeSet::from([String::new()]))
             }
-            (_, text) => Err(found(text, "',', ')' or identifier")),
+            (_, text) => Err(unexpected(text, "',', ')' or identifier")),
         }
     }
 
-    fn list(&mut self) -> Parsed<BTreeSet<String>> {
+    fn list(&mut self) -> ParseResult<BTreeSet<String>> {
         let mut values = BTreeSet::new();
         loop {
-            match self.take(Reading::Values) {
+            match self.consume(Context::Values) {
                 (Token::Identifier, text) => {
                     values.insert(text);
-                    match self.look(Reading::Values) {
+                    match self.lookahead(Context::Values) {
                         (Token::Comma, _) => {}
                         (Token::CloseParenthesis, _) => return Ok(values),
-                        (_, text) => return Err(found(text, "',' or ')'")),
+                        (_, text) => return Err(unexpected(text, "',' or ')'")),
                     }
                 }
                 (Token::Comma, _) => {
                     if values.is_empty() {
                         values.insert(String::new());
                     }
-                    match self.look(Reading::Values).0 {
+                    match self.lookahead(Context::Values).0 {
                         Token::CloseParenthesis => {
                             values.insert(String::new());
                             return Ok(values);
                         }
                         Token::Comma => {
-                            self.at += 1;
+                            self.position += 1;
                             values.insert(String::new());
                         }
                         _ => {}
                     }
                 }
-                (_, text) => return Err(found(&text, "',', or identifier")),
+                (_, text) => return Err(unexpected(&text, "',', or identifier")),
             }
         }
     }
 
-    fn exact(&mut self) -> Parsed<BTreeSet<String>> {
-        if matches!(self.look(Reading::Values).0, Token::End | Token::Comma) {
+    fn exact(&mut self) -> ParseResult<BTreeSet<String>> {
+        if matches!(self.lookahead(Context::Values).0, Token::End | Token::Comma) {
             return Ok(BTreeSet::from([String::new()]));
         }
-        match self.take(Reading::Values) {
+        match self.consume(Context::Values) {
             (Token::Identifier, text) => Ok(BTreeSet::from([text])),
-            (_, text) => Err(found(&text, "identifier")),
+            (_, text) => Err(unexpected(&text, "identifier")),
         }
     }
 }
 
-fn found(text: &str, expected: &str) -> SelectorError {
+fn unexpected(text: &str, expected: &str) -> SelectorError {
     SelectorError(format!("found '{text}', expected: {expected}"))
 }
 
@@ -459,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn what_does_not_parse_is_told_in_kubernetes_words() {
+    fn syntax_errors_have_upstream_messages() {
         let cases = [
             ("bad selector(", "unable to parse requirement: found 'selector', expected: in, notin, =, ==, !=, gt, lt"),
             ("=x", "found '=', expected: !, identifier, or 'end of string'"),
@@ -482,9 +539,9 @@ mod tests {
     }
 
     #[test]
-    fn objects_are_selectors_too() {
+    fn converts_selector_objects() {
         let selector = json!({"matchLabels": {"b": "1"}, "matchExpressions": [{"key": "a", "operator": "NotIn", "values": ["x"]}]});
-        let selector = LabelSelector::from_value(&selector).expect("a selector");
+        let selector = LabelSelector::from_value(&selector).expect("valid selector");
         assert!(
             selector.matches(&labels(&[("b", "1"), ("a", "y")]))
                 && !selector.matches(&labels(&[("b", "1"), ("a", "x")]))
@@ -493,17 +550,41 @@ mod tests {
         assert!(!LabelSelector::from_value(&Value::Null).expect("nothing").matches(&labels(&[])));
         assert!(LabelSelector::from_value(&json!({})).expect("everything").matches(&labels(&[])));
         let wrong = json!({"matchExpressions": [{"key": "a", "operator": "Like"}]});
-        let error = LabelSelector::from_value(&wrong).expect_err("no operator");
+        let error = LabelSelector::from_value(&wrong).expect_err("unknown operator");
         assert_eq!(error.to_string(), "\"Like\" is not a valid label selector operator");
+    }
+
+    #[test]
+    fn typed_matching_agrees_with_converted_selector() {
+        let expression = |operator: &str, values: &[&str]| json!({"matchExpressions": [{"key": "a", "operator": operator, "values": values}]});
+        for selector in [
+            Value::Null,
+            json!({}),
+            json!({"matchLabels": {"a": "x"}}),
+            expression("In", &["x"]),
+            expression("NotIn", &["x"]),
+            expression("Exists", &[]),
+            expression("DoesNotExist", &[]),
+        ] {
+            let typed: Option<v1::LabelSelector> = serde_json::from_value(selector.clone()).unwrap();
+            let converted = LabelSelector::from_typed(typed.as_ref()).unwrap();
+            for labels in [labels(&[]), labels(&[("a", "x")]), labels(&[("a", "y")])] {
+                assert_eq!(
+                    matches_typed(typed.as_ref(), &labels),
+                    converted.matches(&labels),
+                    "{selector} on {labels:?}"
+                );
+            }
+        }
     }
 
     proptest! {
         #[test]
-        fn no_text_panics_and_what_is_written_reads_back(text in "[a-c=!(),<> in\t]{0,20}") {
+        fn parsing_never_panics_and_display_round_trips(text in "[a-c=!(),<> in\t]{0,20}") {
             if let Ok(selector) = LabelSelector::parse(&text) {
                 let written = selector.to_string();
                 let again = LabelSelector::parse(&written);
-                prop_assert_eq!(again.expect("what was written"), selector, "of {}", written);
+                prop_assert_eq!(again.expect("displayed selector parses"), selector, "of {}", written);
             }
         }
     }

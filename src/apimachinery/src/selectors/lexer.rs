@@ -1,6 +1,6 @@
-//! The words of a label selector's text.
+//! The lexer for label selector strings.
 
-/// One word.
+/// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Token {
     Error,
@@ -19,19 +19,19 @@ pub(super) enum Token {
     OpenParenthesis,
 }
 
-/// Cuts a text into words.
+/// Splits a selector into tokens with their source text. The last token is always [`Token::End`].
 pub(super) fn scan(text: &str) -> Vec<(Token, String)> {
-    let mut words = Vec::new();
+    let mut tokens = Vec::new();
     let mut rest = text;
     loop {
         rest = rest.trim_start_matches([' ', '\t', '\r', '\n']);
-        // A zero byte ends the text, as in Go.
+        // A NUL byte ends the input, as in Go.
         let Some(first) = rest.chars().next().filter(|c| *c != '\0') else {
-            words.push((Token::End, String::new()));
-            return words;
+            tokens.push((Token::End, String::new()));
+            return tokens;
         };
-        let (word, length) = if is_special(first) { symbol(rest) } else { identifier(rest) };
-        words.push(word);
+        let (lexeme, length) = if is_special(first) { symbol(rest) } else { identifier(rest) };
+        tokens.push(lexeme);
         rest = &rest[length..];
     }
 }
@@ -43,16 +43,16 @@ fn is_special(c: char) -> bool {
 fn identifier(text: &str) -> ((Token, String), usize) {
     let ends = |c: char| is_special(c) || matches!(c, ' ' | '\t' | '\r' | '\n' | '\0');
     let length = text.find(ends).unwrap_or(text.len());
-    let word = &text[..length];
-    let token = match word {
+    let lexeme = &text[..length];
+    let token = match lexeme {
         "in" => Token::In,
         "notin" => Token::NotIn,
         _ => Token::Identifier,
     };
-    ((token, word.to_owned()), length)
+    ((token, lexeme.to_owned()), length)
 }
 
-fn known(symbol: &str) -> Option<Token> {
+fn symbol_token(symbol: &str) -> Option<Token> {
     Some(match symbol {
         ")" => Token::CloseParenthesis,
         "," => Token::Comma,
@@ -67,19 +67,19 @@ fn known(symbol: &str) -> Option<Token> {
     })
 }
 
-/// The longest symbol that the text begins with.
+/// Scans the longest symbol at the start of `text`.
 fn symbol(text: &str) -> ((Token, String), usize) {
-    let mut found: Option<(Token, usize)> = None;
+    let mut longest: Option<(Token, usize)> = None;
     let mut length = 0;
     for c in text.chars().take_while(|c| is_special(*c)) {
         length += c.len_utf8();
-        match known(&text[..length]) {
-            Some(token) => found = Some((token, length)),
-            None if found.is_some() => break,
+        match symbol_token(&text[..length]) {
+            Some(token) => longest = Some((token, length)),
+            None if longest.is_some() => break,
             None => {}
         }
     }
-    match found {
+    match longest {
         Some((token, length)) => ((token, text[..length].to_owned()), length),
         None => ((Token::Error, format!("error expected: keyword found '{}'", &text[..length])), length),
     }

@@ -1,8 +1,8 @@
-//! Selectors: which objects are meant, by their labels or by a few of their fields.
+//! Label selectors and field selectors.
 
 mod fields;
 mod labels;
 mod lexer;
 
 pub use fields::{FieldRequirement, FieldSelector};
-pub use labels::{LabelSelector, Operator, Requirement, SelectorError};
+pub use labels::{LabelSelector, Operator, Requirement, SelectorError, matches_map, matches_typed};

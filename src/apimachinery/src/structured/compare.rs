@@ -1,33 +1,34 @@
-//! Which fields one object has, lacks or has differently than another, with the schema saying what a field is.
+//! Computes the fields that were added, modified or removed between two objects, at the granularity that the schema
+//! defines.
 
 use serde_json::{Map, Value};
 
 use super::{
-    set::{FieldSet, Step},
-    shape::{Shape, shape, steps},
+    set::{FieldSet, PathElement},
+    shape::{Shape, path_elements, shape},
 };
 use crate::schema::Schema;
 
 /// The difference between two objects.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Difference {
-    /// What only the new one has.
+    /// Fields that only the new object has.
     pub added: FieldSet,
-    /// What both have, with another value.
+    /// Fields whose value differs.
     pub modified: FieldSet,
-    /// What only the old one has.
+    /// Fields that only the old object has.
     pub removed: FieldSet,
 }
 
 impl Difference {
-    /// Between `old` and `new`.
+    /// Compares `old` with `new`.
     pub fn between(schema: &Schema, old: &Value, new: &Value) -> Self {
         let mut difference = Self::default();
         difference.walk(Some(schema), Some(old), Some(new), &mut Vec::new());
         difference
     }
 
-    fn walk(&mut self, schema: Option<&Schema>, old: Option<&Value>, new: Option<&Value>, path: &mut Vec<Step>) {
+    fn walk(&mut self, schema: Option<&Schema>, old: Option<&Value>, new: Option<&Value>, path: &mut Vec<PathElement>) {
         if old == new {
             return;
         }
@@ -36,33 +37,35 @@ impl Difference {
             Shape::Leaf => return self.leaf(old, new, path),
             Shape::Fields => {
                 let empty = Map::new();
-                let (Some(one), Some(other)) = (fields(old, &empty), fields(new, &empty)) else {
+                let (Some(left), Some(right)) = (fields(old, &empty), fields(new, &empty)) else {
                     return self.leaf(old, new, path);
                 };
-                if one.is_empty() && other.is_empty() {
+                if left.is_empty() && right.is_empty() {
                     return self.leaf(old, new, path);
                 }
-                let mut names: Vec<&String> = one.keys().chain(other.keys()).collect();
+                let mut names: Vec<&String> = left.keys().chain(right.keys()).collect();
                 names.sort_unstable();
                 names.dedup();
                 for name in names {
-                    path.push(Step::Field(name.clone()));
-                    self.walk(schema.and_then(|schema| schema.field(name)), one.get(name), other.get(name), path);
+                    path.push(PathElement::Field(name.clone()));
+                    self.walk(schema.and_then(|schema| schema.field(name)), left.get(name), right.get(name), path);
                     path.pop();
                 }
             }
             Shape::Keyed(_) | Shape::Values => {
-                let (Some(one), Some(other)) = (items(old), items(new)) else { return self.leaf(old, new, path) };
-                if one.is_empty() && other.is_empty() {
+                let (Some(left), Some(right)) = (items(old), items(new)) else { return self.leaf(old, new, path) };
+                if left.is_empty() && right.is_empty() {
                     return self.leaf(old, new, path);
                 }
-                let (Some(one), Some(other)) = (steps(shape, one, schema), steps(shape, other, schema)) else {
+                let (Some(left), Some(right)) =
+                    (path_elements(shape, left, schema), path_elements(shape, right, schema))
+                else {
                     return self.leaf(old, new, path);
                 };
-                self.items(schema.and_then(Schema::items), &grouped(one), &grouped(other), path);
+                self.items(schema.and_then(Schema::items), &group_items(left), &group_items(right), path);
             }
         }
-        // The place itself, apart from what is in it.
+        // Record the map or list itself, in addition to its children.
         match (old, new) {
             (None, Some(_)) => self.added.insert(path),
             (Some(_), None) => self.removed.insert(path),
@@ -70,26 +73,33 @@ impl Difference {
         }
     }
 
-    fn items(&mut self, schema: Option<&Schema>, old: &Grouped<'_>, new: &Grouped<'_>, path: &mut Vec<Step>) {
-        let find = |list: &Grouped<'_>, step: &Step| list.iter().position(|(same, _)| same == step);
-        for (step, values) in old {
-            path.push(step.clone());
-            match find(new, step) {
+    fn items(
+        &mut self,
+        schema: Option<&Schema>,
+        old: &ItemGroups<'_>,
+        new: &ItemGroups<'_>,
+        path: &mut Vec<PathElement>,
+    ) {
+        let find =
+            |list: &ItemGroups<'_>, element: &PathElement| list.iter().position(|(existing, _)| existing == element);
+        for (element, values) in old {
+            path.push(element.clone());
+            match find(new, element) {
                 None => match values[..] {
                     [value] => self.walk(schema, Some(value), None, path),
                     _ => self.removed.insert(path),
                 },
-                Some(at) => match (&values[..], &new[at].1[..]) {
-                    ([one], [other]) => self.walk(schema, Some(one), Some(other), path),
-                    // Items that are there more than once are one value.
-                    (one, other) if one != other => self.modified.insert(path),
+                Some(index) => match (&values[..], &new[index].1[..]) {
+                    ([left], [right]) => self.walk(schema, Some(left), Some(right), path),
+                    // Items with duplicate keys are compared as a single value.
+                    (left, right) if left != right => self.modified.insert(path),
                     _ => {}
                 },
             }
             path.pop();
         }
-        for (step, values) in new.iter().filter(|(step, _)| find(old, step).is_none()) {
-            path.push(step.clone());
+        for (element, values) in new.iter().filter(|(element, _)| find(old, element).is_none()) {
+            path.push(element.clone());
             match values[..] {
                 [value] => self.walk(schema, None, Some(value), path),
                 _ => self.added.insert(path),
@@ -98,7 +108,7 @@ impl Difference {
         }
     }
 
-    fn leaf(&mut self, old: Option<&Value>, new: Option<&Value>, path: &[Step]) {
+    fn leaf(&mut self, old: Option<&Value>, new: Option<&Value>, path: &[PathElement]) {
         match (old, new) {
             (None, Some(_)) => self.added.insert(path),
             (Some(_), None) => self.removed.insert(path),
@@ -107,21 +117,21 @@ impl Difference {
     }
 }
 
-type Grouped<'a> = Vec<(Step, Vec<&'a Value>)>;
+type ItemGroups<'a> = Vec<(PathElement, Vec<&'a Value>)>;
 
-/// Items that have the same step together.
-fn grouped(items: Vec<(Step, &Value)>) -> Grouped<'_> {
-    let mut groups: Grouped<'_> = Vec::with_capacity(items.len());
-    for (step, value) in items {
-        match groups.iter_mut().find(|(same, _)| *same == step) {
+/// Groups the items that have the same path element.
+fn group_items(items: Vec<(PathElement, &Value)>) -> ItemGroups<'_> {
+    let mut groups: ItemGroups<'_> = Vec::with_capacity(items.len());
+    for (element, value) in items {
+        match groups.iter_mut().find(|(existing, _)| *existing == element) {
             Some((_, values)) => values.push(value),
-            None => groups.push((step, vec![value])),
+            None => groups.push((element, vec![value])),
         }
     }
     groups
 }
 
-/// The fields of a map; none where there is none, and `None` for what is no map.
+/// Returns a map's fields. A missing or null value is empty, and any other type is `None`.
 fn fields<'a>(value: Option<&'a Value>, empty: &'a Map<String, Value>) -> Option<&'a Map<String, Value>> {
     match value {
         None | Some(Value::Null) => Some(empty),
@@ -148,13 +158,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_new_is_added_with_all_that_is_in_it() {
+    fn new_values_are_added_with_their_children() {
         let difference = between(
             json!({"spec": {"containers": null}}),
             json!({"spec": {"containers": [{"name": "a", "ports": [{"containerPort": 80}], "args": ["x"]}]}, "metadata": {"labels": {"k": "v"}, "finalizers": ["s"]}}),
         );
         assert_eq!(
-            difference.added.write(),
+            difference.added.to_json(),
             json!({
                 "f:spec": {"f:containers": {"k:{\"name\":\"a\"}": {
                     ".": {}, "f:name": {}, "f:args": {},
@@ -167,22 +177,22 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_named_exactly() {
+    fn modified_and_removed_fields_are_exact() {
         let old = json!({"spec": {"containers": [{"name": "a", "image": "1"}, {"name": "b"}], "nodeSelector": {"p": "1"}}, "metadata": {"labels": {"k": "v"}}});
         let new = json!({"spec": {"containers": [{"name": "a", "image": "2"}], "nodeSelector": {"p": "2"}}, "metadata": {"labels": {}}});
         let difference = between(old, new);
         let modified =
             json!({"f:spec": {"f:containers": {"k:{\"name\":\"a\"}": {"f:image": {}}}, "f:nodeSelector": {}}});
-        assert_eq!(difference.modified.write(), modified);
+        assert_eq!(difference.modified.to_json(), modified);
         let removed = json!({"f:spec": {"f:containers": {"k:{\"name\":\"b\"}": {".": {}, "f:name": {}}}}, "f:metadata": {"f:labels": {"f:k": {}}}});
-        assert_eq!(difference.removed.write(), removed);
+        assert_eq!(difference.removed.to_json(), removed);
     }
 
     #[test]
-    fn an_empty_structure_is_a_leaf_of_its_own() {
+    fn empty_map_is_a_leaf() {
         let labels = json!({"metadata": {"labels": {}}});
         assert_eq!(
-            between(json!({"metadata": {}}), labels.clone()).added.write(),
+            between(json!({"metadata": {}}), labels.clone()).added.to_json(),
             json!({"f:metadata": {"f:labels": {}}})
         );
         assert_eq!(between(labels.clone(), labels), Difference::default());

@@ -1,61 +1,66 @@
-//! The way from `kubectl apply` as it was to server-side apply: an annotation in which kubectl kept what it had applied last.
+//! Migration from client-side to server-side `kubectl apply`, using the `last-applied-configuration` annotation.
 //!
-//! When kubectl applies to an object that has the annotation, what stands in it counts as kubectl's own, and the annotation is kept true, so
-//! that one may still go back.
+//! When kubectl applies to an object that has the annotation, it may take over the fields listed there without
+//! conflicts. The annotation is kept up to date so that the user can return to client-side apply.
 
 use serde_json::Value;
 
 use super::{
     compare::Difference,
-    managers::{Applied, ApplyError, Conflict, Request, apply_once},
-    merge::paths_of,
+    managers::{ApplyError, ApplyResult, Conflict, Request, apply_config},
+    merge::field_paths,
 };
 use crate::meta;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-/// The manager that says of itself that it is kubectl.
+/// The field manager name that kubectl uses for server-side apply.
 const KUBECTL: &str = "kubectl";
-/// Bytes of an object's annotations at most; what does not fit is not kept.
+/// The limit on the total size of annotations, in bytes. The annotation is dropped if it would exceed this.
 const ANNOTATIONS_MAX: usize = 256 * 1024;
 
-/// The object that applying `config` makes of `live`, and who owns what then. `live` is `None` when there is no object yet.
+/// Applies `config` to `live` and updates `managedFields`. `live` is `None` if the object does not exist yet.
 ///
 /// # Errors
-/// When it does not fit the schema, and, unless it is forced, when it changes what others own.
-pub fn apply(request: &Request<'_>, live: Option<&Value>, config: &Value, force: bool) -> Result<Applied, ApplyError> {
-    let applied = apply_once(request, live, config, force);
+/// Fails if `config` does not match the schema or, without `force`, changes fields that other managers own.
+pub fn apply(
+    request: &Request<'_>,
+    live: Option<&Value>,
+    config: &Value,
+    force: bool,
+) -> Result<ApplyResult, ApplyError> {
+    let applied = apply_config(request, live, config, force);
     let Some(last) = live.and_then(|live| meta::annotation(live, LAST_APPLIED)).filter(|_| request.manager == KUBECTL)
     else {
         return applied;
     };
     let mut applied = match (applied, live) {
         (Err(ApplyError::Conflicts(conflicts)), Some(live)) => {
-            let conflicts = unexpected(request, live, last, conflicts);
+            let conflicts = unresolved_conflicts(request, live, last, conflicts);
             if !conflicts.is_empty() {
                 return Err(ApplyError::Conflicts(conflicts));
             }
-            apply_once(request, Some(live), config, true)?
+            apply_config(request, Some(live), config, true)?
         }
         (applied, _) => applied?,
     };
-    keep(&mut applied, config);
+    update_annotation(&mut applied, config);
     Ok(applied)
 }
 
-/// The conflicts about fields that kubectl did not apply, or that somebody changed since.
-fn unexpected(request: &Request<'_>, live: &Value, last: &str, conflicts: Vec<Conflict>) -> Vec<Conflict> {
+/// Keeps only the conflicts on fields that kubectl did not last apply, or that have changed since.
+fn unresolved_conflicts(request: &Request<'_>, live: &Value, last: &str, conflicts: Vec<Conflict>) -> Vec<Conflict> {
     let Ok(last) = serde_json::from_str::<Value>(last) else { return conflicts };
     let difference = Difference::between(request.schema, &last, live);
-    let own = paths_of(request.schema, &last)
+    let kubectl_fields = field_paths(request.schema, &last)
         .difference(&difference.modified)
         .difference(&difference.added)
         .difference(&difference.removed)
         .paths();
-    conflicts.into_iter().filter(|conflict| !own.contains(&conflict.path)).collect()
+    conflicts.into_iter().filter(|conflict| !kubectl_fields.contains(&conflict.path)).collect()
 }
 
-/// Writes down what was applied.
-fn keep(applied: &mut Applied, config: &Value) {
+/// Records `config` in the annotation.
+fn update_annotation(applied: &mut ApplyResult, config: &Value) {
     let mut config = config.clone();
     if let Some(annotations) = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(LAST_APPLIED);
@@ -82,10 +87,10 @@ mod tests {
     use crate::{schema::builtin, structured::managers};
 
     #[test]
-    fn kubectl_takes_over_what_it_applied_and_nobody_changed_since() {
+    fn kubectl_takes_over_unchanged_last_applied_fields() {
         let schema = builtin::of("", "v1", "ConfigMap").unwrap();
         let now = "2026-01-01T00:00:00Z".parse().unwrap();
-        let request = |manager| Request { schema: &schema, api_version: "v1", side: None, manager, now };
+        let request = |manager| Request { schema: &schema, api_version: "v1", subresource: None, manager, now };
         let config = |a: &str, b: &str| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c"}, "data": {"a": a, "b": b}});
         let mut live = config("1", "2");
         live["metadata"]["uid"] = "u".into();

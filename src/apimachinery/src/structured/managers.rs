@@ -1,75 +1,79 @@
-//! `metadata.managedFields`: whoever writes a field owns it. Creations and updates take fields over; an apply says which fields it wants to own,
+//! Field ownership in `metadata.managedFields`. A create or update takes ownership of the fields that it changes. An
+//! apply owns exactly the fields in its configuration, releases those that it omits, and conflicts if it would change a
+//! field that another manager owns.
 //! gives up those that it no longer names, and is refused where it would change what somebody else owns.
 //!
-//! What the server itself keeps (names, times, revisions) belongs to nobody, nor does the side of an object that the request cannot change
-//! (`status` for most requests, all else for requests about `status`).
+//! Server-managed metadata (name, timestamps, resource version) has no owner. Neither do the fields that the endpoint
+//! cannot change: `status` for most requests, and `spec` for the status subresource.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value, json};
 
 use super::{
     compare::Difference,
-    merge::{merge, paths_of, without},
+    merge::{field_paths, merge, remove_paths},
     set::FieldSet,
     validate::validate,
 };
 use crate::{
-    gotext, meta,
+    gotext,
+    json::str_field,
+    meta,
     schema::{Schema, decode::zero},
 };
 
-/// Entries of writers that updated, beyond which the oldest are merged into one.
-const UPDATERS_MAX: usize = 10;
-/// The name under which they are merged.
-const ANCIENT: &str = "ancient-changes";
-/// Who owns what was there before ownership was kept.
-const BEFORE: &str = "before-first-apply";
+/// The maximum number of `Update` entries. Beyond it, the oldest are merged into one.
+const MAX_UPDATE_MANAGERS: usize = 10;
+/// The manager name of the merged entry.
+const ANCIENT_CHANGES: &str = "ancient-changes";
+/// The manager that owns the fields that an object had before ownership was tracked.
+const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
-/// Who writes what.
+/// The write whose field ownership is being tracked.
 #[derive(Debug, Clone, Copy)]
 pub struct Request<'a> {
-    /// What the object looks like.
+    /// The schema of the object.
     pub schema: &'a Schema,
-    /// The version in which it is written.
+    /// The `apiVersion` of the request.
     pub api_version: &'a str,
-    /// The subresource that it is written to.
-    pub side: Option<&'a str>,
-    /// The writer.
+    /// The subresource being written, if any.
+    pub subresource: Option<&'a str>,
+    /// The field manager name.
     pub manager: &'a str,
-    /// When.
+    /// The time to record in the manager's entry.
     pub now: Timestamp,
 }
 
-/// What an apply came to.
+/// The result of a successful apply.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Applied {
-    /// The new object.
+pub struct ApplyResult {
+    /// The merged object, with updated `managedFields`.
     pub object: Value,
-    /// Whether it differs from the present one in more than its owners.
+    /// Whether anything other than `managedFields` differs from the live object.
     pub changed: bool,
 }
 
-/// A field that the apply would change and somebody else owns.
+/// A field that the apply would change but another manager owns.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Conflict {
-    /// Who owns it, as messages say it: `"one"`, `"two" using apps/v1`.
+    /// The owner, formatted for messages: `"one"` or `"two" using apps/v1`.
     pub manager: String,
-    /// The path: `.spec.replicas`.
+    /// The field path, such as `.spec.replicas`.
     pub path: String,
 }
 
-/// Why an apply is refused.
+/// The reason that an apply is rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError {
-    /// It would change what others own.
+    /// The apply would change fields that other managers own.
     #[error("{}", conflict_message(.0))]
     Conflicts(Vec<Conflict>),
-    /// What is applied must not name owners.
+    /// The configuration sets `metadata.managedFields`.
     #[error("metadata.managedFields must be nil")]
-    NamesOwners,
-    /// What is applied does not fit the schema.
+    ManagedFieldsSet,
+    /// The configuration does not match the schema.
     #[error("{0}")]
-    Unfit(String),
+    SchemaMismatch(String),
 }
 
 fn conflict_message(conflicts: &[Conflict]) -> String {
@@ -105,14 +109,14 @@ impl Entry {
             manager: manager.to_owned(),
             operation: operation.to_owned(),
             api_version: request.api_version.to_owned(),
-            subresource: request.side.unwrap_or_default().to_owned(),
+            subresource: request.subresource.unwrap_or_default().to_owned(),
             time: meta::time(request.now),
             fields,
         }
     }
 
-    fn read(value: &Value) -> Option<Self> {
-        let text = |field: &str| value.get(field).and_then(Value::as_str).unwrap_or_default().to_owned();
+    fn from_json(value: &Value) -> Option<Self> {
+        let text = |field: &str| str_field(value, field).to_owned();
         let operation = text("operation");
         (!operation.is_empty()).then(|| Self {
             manager: text("manager"),
@@ -120,14 +124,14 @@ impl Entry {
             api_version: text("apiVersion"),
             subresource: text("subresource"),
             time: text("time"),
-            fields: FieldSet::read(value.get("fieldsV1").unwrap_or(&Value::Null)),
+            fields: FieldSet::from_json(value.get("fieldsV1").unwrap_or(&Value::Null)),
         })
     }
 
-    fn write(&self) -> Value {
+    fn to_json(&self) -> Value {
         let mut value = json!({
             "manager": self.manager, "operation": self.operation, "apiVersion": self.api_version, "fieldsType": "FieldsV1",
-            "fieldsV1": self.fields.write(),
+            "fieldsV1": self.fields.to_json(),
         });
         if !self.time.is_empty() {
             value["time"] = self.time.clone().into();
@@ -138,107 +142,111 @@ impl Entry {
         value
     }
 
-    fn is_of(&self, request: &Request<'_>, operation: &str) -> bool {
+    fn belongs_to(&self, request: &Request<'_>, operation: &str) -> bool {
         self.manager == request.manager
             && self.operation == operation
-            && self.subresource == request.side.unwrap_or_default()
-            // Who applies is the same in every version.
+            && self.subresource == request.subresource.unwrap_or_default()
+            // An applier has one entry across all API versions.
             && (operation == "Apply" || self.api_version == request.api_version)
     }
 
-    /// Who this is, as conflicts say it.
-    fn shown(&self) -> String {
-        let mut shown = gotext::quote(&self.manager);
+    /// Formats the manager for conflict messages.
+    fn description(&self) -> String {
+        let mut description = gotext::quote(&self.manager);
         if !self.subresource.is_empty() {
-            shown.push_str(&format!(" with subresource {}", gotext::quote(&self.subresource)));
+            description.push_str(&format!(" with subresource {}", gotext::quote(&self.subresource)));
         }
         if self.operation == "Update" {
-            shown.push_str(&format!(" using {}", self.api_version));
+            description.push_str(&format!(" using {}", self.api_version));
         }
-        shown
+        description
     }
 }
 
-/// Says of a new object that the writer owns what it set.
+/// Records the manager as the owner of every field set in a new object.
 pub fn create(request: &Request<'_>, object: &mut Value) {
     meta::remove(object, "managedFields");
-    let entries = taken_over(request, Vec::new(), &zero(request.schema), object, request.manager);
-    write(object, entries);
+    let entries = take_ownership(request, Vec::new(), &zero(request.schema), object, request.manager);
+    write_entries(object, entries);
 }
 
-/// Says of a changed object that the writer owns what it changed. An object whose ownership was never kept, or was cleared, stays so.
+/// Records the manager as the owner of the fields that it changed. An object whose `managedFields` were never set, or
+/// were cleared, stays untracked.
 pub fn update(request: &Request<'_>, object: &mut Value, old: &Value) {
-    let given = read(object);
+    let submitted = read_entries(object);
     let list = object.pointer("/metadata/managedFields").and_then(Value::as_array);
     let is_blank = |entry: &Value| entry.as_object().is_some_and(Map::is_empty);
     let clears = list.is_some_and(|list| !list.is_empty() && list.iter().all(is_blank));
-    let present = if clears {
+    let current = if clears {
         Vec::new()
-    } else if given.is_empty() || request.side.is_some() {
-        read(old)
+    } else if submitted.is_empty() || request.subresource.is_some() {
+        read_entries(old)
     } else {
-        given
+        submitted
     };
     meta::remove(object, "managedFields");
-    if present.is_empty() {
+    if current.is_empty() {
         return;
     }
     let mut before = old.clone();
     meta::remove(&mut before, "managedFields");
-    let mut entries = taken_over(request, present, &before, object, request.manager);
-    if request.side == Some("scale") && object.pointer("/spec/replicas") == Some(&json!(0)) {
-        // In a Scale, no replicas is an empty field, which belongs to nobody.
-        let replicas = FieldSet::of_fields(&[&["spec", "replicas"]]);
+    let mut entries = take_ownership(request, current, &before, object, request.manager);
+    if request.subresource == Some("scale") && object.pointer("/spec/replicas") == Some(&json!(0)) {
+        // A Scale omits `replicas: 0`, so no manager owns the field afterwards.
+        let replicas = FieldSet::from_paths(&[&["spec", "replicas"]]);
         for entry in &mut entries {
             entry.fields = std::mem::take(&mut entry.fields).difference(&replicas);
         }
         entries.retain(|entry| !entry.fields.is_empty());
     }
-    write(object, entries);
+    write_entries(object, entries);
 }
 
-/// The object that applying `config` makes of `live`, and who owns what then. `live` is `None` when there is no object yet.
+/// Like [`super::apply`], but without the handling of kubectl's last-applied annotation.
 ///
 /// # Errors
-/// When it does not fit the schema, and, unless it is forced, when it changes what others own.
-pub(super) fn apply_once(
+/// Fails if `config` does not match the schema or, without `force`, changes fields that other managers own.
+pub(super) fn apply_config(
     request: &Request<'_>,
     live: Option<&Value>,
     config: &Value,
     force: bool,
-) -> Result<Applied, ApplyError> {
+) -> Result<ApplyResult, ApplyError> {
     if config.pointer("/metadata/managedFields").is_some_and(|fields| !fields.is_null()) {
-        return Err(ApplyError::NamesOwners);
+        return Err(ApplyError::ManagedFieldsSet);
     }
-    validate(request.schema, config).map_err(ApplyError::Unfit)?;
+    validate(request.schema, config).map_err(ApplyError::SchemaMismatch)?;
     let empty = zero(request.schema);
-    let mut entries = live.map(read).unwrap_or_default();
+    let mut entries = live.map(read_entries).unwrap_or_default();
     let mut before = live.cloned().unwrap_or_else(|| empty.clone());
     meta::remove(&mut before, "managedFields");
     if entries.is_empty() && live.is_some() {
-        entries = taken_over(request, entries, &empty, &before, BEFORE);
+        entries = take_ownership(request, entries, &empty, &before, BEFORE_FIRST_APPLY);
     }
 
-    let wanted = paths_of(request.schema, config).without_below(&ignored(request.side));
-    let own = entries.iter().position(|entry| entry.is_of(request, "Apply")).map(|at| entries.remove(at));
+    let desired = field_paths(request.schema, config).recursive_difference(&ignored_fields(request.subresource));
+    let previous =
+        entries.iter().position(|entry| entry.belongs_to(request, "Apply")).map(|index| entries.remove(index));
     let merged = merge(Some(request.schema), &before, config);
-    let mut object = match &own {
-        Some(own) if !own.fields.is_empty() => prune(request.schema, &merged, &own.fields, &wanted, &entries),
+    let mut object = match &previous {
+        Some(previous) if !previous.fields.is_empty() => {
+            prune(request.schema, &merged, &previous.fields, &desired, &entries)
+        }
         _ => merged,
     };
 
     let difference = compare(request, &before, &object);
     let changed_fields = difference.added.clone().union(&difference.modified);
     let mut conflicts = Vec::new();
-    entries.sort_by(|one, other| {
+    entries.sort_by(|left, right| {
         let key = |entry: &Entry| {
             (entry.manager.clone(), entry.operation.clone(), entry.api_version.clone(), entry.subresource.clone())
         };
-        key(one).cmp(&key(other))
+        key(left).cmp(&key(right))
     });
     for entry in &mut entries {
         let conflict = entry.fields.intersection(&changed_fields);
-        let manager = entry.shown();
+        let manager = entry.description();
         conflicts.extend(conflict.paths().into_iter().map(|path| Conflict { manager: manager.clone(), path }));
         entry.fields = std::mem::take(&mut entry.fields).difference(&conflict).difference(&difference.removed);
     }
@@ -248,123 +256,129 @@ pub(super) fn apply_once(
     entries.retain(|entry| !entry.fields.is_empty());
 
     let changed = object != before;
-    let fields = wanted.difference(&kept_by_server());
+    let fields = desired.difference(&server_managed_fields());
     if !fields.is_empty() {
         let mut entry = Entry::new(request, request.manager, "Apply", fields);
         if !changed {
-            entry.time = own.map(|own| own.time).unwrap_or_default();
+            entry.time = previous.map(|previous| previous.time).unwrap_or_default();
         }
         entries.push(entry);
     }
-    write(&mut object, entries);
-    Ok(Applied { object, changed })
+    write_entries(&mut object, entries);
+    Ok(ApplyResult { object, changed })
 }
 
-/// Removes what the applier owned alone and no longer names.
-fn prune(schema: &Schema, merged: &Value, last: &FieldSet, wanted: &FieldSet, others: &[Entry]) -> Value {
+/// Removes the fields that the applier owned exclusively and no longer specifies.
+fn prune(schema: &Schema, merged: &Value, last: &FieldSet, desired: &FieldSet, others: &[Entry]) -> Value {
     let named = |set: &FieldSet| set.with_named_fields(Some(schema));
-    let remove = |paths: &FieldSet| without(Some(schema), merged, paths);
+    let remove = |paths: &FieldSet| remove_paths(Some(schema), merged, paths);
     let last = named(last);
-    let all = named(&paths_of(schema, merged));
-    // All that it owned goes, but what somebody owns comes back, and so does what nobody owned.
+    let all = named(&field_paths(schema, merged));
+    // Remove everything that the applier owned, then add back the fields that are still owned or were never owned.
     let pruned = remove(&last);
-    let managed = others.iter().fold(wanted.clone(), |managed, entry| managed.union(&entry.fields));
-    let kept = named(&paths_of(schema, &pruned)).union(&named(&managed));
-    let pruned = remove(&all.clone().difference(&kept));
-    let gone = all.difference(&named(&paths_of(schema, &pruned)));
-    remove(&gone.intersection(&last))
+    let managed = others.iter().fold(desired.clone(), |managed, entry| managed.union(&entry.fields));
+    let retained = named(&field_paths(schema, &pruned)).union(&named(&managed));
+    let pruned = remove(&all.clone().difference(&retained));
+    let removed = all.difference(&named(&field_paths(schema, &pruned)));
+    remove(&removed.intersection(&last))
 }
 
-/// The entries after `manager` changed `old` to `new`.
-fn taken_over(request: &Request<'_>, mut entries: Vec<Entry>, old: &Value, new: &Value, manager: &str) -> Vec<Entry> {
+/// Returns the entries after `manager` has changed `old` to `new`.
+fn take_ownership(
+    request: &Request<'_>,
+    mut entries: Vec<Entry>,
+    old: &Value,
+    new: &Value,
+    manager: &str,
+) -> Vec<Entry> {
     let difference = compare(request, old, new);
     let changed = difference.added.clone().union(&difference.modified);
     for entry in &mut entries {
         entry.fields = std::mem::take(&mut entry.fields).difference(&changed).difference(&difference.removed);
     }
     entries.retain(|entry| !entry.fields.is_empty());
-    let own = changed.difference(&kept_by_server());
-    if !own.is_empty() {
+    let owned = changed.difference(&server_managed_fields());
+    if !owned.is_empty() {
         let request = Request { manager, ..*request };
-        match entries.iter_mut().find(|entry| entry.is_of(&request, "Update")) {
+        match entries.iter_mut().find(|entry| entry.belongs_to(&request, "Update")) {
             Some(entry) => {
-                entry.fields = std::mem::take(&mut entry.fields).union(&own);
+                entry.fields = std::mem::take(&mut entry.fields).union(&owned);
                 entry.time = meta::time(request.now);
             }
-            None => entries.push(Entry::new(&request, manager, "Update", own)),
+            None => entries.push(Entry::new(&request, manager, "Update", owned)),
         }
     }
     merge_oldest(&mut entries);
     entries
 }
 
-/// The difference in what the request can change.
+/// Compares only the fields that the request's endpoint can change.
 fn compare(request: &Request<'_>, old: &Value, new: &Value) -> Difference {
     let Difference { added, modified, removed } = Difference::between(request.schema, old, new);
-    let ignored = ignored(request.side);
+    let ignored_fields = ignored_fields(request.subresource);
     Difference {
-        added: added.without_below(&ignored),
-        modified: modified.without_below(&ignored),
-        removed: removed.without_below(&ignored),
+        added: added.recursive_difference(&ignored_fields),
+        modified: modified.recursive_difference(&ignored_fields),
+        removed: removed.recursive_difference(&ignored_fields),
     }
 }
 
-fn read(object: &Value) -> Vec<Entry> {
+fn read_entries(object: &Value) -> Vec<Entry> {
     let list = object.pointer("/metadata/managedFields").and_then(Value::as_array);
-    list.into_iter().flatten().filter_map(Entry::read).collect()
+    list.into_iter().flatten().filter_map(Entry::from_json).collect()
 }
 
-fn write(object: &mut Value, mut entries: Vec<Entry>) {
-    entries.sort_by(|one, other| {
+fn write_entries(object: &mut Value, mut entries: Vec<Entry>) {
+    entries.sort_by(|left, right| {
         let key = |entry: &Entry| {
             (entry.operation.clone(), entry.time.clone(), entry.manager.clone(), entry.api_version.clone())
         };
-        key(one).cmp(&key(other)).then_with(|| one.subresource.cmp(&other.subresource))
+        key(left).cmp(&key(right)).then_with(|| left.subresource.cmp(&right.subresource))
     });
     if entries.is_empty() {
         meta::remove(object, "managedFields");
     } else {
-        meta::set(object, "managedFields", entries.iter().map(Entry::write).collect::<Vec<_>>());
+        meta::set(object, "managedFields", entries.iter().map(Entry::to_json).collect::<Vec<_>>());
     }
 }
 
-/// Keeps the number of entries bounded.
+/// Merges the oldest `Update` entries so that at most [`MAX_UPDATE_MANAGERS`] remain.
 fn merge_oldest(entries: &mut Vec<Entry>) {
-    let mut updaters: Vec<usize> = (0..entries.len()).filter(|at| entries[*at].operation == "Update").collect();
-    if updaters.len() <= UPDATERS_MAX {
+    let mut updaters: Vec<usize> = (0..entries.len()).filter(|index| entries[*index].operation == "Update").collect();
+    if updaters.len() <= MAX_UPDATE_MANAGERS {
         return;
     }
-    updaters.sort_by(|one, other| entries[*one].time.cmp(&entries[*other].time));
-    let oldest: Vec<usize> = updaters[..=updaters.len() - UPDATERS_MAX].to_vec();
+    updaters.sort_by(|left, right| entries[*left].time.cmp(&entries[*right].time));
+    let oldest: Vec<usize> = updaters[..=updaters.len() - MAX_UPDATE_MANAGERS].to_vec();
     let mut merged = entries[oldest[0]].clone();
-    merged.manager = ANCIENT.into();
+    merged.manager = ANCIENT_CHANGES.into();
     merged.subresource.clear();
-    for at in &oldest {
-        merged.fields = std::mem::take(&mut merged.fields).union(&entries[*at].fields);
-        merged.time = merged.time.max(entries[*at].time.clone());
+    for index in &oldest {
+        merged.fields = std::mem::take(&mut merged.fields).union(&entries[*index].fields);
+        merged.time = merged.time.max(entries[*index].time.clone());
     }
-    let mut at = 0;
+    let mut index = 0;
     entries.retain(|_| {
-        at += 1;
-        !oldest.contains(&(at - 1))
+        index += 1;
+        !oldest.contains(&(index - 1))
     });
     entries.push(merged);
 }
 
-/// What a request about this side of an object cannot own.
-fn ignored(side: Option<&str>) -> FieldSet {
-    match side {
+/// Returns the fields that a write to `subresource` (or to the main resource) cannot own.
+fn ignored_fields(subresource: Option<&str>) -> FieldSet {
+    match subresource {
         Some("status") => {
-            FieldSet::of_fields(&[&["spec"], &["metadata", "deletionTimestamp"], &["metadata", "ownerReferences"]])
+            FieldSet::from_paths(&[&["spec"], &["metadata", "deletionTimestamp"], &["metadata", "ownerReferences"]])
         }
         Some("approval" | "finalize" | "scale" | "ephemeralcontainers" | "resize" | "binding") => FieldSet::default(),
-        _ => FieldSet::of_fields(&[&["status"]]),
+        _ => FieldSet::from_paths(&[&["status"]]),
     }
 }
 
-/// What belongs to nobody.
-fn kept_by_server() -> FieldSet {
-    FieldSet::of_fields(&[
+/// Returns the server-managed fields, which never have an owner.
+fn server_managed_fields() -> FieldSet {
+    FieldSet::from_paths(&[
         &["apiVersion"],
         &["kind"],
         &["metadata"],
@@ -380,8 +394,8 @@ fn kept_by_server() -> FieldSet {
     ])
 }
 
-/// Removes when fields were taken, so that two objects can be compared for what they are.
-pub fn forget_times(object: &mut Value) {
+/// Removes the timestamps from `managedFields`, so that objects can be compared regardless of when they were written.
+pub fn strip_timestamps(object: &mut Value) {
     if let Some(list) = object.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut) {
         for entry in list.iter_mut().filter_map(Value::as_object_mut) {
             entry.remove("time");
@@ -395,7 +409,7 @@ mod tests {
 
     use proptest::prelude::*;
 
-    use super::{apply_once as apply, *};
+    use super::{apply_config as apply, *};
     use crate::schema::builtin;
 
     struct Cluster {
@@ -410,17 +424,17 @@ mod tests {
 
         fn request<'a>(&'a self, manager: &'a str) -> Request<'a> {
             let now = "2026-01-01T00:00:00Z".parse().unwrap();
-            Request { schema: &self.schema, api_version: "v1", side: None, manager, now }
+            Request { schema: &self.schema, api_version: "v1", subresource: None, manager, now }
         }
 
-        fn applies(&mut self, manager: &str, config: Value, force: bool) -> Result<(), ApplyError> {
+        fn apply_as(&mut self, manager: &str, config: Value, force: bool) -> Result<(), ApplyError> {
             let mut applied = apply(&self.request(manager), self.object.as_ref(), &config, force)?.object;
             meta::set(&mut applied, "uid", "u");
             self.object = Some(applied);
             Ok(())
         }
 
-        fn updates(&mut self, manager: &str, change: impl FnOnce(&mut Value)) {
+        fn update_as(&mut self, manager: &str, change: impl FnOnce(&mut Value)) {
             let old = self.object.clone().unwrap();
             let mut new = old.clone();
             change(&mut new);
@@ -429,8 +443,8 @@ mod tests {
         }
 
         fn owned(&self) -> BTreeMap<String, Value> {
-            let entries = read(self.object.as_ref().unwrap());
-            entries.iter().map(|entry| (entry.manager.clone(), entry.fields.write())).collect()
+            let entries = read_entries(self.object.as_ref().unwrap());
+            entries.iter().map(|entry| (entry.manager.clone(), entry.fields.to_json())).collect()
         }
 
         fn data(&self) -> Value {
@@ -443,47 +457,47 @@ mod tests {
     }
 
     #[test]
-    fn fields_are_shared_given_up_and_removed_when_nobody_wants_them() {
+    fn shared_fields_are_removed_when_last_owner_releases_them() {
         let mut cluster = Cluster::of("", "ConfigMap");
-        cluster.applies("one", data(json!({"a": "1", "b": "2"})), false).unwrap();
-        let error = cluster.applies("two", data(json!({"a": "9"})), false).unwrap_err();
+        cluster.apply_as("one", data(json!({"a": "1", "b": "2"})), false).unwrap();
+        let error = cluster.apply_as("two", data(json!({"a": "9"})), false).unwrap_err();
         assert_eq!(error.to_string(), "Apply failed with 1 conflict: conflict with \"one\": .data.a");
-        cluster.applies("two", data(json!({"a": "9"})), true).unwrap();
+        cluster.apply_as("two", data(json!({"a": "9"})), true).unwrap();
         assert_eq!(cluster.owned()["one"], json!({"f:data": {"f:b": {}}}));
-        cluster.applies("two", data(json!({"b": "2"})), false).unwrap();
+        cluster.apply_as("two", data(json!({"b": "2"})), false).unwrap();
         assert_eq!(cluster.data(), json!({"b": "2"}));
-        cluster.applies("one", data(json!({})), false).unwrap();
-        assert_eq!(cluster.data(), json!({"b": "2"}), "it stays with the other");
-        cluster.applies("two", data(json!({})), false).unwrap();
+        cluster.apply_as("one", data(json!({})), false).unwrap();
+        assert_eq!(cluster.data(), json!({"b": "2"}), "the other manager still owns the field");
+        cluster.apply_as("two", data(json!({})), false).unwrap();
         assert!(cluster.data().is_null() || cluster.data() == json!({}));
     }
 
     #[test]
-    fn an_update_takes_over_and_an_apply_conflicts_with_it() {
+    fn update_takes_ownership_and_later_apply_conflicts() {
         let mut cluster = Cluster::of("", "ConfigMap");
-        cluster.applies("one", data(json!({"a": "1"})), false).unwrap();
-        cluster.updates("hand", |object| object["data"]["a"] = "2".into());
+        cluster.apply_as("one", data(json!({"a": "1"})), false).unwrap();
+        cluster.update_as("hand", |object| object["data"]["a"] = "2".into());
         assert_eq!(cluster.owned()["hand"], json!({"f:data": {"f:a": {}}}));
-        let error = cluster.applies("one", data(json!({"a": "1"})), false).unwrap_err();
+        let error = cluster.apply_as("one", data(json!({"a": "1"})), false).unwrap_err();
         assert_eq!(error.to_string(), "Apply failed with 1 conflict: conflict with \"hand\" using v1: .data.a");
-        cluster.applies("one", data(json!({"a": "2"})), false).unwrap();
-        assert_eq!(cluster.owned()["one"], json!({"f:data": {"f:a": {}}}), "who wants the same shares it");
+        cluster.apply_as("one", data(json!({"a": "2"})), false).unwrap();
+        assert_eq!(cluster.owned()["one"], json!({"f:data": {"f:a": {}}}), "applying the same value shares ownership");
     }
 
     #[test]
-    fn what_was_there_before_ownership_was_kept_belongs_to_the_past() {
+    fn untracked_fields_belong_to_before_first_apply() {
         let mut cluster = Cluster::of("", "ConfigMap");
         cluster.object = Some(data(json!({"a": "1"})));
-        cluster.updates("hand", |object| object["data"]["b"] = "2".into());
+        cluster.update_as("hand", |object| object["data"]["b"] = "2".into());
         assert!(cluster.owned().is_empty());
-        let error = cluster.applies("one", data(json!({"a": "9"})), false).unwrap_err();
+        let error = cluster.apply_as("one", data(json!({"a": "9"})), false).unwrap_err();
         assert!(error.to_string().contains("\"before-first-apply\" using v1: .data.a"), "{error}");
     }
 
     #[test]
-    fn what_does_not_fit_the_schema_is_refused() {
+    fn schema_mismatches_are_rejected() {
         let pod = |containers: Value| json!({"metadata": {"name": "p"}, "spec": {"containers": containers}});
-        for (config, why) in [
+        for (config, message) in [
             (json!({"nope": 1}), ".nope: field not declared in schema"),
             (pod(json!([{"name": "a"}, {"name": "a"}])), ".spec.containers: duplicate entries for key [name=\"a\"]"),
             (
@@ -491,14 +505,14 @@ mod tests {
                 ".spec.containers[name=\"a\"].ports[containerPort=\"x\",protocol=\"TCP\"].containerPort: expected numeric (int or float), got string",
             ),
         ] {
-            assert_eq!(Cluster::of("", "Pod").applies("one", config, false).unwrap_err().to_string(), why);
+            assert_eq!(Cluster::of("", "Pod").apply_as("one", config, false).unwrap_err().to_string(), message);
         }
         let owners = json!({"metadata": {"managedFields": [{}]}});
-        assert_eq!(Cluster::of("", "Pod").applies("one", owners, false), Err(ApplyError::NamesOwners));
+        assert_eq!(Cluster::of("", "Pod").apply_as("one", owners, false), Err(ApplyError::ManagedFieldsSet));
     }
 
     #[test]
-    fn many_writers_are_merged() {
+    fn oldest_update_managers_are_merged() {
         let mut entries: Vec<Entry> = (0..15)
             .map(|number| Entry {
                 manager: format!("m{number}"),
@@ -506,12 +520,12 @@ mod tests {
                 api_version: "v1".into(),
                 subresource: String::new(),
                 time: format!("2026-01-01T00:00:{number:02}Z"),
-                fields: FieldSet::of_fields(&[&["data"]]),
+                fields: FieldSet::from_paths(&[&["data"]]),
             })
             .collect();
         merge_oldest(&mut entries);
-        assert_eq!(entries.len(), UPDATERS_MAX);
-        assert!(entries.iter().any(|entry| entry.manager == ANCIENT));
+        assert_eq!(entries.len(), MAX_UPDATE_MANAGERS);
+        assert!(entries.iter().any(|entry| entry.manager == ANCIENT_CHANGES));
         assert!(entries.iter().any(|entry| entry.manager == "m14"));
     }
 
@@ -520,39 +534,39 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever happens: an apply that is let through holds what it says, a second one changes nothing, every owned field is there, and
-        /// what nobody owns any more after an applier gave it up is gone.
+        /// For any sequence of writes: a successful apply sets its values and is idempotent, a rejected apply changes
+        /// nothing, and every owned field exists in the object.
         #[test]
-        fn ownership_and_the_object_agree(steps in prop::collection::vec((0..3_usize, any::<bool>(), any::<bool>(), config()), 1..8)) {
+        fn ownership_is_consistent_with_the_object(writes in prop::collection::vec((0..3_usize, any::<bool>(), any::<bool>(), config()), 1..8)) {
             let mut cluster = Cluster::of("", "ConfigMap");
-            cluster.applies("zero", data(json!({"z": "z"})), false).unwrap();
-            for (who, force, is_update, wanted) in steps {
-                let manager = ["one", "two", "three"][who];
+            cluster.apply_as("zero", data(json!({"z": "z"})), false).unwrap();
+            for (index, force, is_update, desired) in writes {
+                let manager = ["one", "two", "three"][index];
                 if is_update {
-                    let wanted = json!(wanted);
-                    cluster.updates(manager, |object| object["data"] = wanted);
+                    let desired = json!(desired);
+                    cluster.update_as(manager, |object| object["data"] = desired);
                 } else {
                     let before = cluster.object.clone();
-                    match cluster.applies(manager, data(json!(wanted)), force) {
+                    match cluster.apply_as(manager, data(json!(desired)), force) {
                         Err(error) => {
-                            prop_assert!(!force, "a forced apply is never refused: {}", error);
+                            prop_assert!(!force, "a forced apply is never rejected: {}", error);
                             prop_assert_eq!(&cluster.object, &before);
                         }
                         Ok(()) => {
-                            for (key, value) in &wanted {
+                            for (key, value) in &desired {
                                 prop_assert_eq!(&cluster.data()[key], &json!(value));
                             }
                             let once = cluster.object.clone();
-                            cluster.applies(manager, data(json!(wanted)), false).unwrap();
+                            cluster.apply_as(manager, data(json!(desired)), false).unwrap();
                             prop_assert_eq!(&cluster.object, &once);
                         }
                     }
                 }
                 let object = cluster.object.clone().unwrap();
-                let present = paths_of(&cluster.schema, &object).with_named_fields(Some(&cluster.schema));
-                for entry in read(&object) {
-                    let owned = entry.fields.clone().difference(&FieldSet::of_fields(&[&["data"]]));
-                    prop_assert_eq!(owned.intersection(&present), owned);
+                let current = field_paths(&cluster.schema, &object).with_named_fields(Some(&cluster.schema));
+                for entry in read_entries(&object) {
+                    let owned = entry.fields.clone().difference(&FieldSet::from_paths(&[&["data"]]));
+                    prop_assert_eq!(owned.intersection(&current), owned);
                 }
             }
         }

@@ -1,77 +1,84 @@
-//! Objects merged, taken apart into paths, and freed of some of their paths.
+//! Schema-aware operations on objects: merging two of them, listing field paths, and removing field paths.
 
 use serde_json::{Map, Value};
 
 use super::{
-    set::{FieldSet, Step},
-    shape::{Shape, shape, steps},
+    set::{FieldSet, PathElement},
+    shape::{Shape, path_elements, shape},
 };
 use crate::schema::Schema;
 
-/// `live` with what `config` says: maps by field, sets and lists by keys by item, everything else as a whole.
+/// Merges `config` into `live`. Maps merge by field, associative lists by item, and everything else is replaced.
 pub fn merge(schema: Option<&Schema>, live: &Value, config: &Value) -> Value {
     let shape = shape(schema);
     match (shape, live, config) {
-        (Shape::Fields, Value::Object(present), Value::Object(changes)) => {
-            let mut merged = present.clone();
+        (Shape::Fields, Value::Object(existing), Value::Object(changes)) => {
+            let mut merged = existing.clone();
             for (name, change) in changes {
-                let below = schema.and_then(|schema| schema.field(name));
-                let value = match present.get(name) {
-                    Some(present) => merge(below, present, change),
+                let child = schema.and_then(|schema| schema.field(name));
+                let value = match existing.get(name) {
+                    Some(existing) => merge(child, existing, change),
                     None => change.clone(),
                 };
                 merged.insert(name.clone(), value);
             }
             Value::Object(merged)
         }
-        (Shape::Fields, Value::Object(present), Value::Null) if !present.is_empty() => live.clone(),
-        (Shape::Keyed(_) | Shape::Values, Value::Array(present), Value::Array(changes)) => {
-            match (steps(shape, present, schema), steps(shape, changes, schema)) {
-                (Some(present), Some(changes)) => {
-                    merge_items(schema.and_then(Schema::items), &present, &changes).into()
+        (Shape::Fields, Value::Object(existing), Value::Null) if !existing.is_empty() => live.clone(),
+        (Shape::Keyed(_) | Shape::Values, Value::Array(existing), Value::Array(changes)) => {
+            match (path_elements(shape, existing, schema), path_elements(shape, changes, schema)) {
+                (Some(existing), Some(changes)) => {
+                    merge_items(schema.and_then(Schema::items), &existing, &changes).into()
                 }
                 _ => config.clone(),
             }
         }
-        (Shape::Keyed(_) | Shape::Values, Value::Array(present), Value::Null) if !present.is_empty() => live.clone(),
+        (Shape::Keyed(_) | Shape::Values, Value::Array(existing), Value::Null) if !existing.is_empty() => live.clone(),
         _ => config.clone(),
     }
 }
 
-/// Items of both in the order of `changes`, and those that only `present` has where they stood between them.
-fn merge_items(schema: Option<&Schema>, present: &[(Step, &Value)], changes: &[(Step, &Value)]) -> Vec<Value> {
-    let has = |list: &[(Step, &Value)], step: &Step| list.iter().any(|(same, _)| same == step);
-    let merged = |step: &Step, change: &Value| match present.iter().find(|(same, _)| same == step) {
-        Some((_, present)) => merge(schema, present, change),
+/// Merges two associative lists in the order of `changes`. Items that only `live` has keep their relative positions.
+fn merge_items(
+    schema: Option<&Schema>,
+    live: &[(PathElement, &Value)],
+    changes: &[(PathElement, &Value)],
+) -> Vec<Value> {
+    let has =
+        |list: &[(PathElement, &Value)], element: &PathElement| list.iter().any(|(candidate, _)| candidate == element);
+    let merged = |element: &PathElement, change: &Value| match live.iter().find(|(candidate, _)| candidate == element) {
+        Some((_, live)) => merge(schema, live, change),
         None => change.clone(),
     };
-    let mut shared = changes.iter().map(|(step, _)| step).filter(|step| has(present, step)).peekable();
-    let (mut left, mut right) = (present.iter().peekable(), changes.iter().peekable());
-    let mut out = Vec::with_capacity(present.len() + changes.len());
+    let mut shared = changes.iter().map(|(element, _)| element).filter(|element| has(live, element)).peekable();
+    let (mut left, mut right) = (live.iter().peekable(), changes.iter().peekable());
+    let mut out = Vec::with_capacity(live.len() + changes.len());
     loop {
         match (left.peek(), right.peek()) {
             (None, None) => return out,
-            (Some((one, _)), Some((other, change))) if one == other => {
-                out.push(merged(other, change));
+            (Some((live_element, _)), Some((config_element, change))) if live_element == config_element => {
+                out.push(merged(config_element, change));
                 left.next();
                 right.next();
                 shared.next();
             }
-            // An item that both have, but not the one whose turn it is, comes where the change has it.
-            (Some((one, _)), Some(_)) if has(changes, one) && shared.peek().is_some_and(|next| *next != one) => {
+            // The item is in both lists but out of order. It is emitted later, at its position in `changes`.
+            (Some((live_element, _)), Some(_))
+                if has(changes, live_element) && shared.peek().is_some_and(|next| *next != live_element) =>
+            {
                 left.next();
             }
-            (Some((one, value)), _) if !has(changes, one) => {
+            (Some((live_element, value)), _) if !has(changes, live_element) => {
                 out.push((*value).clone());
                 left.next();
             }
             (Some(_), None) => {
                 left.next();
             }
-            (_, Some((step, change))) => {
-                out.push(merged(step, change));
+            (_, Some((element, change))) => {
+                out.push(merged(element, change));
                 right.next();
-                if shared.peek() == Some(&step) {
+                if shared.peek() == Some(&element) {
                     shared.next();
                 }
             }
@@ -79,30 +86,30 @@ fn merge_items(schema: Option<&Schema>, present: &[(Step, &Value)], changes: &[(
     }
 }
 
-/// The paths of all fields in an object.
-pub fn paths_of(schema: &Schema, object: &Value) -> FieldSet {
+/// Returns the paths of all fields that are set in `object`.
+pub fn field_paths(schema: &Schema, object: &Value) -> FieldSet {
     let mut set = FieldSet::default();
     collect(Some(schema), object, &mut Vec::new(), &mut set);
     set
 }
 
-fn collect(schema: Option<&Schema>, value: &Value, path: &mut Vec<Step>, set: &mut FieldSet) {
+fn collect(schema: Option<&Schema>, value: &Value, path: &mut Vec<PathElement>, set: &mut FieldSet) {
     let shape = shape(schema);
     match (shape, value) {
         (Shape::Fields, Value::Object(fields)) => {
             for (name, value) in fields {
-                path.push(Step::Field(name.clone()));
+                path.push(PathElement::Field(name.clone()));
                 collect(schema.and_then(|schema| schema.field(name)), value, path, set);
-                let is_named = schema.is_some_and(|schema| is_named(schema, name));
-                if !is_named || value.is_null() || value.as_object().is_some_and(Map::is_empty) {
+                let is_declared = schema.is_some_and(|schema| is_declared(schema, name));
+                if !is_declared || value.is_null() || value.as_object().is_some_and(Map::is_empty) {
                     set.insert(path);
                 }
                 path.pop();
             }
         }
         (Shape::Keyed(_) | Shape::Values, Value::Array(items)) => {
-            for (step, value) in steps(shape, items, schema).into_iter().flatten() {
-                path.push(step);
+            for (element, value) in path_elements(shape, items, schema).into_iter().flatten() {
+                path.push(element);
                 if matches!(shape, Shape::Keyed(_)) {
                     collect(schema.and_then(Schema::items), value, path, set);
                 }
@@ -115,43 +122,43 @@ fn collect(schema: Option<&Schema>, value: &Value, path: &mut Vec<Step>, set: &m
     }
 }
 
-fn is_named(schema: &Schema, name: &str) -> bool {
+fn is_declared(schema: &Schema, name: &str) -> bool {
     match &schema.kind {
         crate::schema::Kind::Struct(structure) => structure.field(name).is_some(),
         _ => false,
     }
 }
 
-/// An object without some of its paths; a map or list of which nothing is left is null.
-pub fn without(schema: Option<&Schema>, value: &Value, paths: &FieldSet) -> Value {
+/// Returns `value` with `paths` removed. A map or list that becomes empty is replaced by `null`.
+pub fn remove_paths(schema: Option<&Schema>, value: &Value, paths: &FieldSet) -> Value {
     let shape = shape(schema);
     match (shape, value) {
         (Shape::Fields, Value::Object(fields)) => {
-            let kept = fields.iter().filter_map(|(name, value)| {
-                let step = Step::Field(name.clone());
-                if paths.has(&step) {
+            let remaining = fields.iter().filter_map(|(name, value)| {
+                let element = PathElement::Field(name.clone());
+                if paths.has(&element) {
                     return None;
                 }
-                let below = schema.and_then(|schema| schema.field(name));
-                let value = match paths.child(&step) {
-                    Some(paths) if !paths.is_empty() => without(below, value, paths),
+                let child = schema.and_then(|schema| schema.field(name));
+                let value = match paths.child(&element) {
+                    Some(paths) if !paths.is_empty() => remove_paths(child, value, paths),
                     _ => value.clone(),
                 };
                 Some((name.clone(), value))
             });
-            let kept: Map<String, Value> = kept.collect();
-            if kept.is_empty() { Value::Null } else { kept.into() }
+            let remaining: Map<String, Value> = remaining.collect();
+            if remaining.is_empty() { Value::Null } else { remaining.into() }
         }
         (Shape::Keyed(_) | Shape::Values, Value::Array(items)) => {
-            let Some(items) = steps(shape, items, schema) else { return value.clone() };
-            let kept = items.into_iter().filter(|(step, _)| !paths.has(step));
-            let kept: Vec<Value> = kept
-                .map(|(step, value)| match paths.child(&step) {
-                    Some(paths) if !paths.is_empty() => without(schema.and_then(Schema::items), value, paths),
+            let Some(items) = path_elements(shape, items, schema) else { return value.clone() };
+            let remaining = items.into_iter().filter(|(element, _)| !paths.has(element));
+            let remaining: Vec<Value> = remaining
+                .map(|(element, value)| match paths.child(&element) {
+                    Some(paths) if !paths.is_empty() => remove_paths(schema.and_then(Schema::items), value, paths),
                     _ => value.clone(),
                 })
                 .collect();
-            if kept.is_empty() { Value::Null } else { kept.into() }
+            if remaining.is_empty() { Value::Null } else { remaining.into() }
         }
         (Shape::Leaf, Value::Array(_) | Value::Object(_)) => Value::Null,
         _ => value.clone(),
@@ -166,20 +173,24 @@ mod tests {
     use crate::schema::builtin;
 
     #[test]
-    fn items_of_both_come_in_the_order_of_the_change_and_others_stay_where_they_are() {
+    fn merged_items_follow_config_order_and_others_keep_their_position() {
         let pod = builtin::of("", "v1", "Pod").unwrap();
-        let of = |names: &[&str]| {
+        let with_containers = |names: &[&str]| {
             let list: Vec<Value> = names.iter().map(|name| json!({"name": name})).collect();
             json!({"spec": {"containers": list}})
         };
-        for (live, config, want) in [
+        for (live, config, expected) in [
             (&["a", "b"][..], &["c"][..], &["a", "b", "c"][..]),
             (&["a", "b", "c"], &["c", "a"], &["b", "c", "a"]),
             (&["a", "x", "b"], &["b", "n", "a"], &["x", "b", "n", "a"]),
             (&[], &["a"], &["a"]),
             (&["a", "b"], &["a"], &["a", "b"]),
         ] {
-            assert_eq!(merge(Some(&pod), &of(live), &of(config)), of(want), "{live:?} with {config:?}");
+            assert_eq!(
+                merge(Some(&pod), &with_containers(live), &with_containers(config)),
+                with_containers(expected),
+                "{live:?} with {config:?}"
+            );
         }
     }
 }

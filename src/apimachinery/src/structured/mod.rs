@@ -1,13 +1,14 @@
-//! Who owns which fields, and server-side apply: objects as sets of field paths, compared and merged as their schema says.
+//! Server-side apply and field ownership (upstream: `structured-merge-diff`). Objects are treated as sets of field
+//! paths, and are compared and merged according to their schema.
 //!
 //! ```text
-//! set       sets of paths, as managedFields writes them
-//! shape     what is one field: leaf, map, set, list by keys
-//! compare   what one object has, lacks or has differently than another
-//! merge     one object merged into another, the paths in an object, an object without some of its paths
-//! validate  what cannot be applied
-//! managers  metadata.managedFields: creation, update, apply with conflicts
-//! last_applied  from kubectl's annotation to server-side apply
+//! set           sets of field paths, and their FieldsV1 encoding
+//! shape         the merge granularity of a value: leaf, map, set or keyed list
+//! compare       the added, modified and removed fields between two objects
+//! merge         merging objects, and listing or removing their field paths
+//! validate      schema checks on an apply configuration
+//! managers      metadata.managedFields on create, update and apply
+//! last_applied  migration from client-side kubectl apply
 //! ```
 
 mod compare;
@@ -21,8 +22,8 @@ mod validate;
 pub use self::{
     compare::Difference,
     last_applied::apply,
-    managers::{Applied, ApplyError, Conflict, Request, create, forget_times, update},
-    merge::{merge, paths_of, without},
-    set::{FieldSet, Step},
+    managers::{ApplyError, ApplyResult, Conflict, Request, create, strip_timestamps, update},
+    merge::{field_paths, merge, remove_paths},
+    set::{FieldSet, PathElement},
     validate::validate,
 };

@@ -1,4 +1,4 @@
-//! Sets of field paths, as `managedFields` writes them.
+//! Sets of field paths, and their `FieldsV1` encoding in `managedFields`.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -6,21 +6,21 @@ use serde_json::{Map, Value};
 
 use crate::schema::{Kind, Schema};
 
-/// One step of a path.
+/// One element of a field path.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
-    /// A field of a map: `f:name`.
+pub enum PathElement {
+    /// A field of a map or struct: `f:name`.
     Field(String),
-    /// An item of a list by its keys: `k:{"name":"x"}`, the keys as canonical JSON.
+    /// A list item identified by its keys, as canonical JSON: `k:{"name":"x"}`.
     Key(String),
-    /// An item of a set by its value: `v:"x"`, the value as JSON.
+    /// A set item identified by its JSON value: `v:"x"`.
     Value(String),
-    /// An item of a list by its place: `i:0`.
+    /// A list item identified by its index: `i:0`.
     Index(usize),
 }
 
-impl Step {
-    fn read(text: &str) -> Option<Self> {
+impl PathElement {
+    fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(':')?;
         match kind {
             "f" => Some(Self::Field(rest.to_owned())),
@@ -31,7 +31,7 @@ impl Step {
         }
     }
 
-    fn write(&self) -> String {
+    fn encode(&self) -> String {
         match self {
             Self::Field(name) => format!("f:{name}"),
             Self::Key(keys) => format!("k:{keys}"),
@@ -41,8 +41,8 @@ impl Step {
     }
 }
 
-impl fmt::Display for Step {
-    /// As messages write it.
+impl fmt::Display for PathElement {
+    /// Formats the element as in error messages.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Field(name) => write!(f, ".{name}"),
@@ -61,76 +61,77 @@ fn canonical(json: &str) -> Option<String> {
     serde_json::from_str::<Value>(json).ok().map(|value| value.to_string())
 }
 
-/// A set of paths: a tree whose nodes say whether the path to them is in the set.
+/// A set of field paths, stored as a trie in which each node records whether its own path is a member.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FieldSet {
     member: bool,
-    children: BTreeMap<Step, FieldSet>,
+    children: BTreeMap<PathElement, FieldSet>,
 }
 
 impl FieldSet {
-    /// The set of the one empty path, which is what stands for a whole.
+    /// Returns the set that contains only the empty path.
     fn leaf() -> Self {
         Self { member: true, children: BTreeMap::new() }
     }
 
-    /// A set of paths of fields.
-    pub fn of_fields(paths: &[&[&str]]) -> Self {
+    /// Builds a set from paths that consist only of field names.
+    pub fn from_paths(paths: &[&[&str]]) -> Self {
         let mut set = Self::default();
         for path in paths {
-            let steps: Vec<Step> = path.iter().map(|name| Step::Field((*name).to_owned())).collect();
-            set.insert(&steps);
+            let path_elements: Vec<PathElement> =
+                path.iter().map(|name| PathElement::Field((*name).to_owned())).collect();
+            set.insert(&path_elements);
         }
         set
     }
 
-    /// Whether the path to this node is in the set.
+    /// Returns whether the path to this node is in the set.
     pub fn is_member(&self) -> bool {
         self.member
     }
 
-    /// What lies below a step.
-    pub fn child(&self, step: &Step) -> Option<&Self> {
-        self.children.get(step)
+    /// Returns the subtree under `element`.
+    pub fn child(&self, element: &PathElement) -> Option<&Self> {
+        self.children.get(element)
     }
 
-    /// Whether the path of one step is in it.
-    pub fn has(&self, step: &Step) -> bool {
-        self.children.get(step).is_some_and(|child| child.member)
+    /// Returns whether the set contains the path that consists of just `element`.
+    pub fn has(&self, element: &PathElement) -> bool {
+        self.children.get(element).is_some_and(|child| child.member)
     }
 
-    /// What is in both.
+    /// Returns the paths that are in both sets.
     pub fn intersection(&self, other: &Self) -> Self {
-        let children = self.children.iter().filter_map(|(step, child)| {
-            let both = child.intersection(other.children.get(step)?);
-            (!both.is_empty()).then(|| (step.clone(), both))
+        let children = self.children.iter().filter_map(|(element, child)| {
+            let both = child.intersection(other.children.get(element)?);
+            (!both.is_empty()).then(|| (element.clone(), both))
         });
         Self { member: self.member && other.member, children: children.collect() }
     }
 
-    /// The same set, with the path to every field that the schema names in it wherever something below is.
+    /// Adds every declared struct field that has a member below it (upstream: `EnsureNamedFieldsAreMembers`).
     ///
-    /// A field of a structure has no life of its own: who owns something in it has set it.
+    /// A struct field is not owned separately: owning anything inside it implies having set it.
     pub fn with_named_fields(&self, schema: Option<&Schema>) -> Self {
-        let children = self.children.iter().map(|(step, child)| {
-            let (below, is_named) = match step {
-                Step::Field(name) => {
-                    let is_named = schema.is_some_and(|schema| match &schema.kind {
+        let children = self.children.iter().map(|(element, child)| {
+            let (nested, is_declared) = match element {
+                PathElement::Field(name) => {
+                    let is_declared = schema.is_some_and(|schema| match &schema.kind {
                         Kind::Struct(structure) => structure.field(name).is_some(),
                         _ => false,
                     });
-                    (schema.and_then(|schema| schema.field(name)), is_named)
+                    (schema.and_then(|schema| schema.field(name)), is_declared)
                 }
                 _ => (schema.and_then(Schema::items), false),
             };
-            let mut child = child.with_named_fields(below);
-            child.member |= is_named && !child.children.is_empty();
-            (step.clone(), child)
+            let mut child = child.with_named_fields(nested);
+            child.member |= is_declared && !child.children.is_empty();
+            (element.clone(), child)
         });
         Self { member: self.member, children: children.collect() }
     }
 
-    /// All its paths, as messages write them: `.spec.containers[name="a"].image`.
+    /// Formats all paths as in error messages: `.spec.containers[name="a"].image`.
     pub fn paths(&self) -> Vec<String> {
         let mut paths = Vec::new();
         self.collect(&mut String::new(), &mut paths);
@@ -138,35 +139,35 @@ impl FieldSet {
     }
 
     fn collect(&self, path: &mut String, paths: &mut Vec<String>) {
-        // Members come before what is below any of them.
-        for (step, child) in &self.children {
+        // List the members at this level before any of their descendants.
+        for (element, child) in &self.children {
             if child.member {
-                paths.push(format!("{path}{step}"));
+                paths.push(format!("{path}{element}"));
             }
         }
-        for (step, child) in &self.children {
+        for (element, child) in &self.children {
             let length = path.len();
-            path.push_str(&step.to_string());
+            path.push_str(&element.to_string());
             child.collect(path, paths);
             path.truncate(length);
         }
     }
 
-    /// Adds a path.
-    pub fn insert(&mut self, path: &[Step]) {
+    /// Adds a path, without adding its ancestors.
+    pub fn insert(&mut self, path: &[PathElement]) {
         let mut node = self;
-        for step in path {
-            node = node.children.entry(step.clone()).or_default();
+        for element in path {
+            node = node.children.entry(element.clone()).or_default();
         }
         node.member = true;
     }
 
-    /// Whether no path is in it.
+    /// Returns whether the set has no members.
     pub fn is_empty(&self) -> bool {
         !self.member && self.children.values().all(Self::is_empty)
     }
 
-    /// What is in one of the two.
+    /// Returns the paths that are in either set.
     pub fn union(mut self, other: &Self) -> Self {
         self.merge(other);
         self
@@ -174,12 +175,12 @@ impl FieldSet {
 
     fn merge(&mut self, other: &Self) {
         self.member |= other.member;
-        for (step, child) in &other.children {
-            self.children.entry(step.clone()).or_default().merge(child);
+        for (element, child) in &other.children {
+            self.children.entry(element.clone()).or_default().merge(child);
         }
     }
 
-    /// What is in this and not, by exactly the same path, in the other.
+    /// Removes exactly the paths in `other`, keeping their descendants.
     pub fn difference(mut self, other: &Self) -> Self {
         self.subtract(other);
         self
@@ -187,61 +188,61 @@ impl FieldSet {
 
     fn subtract(&mut self, other: &Self) {
         self.member &= !other.member;
-        for (step, child) in &other.children {
-            if let Some(own) = self.children.get_mut(step) {
-                own.subtract(child);
-                if own.is_empty() {
-                    self.children.remove(step);
+        for (element, child) in &other.children {
+            if let Some(subtree) = self.children.get_mut(element) {
+                subtree.subtract(child);
+                if subtree.is_empty() {
+                    self.children.remove(element);
                 }
             }
         }
     }
 
-    /// What is in this and neither in the other nor below what is in the other.
-    pub fn without_below(mut self, other: &Self) -> Self {
+    /// Removes the paths in `other` and all their descendants (upstream: `RecursiveDifference`).
+    pub fn recursive_difference(mut self, other: &Self) -> Self {
         self.prune(other);
         self
     }
 
     fn prune(&mut self, other: &Self) {
-        for (step, child) in &other.children {
+        for (element, child) in &other.children {
             if child.member {
-                self.children.remove(step);
-            } else if let Some(own) = self.children.get_mut(step) {
-                own.prune(child);
-                if own.is_empty() {
-                    self.children.remove(step);
+                self.children.remove(element);
+            } else if let Some(subtree) = self.children.get_mut(element) {
+                subtree.prune(child);
+                if subtree.is_empty() {
+                    self.children.remove(element);
                 }
             }
         }
     }
 
-    /// Reads `fieldsV1`; what is not understood is left out.
-    pub fn read(fields: &Value) -> Self {
+    /// Parses `fieldsV1`, skipping malformed keys.
+    pub fn from_json(fields: &Value) -> Self {
         let mut set = Self::default();
-        for (name, below) in fields.as_object().into_iter().flatten() {
+        for (name, nested) in fields.as_object().into_iter().flatten() {
             if name == "." {
                 set.member = true;
                 continue;
             }
-            let Some(step) = Step::read(name) else { continue };
-            let mut child = Self::read(below);
-            if below.as_object().is_none_or(Map::is_empty) {
+            let Some(element) = PathElement::parse(name) else { continue };
+            let mut child = Self::from_json(nested);
+            if nested.as_object().is_none_or(Map::is_empty) {
                 child = Self::leaf();
             }
-            set.children.insert(step, child);
+            set.children.insert(element, child);
         }
         set
     }
 
-    /// Writes `fieldsV1`.
-    pub fn write(&self) -> Value {
+    /// Serializes the set as `fieldsV1`.
+    pub fn to_json(&self) -> Value {
         let mut fields = Map::new();
         if self.member && !self.children.is_empty() {
             fields.insert(".".into(), Value::Object(Map::new()));
         }
-        for (step, child) in self.children.iter().filter(|(_, child)| !child.is_empty()) {
-            fields.insert(step.write(), child.write());
+        for (element, child) in self.children.iter().filter(|(_, child)| !child.is_empty()) {
+            fields.insert(element.encode(), child.to_json());
         }
         Value::Object(fields)
     }
@@ -258,17 +259,17 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_written_as_it_was_read() {
-        assert_eq!(FieldSet::read(&fields()).write(), fields());
-        assert!(FieldSet::read(&json!({})).is_empty());
+    fn fields_v1_round_trips() {
+        assert_eq!(FieldSet::from_json(&fields()).to_json(), fields());
+        assert!(FieldSet::from_json(&json!({})).is_empty());
     }
 
     #[test]
-    fn differences_are_exact_and_pruning_takes_all_below() {
-        let set = FieldSet::read(&fields());
-        let labels = FieldSet::of_fields(&[&["metadata", "labels"]]);
-        assert_eq!(set.clone().difference(&labels).write()["f:metadata"], json!({"f:labels":{"f:a":{}}}));
-        assert!(set.clone().without_below(&labels).write().get("f:metadata").is_none());
+    fn difference_is_exact_and_recursive_difference_removes_descendants() {
+        let set = FieldSet::from_json(&fields());
+        let labels = FieldSet::from_paths(&[&["metadata", "labels"]]);
+        assert_eq!(set.clone().difference(&labels).to_json()["f:metadata"], json!({"f:labels":{"f:a":{}}}));
+        assert!(set.clone().recursive_difference(&labels).to_json().get("f:metadata").is_none());
         assert!(set.clone().difference(&set).is_empty());
         assert_eq!(set.clone().difference(&labels).union(&labels), set);
     }

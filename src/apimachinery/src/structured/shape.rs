@@ -1,24 +1,24 @@
-//! What a schema says about one place of an object, as merging asks.
+//! The granularity at which a schema node is merged and owned.
 
 use serde_json::{Map, Value};
 
-use super::Step;
+use super::PathElement;
 use crate::schema::{Field, Kind, Merge, Schema};
 
-/// What is told apart at a place.
+/// How a value splits into individually owned parts.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Shape<'a> {
-    /// Nothing: scalars, and lists and maps that are replaced as a whole.
+    /// It does not split: a scalar, or an atomic list or map.
     Leaf,
-    /// The fields of a map or a structure.
+    /// By field: a map or struct.
     Fields,
-    /// The values of a list.
+    /// By item value: a list of type `set`.
     Values,
-    /// The items of a list, by these keys.
+    /// By these key fields: a list of type `map`.
     Keyed(&'a [Box<str>]),
 }
 
-/// The shape of a place; where there is no schema, maps have fields and all else is one value.
+/// Returns the shape of a schema node. Without a schema, maps split by field and every other value is atomic.
 pub(super) fn shape(schema: Option<&Schema>) -> Shape<'_> {
     let Some(schema) = schema else { return Shape::Fields };
     match (&schema.kind, &schema.merge) {
@@ -31,13 +31,13 @@ pub(super) fn shape(schema: Option<&Schema>) -> Shape<'_> {
     }
 }
 
-/// The step to an item of a list by its keys; why there is none.
-pub(super) fn key_of(item: &Value, keys: &[Box<str>], items: Option<&Schema>) -> Result<Step, String> {
+/// Returns the path element of an item in a keyed list, or the upstream error message.
+pub(super) fn key_element(item: &Value, keys: &[Box<str>], items: Option<&Schema>) -> Result<PathElement, String> {
     let Value::Object(fields) = item else {
         let what = if item.is_null() { "a null element" } else { "non-map elements" };
         return Err(format!("associative list with keys may not have {what}"));
     };
-    let mut found = Map::new();
+    let mut key_fields = Map::new();
     for key in keys {
         let field = match items.map(|items| &items.kind) {
             Some(Kind::Struct(structure)) => structure.field(key),
@@ -45,38 +45,38 @@ pub(super) fn key_of(item: &Value, keys: &[Box<str>], items: Option<&Schema>) ->
         };
         let value = fields.get(&**key).cloned().or_else(|| field.and_then(Field::default));
         if let Some(value) = value {
-            found.insert(key.to_string(), value);
+            key_fields.insert(key.to_string(), value);
         }
     }
-    if found.is_empty() {
+    if key_fields.is_empty() {
         let keys: Vec<String> = keys.iter().map(|key| crate::gotext::quote(key)).collect();
         return Err(format!(
             "associative list with keys has an element that omits all key fields [{}] (and doesn't have default values for any key fields)",
             keys.join(" ")
         ));
     }
-    Ok(Step::Key(Value::Object(found).to_string()))
+    Ok(PathElement::Key(Value::Object(key_fields).to_string()))
 }
 
-/// The step to an item of a set; why there is none.
-pub(super) fn value_of(item: &Value) -> Result<Step, String> {
+/// Returns the path element of an item in a set, or the upstream error message.
+pub(super) fn value_element(item: &Value) -> Result<PathElement, String> {
     match item {
         Value::Object(_) => Err("associative list without keys has an element that's a map type".into()),
         Value::Array(_) => Err("not supported: associative list with lists as elements".into()),
         Value::Null => Err("associative list without keys has an element that's an explicit null".into()),
-        _ => Ok(Step::Value(item.to_string())),
+        _ => Ok(PathElement::Value(item.to_string())),
     }
 }
 
-/// The items of a list with the steps to them; `None` when one cannot be told apart.
-pub(super) fn steps<'a>(
+/// Pairs each list item with its path element. Returns `None` if any item has no valid one.
+pub(super) fn path_elements<'a>(
     shape: Shape<'_>,
     items: &'a [Value],
     schema: Option<&Schema>,
-) -> Option<Vec<(Step, &'a Value)>> {
-    let step = |item: &'a Value| match shape {
-        Shape::Keyed(keys) => key_of(item, keys, schema.and_then(Schema::items)),
-        _ => value_of(item),
+) -> Option<Vec<(PathElement, &'a Value)>> {
+    let element = |item: &'a Value| match shape {
+        Shape::Keyed(keys) => key_element(item, keys, schema.and_then(Schema::items)),
+        _ => value_element(item),
     };
-    items.iter().map(|item| step(item).ok().map(|step| (step, item))).collect()
+    items.iter().map(|item| element(item).ok().map(|element| (element, item))).collect()
 }

@@ -1,20 +1,20 @@
-//! What cannot be applied: fields that the schema does not know, values of the wrong type, items that cannot be told apart.
+//! Checks an apply configuration for undeclared fields, wrong types, and list items with missing or duplicate keys.
 
 use serde_json::Value;
 
 use super::{
-    Step,
-    shape::{Shape, key_of, shape, value_of},
+    PathElement,
+    shape::{Shape, key_element, shape, value_element},
 };
 use crate::{
     gotext,
     schema::{Kind, Schema},
 };
 
-/// What is wrong with an object that is to be applied, in Kubernetes' words.
+/// Validates an apply configuration against its schema.
 ///
 /// # Errors
-/// All that is wrong, as one text.
+/// Returns all errors as one message, in the format that Kubernetes uses.
 pub fn validate(schema: &Schema, object: &Value) -> Result<(), String> {
     let mut errors = Vec::new();
     walk(Some(schema), object, String::new(), &mut errors);
@@ -27,8 +27,8 @@ pub fn validate(schema: &Schema, object: &Value) -> Result<(), String> {
     }
 }
 
-fn report(errors: &mut Vec<String>, path: &str, why: &str) {
-    errors.push(if path.is_empty() { why.to_owned() } else { format!("{path}: {why}") });
+fn report(errors: &mut Vec<String>, path: &str, message: &str) {
+    errors.push(if path.is_empty() { message.to_owned() } else { format!("{path}: {message}") });
 }
 
 fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<String>) {
@@ -37,35 +37,35 @@ fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<S
         (_, Value::Null) | (Kind::Any | Kind::Union(_), _) => {}
         (Kind::Bool, Value::Bool(_))
         | (Kind::Int(_) | Kind::Float, Value::Number(_))
-        | (Kind::Text | Kind::Bytes | Kind::Time | Kind::MicroTime, Value::String(_))
+        | (Kind::String | Kind::Bytes | Kind::Time | Kind::MicroTime, Value::String(_))
         | (Kind::Quantity | Kind::IntOrString, Value::String(_) | Value::Number(_) | Value::Bool(_)) => {}
-        (Kind::Bool, other) => report(errors, &path, &format!("expected boolean, got {}", shown(other))),
+        (Kind::Bool, other) => report(errors, &path, &format!("expected boolean, got {}", format_pointer(other))),
         (Kind::Int(_) | Kind::Float, other) => {
             report(errors, &path, &format!("expected numeric (int or float), got {}", gotext::type_name(other)));
         }
-        (Kind::Text | Kind::Bytes | Kind::Time | Kind::MicroTime, other) => {
-            report(errors, &path, &format!("expected string, got {}", inner(other)));
+        (Kind::String | Kind::Bytes | Kind::Time | Kind::MicroTime, other) => {
+            report(errors, &path, &format!("expected string, got {}", format_wrapper(other)));
         }
         (Kind::Quantity | Kind::IntOrString, other) => {
-            report(errors, &path, &format!("expected any scalar, got {}", shown(other)));
+            report(errors, &path, &format!("expected any scalar, got {}", format_pointer(other)));
         }
         (Kind::List(items), Value::Array(list)) => {
             let shape = shape(Some(schema));
             let mut seen = Vec::new();
-            for (at, item) in list.iter().enumerate() {
-                let step = match shape {
-                    Shape::Keyed(keys) => key_of(item, keys, Some(items)),
-                    Shape::Values => value_of(item),
-                    _ => Ok(Step::Index(at)),
+            for (index, item) in list.iter().enumerate() {
+                let element = match shape {
+                    Shape::Keyed(keys) => key_element(item, keys, Some(items)),
+                    Shape::Values => value_element(item),
+                    _ => Ok(PathElement::Index(index)),
                 };
-                match step {
-                    Err(why) => return report(errors, &path, &format!("element {at}: {why}")),
-                    Ok(step) => {
-                        if seen.contains(&step) {
-                            report(errors, &path, &format!("duplicate entries for key {step}"));
+                match element {
+                    Err(message) => return report(errors, &path, &format!("element {index}: {message}")),
+                    Ok(element) => {
+                        if seen.contains(&element) {
+                            report(errors, &path, &format!("duplicate entries for key {element}"));
                         }
-                        walk(Some(items), item, format!("{path}{step}"), errors);
-                        seen.push(step);
+                        walk(Some(items), item, format!("{path}{element}"), errors);
+                        seen.push(element);
                     }
                 }
             }
@@ -78,25 +78,25 @@ fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<S
         (Kind::Struct(structure), Value::Object(fields)) => {
             for (name, value) in fields {
                 match schema.field(name) {
-                    Some(below) => walk(Some(below), value, format!("{path}.{name}"), errors),
-                    None if structure.keeps_unknown => {}
+                    Some(child) => walk(Some(child), value, format!("{path}.{name}"), errors),
+                    None if structure.preserves_unknown => {}
                     None => return report(errors, &format!("{path}.{name}"), "field not declared in schema"),
                 }
             }
         }
-        (Kind::List(_), other) => report(errors, &path, &format!("expected list, got {}", inner(other))),
+        (Kind::List(_), other) => report(errors, &path, &format!("expected list, got {}", format_wrapper(other))),
         (Kind::Map(_) | Kind::Struct(_), other) => {
-            report(errors, &path, &format!("expected map, got {}", inner(other)))
+            report(errors, &path, &format!("expected map, got {}", format_wrapper(other)))
         }
     }
 }
 
-fn shown(value: &Value) -> String {
+fn format_pointer(value: &Value) -> String {
     format!("&{{{}}}", gotext::plain(value))
 }
 
-/// A value as Go prints the wrapper in which it is kept.
-fn inner(value: &Value) -> String {
+/// Formats a value as Go prints its `valueUnstructured` wrapper with `%#v`.
+fn format_wrapper(value: &Value) -> String {
     match value {
         Value::String(text) => format!("&value.valueUnstructured{{Value:{}}}", gotext::quote(text)),
         other => format!("&value.valueUnstructured{{Value:{}}}", gotext::plain(other)),

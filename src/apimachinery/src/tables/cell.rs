@@ -1,30 +1,30 @@
-//! What cells are made of: texts and numbers of an object, ages, labels and selectors, in the forms in which kube-apiserver prints them.
+//! Helpers that format an object's fields as table cells, the way kube-apiserver prints them.
 
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
-use crate::duration;
+use crate::{duration, json};
 
-/// An object whose cells are made.
+/// The object of a table row. Accessors take JSON pointers.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Cells<'a> {
+pub(super) struct RowSource<'a> {
     pub(super) object: &'a Value,
     pub(super) now: Timestamp,
 }
 
-impl<'a> Cells<'a> {
+impl<'a> RowSource<'a> {
     pub(super) fn get(&self, pointer: &str) -> Option<&'a Value> {
         self.object.pointer(pointer).filter(|value| !value.is_null())
     }
 
-    pub(super) fn text(&self, pointer: &str) -> &'a str {
-        self.get(pointer).and_then(Value::as_str).unwrap_or_default()
+    pub(super) fn string(&self, pointer: &str) -> &'a str {
+        json::str_at(self.object, pointer)
     }
 
-    /// A text, or what stands for none.
-    pub(super) fn text_or(&self, pointer: &str, none: &str) -> Value {
-        match self.text(pointer) {
-            "" => none.into(),
+    /// Returns the string at `pointer`, or `placeholder` if it is empty.
+    pub(super) fn string_or(&self, pointer: &str, placeholder: &str) -> Value {
+        match self.string(pointer) {
+            "" => placeholder.into(),
             text => text.into(),
         }
     }
@@ -38,7 +38,7 @@ impl<'a> Cells<'a> {
     }
 
     pub(super) fn items(&self, pointer: &str) -> &'a [Value] {
-        self.get(pointer).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+        json::array_at(self.object, pointer)
     }
 
     pub(super) fn map(&self, pointer: &str) -> Option<&'a Map<String, Value>> {
@@ -46,7 +46,7 @@ impl<'a> Cells<'a> {
     }
 
     pub(super) fn name(&self) -> Value {
-        self.text("/metadata/name").into()
+        self.string("/metadata/name").into()
     }
 
     pub(super) fn age(&self) -> Value {
@@ -61,19 +61,19 @@ impl<'a> Cells<'a> {
         self.get("/metadata/deletionTimestamp").is_some()
     }
 
-    /// The status of a condition; empty when there is none.
+    /// Returns the status of the condition of type `kind`, or `""` if there is none.
     pub(super) fn condition(&self, kind: &str) -> &'a str {
-        let found = self.items("/status/conditions").iter().find(|condition| condition["type"] == kind);
-        found.and_then(|condition| condition["status"].as_str()).unwrap_or_default()
+        let condition = self.items("/status/conditions").iter().find(|condition| condition["type"] == kind);
+        condition.and_then(|condition| condition["status"].as_str()).unwrap_or_default()
     }
 
-    /// Names and images of the containers of a template.
+    /// Returns the comma-separated container names and images of a Pod template.
     pub(super) fn containers(&self, template: &str) -> [Value; 2] {
         let containers = self.items(&format!("{template}/spec/containers"));
-        ["name", "image"].map(|field| texts(containers, field).join(",").into())
+        ["name", "image"].map(|field| collect_field(containers, field).join(",").into())
     }
 
-    /// A label selector as it is written in a query; `<none>` when it selects nothing or everything.
+    /// Formats a label selector in query syntax, or `<none>` if it is null or empty.
     pub(super) fn selector(&self, pointer: &str) -> Value {
         let mut parts: Vec<(String, String)> = Vec::new();
         for (key, value) in self.map(&format!("{pointer}/matchLabels")).into_iter().flatten() {
@@ -96,11 +96,11 @@ impl<'a> Cells<'a> {
         if parts.is_empty() {
             return "<none>".into();
         }
-        parts.sort_by(|one, other| one.0.cmp(&other.0));
+        parts.sort_by(|left, right| left.0.cmp(&right.0));
         parts.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(",").into()
     }
 
-    /// A map of labels as `a=1,b=2`; `<none>` when it is empty.
+    /// Formats a label map as `a=1,b=2`, or `<none>` if it is empty.
     pub(super) fn labels(&self, pointer: &str) -> Value {
         let labels = self.map(pointer).into_iter().flatten();
         let labels: Vec<String> =
@@ -109,13 +109,13 @@ impl<'a> Cells<'a> {
     }
 }
 
-/// A text of each item.
-pub(super) fn texts<'a>(items: &'a [Value], field: &str) -> Vec<&'a str> {
+/// Returns the string in `field` of each item that has one.
+pub(super) fn collect_field<'a>(items: &'a [Value], field: &str) -> Vec<&'a str> {
     items.iter().filter_map(|item| item[field].as_str()).collect()
 }
 
-/// The first few, and how many more there are.
-pub(super) fn some(all: &[String], max: usize) -> String {
-    let shown = all[..all.len().min(max)].join(",");
-    if all.len() > max { format!("{shown} + {} more...", all.len() - max) } else { shown }
+/// Joins the first `max` items and appends the count of the rest, as in `a,b + 3 more...`.
+pub(super) fn join_truncated(all: &[String], max: usize) -> String {
+    let listed = all[..all.len().min(max)].join(",");
+    if all.len() > max { format!("{listed} + {} more...", all.len() - max) } else { listed }
 }

@@ -1,4 +1,5 @@
-//! Objects as tables: the columns and cells that `kubectl get` shows, resource by resource. Columns are data (`data/printer-columns.tsv`).
+//! Server-side printing: the `Table` columns and cells that `kubectl get` shows for each built-in resource. The column
+//! definitions are in `data/printer-columns.tsv`.
 
 mod cell;
 mod cluster;
@@ -12,12 +13,12 @@ use std::{collections::HashMap, sync::LazyLock};
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use self::cell::Cells;
+use self::cell::RowSource;
 use crate::kinds::base_path;
 
 const COLUMNS: &str = include_str!("../../data/printer-columns.tsv");
 
-/// The definitions of a resource's columns.
+/// Returns a resource's `columnDefinitions`, falling back to the name and creation time.
 pub fn columns(group: &str, version: &str, resource: &str) -> Value {
     static TABLE: LazyLock<HashMap<&str, Value>> = LazyLock::new(|| {
         let rows = COLUMNS.lines().filter_map(|line| line.split_once('\t').filter(|_| !line.starts_with('#')));
@@ -38,32 +39,32 @@ fn column(text: &str) -> Value {
     json!({"name": parts.next(), "type": kind, "format": format, "description": "", "priority": priority})
 }
 
-/// The row of an object, without the object.
+/// Builds the `TableRow` for an object, without its `object` field.
 pub fn row(group: &str, resource: &str, object: &Value, now: Timestamp) -> Value {
-    let at = Cells { object, now };
+    let source = RowSource { object, now };
     let cells = match (group, resource) {
-        ("", _) => pods::cells(resource, &at)
-            .or_else(|| workloads::core(resource, &at))
-            .or_else(|| network::core(resource, &at))
-            .or_else(|| storage::core(resource, &at))
-            .or_else(|| cluster::core(resource, &at)),
-        ("apps" | "batch" | "autoscaling" | "policy", _) => workloads::cells(resource, &at),
-        ("networking.k8s.io" | "discovery.k8s.io", _) => network::cells(resource, &at),
-        ("storage.k8s.io" | "resource.k8s.io", _) => storage::cells(resource, &at),
-        ("events.k8s.io", "events") => cluster::core(resource, &at),
-        _ => cluster::cells(group, resource, &at),
+        ("", _) => pods::cells(resource, &source)
+            .or_else(|| workloads::core(resource, &source))
+            .or_else(|| network::core(resource, &source))
+            .or_else(|| storage::core(resource, &source))
+            .or_else(|| cluster::core(resource, &source)),
+        ("apps" | "batch" | "autoscaling" | "policy", _) => workloads::cells(resource, &source),
+        ("networking.k8s.io" | "discovery.k8s.io", _) => network::cells(resource, &source),
+        ("storage.k8s.io" | "resource.k8s.io", _) => storage::cells(resource, &source),
+        ("events.k8s.io", "events") => cluster::core(resource, &source),
+        _ => cluster::cells(group, resource, &source),
     };
-    let created = || vec![at.name(), at.text("/metadata/creationTimestamp").into()];
+    let created = || vec![source.name(), source.string("/metadata/creationTimestamp").into()];
     let mut row = json!({"cells": cells.unwrap_or_else(created)});
     if (group, resource) == ("", "pods")
-        && let Some(condition) = pods::condition(&at)
+        && let Some(condition) = pods::condition(&source)
     {
         row["conditions"] = json!([condition]);
     }
     row
 }
 
-/// The table of objects, whose rows say `null` of the objects themselves.
+/// Builds a `Table` of `objects`. Each row's `object` is `null`, for the caller to fill in.
 pub fn table(group: &str, version: &str, resource: &str, objects: &[Value], now: Timestamp) -> Value {
     let rows: Vec<Value> = objects
         .iter()
@@ -86,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn every_row_has_a_cell_for_every_column_whatever_the_object_lacks() {
+    fn rows_have_one_cell_per_column_even_for_empty_objects() {
         for info in Registry::builtin().resources().iter().filter(|info| info.is_stored()) {
             for object in [json!({}), json!({"metadata": {"name": "x"}, "spec": null, "status": {}})] {
                 let table = table(&info.group, &info.version, &info.resource, std::slice::from_ref(&object), now());
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_shows_why_it_does_not_run() {
+    fn pod_status_column_shows_container_state() {
         let pod = |spec: Value, status: Value| {
             let object = json!({"metadata": {"name": "p", "creationTimestamp": "2026-01-01T00:00:00Z"}, "spec": spec, "status": status});
             row("", "pods", &object, now())["cells"].as_array().unwrap()[1..5].to_vec()
@@ -125,8 +126,8 @@ mod tests {
     }
 
     #[test]
-    fn cells_are_those_of_kube_apiserver() {
-        for (group, resource, object, want) in [
+    fn cells_match_kube_apiserver() {
+        for (group, resource, object, expected) in [
             (
                 "",
                 "services",
@@ -176,7 +177,7 @@ mod tests {
                 json!(["r", "2026-01-01T00:00:00Z"]),
             ),
         ] {
-            assert_eq!(row(group, resource, &object, now())["cells"], want, "{resource}");
+            assert_eq!(row(group, resource, &object, now())["cells"], expected, "{resource}");
         }
     }
 }

@@ -1,50 +1,50 @@
-//! Volumes, claims, classes and devices.
+//! Table cells for PVs, PVCs, storage classes, CSI objects and DRA resources.
 
 use serde_json::Value;
 
-use super::cell::Cells;
+use super::cell::RowSource;
 
-const CLASS: &str = "/metadata/annotations/volume.beta.kubernetes.io~1storage-class";
+const CLASS_ANNOTATION: &str = "/metadata/annotations/volume.beta.kubernetes.io~1storage-class";
 
-pub(super) fn core(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
-    let phase = || if at.is_deleting() { "Terminating" } else { at.text("/status/phase") }.into();
-    let class = || match at.text(CLASS) {
-        "" => at.text("/spec/storageClassName").into(),
+pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+    let phase = || if row.is_deleting() { "Terminating" } else { row.string("/status/phase") }.into();
+    let class = || match row.string(CLASS_ANNOTATION) {
+        "" => row.string("/spec/storageClassName").into(),
         class => class.into(),
     };
-    let attributes = at.text_or("/spec/volumeAttributesClassName", "<unset>");
-    let mode = at.text_or("/spec/volumeMode", "<unset>");
+    let attributes = row.string_or("/spec/volumeAttributesClassName", "<unset>");
+    let mode = row.string_or("/spec/volumeMode", "<unset>");
     Some(match resource {
         "persistentvolumes" => {
-            let claim = at.get("/spec/claimRef").map_or_else(String::new, |_| {
-                format!("{}/{}", at.text("/spec/claimRef/namespace"), at.text("/spec/claimRef/name"))
+            let claim = row.get("/spec/claimRef").map_or_else(String::new, |_| {
+                format!("{}/{}", row.string("/spec/claimRef/namespace"), row.string("/spec/claimRef/name"))
             });
             vec![
-                at.name(),
-                at.text("/spec/capacity/storage").into(),
-                access(at.items("/spec/accessModes")).into(),
-                at.text("/spec/persistentVolumeReclaimPolicy").into(),
+                row.name(),
+                row.string("/spec/capacity/storage").into(),
+                access_modes(row.items("/spec/accessModes")).into(),
+                row.string("/spec/persistentVolumeReclaimPolicy").into(),
                 phase(),
                 claim.into(),
                 class(),
                 attributes,
-                at.text("/status/reason").into(),
-                at.age(),
+                row.string("/status/reason").into(),
+                row.age(),
                 mode,
             ]
         }
         "persistentvolumeclaims" => {
-            let volume = at.text("/spec/volumeName");
+            let volume = row.string("/spec/volumeName");
             let bound = |text: String| if volume.is_empty() { "".into() } else { Value::from(text) };
             vec![
-                at.name(),
+                row.name(),
                 phase(),
                 volume.into(),
-                bound(at.text("/status/capacity/storage").to_owned()),
-                bound(access(at.items("/status/accessModes"))),
+                bound(row.string("/status/capacity/storage").to_owned()),
+                bound(access_modes(row.items("/status/accessModes"))),
                 class(),
                 attributes,
-                at.age(),
+                row.age(),
                 mode,
             ]
         }
@@ -52,13 +52,13 @@ pub(super) fn core(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
     })
 }
 
-pub(super) fn cells(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
+pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
     Some(match resource {
         "storageclasses" => {
             let default = |name: &str| {
-                at.text(&format!("/metadata/annotations/{name}.kubernetes.io~1is-default-class")) == "true"
+                row.string(&format!("/metadata/annotations/{name}.kubernetes.io~1is-default-class")) == "true"
             };
-            let name = at.text("/metadata/name");
+            let name = row.string("/metadata/name");
             let name = if default("storageclass") || default("storageclass.beta") {
                 format!("{name} (default)")
             } else {
@@ -66,71 +66,77 @@ pub(super) fn cells(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
             };
             vec![
                 name.into(),
-                at.text("/provisioner").into(),
-                at.text_or("/reclaimPolicy", "Delete"),
-                at.text_or("/volumeBindingMode", "Immediate"),
-                at.flag("/allowVolumeExpansion").into(),
-                at.age(),
+                row.string("/provisioner").into(),
+                row.string_or("/reclaimPolicy", "Delete"),
+                row.string_or("/volumeBindingMode", "Immediate"),
+                row.flag("/allowVolumeExpansion").into(),
+                row.age(),
             ]
         }
         "csidrivers" => {
-            let audiences: Vec<&str> = at
+            let audiences: Vec<&str> = row
                 .items("/spec/tokenRequests")
                 .iter()
                 .map(|request| request["audience"].as_str().unwrap_or_default())
                 .collect();
-            let modes: Vec<&str> = at.items("/spec/volumeLifecycleModes").iter().filter_map(Value::as_str).collect();
+            let modes: Vec<&str> = row.items("/spec/volumeLifecycleModes").iter().filter_map(Value::as_str).collect();
             vec![
-                at.name(),
-                at.get("/spec/attachRequired").is_none_or(|value| value == true).into(),
-                at.flag("/spec/podInfoOnMount").into(),
-                at.flag("/spec/storageCapacity").into(),
+                row.name(),
+                row.get("/spec/attachRequired").is_none_or(|value| value == true).into(),
+                row.flag("/spec/podInfoOnMount").into(),
+                row.flag("/spec/storageCapacity").into(),
                 if audiences.is_empty() { "<unset>".into() } else { audiences.join(",").into() },
-                at.flag("/spec/requiresRepublish").into(),
+                row.flag("/spec/requiresRepublish").into(),
                 if modes.is_empty() { "<none>".into() } else { modes.join(",").into() },
-                at.age(),
+                row.age(),
             ]
         }
-        "csinodes" => vec![at.name(), at.items("/spec/drivers").len().into(), at.age()],
+        "csinodes" => vec![row.name(), row.items("/spec/drivers").len().into(), row.age()],
         "volumeattachments" => vec![
-            at.name(),
-            at.text("/spec/attacher").into(),
-            at.text("/spec/source/persistentVolumeName").into(),
-            at.text("/spec/nodeName").into(),
-            at.flag("/status/attached").into(),
-            at.age(),
+            row.name(),
+            row.string("/spec/attacher").into(),
+            row.string("/spec/source/persistentVolumeName").into(),
+            row.string("/spec/nodeName").into(),
+            row.flag("/status/attached").into(),
+            row.age(),
         ],
-        "volumeattributesclasses" => vec![at.name(), at.text("/driverName").into(), at.age()],
-        "resourceclaims" => vec![at.name(), claim_state(at).into(), at.age()],
-        "resourceclaimtemplates" | "deviceclasses" => vec![at.name(), at.age()],
+        "volumeattributesclasses" => vec![row.name(), row.string("/driverName").into(), row.age()],
+        "resourceclaims" => vec![row.name(), claim_state(row).into(), row.age()],
+        "resourceclaimtemplates" | "deviceclasses" => vec![row.name(), row.age()],
         "resourceslices" => {
-            let pool = at.text("/spec/pool/name").into();
-            vec![at.name(), at.text_or("/spec/nodeName", "<unset>"), at.text("/spec/driver").into(), pool, at.age()]
+            let pool = row.string("/spec/pool/name").into();
+            vec![
+                row.name(),
+                row.string_or("/spec/nodeName", "<unset>"),
+                row.string("/spec/driver").into(),
+                pool,
+                row.age(),
+            ]
         }
         _ => return None,
     })
 }
 
-/// Access modes in their short forms.
-fn access(modes: &[Value]) -> String {
+/// Abbreviates access modes, as in `RWO,ROX`.
+fn access_modes(modes: &[Value]) -> String {
     let short =
         [("ReadWriteOnce", "RWO"), ("ReadOnlyMany", "ROX"), ("ReadWriteMany", "RWX"), ("ReadWriteOncePod", "RWOP")];
-    let shown: Vec<&str> =
+    let abbreviations: Vec<&str> =
         short.into_iter().filter(|(mode, _)| modes.iter().any(|given| given == mode)).map(|(_, short)| short).collect();
-    shown.join(",")
+    abbreviations.join(",")
 }
 
-fn claim_state(at: &Cells<'_>) -> String {
+fn claim_state(row: &RowSource<'_>) -> String {
     let mut states = Vec::new();
-    if at.is_deleting() {
+    if row.is_deleting() {
         states.push("deleted");
     }
-    match at.get("/status/allocation") {
-        None if !at.is_deleting() => states.push("pending"),
+    match row.get("/status/allocation") {
+        None if !row.is_deleting() => states.push("pending"),
         None => {}
         Some(_) => {
             states.push("allocated");
-            if !at.items("/status/reservedFor").is_empty() {
+            if !row.items("/status/reservedFor").is_empty() {
                 states.push("reserved");
             }
         }

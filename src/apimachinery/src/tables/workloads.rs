@@ -1,56 +1,56 @@
-//! Workloads, and what scales and protects them.
+//! Table cells for workloads, HorizontalPodAutoscalers and PodDisruptionBudgets.
 
 use serde_json::Value;
 
-use super::cell::Cells;
+use super::cell::RowSource;
 use crate::duration;
 
-pub(super) fn core(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
-    let [names, images] = at.containers(if resource == "podtemplates" { "/template" } else { "/spec/template" });
+pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+    let [names, images] = row.containers(if resource == "podtemplates" { "/template" } else { "/spec/template" });
     Some(match resource {
         "replicationcontrollers" => vec![
-            at.name(),
-            at.number("/spec/replicas").into(),
-            at.number("/status/replicas").into(),
-            at.number("/status/readyReplicas").into(),
-            at.age(),
+            row.name(),
+            row.number("/spec/replicas").into(),
+            row.number("/status/replicas").into(),
+            row.number("/status/readyReplicas").into(),
+            row.age(),
             names,
             images,
-            at.labels("/spec/selector"),
+            row.labels("/spec/selector"),
         ],
-        "podtemplates" => vec![at.name(), names, images, at.labels("/template/metadata/labels")],
+        "podtemplates" => vec![row.name(), names, images, row.labels("/template/metadata/labels")],
         _ => return None,
     })
 }
 
-pub(super) fn cells(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
-    let [names, images] = at.containers("/spec/template");
-    let ready = || format!("{}/{}", at.number("/status/readyReplicas"), at.number("/spec/replicas")).into();
-    let selector = at.selector("/spec/selector");
+pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
+    let [names, images] = row.containers("/spec/template");
+    let ready = || format!("{}/{}", row.number("/status/readyReplicas"), row.number("/spec/replicas")).into();
+    let selector = row.selector("/spec/selector");
     Some(match resource {
         "deployments" => vec![
-            at.name(),
+            row.name(),
             ready(),
-            at.number("/status/updatedReplicas").into(),
-            at.number("/status/availableReplicas").into(),
-            at.age(),
+            row.number("/status/updatedReplicas").into(),
+            row.number("/status/availableReplicas").into(),
+            row.age(),
             names,
             images,
             if selector == "<none>" { "".into() } else { selector },
         ],
         "replicasets" => vec![
-            at.name(),
-            at.number("/spec/replicas").into(),
-            at.number("/status/replicas").into(),
-            at.number("/status/readyReplicas").into(),
-            at.age(),
+            row.name(),
+            row.number("/spec/replicas").into(),
+            row.number("/status/replicas").into(),
+            row.number("/status/readyReplicas").into(),
+            row.age(),
             names,
             images,
             selector,
         ],
-        "statefulsets" => vec![at.name(), ready(), at.age(), names, images],
+        "statefulsets" => vec![row.name(), ready(), row.age(), names, images],
         "daemonsets" => {
-            let mut cells = vec![at.name()];
+            let mut cells = vec![row.name()];
             for count in [
                 "desiredNumberScheduled",
                 "currentNumberScheduled",
@@ -58,68 +58,70 @@ pub(super) fn cells(resource: &str, at: &Cells<'_>) -> Option<Vec<Value>> {
                 "updatedNumberScheduled",
                 "numberAvailable",
             ] {
-                cells.push(at.number(&format!("/status/{count}")).into());
+                cells.push(row.number(&format!("/status/{count}")).into());
             }
-            cells.extend([at.labels("/spec/template/spec/nodeSelector"), at.age(), names, images, selector]);
+            cells.extend([row.labels("/spec/template/spec/nodeSelector"), row.age(), names, images, selector]);
             cells
         }
         "controllerrevisions" => {
-            vec![at.name(), controller(at), at.number("/revision").into(), at.age()]
+            vec![row.name(), controller(row), row.number("/revision").into(), row.age()]
         }
         "jobs" => vec![
-            at.name(),
-            job_status(at).into(),
-            completions(at).into(),
-            job_duration(at).into(),
-            at.age(),
+            row.name(),
+            job_status(row).into(),
+            completions(row).into(),
+            job_duration(row).into(),
+            row.age(),
             names,
             images,
             selector,
         ],
         "cronjobs" => {
-            let [names, images] = at.containers("/spec/jobTemplate/spec/template");
-            let last = if at.get("/status/lastScheduleTime").is_some() {
-                at.since("/status/lastScheduleTime")
+            let [names, images] = row.containers("/spec/jobTemplate/spec/template");
+            let last = if row.get("/status/lastScheduleTime").is_some() {
+                row.since("/status/lastScheduleTime")
             } else {
                 "<none>".into()
             };
-            let suspends =
-                at.get("/spec/suspend").map_or("<unset>", |_| if at.flag("/spec/suspend") { "True" } else { "False" });
+            let suspends = row
+                .get("/spec/suspend")
+                .map_or("<unset>", |_| if row.flag("/spec/suspend") { "True" } else { "False" });
             vec![
-                at.name(),
-                at.text("/spec/schedule").into(),
-                at.text_or("/spec/timeZone", "<none>"),
+                row.name(),
+                row.string("/spec/schedule").into(),
+                row.string_or("/spec/timeZone", "<none>"),
                 suspends.into(),
-                at.items("/status/active").len().into(),
+                row.items("/status/active").len().into(),
                 last.into(),
-                at.age(),
+                row.age(),
                 names,
                 images,
-                at.selector("/spec/jobTemplate/spec/selector"),
+                row.selector("/spec/jobTemplate/spec/selector"),
             ]
         }
         "horizontalpodautoscalers" => {
-            let target = format!("{}/{}", at.text("/spec/scaleTargetRef/kind"), at.text("/spec/scaleTargetRef/name"));
-            let min = at.get("/spec/minReplicas").map_or_else(|| "<unset>".to_owned(), ToString::to_string);
-            let (max, current) = (at.number("/spec/maxReplicas"), at.number("/status/currentReplicas"));
-            vec![at.name(), target.into(), metrics(at).into(), min.into(), max.into(), current.into(), at.age()]
+            let target =
+                format!("{}/{}", row.string("/spec/scaleTargetRef/kind"), row.string("/spec/scaleTargetRef/name"));
+            let min = row.get("/spec/minReplicas").map_or_else(|| "<unset>".to_owned(), ToString::to_string);
+            let (max, current) = (row.number("/spec/maxReplicas"), row.number("/status/currentReplicas"));
+            vec![row.name(), target.into(), metrics(row).into(), min.into(), max.into(), current.into(), row.age()]
         }
         "poddisruptionbudgets" => {
-            let bound = |pointer: &str| match at.get(pointer) {
+            let bound = |pointer: &str| match row.get(pointer) {
                 None => "N/A".into(),
                 Some(Value::String(text)) => Value::from(text.as_str()),
                 Some(other) => other.to_string().into(),
             };
             let (min, max) = (bound("/spec/minAvailable"), bound("/spec/maxUnavailable"));
-            vec![at.name(), min, max, at.number("/status/disruptionsAllowed").into(), at.age()]
+            vec![row.name(), min, max, row.number("/status/disruptionsAllowed").into(), row.age()]
         }
         _ => return None,
     })
 }
 
-/// The object that controls a revision: `statefulset.apps/x`.
-fn controller(at: &Cells<'_>) -> Value {
-    let Some(owner) = crate::meta::controller_of(at.object) else { return "<none>".into() };
+/// Formats the controlling owner of a ControllerRevision, such as `statefulset.apps/x`.
+fn controller(row: &RowSource<'_>) -> Value {
+    let Some(owner) = crate::meta::controller_of(row.object) else { return "<none>".into() };
     let (group, _) = crate::kinds::split_api_version(owner.api_version);
     let kind = owner.kind.to_lowercase();
     if group.is_empty() {
@@ -129,13 +131,13 @@ fn controller(at: &Cells<'_>) -> Value {
     }
 }
 
-fn job_status(at: &Cells<'_>) -> &'static str {
-    let has = |kind: &str| at.condition(kind) == "True";
+fn job_status(row: &RowSource<'_>) -> &'static str {
+    let has = |kind: &str| row.condition(kind) == "True";
     if has("Complete") {
         "Complete"
     } else if has("Failed") {
         "Failed"
-    } else if at.is_deleting() {
+    } else if row.is_deleting() {
         "Terminating"
     } else if has("Suspended") {
         "Suspended"
@@ -148,40 +150,40 @@ fn job_status(at: &Cells<'_>) -> &'static str {
     }
 }
 
-fn completions(at: &Cells<'_>) -> String {
-    let succeeded = at.number("/status/succeeded");
-    match at.get("/spec/completions") {
-        Some(wanted) => format!("{succeeded}/{wanted}"),
-        None if at.number("/spec/parallelism") > 1 => format!("{succeeded}/1 of {}", at.number("/spec/parallelism")),
+fn completions(row: &RowSource<'_>) -> String {
+    let succeeded = row.number("/status/succeeded");
+    match row.get("/spec/completions") {
+        Some(desired) => format!("{succeeded}/{desired}"),
+        None if row.number("/spec/parallelism") > 1 => format!("{succeeded}/1 of {}", row.number("/spec/parallelism")),
         None => format!("{succeeded}/1"),
     }
 }
 
-fn job_duration(at: &Cells<'_>) -> String {
-    let time = |pointer: &str| at.text(pointer).parse::<jiff::Timestamp>().ok();
+fn job_duration(row: &RowSource<'_>) -> String {
+    let time = |pointer: &str| row.string(pointer).parse::<jiff::Timestamp>().ok();
     let Some(start) = time("/status/startTime") else { return String::new() };
-    let end = time("/status/completionTime").unwrap_or(at.now);
+    let end = time("/status/completionTime").unwrap_or(row.now);
     duration::human(duration::whole_seconds(start, end))
 }
 
-/// What an autoscaler measures against what it wants.
-fn metrics(at: &Cells<'_>) -> String {
-    let current = at.items("/status/currentMetrics");
-    let mut shown = Vec::new();
-    for (index, metric) in at.items("/spec/metrics").iter().enumerate() {
-        let (source, prefix) = match metric["type"].as_str().unwrap_or_default() {
+/// Formats an HPA's metrics as `current/target`.
+fn metrics(row: &RowSource<'_>) -> String {
+    let current = row.items("/status/currentMetrics");
+    let mut targets = Vec::new();
+    for (index, metric) in row.items("/spec/metrics").iter().enumerate() {
+        let (source, is_resource) = match metric["type"].as_str().unwrap_or_default() {
             "Resource" => ("resource", true),
             "ContainerResource" => ("containerResource", true),
             "Pods" => ("pods", false),
             "Object" => ("object", false),
             "External" => ("external", false),
             _ => {
-                shown.push("<unknown type>".to_owned());
+                targets.push("<unknown type>".to_owned());
                 continue;
             }
         };
         let target = &metric[source]["target"];
-        let present = current.get(index).map(|metric| &metric[source]["current"]);
+        let status = current.get(index).map(|metric| &metric[source]["current"]);
         let text = |value: Option<&Value>| match value {
             None | Some(Value::Null) => None,
             Some(Value::String(text)) => Some(text.clone()),
@@ -189,25 +191,29 @@ fn metrics(at: &Cells<'_>) -> String {
         };
         let field = if source == "pods" || target.get("averageValue").is_some_and(|value| !value.is_null()) {
             "averageValue"
-        } else if prefix {
+        } else if is_resource {
             "averageUtilization"
         } else {
             "value"
         };
         let unit = if field == "averageUtilization" { "%" } else { "" };
-        let of = |value: Option<&Value>, none: &str| text(value).map_or_else(|| none.to_owned(), |text| text + unit);
-        let now = of(present.and_then(|present| present.get(field)), "<unknown>");
-        let wanted = of(target.get(field), if prefix { "<auto>" } else { "" });
+        let format_value =
+            |value: Option<&Value>, none: &str| text(value).map_or_else(|| none.to_owned(), |text| text + unit);
+        let now = format_value(status.and_then(|status| status.get(field)), "<unknown>");
+        let desired = format_value(target.get(field), if is_resource { "<auto>" } else { "" });
         let average = if field == "averageValue" && matches!(source, "object" | "external") { " (avg)" } else { "" };
-        let name =
-            if prefix { format!("{}: ", metric[source]["name"].as_str().unwrap_or_default()) } else { String::new() };
-        shown.push(format!("{name}{now}/{wanted}{average}"));
+        let name = if is_resource {
+            format!("{}: ", metric[source]["name"].as_str().unwrap_or_default())
+        } else {
+            String::new()
+        };
+        targets.push(format!("{name}{now}/{desired}{average}"));
     }
-    if shown.is_empty() {
+    if targets.is_empty() {
         return "<none>".into();
     }
-    let more = shown.len().saturating_sub(2);
-    shown.truncate(2);
-    let shown = shown.join(", ");
-    if more > 0 { format!("{shown} + {more} more...") } else { shown }
+    let more = targets.len().saturating_sub(2);
+    targets.truncate(2);
+    let targets = targets.join(", ");
+    if more > 0 { format!("{targets} + {more} more...") } else { targets }
 }

@@ -1,43 +1,46 @@
-//! A definition's `openAPIV3Schema` as a schema.
+//! Compiles a CRD's `openAPIV3Schema` into a [`Schema`].
 
 use std::sync::Arc;
 
 use regex::Regex;
 use serde_json::{Map, Value};
 
-use super::{Rules, format::knows_format};
-use crate::schema::{Field, Kind, Merge, Patch, Schema, Struct, StructRef, builtin};
+use super::{Rules, format::is_known_format};
+use crate::{
+    json::str_field,
+    schema::{Field, Kind, Merge, Patch, Schema, Struct, StructRef, builtin},
+};
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
 
-/// What every object has, whatever its definition says of it.
-const IDENTITY: [&str; 3] = ["apiVersion", "kind", "metadata"];
+/// The fields that every resource has, whether or not its CRD declares them.
+const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// The schema of a custom resource's objects. `keeps_unknown` says that no unknown field is dropped anywhere.
-pub fn compile(definition: &Value, keeps_unknown: bool) -> Schema {
-    let mut schema = compile_at(definition);
+/// Compiles the schema of a custom resource. `preserves_unknown` is the CRD's `spec.preserveUnknownFields`.
+pub fn compile(definition: &Value, preserves_unknown: bool) -> Schema {
+    let mut schema = compile_node(definition);
     if let Some(rules) = schema.rules.as_mut().and_then(Arc::get_mut) {
-        rules.identity = identity(definition);
+        rules.meta_schemas = meta_schemas(definition);
     }
-    if let Kind::Struct(StructRef::Own(structure)) = &schema.kind {
+    if let Kind::Struct(StructRef::Custom(structure)) = &schema.kind {
         let mut root = Struct {
             name: "".into(),
             go: "".into(),
             fields: structure.fields.clone(),
             rest: structure.rest.clone(),
             atomic: false,
-            keeps_unknown: structure.keeps_unknown || keeps_unknown,
+            preserves_unknown: structure.preserves_unknown || preserves_unknown,
         };
-        identify(&mut root);
-        schema.kind = Kind::Struct(StructRef::Own(Arc::new(root)));
+        add_meta_fields(&mut root);
+        schema.kind = Kind::Struct(StructRef::Custom(Arc::new(root)));
     }
     schema
 }
 
-/// The schema of a part of those objects, which may be an object of its own.
-pub fn compile_part(definition: &Value, is_embedded: bool) -> Schema {
+/// Compiles a subschema. `is_embedded` treats it as a resource with its own `apiVersion`, `kind` and `metadata`.
+pub fn compile_subschema(definition: &Value, is_embedded: bool) -> Schema {
     if !is_embedded {
-        return compile_at(definition);
+        return compile_node(definition);
     }
     let mut schema = compile(definition, false);
     if let Some(rules) = schema.rules.as_mut().and_then(Arc::get_mut) {
@@ -46,21 +49,21 @@ pub fn compile_part(definition: &Value, is_embedded: bool) -> Schema {
     schema
 }
 
-/// Gives a structure the fields that every object has.
-fn identify(structure: &mut Struct) {
-    structure.fields.retain(|field| !IDENTITY.contains(&&*field.name));
-    let text = || Schema::new(Kind::Text, "string");
-    let metadata = builtin::named(OBJECT_META).unwrap_or_else(text);
-    for (name, schema) in [("apiVersion", text()), ("kind", text()), ("metadata", metadata)] {
+/// Replaces `apiVersion`, `kind` and `metadata` in a struct with their standard definitions.
+fn add_meta_fields(structure: &mut Struct) {
+    structure.fields.retain(|field| !META_FIELDS.contains(&&*field.name));
+    let string = || Schema::new(Kind::String, "string");
+    let metadata = builtin::named(OBJECT_META).unwrap_or_else(string);
+    for (name, schema) in [("apiVersion", string()), ("kind", string()), ("metadata", metadata)] {
         structure.fields.push(field(name, schema, false));
     }
 }
 
-/// What a definition demands of those fields, such as a shorter name.
-fn identity(definition: &Value) -> Vec<(String, Schema)> {
+/// Compiles the CRD's own constraints on `apiVersion`, `kind` and `metadata`, such as a maximum name length.
+fn meta_schemas(definition: &Value) -> Vec<(String, Schema)> {
     let properties = definition.get("properties");
-    let demand = |name: &str| Some((name.to_owned(), compile_at(properties?.get(name)?)));
-    IDENTITY.into_iter().filter_map(demand).collect()
+    let compile_field = |name: &str| Some((name.to_owned(), compile_node(properties?.get(name)?)));
+    META_FIELDS.into_iter().filter_map(compile_field).collect()
 }
 
 fn field(name: &str, schema: Schema, required: bool) -> Field {
@@ -72,31 +75,31 @@ fn field(name: &str, schema: Schema, required: bool) -> Field {
         omit_empty: true,
         omit_zero: false,
         required,
-        via: "".into(),
+        embedded_in: "".into(),
         patch: Patch::default(),
         default,
     }
 }
 
-fn compile_at(definition: &Value) -> Schema {
-    let text = |name: &str| definition.get(name).and_then(Value::as_str).unwrap_or_default();
+fn compile_node(definition: &Value) -> Schema {
+    let string = |name: &str| str_field(definition, name);
     let flag = |name: &str| definition.get(name).and_then(Value::as_bool).unwrap_or_default();
-    let keeps_unknown = flag("x-kubernetes-preserve-unknown-fields");
+    let preserves_unknown = flag("x-kubernetes-preserve-unknown-fields");
     let rules = rules(definition);
-    let kind = match text("type") {
+    let kind = match string("type") {
         _ if flag("x-kubernetes-int-or-string") => Kind::IntOrString,
         "boolean" => Kind::Bool,
         "integer" => Kind::Int(64),
         "number" => Kind::Float,
-        "string" => Kind::Text,
+        "string" => Kind::String,
         "array" => {
-            let items = definition.get("items").map(compile_at);
+            let items = definition.get("items").map(compile_node);
             Kind::List(Arc::new(items.unwrap_or_else(|| Schema::new(Kind::Any, ""))))
         }
-        // Without a type, anything may be there; its fields are told apart all the same.
-        _ => structure(definition, &rules, keeps_unknown || text("type").is_empty()),
+        // A schema without a type allows any value, but its declared properties are still tracked as fields.
+        _ => structure(definition, &rules, preserves_unknown || string("type").is_empty()),
     };
-    let merge = match (text("x-kubernetes-list-type"), text("x-kubernetes-map-type")) {
+    let merge = match (string("x-kubernetes-list-type"), string("x-kubernetes-map-type")) {
         ("set", _) => Merge::Set,
         ("map", _) => {
             let keys = definition.get("x-kubernetes-list-map-keys").and_then(Value::as_array);
@@ -108,37 +111,37 @@ fn compile_at(definition: &Value) -> Schema {
     Schema { kind, go: "".into(), merge, rules: Some(Arc::new(rules)) }
 }
 
-fn structure(definition: &Value, rules: &Rules, keeps_unknown: bool) -> Kind {
+fn structure(definition: &Value, rules: &Rules, preserves_unknown: bool) -> Kind {
     let empty = Map::new();
     let properties = definition.get("properties").and_then(Value::as_object).unwrap_or(&empty);
     let rest = match definition.get("additionalProperties") {
-        Some(schema @ Value::Object(_)) => Some(Arc::new(compile_at(schema))),
+        Some(schema @ Value::Object(_)) => Some(Arc::new(compile_node(schema))),
         Some(Value::Bool(true)) => Some(Arc::new(Schema::new(Kind::Any, ""))),
         _ => None,
     };
-    if let (Some(values), true, false) = (&rest, properties.is_empty(), keeps_unknown || rules.is_embedded) {
+    if let (Some(values), true, false) = (&rest, properties.is_empty(), preserves_unknown || rules.is_embedded) {
         return Kind::Map(values.clone());
     }
     let is_required = |name: &str| rules.required.iter().any(|required| required == name);
     let fields =
-        properties.iter().map(|(name, definition)| field(name, compile_at(definition), is_required(name))).collect();
-    let mut structure = Struct { name: "".into(), go: "".into(), fields, rest, atomic: false, keeps_unknown };
+        properties.iter().map(|(name, definition)| field(name, compile_node(definition), is_required(name))).collect();
+    let mut structure = Struct { name: "".into(), go: "".into(), fields, rest, atomic: false, preserves_unknown };
     if rules.is_embedded {
-        identify(&mut structure);
+        add_meta_fields(&mut structure);
     }
-    Kind::Struct(StructRef::Own(Arc::new(structure)))
+    Kind::Struct(StructRef::Custom(Arc::new(structure)))
 }
 
 fn rules(definition: &Value) -> Rules {
-    let text = |name: &str| definition.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
+    let string = |name: &str| definition.get(name).and_then(Value::as_str).filter(|string| !string.is_empty());
     let flag = |name: &str| definition.get(name).and_then(Value::as_bool).unwrap_or_default();
     let number = |name: &str| definition.get(name).and_then(Value::as_number).cloned();
     let size = |name: &str| definition.get(name)?.as_u64().and_then(|size| usize::try_from(size).ok());
     let schemas = |name: &str| {
         let list = definition.get(name).and_then(Value::as_array).into_iter().flatten();
-        list.map(compile_at).collect::<Vec<_>>()
+        list.map(compile_node).collect::<Vec<_>>()
     };
-    let types = match text("type") {
+    let types = match string("type") {
         _ if flag("x-kubernetes-int-or-string") => vec!["integer", "string"],
         Some("boolean") => vec!["boolean"],
         Some("integer") => vec!["integer"],
@@ -155,11 +158,11 @@ fn rules(definition: &Value) -> Rules {
         nullable: flag("nullable"),
         default: definition.get("default").filter(|default| !default.is_null()).cloned(),
         is_embedded: flag("x-kubernetes-embedded-resource"),
-        identity: if flag("x-kubernetes-embedded-resource") { identity(definition) } else { Vec::new() },
+        meta_schemas: if flag("x-kubernetes-embedded-resource") { meta_schemas(definition) } else { Vec::new() },
         allowed: definition.get("enum").and_then(Value::as_array).cloned(),
-        format: text("format").filter(|format| knows_format(kind, format)).map(str::to_owned),
-        // A pattern that is none matches everything; the definition itself is where it is refused.
-        pattern: text("pattern").and_then(|pattern| Some((Regex::new(pattern).ok()?, pattern.to_owned()))),
+        format: string("format").filter(|format| is_known_format(kind, format)).map(str::to_owned),
+        // An invalid pattern is ignored here. CRD validation rejects it.
+        pattern: string("pattern").and_then(|pattern| Some((Regex::new(pattern).ok()?, pattern.to_owned()))),
         minimum: number("minimum").map(|bound| (bound, flag("exclusiveMinimum"))),
         maximum: number("maximum").map(|bound| (bound, flag("exclusiveMaximum"))),
         multiple_of: number("multipleOf"),
@@ -174,6 +177,6 @@ fn rules(definition: &Value) -> Rules {
         all_of: schemas("allOf"),
         any_of: schemas("anyOf"),
         one_of: schemas("oneOf"),
-        not: definition.get("not").filter(|not| not.is_object()).map(|not| Box::new(compile_at(not))),
+        not: definition.get("not").filter(|not| not.is_object()).map(|not| Box::new(compile_node(not))),
     }
 }

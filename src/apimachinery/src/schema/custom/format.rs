@@ -1,11 +1,11 @@
-//! Formats that a definition can ask of texts and numbers.
+//! The OpenAPI `format` values that CRD schemas can use for strings and numbers.
 
 use std::{net::IpAddr, sync::LazyLock};
 
 use regex::Regex;
 
-/// Formats of texts, without their dashes, as they are compared.
-const OF_TEXTS: &[&str] = &[
+/// The known string formats. Dashes are removed before comparison, so `date-time` is `datetime`.
+const STRING_FORMATS: &[&str] = &[
     "bsonobjectid",
     "byte",
     "cidr",
@@ -34,7 +34,7 @@ const OF_TEXTS: &[&str] = &[
     "uuid5",
 ];
 
-/// Formats that are a pattern.
+/// The formats that are checked with a regular expression.
 static PATTERNS: LazyLock<Vec<(&str, Regex)>> = LazyLock::new(|| {
     let hex = |digits: usize| format!("[0-9a-fA-F]{{{digits}}}");
     let uuid = |version: &str, variant: &str| format!("^{}-?{}-?{version}-?{variant}-?{}$", hex(8), hex(4), hex(12));
@@ -62,24 +62,24 @@ static PATTERNS: LazyLock<Vec<(&str, Regex)>> = LazyLock::new(|| {
         ("uuid5", uuid(&format!("5{three}"), &variant)),
     ]
     .into_iter()
-    .map(|(name, pattern)| (name, Regex::new(&pattern).expect("a pattern of our own is one")))
+    .map(|(name, pattern)| (name, Regex::new(&pattern).expect("built-in pattern is valid")))
     .collect()
 });
 
-static AMOUNTS: LazyLock<Regex> =
-    LazyLock::new(|| Regex::new(r"\d+\s*([A-Za-zµ]+)").expect("a pattern of our own is one"));
+static DURATION_TERM: LazyLock<Regex> =
+    LazyLock::new(|| Regex::new(r"\d+\s*([A-Za-zµ]+)").expect("built-in pattern is valid"));
 
-/// Whether a format means something for a type; one that does not is taken and ignored.
-pub fn knows_format(kind: &str, format: &str) -> bool {
+/// Returns whether `format` is validated for the OpenAPI type `kind`. Other formats are accepted and ignored.
+pub fn is_known_format(kind: &str, format: &str) -> bool {
     match kind {
-        "" | "string" => OF_TEXTS.contains(&format.replace('-', "").as_str()),
+        "" | "string" => STRING_FORMATS.contains(&format.replace('-', "").as_str()),
         "integer" => matches!(format, "int32" | "int64"),
         "number" => matches!(format, "float" | "double"),
         _ => false,
     }
 }
 
-/// Whether a text has a format. Numbers of cards and books are taken as they are.
+/// Returns whether `text` is valid for `format`. Credit card numbers and ISBNs are not checked.
 pub(super) fn has_format(text: &str, format: &str) -> bool {
     let format = format.replace('-', "");
     let address = || text.parse::<IpAddr>().is_ok();
@@ -100,7 +100,7 @@ pub(super) fn has_format(text: &str, format: &str) -> bool {
     }
 }
 
-/// Whether a text has the pattern of a format; everything has that of a format without one.
+/// Returns whether `text` matches the pattern of `format`. A format without a pattern matches everything.
 fn matches(format: &str, text: &str) -> bool {
     PATTERNS.iter().find(|(name, _)| *name == format).is_none_or(|(_, pattern)| pattern.is_match(text))
 }
@@ -109,28 +109,29 @@ fn is_date(text: &str) -> bool {
     text.len() == 10 && text.parse::<jiff::civil::Date>().is_ok()
 }
 
-/// Labels with dashes inside, the last of letters; a name without dots has a dash at most as its second character.
+/// Labels may contain inner dashes, and the last label must be alphabetic. A name without dots may have a dash only as
+/// its second character.
 fn is_hostname(text: &str) -> bool {
-    let fits = |label: &str| !label.is_empty() && label.len() < 64 && label.chars().all(char::is_alphanumeric);
+    let is_label = |label: &str| !label.is_empty() && label.len() < 64 && label.chars().all(char::is_alphanumeric);
     let Some((labels, last)) = text.rsplit_once('.') else {
         let (first, rest) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
         let rest = rest.strip_prefix('-').unwrap_or(rest);
-        return fits(first) && (rest.is_empty() || fits(rest));
+        return is_label(first) && (rest.is_empty() || is_label(rest));
     };
-    let is_inner = |label: &str| fits(&label.replace('-', "")) && !label.starts_with('-') && !label.ends_with('-');
+    let is_inner = |label: &str| is_label(&label.replace('-', "")) && !label.starts_with('-') && !label.ends_with('-');
     text.len() <= 255
         && labels.split('.').all(is_inner)
         && last.len() > 1
-        && fits(last)
+        && is_label(last)
         && last.chars().all(char::is_alphabetic)
 }
 
-/// `2 days`, `1 hour 30 min`: durations in words.
+/// Accepts spelled-out durations, such as `2 days` or `1 hour 30 min`.
 fn is_long_duration(text: &str) -> bool {
     const UNITS: [&str; 12] = ["ns", "us", "µs", "ms", "s", "m", "h", "hr", "d", "w", "wk", "sec"];
     const PREFIXES: [&str; 8] = ["nano", "micro", "milli", "sec", "min", "hour", "day", "week"];
-    AMOUNTS.captures_iter(text).any(|amount| {
-        let unit = amount[1].to_lowercase();
+    DURATION_TERM.captures_iter(text).any(|term| {
+        let unit = term[1].to_lowercase();
         UNITS.contains(&unit.as_str()) || PREFIXES.iter().any(|prefix| unit.starts_with(prefix))
     })
 }
@@ -140,8 +141,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn texts_have_formats_or_not() {
-        for (format, text, wanted) in [
+    fn strings_are_checked_against_their_format() {
+        for (format, text, expected) in [
             ("date-time", "2024-05-06T07:08:09Z", true),
             ("date-time", "2024-05-06T07:08:09.25+02:00", true),
             ("date-time", "yesterday", false),
@@ -171,15 +172,21 @@ mod tests {
             ("byte", "YWI", false),
             ("password", "", true),
         ] {
-            assert_eq!(has_format(text, format), wanted, "{text:?} as {format}");
+            assert_eq!(has_format(text, format), expected, "{text:?} as {format}");
         }
     }
 
     #[test]
-    fn formats_belong_to_types() {
-        assert!(knows_format("string", "date-time") && knows_format("", "ipv4") && knows_format("integer", "int32"));
+    fn known_formats_depend_on_type() {
         assert!(
-            !knows_format("string", "int32") && !knows_format("integer", "date") && !knows_format("object", "date")
+            is_known_format("string", "date-time")
+                && is_known_format("", "ipv4")
+                && is_known_format("integer", "int32")
+        );
+        assert!(
+            !is_known_format("string", "int32")
+                && !is_known_format("integer", "date")
+                && !is_known_format("object", "date")
         );
     }
 }

@@ -1,5 +1,4 @@
-//! Schemas of custom resources, read from their definitions, and what is done with objects by them: unknown fields are pruned, defaults are
-//! filled in, values are validated.
+//! Custom resource schemas: compiling them from a CRD, and pruning, defaulting and validating objects against them.
 
 mod compile;
 mod format;
@@ -9,72 +8,72 @@ use regex::Regex;
 use serde_json::{Number, Value};
 
 pub use self::{
-    compile::{compile, compile_part},
-    format::knows_format,
-    validate::{validate, validate_lists, validate_part, validate_status},
+    compile::{compile, compile_subschema},
+    format::is_known_format,
+    validate::{validate, validate_lists, validate_status, validate_subschema},
 };
 use super::{
     Kind, Schema, Tree,
-    decode::{self, Decoded},
+    decode::{self, DecodeOutput},
 };
 
-/// What a definition demands of a value beyond its kind, and what stands in for it.
+/// The OpenAPI constraints and default of one node in a CRD schema.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
-    /// The types that it may have; none for any.
+    /// The allowed JSON types. Empty allows any.
     pub types: Vec<&'static str>,
-    /// Whether it may be null.
+    /// Whether `null` is allowed.
     pub nullable: bool,
-    /// What it is when it is left out.
+    /// The value to use when the field is absent.
     pub default: Option<Value>,
-    /// Whether it is an object with `apiVersion`, `kind` and `metadata` of its own.
+    /// `x-kubernetes-embedded-resource`: the value has its own `apiVersion`, `kind` and `metadata`.
     pub is_embedded: bool,
-    /// What is demanded of `apiVersion`, `kind` and `metadata`, of the whole object and of embedded ones.
-    pub identity: Vec<(String, Schema)>,
-    /// The only values that it may have.
+    /// The CRD's constraints on `apiVersion`, `kind` and `metadata`. Set only on the root and on embedded resources.
+    pub meta_schemas: Vec<(String, Schema)>,
+    /// The `enum` values.
     pub allowed: Option<Vec<Value>>,
-    /// Its format, if that means something for its type: `date-time`, `uuid`.
+    /// The `format`, such as `date-time` or `uuid`, if it is known for the type.
     pub format: Option<String>,
-    /// What it has to match, and how that was written.
+    /// The compiled `pattern` and its source.
     pub pattern: Option<(Regex, String)>,
-    /// Bounds of a number; the flag says that the bound itself is out.
+    /// The lower bound of a number, and whether it is exclusive.
     pub minimum: Option<(Number, bool)>,
-    /// As the minimum.
+    /// The upper bound of a number, and whether it is exclusive.
     pub maximum: Option<(Number, bool)>,
-    /// What it has to be a multiple of.
+    /// A number must be a multiple of this.
     pub multiple_of: Option<Number>,
-    /// Characters of a text, at least.
+    /// The minimum length of a string, in characters.
     pub min_length: Option<usize>,
-    /// At most.
+    /// The maximum length of a string, in characters.
     pub max_length: Option<usize>,
-    /// Items of a list, at least.
+    /// The minimum number of items in an array.
     pub min_items: Option<usize>,
-    /// At most.
+    /// The maximum number of items in an array.
     pub max_items: Option<usize>,
-    /// Fields of an object, at least.
+    /// The minimum number of properties in an object.
     pub min_properties: Option<usize>,
-    /// At most.
+    /// The maximum number of properties in an object.
     pub max_properties: Option<usize>,
-    /// Whether the items of a list differ.
+    /// Whether the items of an array must be distinct.
     pub unique_items: bool,
-    /// Fields that must be there.
+    /// The properties that must be present.
     pub required: Vec<String>,
-    /// Schemas of which it must satisfy all.
+    /// The value must satisfy all of these schemas.
     pub all_of: Vec<Schema>,
-    /// Schemas of which it must satisfy one at least.
+    /// The value must satisfy at least one of these schemas.
     pub any_of: Vec<Schema>,
-    /// Schemas of which it must satisfy exactly one.
+    /// The value must satisfy exactly one of these schemas.
     pub one_of: Vec<Schema>,
-    /// A schema that it must not satisfy.
+    /// The value must not satisfy this schema.
     pub not: Option<Box<Schema>>,
 }
 
-/// Decodes a custom resource: unknown fields are dropped and named, as are fields that are there twice; metadata takes its canonical form;
-/// what is null without being allowed to, and has no default, is as if it were not there.
+/// Decodes a custom resource. Prunes and reports unknown fields, reports duplicate fields, canonicalizes the metadata,
+/// and drops `null` from fields that are neither nullable nor defaulted.
 ///
 /// # Errors
-/// In the words of Go's decoder, when the metadata has the wrong type.
-pub fn decode(schema: &Schema, tree: Tree) -> Result<Decoded, String> {
+/// Fails, with the message of Go's decoder, if a metadata field has the wrong type.
+pub fn decode(schema: &Schema, tree: Tree) -> Result<DecodeOutput, String> {
     let mut problems = decode::duplicates(&tree);
     let mut value = Value::from(tree);
     let mut unknown = prune(schema, &mut value);
@@ -85,37 +84,37 @@ pub fn decode(schema: &Schema, tree: Tree) -> Result<Decoded, String> {
         let decoded = decode::decode(meta, metadata.take().into())?;
         *metadata = decoded.value;
     }
-    Ok(Decoded { value, problems })
+    Ok(DecodeOutput { value, problems })
 }
 
-/// Drops from an object what a schema does not know or does not let be null.
+/// Drops unknown fields and disallowed nulls, without reporting them.
 pub fn conform(schema: &Schema, value: &mut Value) {
     prune(schema, value);
     drop_nulls(schema, value);
 }
 
-/// Drops what is null without being allowed to, unless there is a default that takes its place.
+/// Drops `null` from non-nullable fields, unless the field has a default that will replace it.
 fn drop_nulls(schema: &Schema, value: &mut Value) {
     match value {
         Value::Object(fields) => fields.retain(|name, value| {
-            let Some(below) = schema.field(name) else { return true };
-            let is_void = |rules: &Rules| !rules.nullable && rules.default.is_none();
-            if value.is_null() && below.rules.as_deref().is_some_and(is_void) {
+            let Some(child) = schema.field(name) else { return true };
+            let rejects_null = |rules: &Rules| !rules.nullable && rules.default.is_none();
+            if value.is_null() && child.rules.as_deref().is_some_and(rejects_null) {
                 return false;
             }
-            drop_nulls(below, value);
+            drop_nulls(child, value);
             true
         }),
         Value::Array(items) => {
-            if let Some(below) = schema.items() {
-                items.iter_mut().for_each(|item| drop_nulls(below, item));
+            if let Some(child) = schema.items() {
+                items.iter_mut().for_each(|item| drop_nulls(child, item));
             }
         }
         _ => {}
     }
 }
 
-/// Drops the fields that a schema does not know; gives back their names, as strict decoding complains about them.
+/// Drops the fields that the schema does not declare, and returns a strict decoding error for each.
 pub fn prune(schema: &Schema, value: &mut Value) -> Vec<String> {
     let mut problems = Vec::new();
     prune_at(schema, value, &mut String::new(), &mut problems);
@@ -126,14 +125,14 @@ fn prune_at(schema: &Schema, value: &mut Value, path: &mut String, problems: &mu
     let length = path.len();
     match (&schema.kind, value) {
         (Kind::List(items), Value::Array(list)) => {
-            for (at, item) in list.iter_mut().enumerate() {
-                path.push_str(&format!("[{at}]"));
+            for (index, item) in list.iter_mut().enumerate() {
+                path.push_str(&format!("[{index}]"));
                 prune_at(items, item, path, problems);
                 path.truncate(length);
             }
         }
         (Kind::Map(_) | Kind::Struct(_), Value::Object(fields)) => {
-            let keeps = matches!(&schema.kind, Kind::Struct(structure) if structure.keeps_unknown);
+            let preserves = matches!(&schema.kind, Kind::Struct(structure) if structure.preserves_unknown);
             fields.retain(|name, value| {
                 if length > 0 {
                     path.push('.');
@@ -141,19 +140,19 @@ fn prune_at(schema: &Schema, value: &mut Value, path: &mut String, problems: &mu
                 path.push_str(name);
                 let known = schema.field(name);
                 match known {
-                    Some(below) => prune_at(below, value, path, problems),
-                    None if keeps => {}
+                    Some(child) => prune_at(child, value, path, problems),
+                    None if preserves => {}
                     None => problems.push(format!("unknown field {}", crate::gotext::quote(path))),
                 }
                 path.truncate(length);
-                known.is_some() || keeps
+                known.is_some() || preserves
             });
         }
         _ => {}
     }
 }
 
-/// Fills in what is left out, and what is null without being allowed to.
+/// Applies defaults to absent fields and to non-nullable fields that are `null`.
 pub fn fill_defaults(schema: &Schema, value: &mut Value) {
     match (&schema.kind, value) {
         (Kind::List(items), Value::Array(list)) => list.iter_mut().for_each(|item| fill_defaults(items, item)),
@@ -173,9 +172,9 @@ pub fn fill_defaults(schema: &Schema, value: &mut Value) {
                 }
             }
             for (name, value) in fields {
-                if let Some(below) = schema.field(name) {
-                    replace_null(below, value);
-                    fill_defaults(below, value);
+                if let Some(child) = schema.field(name) {
+                    replace_null(child, value);
+                    fill_defaults(child, value);
                 }
             }
         }
@@ -223,7 +222,7 @@ mod tests {
         )
     }
 
-    fn said(schema: &Schema, object: &Value, old: Option<&Value>) -> Vec<String> {
+    fn error_messages(schema: &Schema, object: &Value, old: Option<&Value>) -> Vec<String> {
         let errors = validate(schema, object, old).into_iter().chain(validate_lists(schema, object));
         errors.map(|error| error.to_string()).collect()
     }
@@ -233,20 +232,20 @@ mod tests {
     }
 
     #[test]
-    fn unknown_fields_go_and_defaults_come() {
+    fn prunes_unknown_fields_and_applies_defaults() {
         let text = object(json!({"size": 2, "free": {"any": [1]}, "parts": [{"name": "a", "x": 1}], "typo": 1, "color": null, "maybe": null})).to_string();
         let decoded = decode(&widget(), serde_json::from_str(&text).unwrap()).unwrap();
         assert_eq!(decoded.problems, [r#"unknown field "spec.parts[0].x""#, r#"unknown field "spec.typo""#]);
         let mut value = decoded.value;
         fill_defaults(&widget(), &mut value);
-        let want =
+        let expected =
             json!({"size": 2, "free": {"any": [1]}, "parts": [{"name": "a", "v": 7}], "color": "red", "maybe": null});
-        assert_eq!(value["spec"], want);
+        assert_eq!(value["spec"], expected);
     }
 
     #[test]
-    fn values_are_refused_in_the_words_of_kubernetes() {
-        for (spec, want) in [
+    fn invalid_values_have_upstream_messages() {
+        for (spec, expected) in [
             (json!({}), "spec.size: Required value"),
             (json!({"size": 0}), "spec.size: Invalid value: 0: spec.size in body should be greater than or equal to 1"),
             (json!({"size": 11}), "spec.size: Invalid value: 11: spec.size in body should be less than or equal to 10"),
@@ -287,58 +286,58 @@ mod tests {
                 "spec.labels.a: Invalid value: \"integer\": spec.labels.a in body must be of type string: \"integer\"",
             ),
         ] {
-            assert_eq!(said(&widget(), &object(spec.clone()), None), [want], "{spec}");
+            assert_eq!(error_messages(&widget(), &object(spec.clone()), None), [expected], "{spec}");
         }
-        let fine = json!({"size": 2, "either": "50%", "maybe": null, "when": "2024-05-06T07:08:09Z", "template": {"kind": "X", "any": 1}});
-        assert!(said(&widget(), &object(fine), None).is_empty());
+        let valid = json!({"size": 2, "either": "50%", "maybe": null, "when": "2024-05-06T07:08:09Z", "template": {"kind": "X", "any": 1}});
+        assert!(error_messages(&widget(), &object(valid), None).is_empty());
     }
 
     #[test]
-    fn what_did_not_change_is_let_be() {
+    fn unchanged_invalid_values_are_ratcheted() {
         let old = object(json!({"size": 11, "parts": [{"name": "a", "v": "x"}], "color": "green"}));
         let new = object(json!({"size": 11, "parts": [{"name": "b"}, {"name": "a", "v": "x"}], "color": "grey"}));
-        assert_eq!(said(&widget(), &new, None).len(), 3);
+        assert_eq!(error_messages(&widget(), &new, None).len(), 3);
         assert_eq!(
-            said(&widget(), &new, Some(&old)),
+            error_messages(&widget(), &new, Some(&old)),
             ["spec.color: Unsupported value: \"grey\": supported values: \"red\", \"blue\""]
         );
     }
 
     #[test]
-    fn a_status_changed_alone_is_named_from_itself() {
+    fn status_errors_name_fields_relative_to_status() {
         let schema = compile(
             &json!({"type": "object", "properties": {"status": {"type": "object", "properties": {"ready": {"type": "integer"}}}}}),
             false,
         );
         let errors = validate_status(&schema, &json!({"spec": 1, "status": {"ready": "no"}}), &json!({}));
-        let texts: Vec<String> = errors.iter().map(ToString::to_string).collect();
+        let messages: Vec<String> = errors.iter().map(ToString::to_string).collect();
         assert_eq!(
-            texts,
+            messages,
             ["status.ready: Invalid value: \"string\": ready in body must be of type integer: \"string\""]
         );
     }
 
     #[test]
-    fn a_definition_may_narrow_names() {
+    fn crd_may_constrain_metadata_name() {
         let schema = compile(
             &json!({"type": "object", "properties": {"metadata": {"type": "object", "properties": {"name": {"type": "string", "maxLength": 1}}}}}),
             false,
         );
         assert_eq!(
-            said(&schema, &json!({"metadata": {"name": "ab"}}), None),
+            error_messages(&schema, &json!({"metadata": {"name": "ab"}}), None),
             ["metadata.name: Too long: may not be more than 1 byte"]
         );
     }
 
     #[test]
-    fn nulls_that_are_not_allowed_are_not_there() {
+    fn non_nullable_nulls_are_dropped() {
         let text = object(json!({"size": null, "maybe": null, "color": null})).to_string();
         let decoded = decode(&widget(), serde_json::from_str(&text).unwrap()).unwrap();
         assert_eq!(decoded.value["spec"], json!({"maybe": null, "color": null}));
     }
 
     #[test]
-    fn alternatives_are_counted() {
+    fn one_of_counts_valid_alternatives() {
         let schema = compile(
             &json!({"type": "object", "properties": {"spec": {
                 "type": "object",
@@ -348,10 +347,10 @@ mod tests {
             }}}),
             false,
         );
-        let of = |spec: Value| said(&schema, &object(spec), None).join("; ");
-        assert_eq!(of(json!({"a": 1})), "");
+        let errors = |spec: Value| error_messages(&schema, &object(spec), None).join("; ");
+        assert_eq!(errors(json!({"a": 1})), "");
         let one_of = "<nil>: Invalid value: \"\": \"spec\" must validate one and only one schema (oneOf).";
-        assert_eq!(of(json!({"a": 1, "b": 2})), format!("{one_of} Found 2 valid alternatives"));
-        assert_eq!(of(json!({})), format!("{one_of} Found none valid; spec.a: Required value"));
+        assert_eq!(errors(json!({"a": 1, "b": 2})), format!("{one_of} Found 2 valid alternatives"));
+        assert_eq!(errors(json!({})), format!("{one_of} Found none valid; spec.a: Required value"));
     }
 }
