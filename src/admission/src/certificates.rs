@@ -1,55 +1,62 @@
-//! `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction`: who may approve and sign what, and which
-//! certificates are never asked for.
+//! The `CertificateApproval`, `CertificateSigning` and `CertificateSubjectRestriction` plugins: approving or signing a CSR
+//! requires a permission on its signer, and a client CSR may not request `system:masters`.
 
-use apimachinery::status::Status;
+use apimachinery::{status::Status, typed};
 use auth::Attributes;
+use k8s_openapi::api::certificates::v1::{CertificateSigningRequestSpec, CertificateSigningRequestStatus};
 use serde_json::Value;
 
-use crate::{Authorizer, Operation, Request, text};
+use crate::{Authorizer, Operation, Request};
 
-/// Refuses who may not.
+/// Rejects unauthorized approvals and signatures, and client CSRs for `system:masters`.
 pub fn validate(request: &Request<'_>, authorizer: &dyn Authorizer) -> Result<(), Status> {
     if (request.group, request.resource) != ("certificates.k8s.io", "certificatesigningrequests") {
         return Ok(());
     }
     let Some(object) = request.object.as_deref() else { return Ok(()) };
-    // What is decided is who signs what is there, not what the request says.
-    let signer = text(request.old.unwrap_or(object), "/spec/signerName");
+
+    // On update, authorize against the signer of the stored CSR, not the one that the request claims.
+    let spec = request.decode(request.old.unwrap_or(object), decode_csr_spec)?;
     match (request.operation, request.subresource) {
-        (Operation::Update, "approval") => may(request, authorizer, "approve", signer),
-        (Operation::Update, "status") => {
-            let part = |pointer: &str| {
-                (
-                    object.pointer(pointer).filter(|value| !value.is_null()),
-                    request.old.and_then(|old| old.pointer(pointer)),
-                )
-            };
-            let failed = |object: Option<&Value>| -> usize {
-                let conditions =
-                    object.and_then(|object| object.pointer("/status/conditions")).and_then(Value::as_array);
-                conditions.into_iter().flatten().filter(|condition| condition["type"] == "Failed").count()
-            };
-            let (new, old) = part("/status/certificate");
-            if new == old.filter(|value| !value.is_null()) && failed(Some(object)) == failed(request.old) {
-                return Ok(());
-            }
-            may(request, authorizer, "sign", signer)
+        (Operation::Update, "approval") => authorize_signer(request, authorizer, "approve", &spec.signer_name),
+        (Operation::Update, "status") if is_signer_update(request, object)? => {
+            authorize_signer(request, authorizer, "sign", &spec.signer_name)
         }
-        (Operation::Create, "") if signer == "kubernetes.io/kube-apiserver-client" => {
-            let groups = text(object, "/spec/request");
-            if auth::pki::request_organizations(groups).iter().any(|group| group == "system:masters") {
-                let why = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
-                return Err(request.forbidden(why));
-            }
-            Ok(())
+        (Operation::Create, "")
+            if spec.signer_name == "kubernetes.io/kube-apiserver-client"
+                && auth::pki::csr_organizations(&spec.request.0).iter().any(|group| group == "system:masters") =>
+        {
+            let reason = "use of kubernetes.io/kube-apiserver-client signer with system:masters group is not allowed";
+            Err(request.forbidden(reason))
         }
         _ => Ok(()),
     }
 }
 
-fn may(request: &Request<'_>, authorizer: &dyn Authorizer, verb: &str, signer: &str) -> Result<(), Status> {
+/// Skips `extra`, whose values the API allows to be `null` but k8s-openapi does not.
+pub fn decode_csr_spec(csr: &Value) -> Result<CertificateSigningRequestSpec, typed::DecodeError> {
+    typed::decode_spec_except(csr, &["extra"])
+}
+
+/// Returns whether a status update changes the certificate or the number of `Failed` conditions.
+fn is_signer_update(request: &Request<'_>, object: &Value) -> Result<bool, Status> {
+    let signer_fields = |csr: &Value| -> Result<_, Status> {
+        let status: CertificateSigningRequestStatus = request.decode(csr, typed::decode_status)?;
+        let failures = status.conditions.iter().flatten().filter(|condition| condition.type_ == "Failed").count();
+        Ok((status.certificate, failures))
+    };
+    Ok(signer_fields(object)? != signer_fields(request.old.unwrap_or(&Value::Null))?)
+}
+
+/// Requires `verb` on the `signers` resource, either for the signer's full name or for `DOMAIN/*`.
+fn authorize_signer(
+    request: &Request<'_>,
+    authorizer: &dyn Authorizer,
+    verb: &str,
+    signer: &str,
+) -> Result<(), Status> {
     let domain = signer.split('/').next().unwrap_or_default();
-    let asked = |name: String| Attributes {
+    let attributes = |name: String| Attributes {
         user: request.user.clone(),
         verb: verb.to_owned(),
         api_group: "certificates.k8s.io".to_owned(),
@@ -59,7 +66,7 @@ fn may(request: &Request<'_>, authorizer: &dyn Authorizer, verb: &str, signer: &
         resource_request: true,
         ..Attributes::default()
     };
-    if authorizer.allows(&asked(signer.to_owned())) || authorizer.allows(&asked(format!("{domain}/*"))) {
+    if authorizer.allows(&attributes(signer.to_owned())) || authorizer.allows(&attributes(format!("{domain}/*"))) {
         return Ok(());
     }
     Err(request.forbidden(&format!("user not permitted to {verb} requests with signerName {signer:?}")))

@@ -1,23 +1,23 @@
-//! `DefaultIngressClass`: an Ingress that names no class gets the default one.
+//! The `DefaultIngressClass` plugin: an Ingress without a class gets the default IngressClass.
 
 use auth::ObjectReader;
 
-use crate::{Operation, Request, storage::default_of};
+use crate::{Operation, Request, storage::default_class};
 
-/// Gives a new Ingress its class.
+/// Sets `spec.ingressClassName` on a new Ingress that has neither that field nor the legacy annotation.
 pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     let creates = request.operation == Operation::Create && request.subresource.is_empty();
     if !creates || (request.group, request.resource) != ("networking.k8s.io", "ingresses") {
         return;
     }
     let Some(ingress) = request.object.as_deref_mut() else { return };
-    let named = !ingress["spec"]["ingressClassName"].is_null()
+    let has_class = !ingress["spec"]["ingressClassName"].is_null()
         || !ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].is_null();
-    if named || !ingress["spec"].is_object() {
+    if has_class || !ingress["spec"].is_object() {
         return;
     }
     let classes = reader.list("networking.k8s.io", "ingressclasses", None);
-    if let Some(class) = default_of(classes, &["ingressclass.kubernetes.io/is-default-class"]) {
+    if let Some(class) = default_class(classes, &["ingressclass.kubernetes.io/is-default-class"]) {
         ingress["spec"]["ingressClassName"] = class["metadata"]["name"].clone();
     }
 }

@@ -1,15 +1,21 @@
-//! What a request must satisfy after it is authorized.
+//! The built-in admission plugins, which run after a request is authorized.
 //!
-//! One file a plug-in, named as kube-apiserver names it; [`Chain`] runs them in its order. Mutating plug-ins change the
-//! object, validating ones only look; both see the cluster through [`ObjectReader`].
+//! Each module is named after the kube-apiserver plugins that it implements, and [`Chain`] runs them in
+//! kube-apiserver's order. Plugins read other objects through an [`ObjectReader`].
+//!
+//! Plugins that make security decisions read typed objects (see [`apimachinery::typed`]) and reject the request if one
+//! fails to decode. The API server has already checked every field against the schema, so an object that is merely
+//! invalid still decodes and is left to validation. Mutations are always applied to the JSON, so they never add or drop
+//! unrelated fields.
 
-#![allow(clippy::result_large_err, reason = "a refusal is rare, and its status is what callers hand on")]
+#![allow(clippy::result_large_err, reason = "rejections are rare, and callers return the Status as it is")]
 
 mod certificates;
 mod ingress_class;
 mod limit_ranger;
 mod namespace_lifecycle;
 mod node_restriction;
+mod pod_cache;
 mod pod_defaults;
 mod pod_security;
 mod pod_topology_labels;
@@ -18,68 +24,74 @@ mod resource_quota;
 mod runtime_class;
 mod service_account;
 mod storage;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 
-use apimachinery::status::{GroupResource, Status};
+use apimachinery::{
+    status::{GroupResource, Status},
+    typed::DecodeError,
+};
 use auth::{Attributes, ObjectReader, UserInfo};
 use component_base::SharedEntropy;
 use serde_json::Value;
 
-pub use resource_quota::Charge;
+use self::pod_cache::PodCache;
+pub use self::resource_quota::Charge;
 
-/// Whether somebody may do something: what some plug-ins ask beyond the request itself.
+/// Authorization checks that a plugin makes in addition to that of the request itself.
 pub trait Authorizer: Send + Sync {
-    /// Whether it is allowed.
+    /// Returns whether the authorizer chain allows `attributes`.
     fn allows(&self, attributes: &Attributes) -> bool;
 }
 
-/// What is done to the object.
+/// The operation being admitted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
-    /// It is made.
+    /// The object is being created.
     Create,
-    /// It is changed.
+    /// The object is being replaced or patched.
     Update,
-    /// It is deleted.
+    /// The object is being deleted.
     Delete,
-    /// A connection to it is opened (exec, port-forward, proxy).
+    /// A connection to the object is being opened (exec, port-forward, proxy).
     Connect,
 }
 
-/// A request as plug-ins see it.
+/// The request being admitted (upstream: `admission.Attributes`).
 #[derive(Debug)]
 pub struct Request<'a> {
-    /// Who asks.
+    /// The requesting user.
     pub user: &'a UserInfo,
-    /// What is done.
+    /// The operation being admitted.
     pub operation: Operation,
-    /// The resource's group.
+    /// The API group. Empty for the core group.
     pub group: &'a str,
-    /// The resource's version.
+    /// The API version, without the group.
     pub version: &'a str,
-    /// The resource.
+    /// The plural resource name, such as `pods`.
     pub resource: &'a str,
-    /// A part of it; empty for the whole.
+    /// The subresource, such as `status`. Empty for the main resource.
     pub subresource: &'a str,
-    /// Its kind.
+    /// The kind of the resource, such as `Pod`.
     pub kind: &'a str,
-    /// Where; empty for the whole cluster.
+    /// The namespace. Empty for cluster-scoped resources.
     pub namespace: &'a str,
-    /// Which; empty while a name is yet to be made.
+    /// The object name. Empty if it has yet to be generated.
     pub name: &'a str,
-    /// The object as it shall be; none for deletions.
+    /// The new object. `None` for deletions.
     pub object: Option<&'a mut Value>,
-    /// The object as it is; none for creations.
+    /// The stored object. `None` for creations.
     pub old: Option<&'a Value>,
-    /// Whether nothing shall be kept.
+    /// Whether the result is discarded instead of persisted.
     pub dry_run: bool,
-    /// The options of the operation.
+    /// The `CreateOptions`, `UpdateOptions` or `DeleteOptions` of the request.
     pub options: &'a Value,
 }
 
 impl Request<'_> {
-    /// Whether this creates a whole object of a core resource.
+    /// Returns whether this request creates an object (not a subresource) of the core-group `resource`.
     fn creates(&self, resource: &str) -> bool {
         self.operation == Operation::Create
             && self.group.is_empty()
@@ -87,13 +99,18 @@ impl Request<'_> {
             && self.subresource.is_empty()
     }
 
-    /// 403 because of `why`.
-    fn forbidden(&self, why: &str) -> Status {
-        Status::forbidden(&GroupResource::new(self.group, self.resource), self.name, why)
+    /// Builds a 403 Forbidden for the requested object.
+    fn forbidden(&self, reason: &str) -> Status {
+        Status::forbidden(&GroupResource::new(self.group, self.resource), self.name, reason)
+    }
+
+    /// Runs `decode` on `object` and fails closed: a decoding error rejects the request.
+    fn decode<T>(&self, object: &Value, decode: fn(&Value) -> Result<T, DecodeError>) -> Result<T, Status> {
+        decode(object).map_err(|error| self.forbidden(&error.to_string()))
     }
 }
 
-/// The plug-ins that are on, in their order.
+/// The enabled admission plugins, in order.
 pub struct Chain {
     reader: Arc<dyn ObjectReader>,
     entropy: SharedEntropy,
@@ -101,64 +118,62 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// All plug-ins, over the objects that `reader` sees.
+    /// Creates a chain of all built-in plugins.
     pub fn new(reader: Arc<dyn ObjectReader>, entropy: SharedEntropy, authorizer: Arc<dyn Authorizer>) -> Self {
         Self { reader, entropy, authorizer }
     }
 
-    /// Lets mutating plug-ins change the object; what they warn of.
+    /// Runs the mutating plugins and returns their warnings.
     ///
     /// # Errors
-    /// When one refuses.
+    /// Returns the Status of the first plugin that rejects the request.
     pub fn admit(&self, request: &mut Request<'_>) -> Result<Vec<String>, Status> {
+        let pods = PodCache::default();
         self.check_namespace(request)?;
         limit_ranger::admit(request, &*self.reader);
-        service_account::admit(request, &*self.reader, &self.entropy)?;
-        priority::admit(request, &*self.reader)?;
+        service_account::admit(request, &pods, &*self.reader, &self.entropy)?;
+        priority::admit(request, &pods, &*self.reader)?;
         pod_defaults::admit(request);
         pod_topology_labels::admit(request, &*self.reader);
         storage::admit(request, &*self.reader);
-        runtime_class::admit(request, &*self.reader)?;
+        runtime_class::admit(request, &pods, &*self.reader)?;
         ingress_class::admit(request, &*self.reader);
         Ok(Vec::new())
     }
 
-    /// Asks validating plug-ins; what they warn of.
+    /// Runs the validating plugins and returns their warnings.
     ///
     /// # Errors
-    /// When one refuses.
+    /// Returns the Status of the first plugin that rejects the request.
     pub fn validate(&self, request: &Request<'_>) -> Result<Vec<String>, Status> {
+        let pods = PodCache::default();
         namespace_lifecycle::validate(request)?;
         limit_ranger::validate(request, &*self.reader)?;
-        node_restriction::validate(request, &*self.reader)?;
-        let warnings = pod_security::validate(request, &*self.reader)?;
-        service_account::validate(request, &*self.reader)?;
+        node_restriction::validate(request, &pods, &*self.reader)?;
+        let warnings = pod_security::validate(request, &pods, &*self.reader)?;
+        service_account::validate(request, &pods, &*self.reader)?;
         priority::validate(request, &*self.reader)?;
         storage::validate(request, &*self.reader)?;
-        runtime_class::validate(request, &*self.reader)?;
+        runtime_class::validate(request, &pods, &*self.reader)?;
         certificates::validate(request, &*self.authorizer)?;
         Ok(warnings)
     }
 
-    /// What the request adds to quotas. Asked last, and again whenever the write is tried anew: the charges are to be written
-    /// in the same transaction.
+    /// Computes the request's charges against ResourceQuotas. Call it last, and again on every retry of the write: the
+    /// charges must be committed in the same transaction as the object.
     ///
     /// # Errors
-    /// When a quota has not enough left.
+    /// Returns 403 if the request would exceed a quota.
     pub fn charges(&self, request: &Request<'_>) -> Result<Vec<Charge>, Status> {
         resource_quota::charges(request, &*self.reader)
     }
 
-    /// The first step of [`Self::admit`], for who has waited since.
+    /// Runs only the `NamespaceLifecycle` check of [`Self::admit`], for callers that have waited (on a webhook, say)
+    /// since then.
     ///
     /// # Errors
-    /// When something is to be made in a namespace that is not there, or goes away.
+    /// Rejects a creation in a namespace that does not exist or is terminating.
     pub fn check_namespace(&self, request: &Request<'_>) -> Result<(), Status> {
         namespace_lifecycle::admit(request, &*self.reader)
     }
-}
-
-/// A text in an object; empty when it is not there.
-fn text<'v>(object: &'v Value, pointer: &str) -> &'v str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

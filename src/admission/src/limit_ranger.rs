@@ -1,7 +1,8 @@
-//! `LimitRanger`: what a pod's containers get when they do not say, and how much pods, containers and claims may ask for.
+//! The `LimitRanger` plugin: defaults container resources, and enforces LimitRanges on Pods, containers and PVCs.
 
 use apimachinery::{
     field,
+    json::{array_at, str_field},
     pod_resources::{self, Resources, containers},
     quantity::Quantity,
     status::Status,
@@ -9,21 +10,23 @@ use apimachinery::{
 use auth::ObjectReader;
 use serde_json::{Value, json};
 
-use crate::{Operation, Request, text};
+use crate::{Operation, Request};
 
 const ANNOTATION: &str = "kubernetes.io/limit-ranger";
 
-/// Whether limits are asked about this request.
-fn concerns(request: &Request<'_>) -> bool {
-    let whole = request.subresource.is_empty();
+/// Returns whether LimitRanges apply to this request.
+fn applies_to(request: &Request<'_>) -> bool {
+    let is_main_resource = request.subresource.is_empty();
     match (request.group, request.resource) {
-        ("", "pods") => whole && request.operation == Operation::Create || request.subresource == "resize",
-        ("", "persistentvolumeclaims") => whole && matches!(request.operation, Operation::Create | Operation::Update),
+        ("", "pods") => is_main_resource && request.operation == Operation::Create || request.subresource == "resize",
+        ("", "persistentvolumeclaims") => {
+            is_main_resource && matches!(request.operation, Operation::Create | Operation::Update)
+        }
         _ => false,
     }
 }
 
-/// Fills in what a new pod's containers do not say.
+/// Applies default requests and limits to the containers of a new Pod.
 pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     if !request.creates("pods") {
         return;
@@ -31,166 +34,181 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     let ranges = reader.list("", "limitranges", Some(request.namespace));
     let Some(pod) = request.object.as_deref_mut() else { return };
     for range in ranges {
-        let mut done = Vec::new();
-        for limit in limits(&range, "Container") {
-            for (list, word) in [("containers", "container"), ("initContainers", "init container")] {
+        let mut applied = Vec::new();
+        for limit in limits_of_type(&range, "Container") {
+            for (list, container_kind) in [("containers", "container"), ("initContainers", "init container")] {
                 let items = pod.pointer_mut(&format!("/spec/{list}")).and_then(Value::as_array_mut);
                 for container in items.into_iter().flatten().filter(|container| container.is_object()) {
-                    fill(container, limit, word, &mut done);
+                    apply_defaults(container, limit, container_kind, &mut applied);
                 }
             }
         }
-        if !done.is_empty() && pod["metadata"].is_object() {
+        if !applied.is_empty() && pod["metadata"].is_object() {
             if !pod["metadata"]["annotations"].is_object() {
                 pod["metadata"]["annotations"] = json!({});
             }
-            pod["metadata"]["annotations"][ANNOTATION] = format!("LimitRanger plugin set: {}", done.join("; ")).into();
+            pod["metadata"]["annotations"][ANNOTATION] =
+                format!("LimitRanger plugin set: {}", applied.join("; ")).into();
         }
     }
 }
 
-fn limits<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
-    let list = range.pointer("/spec/limits").and_then(Value::as_array).into_iter().flatten();
-    list.filter(move |limit| limit["type"] == kind)
+fn limits_of_type<'a>(range: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a Value> {
+    array_at(range, "/spec/limits").iter().filter(move |limit| limit["type"] == kind)
 }
 
-fn fill(container: &mut Value, limit: &Value, word: &str, done: &mut Vec<String>) {
-    let name = text(container, "/name").to_owned();
-    for (side, source, what) in [("requests", "defaultRequest", "request"), ("limits", "default", "limit")] {
-        let mut set = Vec::new();
+fn apply_defaults(container: &mut Value, limit: &Value, container_kind: &str, applied: &mut Vec<String>) {
+    let name = str_field(container, "name").to_owned();
+    for (requirement, source, noun) in [("requests", "defaultRequest", "request"), ("limits", "default", "limit")] {
+        let mut defaulted = Vec::new();
         for (resource, quantity) in limit.get(source).and_then(Value::as_object).into_iter().flatten() {
             if !container["resources"].is_object() {
                 container["resources"] = json!({});
             }
-            let present = &mut container["resources"][side];
-            if !present.is_object() {
-                *present = json!({});
+            let resources = &mut container["resources"][requirement];
+            if !resources.is_object() {
+                *resources = json!({});
             }
-            if present.get(resource).is_none() {
-                present[resource.as_str()] = quantity.clone();
-                set.push(resource.as_str());
+            if resources.get(resource).is_none() {
+                resources[resource.as_str()] = quantity.clone();
+                defaulted.push(resource.as_str());
             }
         }
-        if !set.is_empty() {
-            set.sort_unstable();
-            done.push(format!("{} {what} for {word} {name}", set.join(", ")));
+        if !defaulted.is_empty() {
+            defaulted.sort_unstable();
+            applied.push(format!("{} {noun} for {container_kind} {name}", defaulted.join(", ")));
         }
     }
 }
 
-/// Refuses what is beyond the limits of its namespace.
+/// Rejects a Pod or PVC that violates a LimitRange in its namespace.
 pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Status> {
-    if !concerns(request) {
+    if !applies_to(request) {
         return Ok(());
     }
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     for range in reader.list("", "limitranges", Some(request.namespace)) {
-        let problems = if request.resource == "pods" { of_pod(object, &range) } else { of_claim(object, &range) };
-        if let Some(why) = field::aggregate(&problems) {
-            return Err(request.forbidden(&why));
+        let violations =
+            if request.resource == "pods" { check_pod(object, &range) } else { check_claim(object, &range) };
+        if let Some(reason) = field::aggregate(&violations) {
+            return Err(request.forbidden(&reason));
         }
     }
     Ok(())
 }
 
-fn of_pod(pod: &Value, range: &Value) -> Vec<String> {
-    let mut problems = Vec::new();
-    for limit in range.pointer("/spec/limits").and_then(Value::as_array).into_iter().flatten() {
-        match text(limit, "/type") {
+fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
+    let mut violations = Vec::new();
+    for limit in array_at(range, "/spec/limits") {
+        match str_field(limit, "type") {
             "Container" => {
                 for container in containers(pod, "containers").chain(containers(pod, "initContainers")) {
-                    let side = |side: &str| pod_resources::read(container.pointer(&format!("/resources/{side}")));
-                    check(limit, "Container", &side("requests"), &side("limits"), &mut problems);
+                    let requirement = |requirement: &str| {
+                        pod_resources::read(container.pointer(&format!("/resources/{requirement}")))
+                    };
+                    check_constraints(
+                        limit,
+                        "Container",
+                        &requirement("requests"),
+                        &requirement("limits"),
+                        &mut violations,
+                    );
                 }
             }
             "Pod" => {
-                let (requests, may) = (pod_resources::total(pod, "requests"), pod_resources::total(pod, "limits"));
-                check(limit, "Pod", &requests, &may, &mut problems);
+                let (requests, limits) = (pod_resources::total(pod, "requests"), pod_resources::total(pod, "limits"));
+                check_constraints(limit, "Pod", &requests, &limits, &mut violations);
             }
             _ => {}
         }
     }
-    problems
+    violations
 }
 
-fn check(limit: &Value, kind: &str, requests: &Resources, limits: &Resources, problems: &mut Vec<String>) {
-    for (resource, least) in pod_resources::read(limit.get("min")) {
-        problems.extend(below(kind, &resource, &least, requests.get(&resource), limits.get(&resource)));
+fn check_constraints(
+    limit: &Value,
+    kind: &str,
+    requests: &Resources,
+    limits: &Resources,
+    violations: &mut Vec<String>,
+) {
+    for (resource, min) in pod_resources::read(limit.get("min")) {
+        violations.extend(check_min(kind, &resource, &min, requests.get(&resource), limits.get(&resource)));
     }
-    for (resource, most) in pod_resources::read(limit.get("max")) {
-        problems.extend(above(kind, &resource, &most, requests.get(&resource), limits.get(&resource)));
+    for (resource, max) in pod_resources::read(limit.get("max")) {
+        violations.extend(check_max(kind, &resource, &max, requests.get(&resource), limits.get(&resource)));
     }
     for (resource, ratio) in pod_resources::read(limit.get("maxLimitRequestRatio")) {
-        problems.extend(beyond_ratio(kind, &resource, &ratio, requests.get(&resource), limits.get(&resource)));
+        violations.extend(check_ratio(kind, &resource, &ratio, requests.get(&resource), limits.get(&resource)));
     }
 }
 
-fn below(
+fn check_min(
     kind: &str,
     resource: &str,
-    least: &Quantity,
+    min: &Quantity,
     request: Option<&Quantity>,
     limit: Option<&Quantity>,
 ) -> Option<String> {
-    let words = format!("minimum {resource} usage per {kind} is {least}");
-    let Some(request) = request else { return Some(format!("{words}.  No request is specified")) };
-    if request < least {
-        return Some(format!("{words}, but request is {request}"));
+    let prefix = format!("minimum {resource} usage per {kind} is {min}");
+    let Some(request) = request else { return Some(format!("{prefix}.  No request is specified")) };
+    if request < min {
+        return Some(format!("{prefix}, but request is {request}"));
     }
-    limit.filter(|limit| *limit < least).map(|limit| format!("{words}, but limit is {limit}"))
+    limit.filter(|limit| *limit < min).map(|limit| format!("{prefix}, but limit is {limit}"))
 }
 
-fn above(
+fn check_max(
     kind: &str,
     resource: &str,
-    most: &Quantity,
+    max: &Quantity,
     request: Option<&Quantity>,
     limit: Option<&Quantity>,
 ) -> Option<String> {
-    let words = format!("maximum {resource} usage per {kind} is {most}");
-    let Some(limit) = limit else { return Some(format!("{words}.  No limit is specified")) };
-    if limit > most {
-        return Some(format!("{words}, but limit is {limit}"));
+    let prefix = format!("maximum {resource} usage per {kind} is {max}");
+    let Some(limit) = limit else { return Some(format!("{prefix}.  No limit is specified")) };
+    if limit > max {
+        return Some(format!("{prefix}, but limit is {limit}"));
     }
-    request.filter(|request| *request > most).map(|request| format!("{words}, but request is {request}"))
+    request.filter(|request| *request > max).map(|request| format!("{prefix}, but request is {request}"))
 }
 
-fn beyond_ratio(
+fn check_ratio(
     kind: &str,
     resource: &str,
     ratio: &Quantity,
     request: Option<&Quantity>,
     limit: Option<&Quantity>,
 ) -> Option<String> {
-    let words = format!("{resource} max limit to request ratio per {kind} is {ratio}");
+    let prefix = format!("{resource} max limit to request ratio per {kind} is {ratio}");
     let Some(request) = request.filter(|request| !request.is_zero()) else {
-        return Some(format!("{words}, but no request is specified or request is 0"));
+        return Some(format!("{prefix}, but no request is specified or request is 0"));
     };
     let Some(limit) = limit.filter(|limit| !limit.is_zero()) else {
-        return Some(format!("{words}, but no limit is specified or limit is 0"));
+        return Some(format!("{prefix}, but no limit is specified or limit is 0"));
     };
     let observed = limit.as_f64() / request.as_f64();
-    (observed > ratio.as_f64()).then(|| format!("{words}, but provided ratio is {observed:.6}"))
+    (observed > ratio.as_f64()).then(|| format!("{prefix}, but provided ratio is {observed:.6}"))
 }
 
-fn of_claim(claim: &Value, range: &Value) -> Vec<String> {
+fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
     const KIND: &str = "PersistentVolumeClaim";
     let requests = pod_resources::read(claim.pointer("/spec/resources/requests"));
-    let mut problems = Vec::new();
-    for limit in limits(range, KIND) {
-        for (resource, least) in pod_resources::read(limit.get("min")) {
-            problems.extend(below(KIND, &resource, &least, requests.get(&resource), None));
+    let mut violations = Vec::new();
+    for limit in limits_of_type(range, KIND) {
+        for (resource, min) in pod_resources::read(limit.get("min")) {
+            violations.extend(check_min(KIND, &resource, &min, requests.get(&resource), None));
         }
-        for (resource, most) in pod_resources::read(limit.get("max")) {
-            let words = format!("maximum {resource} usage per {KIND} is {most}");
+        for (resource, max) in pod_resources::read(limit.get("max")) {
+            let prefix = format!("maximum {resource} usage per {KIND} is {max}");
             match requests.get(&resource) {
-                None => problems.push(format!("{words}.  No request is specified")),
-                Some(request) if *request > most => problems.push(format!("{words}, but request is {request}")),
+                None => violations.push(format!("{prefix}.  No request is specified")),
+                Some(request) if *request > max => violations.push(format!("{prefix}, but request is {request}")),
                 Some(_) => {}
             }
         }
     }
-    problems
+    violations
 }
 
 #[cfg(test)]
@@ -205,18 +223,23 @@ mod tests {
     }
 
     #[test]
-    fn containers_get_what_they_do_not_say() {
+    fn defaults_fill_only_unset_requests_and_limits() {
         let mut container = json!({"name": "c", "resources": {"limits": {"cpu": "1"}}});
-        let mut done = Vec::new();
-        fill(&mut container, limits(&range(), "Container").next().unwrap(), "container", &mut done);
-        assert_eq!(done, ["cpu, memory request for container c", "memory limit for container c"]);
+        let mut applied = Vec::new();
+        apply_defaults(
+            &mut container,
+            limits_of_type(&range(), "Container").next().unwrap(),
+            "container",
+            &mut applied,
+        );
+        assert_eq!(applied, ["cpu, memory request for container c", "memory limit for container c"]);
         assert_eq!(container["resources"]["limits"], json!({"cpu": "1", "memory": "64Mi"}));
     }
 
     #[test]
-    fn what_is_beyond_the_limits_is_named() {
+    fn violations_use_upstream_messages() {
         let container = |limits: Value, requests: Value| json!({"resources": {"limits": limits, "requests": requests}});
-        for (containers, want) in [
+        for (containers, expected) in [
             (
                 vec![container(json!({"cpu": "3", "memory": "1Mi"}), json!({"cpu": "3", "memory": "1Mi"}))],
                 vec![
@@ -235,7 +258,7 @@ mod tests {
                 ],
             ),
         ] {
-            assert_eq!(of_pod(&json!({"spec": {"containers": containers}}), &range()), want);
+            assert_eq!(check_pod(&json!({"spec": {"containers": containers}}), &range()), expected);
         }
     }
 }

@@ -1,31 +1,36 @@
-//! `NamespaceLifecycle`: nothing is made in a namespace that is not there or goes away, and some namespaces stay.
+//! The `NamespaceLifecycle` plugin: rejects new objects in a missing or terminating namespace, and protects the system
+//! namespaces from deletion.
 
-use apimachinery::status::{GroupResource, Status, StatusCause};
+use apimachinery::{
+    status::{GroupResource, Status, StatusCause},
+    typed,
+};
 use auth::ObjectReader;
 
-use crate::{Operation, Request, text};
+use crate::{Operation, Request};
 
 /// Namespaces that cannot be deleted.
-const IMMORTAL: [&str; 3] = ["default", "kube-system", "kube-public"];
+const IMMORTAL_NAMESPACES: [&str; 3] = ["default", "kube-system", "kube-public"];
 
-/// Refuses what would outlive its namespace.
+/// Rejects the creation of an object that would outlive its namespace.
 pub fn admit(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Status> {
     let is_namespace = request.group.is_empty() && request.resource == "namespaces";
     if is_namespace || request.namespace.is_empty() || request.operation != Operation::Create {
         return Ok(());
     }
-    // Reviews are asked, not kept.
+    // Access reviews are not persisted.
     if request.group == "authorization.k8s.io" {
         return Ok(());
     }
     let Some(namespace) = reader.get("", "namespaces", "", request.namespace) else {
         return Err(Status::not_found(&GroupResource::new("", "namespaces"), request.namespace));
     };
-    if text(&namespace, "/metadata/deletionTimestamp").is_empty() {
+    if request.decode(&namespace, typed::decode_metadata)?.deletion_timestamp.is_none() {
         return Ok(());
     }
-    let why = format!("unable to create new content in namespace {} because it is being terminated", request.namespace);
-    let mut status = request.forbidden(&why);
+    let reason =
+        format!("unable to create new content in namespace {} because it is being terminated", request.namespace);
+    let mut status = request.forbidden(&reason);
     if let Some(details) = &mut status.details {
         details.causes = vec![StatusCause {
             reason: "NamespaceTerminating".to_owned(),
@@ -36,11 +41,11 @@ pub fn admit(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Sta
     Err(status)
 }
 
-/// Refuses to delete a namespace that has to stay.
+/// Rejects the deletion of an immortal namespace.
 pub fn validate(request: &Request<'_>) -> Result<(), Status> {
     let deletes =
         request.operation == Operation::Delete && request.group.is_empty() && request.resource == "namespaces";
-    if deletes && IMMORTAL.contains(&request.name) {
+    if deletes && IMMORTAL_NAMESPACES.contains(&request.name) {
         return Err(request.forbidden("this namespace may not be deleted"));
     }
     Ok(())

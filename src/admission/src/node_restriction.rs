@@ -1,13 +1,26 @@
-//! `NodeRestriction`: a node changes itself and its own pods, and nothing else.
+//! The `NodeRestriction` plugin: a kubelet may modify only its own Node, and the Pods and other objects that belong to
+//! that node.
 
-use apimachinery::status::Status;
-use auth::{ObjectReader, node::node_of};
-use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{Operation, Request, text};
+use apimachinery::{
+    status::{GroupResource, Status},
+    typed,
+};
+use auth::{ObjectReader, node::node_name};
+use k8s_openapi::{
+    api::{authentication::v1::TokenRequest, core::v1::Node, resource::v1::ResourceSlice},
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
 
-/// Labels of its own that a node may set, besides those of `kubelet.kubernetes.io` and `node.kubernetes.io`.
-const LABELS: &[&str] = &[
+use crate::{
+    Operation, Request,
+    pod_cache::{MIRROR_ANNOTATION, PodCache, PodView},
+};
+
+/// The Kubernetes labels that a kubelet may set on its Node, in addition to those under `kubelet.kubernetes.io` and
+/// `node.kubernetes.io`.
+const KUBELET_LABELS: &[&str] = &[
     "kubernetes.io/hostname",
     "kubernetes.io/arch",
     "kubernetes.io/os",
@@ -21,145 +34,148 @@ const LABELS: &[&str] = &[
     "topology.kubernetes.io/zone",
 ];
 
-/// Refuses a node that reaches beyond itself.
-pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Status> {
-    let Some(node) = node_of(request.user) else {
-        let unnamed = request.user.groups.iter().any(|group| group == "system:nodes")
-            && request.user.name.starts_with("system:node:");
-        return if unnamed { Err(request.forbidden("could not determine node from user")) } else { Ok(()) };
-    };
-    let refuse = |why: String| Err(request.forbidden(&why));
+/// Rejects a node's request for an object that does not belong to it. Requests from other users pass.
+pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<(), Status> {
+    let Some(node) = node_name(request.user) else { return Ok(()) };
+    let reject = |reason: String| Err(request.forbidden(&reason));
     match (request.group, request.resource, request.subresource) {
-        ("", "pods", side) => pods(request, node, side),
-        ("", "nodes", _) => nodes(request, node),
+        ("", "pods", _) => validate_pod(request, pods, node),
+        ("", "nodes", _) => validate_node(request, node),
         ("", "persistentvolumeclaims", "status") => match request.operation {
             Operation::Update => Ok(()),
-            _ => refuse(format!("node {node:?} may only update PVC status")),
+            _ => reject(format!("node {node:?} may only update PVC status")),
         },
-        ("", "serviceaccounts", "token") if request.operation == Operation::Create => token(request, node, reader),
+        ("", "serviceaccounts", "token") if request.operation == Operation::Create => {
+            validate_token_request(request, node, reader)
+        }
         ("coordination.k8s.io", "leases", _) => match request.operation {
             Operation::Create | Operation::Update | Operation::Delete => {
                 if request.namespace != "kube-node-lease" {
-                    return refuse("can only access leases in the \"kube-node-lease\" system namespace".to_owned());
+                    return reject("can only access leases in the \"kube-node-lease\" system namespace".to_owned());
                 }
-                let name = match request.object.as_deref() {
-                    Some(lease) if request.operation == Operation::Create => text(lease, "/metadata/name"),
-                    _ => request.name,
-                };
-                if name == node {
+                if object_name(request)? == node {
                     return Ok(());
                 }
-                refuse("can only access node lease with the same name as the requesting node".to_owned())
+                reject("can only access node lease with the same name as the requesting node".to_owned())
             }
             Operation::Connect => Ok(()),
         },
         ("storage.k8s.io", "csinodes", _) if request.operation != Operation::Connect => {
-            let name = match request.object.as_deref() {
-                Some(object) if request.operation == Operation::Create => text(object, "/metadata/name"),
-                _ => request.name,
-            };
-            if name == node {
+            if object_name(request)? == node {
                 return Ok(());
             }
-            refuse("can only access CSINode with the same name as the requesting node".to_owned())
+            reject("can only access CSINode with the same name as the requesting node".to_owned())
         }
         ("resource.k8s.io", "resourceslices", _) => {
             let slice = if request.operation == Operation::Delete { request.old } else { request.object.as_deref() };
-            if slice.is_none_or(|slice| text(slice, "/spec/nodeName") == node) {
+            let slice: Option<ResourceSlice> =
+                slice.map(|slice| request.decode(slice, typed::decode_without_metadata)).transpose()?;
+            if slice.is_none_or(|slice| slice.spec.node_name.unwrap_or_default() == node) {
                 return Ok(());
             }
-            let what = if request.operation == Operation::Create { "create" } else { "access" };
-            refuse(format!("can only {what} ResourceSlice with the same NodeName as the requesting node"))
+            let verb = if request.operation == Operation::Create { "create" } else { "access" };
+            reject(format!("can only {verb} ResourceSlice with the same NodeName as the requesting node"))
         }
         _ => Ok(()),
     }
 }
 
-fn pods(request: &Request<'_>, node: &str, side: &str) -> Result<(), Status> {
-    let refuse = |why: String| Err(request.forbidden(&why));
-    let object = request.object.as_deref();
-    let bound = |pod: Option<&Value>| pod.map(|pod| text(pod, "/spec/nodeName").to_owned()).unwrap_or_default();
-    match (request.operation, side) {
-        (Operation::Create, "") => create_pod(request, object, node),
-        (Operation::Delete, "") => {
-            if bound(request.old) == node {
-                return Ok(());
-            }
-            refuse(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
+/// Returns the name in the object for a creation, and the name in the URL otherwise.
+fn object_name(request: &Request<'_>) -> Result<String, Status> {
+    match request.object.as_deref() {
+        Some(object) if request.operation == Operation::Create => {
+            Ok(request.decode(object, typed::decode_metadata)?.name.unwrap_or_default())
         }
-        (Operation::Update, "status") => {
-            if bound(request.old) != node {
-                return refuse(format!(
-                    "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
-                ));
-            }
-            let labels = |pod: Option<&Value>| pod.and_then(|pod| pod.pointer("/metadata/labels")).cloned();
-            if labels(object).filter(|labels| labels.as_object().is_some_and(|labels| !labels.is_empty()))
-                != labels(request.old).filter(|labels| labels.as_object().is_some_and(|labels| !labels.is_empty()))
-            {
-                return refuse(format!("node {node:?} cannot update labels through pod status"));
-            }
-            Ok(())
-        }
-        // An eviction is judged when it deletes the pod.
-        (Operation::Create, "eviction") => Ok(()),
-        (Operation::Connect, _) => Ok(()),
-        (_, "") => refuse(format!("unexpected operation UPDATE, node {node:?} can only create and delete mirror pods")),
-        (_, other) => refuse(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed")),
+        _ => Ok(request.name.to_owned()),
     }
 }
 
-fn create_pod(request: &Request<'_>, pod: Option<&Value>, node: &str) -> Result<(), Status> {
-    let refuse = |why: String| Err(request.forbidden(&why));
-    let Some(pod) = pod else { return Ok(()) };
-    if text(pod, "/metadata/annotations/kubernetes.io~1config.mirror").is_empty() {
-        return refuse(format!(
+fn is_bound_to(pod: &PodView, node: &str) -> bool {
+    pod.spec.node_name.as_deref().unwrap_or_default() == node
+}
+
+fn validate_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Result<(), Status> {
+    let reject = |reason: String| Err(request.forbidden(&reason));
+    match (request.operation, request.subresource) {
+        (Operation::Create, "") => validate_mirror_pod(request, pods, node),
+        (Operation::Delete, "") => {
+            if pods.old_pod(request)?.is_some_and(|pod| is_bound_to(pod, node)) {
+                return Ok(());
+            }
+            reject(format!("node {node:?} can only delete pods with spec.nodeName set to itself"))
+        }
+        (Operation::Update, "status") => {
+            let Some(old) = pods.old_pod(request)?.filter(|pod| is_bound_to(pod, node)) else {
+                return reject(format!(
+                    "node {node:?} can only update pod status for pods with spec.nodeName set to itself"
+                ));
+            };
+            // Status updates are frequent, and no plugin reads their spec, so decode only the metadata.
+            let new = request.object.as_deref().map(|pod| request.decode(pod, typed::decode_metadata)).transpose()?;
+            if !changed_labels(&new.unwrap_or_default(), &old.metadata).is_empty() {
+                return reject(format!("node {node:?} cannot update labels through pod status"));
+            }
+            Ok(())
+        }
+        // An eviction is checked when it deletes the Pod.
+        (Operation::Create, "eviction") => Ok(()),
+        (Operation::Connect, _) => Ok(()),
+        (_, "") => reject(format!("unexpected operation UPDATE, node {node:?} can only create and delete mirror pods")),
+        (_, other) => reject(format!("unexpected pod subresource {other:?}, only 'status' and 'eviction' are allowed")),
+    }
+}
+
+fn validate_mirror_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Result<(), Status> {
+    let reject = |reason: String| Err(request.forbidden(&reason));
+    let (Some(pod), Some(pod_json)) = (pods.pod(request)?, request.object.as_deref()) else { return Ok(()) };
+    if pod.annotation(MIRROR_ANNOTATION).is_none_or(str::is_empty) {
+        return reject(format!(
             "pod does not have \"kubernetes.io/config.mirror\" annotation, node {node:?} can only create mirror pods"
         ));
     }
-    if text(pod, "/spec/nodeName") != node {
-        return refuse(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
+    if !is_bound_to(pod, node) {
+        return reject(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
     }
-    let owners = pod.pointer("/metadata/ownerReferences").and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-    match owners {
+    match pod.metadata.owner_references.as_deref().unwrap_or_default() {
         [] => {}
         [owner] => {
-            if (text(owner, "/apiVersion"), text(owner, "/kind")) != ("v1", "Node") || text(owner, "/name") != node {
-                return refuse(format!("node {node:?} can only create pods with an owner reference set to itself"));
+            if owner.api_version != "v1" || owner.kind != "Node" || owner.name != node {
+                return reject(format!("node {node:?} can only create pods with an owner reference set to itself"));
             }
-            if owner["controller"] != true {
-                return refuse(format!(
+            if owner.controller != Some(true) {
+                return reject(format!(
                     "node {node:?} can only create pods with an owner reference set to itself as a controller"
                 ));
             }
-            if owner["blockOwnerDeletion"] == true {
-                return refuse(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
+            if owner.block_owner_deletion == Some(true) {
+                return reject(format!("node {node:?} must not set blockOwnerDeletion on an owner reference"));
             }
         }
-        _ => return refuse(format!("node {node:?} can only create pods with a single owner reference set to itself")),
+        _ => return reject(format!("node {node:?} can only create pods with a single owner reference set to itself")),
     }
-    if let Some(what) = apis::object_reference(pod) {
-        return refuse(format!("node {node:?} can not create pods that reference {what}"));
+    if let Some(resource) = apis::object_reference(pod_json) {
+        return reject(format!("node {node:?} can not create pods that reference {resource}"));
     }
     Ok(())
 }
 
-fn nodes(request: &Request<'_>, node: &str) -> Result<(), Status> {
-    let refuse = |why: String| Err(request.forbidden(&why));
+fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
+    let reject = |reason: String| Err(request.forbidden(&reason));
     let object = request.object.as_deref();
     match request.operation {
         Operation::Create => {
             let Some(object) = object else { return Ok(()) };
-            let name = text(object, "/metadata/name");
+            let Node { metadata, spec, .. } = request.decode(object, typed::decode)?;
+            let name = metadata.name.as_deref().unwrap_or_default();
             if name != node {
-                return refuse(format!("node {node:?} is not allowed to create node {name:?}"));
+                return reject(format!("node {node:?} is not allowed to create node {name:?}"));
             }
-            if object.pointer("/spec/configSource").is_some_and(|source| !source.is_null()) {
-                return refuse(format!("node {node:?} is not allowed to create pods with a non-nil configSource"));
+            if spec.is_some_and(|spec| spec.config_source.is_some()) {
+                return reject(format!("node {node:?} is not allowed to create pods with a non-nil configSource"));
             }
-            let labels = restricted(&changed_labels(object, &Value::Null));
+            let labels = forbidden_labels(changed_labels(&metadata, &ObjectMeta::default()));
             if !labels.is_empty() {
-                return refuse(format!(
+                return reject(format!(
                     "node {node:?} is not allowed to set the following labels: {}",
                     labels.join(", ")
                 ));
@@ -168,87 +184,88 @@ fn nodes(request: &Request<'_>, node: &str) -> Result<(), Status> {
         }
         Operation::Update => {
             if request.name != node {
-                return refuse(format!("node {node:?} is not allowed to modify node {:?}", request.name));
+                return reject(format!("node {node:?} is not allowed to modify node {:?}", request.name));
             }
             let (Some(new), Some(old)) = (object, request.old) else { return Ok(()) };
-            let field = |node: &Value, pointer: &str| node.pointer(pointer).filter(|value| !value.is_null()).cloned();
-            if field(new, "/spec/configSource").is_some_and(|new| Some(new) != field(old, "/spec/configSource")) {
-                return refuse(format!(
+            let (new, old): (Node, Node) = (request.decode(new, typed::decode)?, request.decode(old, typed::decode)?);
+            let (new_spec, old_spec) = (new.spec.unwrap_or_default(), old.spec.unwrap_or_default());
+
+            if new_spec.config_source.is_some() && new_spec.config_source != old_spec.config_source {
+                return reject(format!(
                     "node {node:?} is not allowed to update configSource to a new non-nil configSource"
                 ));
             }
-            let empty =
-                |value: Option<Value>| value.filter(|value| value.as_array().is_none_or(|list| !list.is_empty()));
-            if empty(field(new, "/spec/taints")) != empty(field(old, "/spec/taints")) {
-                return refuse(format!("node {node:?} is not allowed to modify taints"));
+            if new_spec.taints.unwrap_or_default() != old_spec.taints.unwrap_or_default() {
+                return reject(format!("node {node:?} is not allowed to modify taints"));
             }
-            if field(new, "/metadata/ownerReferences") != field(old, "/metadata/ownerReferences") {
-                return refuse(format!("node {node:?} is not allowed to modify ownerReferences"));
+            if new.metadata.owner_references != old.metadata.owner_references {
+                return reject(format!("node {node:?} is not allowed to modify ownerReferences"));
             }
-            let labels = restricted(&changed_labels(new, old));
+            let labels = forbidden_labels(changed_labels(&new.metadata, &old.metadata));
             if !labels.is_empty() {
-                return refuse(format!("is not allowed to modify labels: {}", labels.join(", ")));
+                return reject(format!("is not allowed to modify labels: {}", labels.join(", ")));
             }
             Ok(())
         }
         Operation::Delete if request.name != node => {
-            refuse(format!("node {node:?} is not allowed to modify node {:?}", request.name))
+            reject(format!("node {node:?} is not allowed to modify node {:?}", request.name))
         }
         _ => Ok(()),
     }
 }
 
-/// Labels that differ between two objects.
-fn changed_labels(new: &Value, old: &Value) -> Vec<String> {
-    let labels =
-        |object: &Value| object.pointer("/metadata/labels").and_then(Value::as_object).cloned().unwrap_or_default();
-    let (new, old) = (labels(new), labels(old));
-    let mut changed: Vec<String> =
-        new.iter().filter(|(key, value)| old.get(*key) != Some(value)).map(|(key, _)| key.clone()).collect();
-    changed.extend(old.keys().filter(|key| !new.contains_key(*key)).cloned());
-    changed.sort();
-    changed
+/// Returns the sorted keys of the labels that were added, removed or changed.
+fn changed_labels(new: &ObjectMeta, old: &ObjectMeta) -> BTreeSet<String> {
+    let empty = BTreeMap::new();
+    let (new, old) = (new.labels.as_ref().unwrap_or(&empty), old.labels.as_ref().unwrap_or(&empty));
+    new.keys().chain(old.keys()).filter(|key| new.get(*key) != old.get(*key)).cloned().collect()
 }
 
-/// Those of the labels that a node may not set on itself.
-fn restricted(labels: &[String]) -> Vec<String> {
-    let is_restricted = |label: &&String| {
+/// Filters `labels` down to those that a kubelet may not set on its Node.
+fn forbidden_labels(labels: impl IntoIterator<Item = String>) -> Vec<String> {
+    let is_forbidden = |label: &String| {
         let domain = label.split_once('/').map_or("", |(domain, _)| domain);
-        let within = |wanted: &str| domain == wanted || domain.ends_with(&format!(".{wanted}"));
-        if within("node-restriction.kubernetes.io") {
+        let is_under = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
+        if is_under("node-restriction.kubernetes.io") {
             return true;
         }
-        if !within("kubernetes.io") && !within("k8s.io") {
+        if !is_under("kubernetes.io") && !is_under("k8s.io") {
             return false;
         }
-        !LABELS.contains(&label.as_str()) && !within("kubelet.kubernetes.io") && !within("node.kubernetes.io")
+        !KUBELET_LABELS.contains(&label.as_str())
+            && !is_under("kubelet.kubernetes.io")
+            && !is_under("node.kubernetes.io")
     };
-    labels.iter().filter(is_restricted).cloned().collect()
+    labels.into_iter().filter(is_forbidden).collect()
 }
 
-/// A node asks for tokens of its own pods only.
-fn token(request: &Request<'_>, node: &str, reader: &dyn ObjectReader) -> Result<(), Status> {
-    let refuse = |why: &str| Err(request.forbidden(why));
-    let Some(review) = request.object.as_deref() else { return Ok(()) };
-    let bound = review.pointer("/spec/boundObjectRef").filter(|bound| bound.is_object());
-    let Some(bound) = bound else { return refuse(&format!("node requested token not bound to a pod: {node:?}")) };
-    if (text(bound, "/apiVersion"), text(bound, "/kind")) != ("v1", "Pod") || text(bound, "/name").is_empty() {
-        return refuse("node requested token not bound to a pod");
-    }
-    if text(bound, "/uid").is_empty() {
-        return refuse("node requested token with a pod binding without a uid");
-    }
-    let name = text(bound, "/name");
-    let Some(pod) = reader.get("", "pods", request.namespace, name) else {
-        return Err(Status::not_found(&apimachinery::status::GroupResource::new("", "pods"), name));
+/// A kubelet may request only tokens that are bound to one of its own Pods.
+fn validate_token_request(request: &Request<'_>, node: &str, reader: &dyn ObjectReader) -> Result<(), Status> {
+    let reject = |reason: &str| Err(request.forbidden(reason));
+    let Some(object) = request.object.as_deref() else { return Ok(()) };
+    let TokenRequest { spec, .. } = request.decode(object, typed::decode_without_metadata)?;
+    let Some(bound) = spec.and_then(|spec| spec.bound_object_ref) else {
+        return reject(&format!("node requested token not bound to a pod: {node:?}"));
     };
-    if text(&pod, "/metadata/uid") != text(bound, "/uid") {
-        return refuse(
+    let name = bound.name.as_deref().unwrap_or_default();
+    if bound.api_version.as_deref() != Some("v1") || bound.kind.as_deref() != Some("Pod") || name.is_empty() {
+        return reject("node requested token not bound to a pod");
+    }
+    if bound.uid.as_deref().is_none_or(str::is_empty) {
+        return reject("node requested token with a pod binding without a uid");
+    }
+
+    let Some(pod) = reader.get("", "pods", request.namespace, name) else {
+        return Err(Status::not_found(&GroupResource::new("", "pods"), name));
+    };
+    let pod = request.decode(&pod, PodView::decode)?;
+    if pod.metadata.uid != bound.uid {
+        return reject(
             "the UID in the bound object reference does not match the UID in record. The object might have been deleted and then recreated",
         );
     }
-    if text(&pod, "/spec/nodeName") != node {
-        return refuse("node requested token bound to a pod scheduled on a different node");
+    if !is_bound_to(&pod, node) {
+        return reject("node requested token bound to a pod scheduled on a different node");
     }
     Ok(())
 }
@@ -258,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_sets_only_the_labels_that_are_its_own() {
+    fn kubelet_may_set_only_allowed_labels() {
         let labels = [
             "kubernetes.io/hostname",
             "a/b",
@@ -267,6 +284,6 @@ mod tests {
             "node-restriction.kubernetes.io/z",
         ]
         .map(str::to_owned);
-        assert_eq!(restricted(&labels), ["kubernetes.io/evil", "node-restriction.kubernetes.io/z"]);
+        assert_eq!(forbidden_labels(labels), ["kubernetes.io/evil", "node-restriction.kubernetes.io/z"]);
     }
 }

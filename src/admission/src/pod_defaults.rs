@@ -1,19 +1,21 @@
-//! `DefaultTolerationSeconds` and `TaintNodesByCondition`: what every pod tolerates for a while, and what every new
+//! The `DefaultTolerationSeconds` and `TaintNodesByCondition` plugins: Pods tolerate a not-ready or unreachable node
+//! for five minutes, and new Nodes are tainted as not ready.
 //! node repels until it is ready.
 
+use apimachinery::json::str_field;
 use serde_json::{Value, json};
 
-use crate::{Request, text};
+use crate::Request;
 
-/// How long a pod stays on a node that is lost, in seconds.
-const SECONDS: i64 = 300;
+/// How long a Pod stays bound to a not-ready or unreachable node.
+const TOLERATION_SECONDS: i64 = 300;
 
-/// Adds the tolerations and taints.
+/// Adds the default tolerations to a Pod, or the not-ready taint to a new Node.
 pub fn admit(request: &mut Request<'_>) {
     if request.creates("nodes")
         && let Some(node) = request.object.as_deref_mut()
     {
-        add(node, "taints", &json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}));
+        append_to_spec(node, "taints", &json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}));
     }
     let changes_pod = request.group.is_empty() && request.resource == "pods" && request.subresource.is_empty();
     if !changes_pod {
@@ -22,18 +24,17 @@ pub fn admit(request: &mut Request<'_>) {
     let Some(pod) = request.object.as_deref_mut() else { return };
     for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
         let tolerated = pod["spec"]["tolerations"].as_array().into_iter().flatten().any(|toleration| {
-            let (own, effect) = (text(toleration, "/key"), text(toleration, "/effect"));
-            (own == key || own.is_empty()) && matches!(effect, "" | "NoExecute")
+            let (tolerated_key, effect) = (str_field(toleration, "key"), str_field(toleration, "effect"));
+            (tolerated_key == key || tolerated_key.is_empty()) && matches!(effect, "" | "NoExecute")
         });
         if !tolerated {
-            let toleration =
-                json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": SECONDS});
-            add(pod, "tolerations", &toleration);
+            let toleration = json!({"key": key, "operator": "Exists", "effect": "NoExecute", "tolerationSeconds": TOLERATION_SECONDS});
+            append_to_spec(pod, "tolerations", &toleration);
         }
     }
 }
 
-fn add(object: &mut Value, list: &str, item: &Value) {
+fn append_to_spec(object: &mut Value, list: &str, item: &Value) {
     if object["spec"].is_null() {
         object["spec"] = json!({});
     }

@@ -1,32 +1,34 @@
-//! `PodTopologyLabels`: a pod that is made on a node carries the labels that say where the node is. (One that the scheduler binds gets
+//! The `PodTopologyLabels` plugin: a Pod that is created with `spec.nodeName` gets its node's zone and region labels. A
+//! Pod that the scheduler binds gets them at binding time instead.
 //! them then.)
 
+use apimachinery::json::str_at;
 use auth::ObjectReader;
 use serde_json::{Value, json};
 
-use crate::{Request, text};
+use crate::Request;
 
-const LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
+const TOPOLOGY_LABELS: [&str; 2] = ["topology.kubernetes.io/zone", "topology.kubernetes.io/region"];
 
-/// Adds them, over what the pod says itself.
+/// Copies the node's topology labels to a new Pod, overwriting the Pod's own values.
 pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     if !request.creates("pods") {
         return;
     }
     let Some(pod) = request.object.as_deref_mut() else { return };
-    let name = text(pod, "/spec/nodeName");
+    let name = str_at(pod, "/spec/nodeName");
     if name.is_empty() {
         return;
     }
     let Some(node) = reader.get("", "nodes", "", name) else { return };
     let labels = node.pointer("/metadata/labels").and_then(Value::as_object);
-    let told = labels.into_iter().flatten().filter(|(key, _)| LABELS.contains(&key.as_str()));
-    for (key, value) in told {
-        let own = &mut pod["metadata"]["labels"];
-        if !own.is_object() {
-            *own = json!({});
+    let topology = labels.into_iter().flatten().filter(|(key, _)| TOPOLOGY_LABELS.contains(&key.as_str()));
+    for (key, value) in topology {
+        let pod_labels = &mut pod["metadata"]["labels"];
+        if !pod_labels.is_object() {
+            *pod_labels = json!({});
         }
-        own[key.as_str()] = value.clone();
+        pod_labels[key.as_str()] = value.clone();
     }
 }
 
@@ -52,12 +54,12 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_made_on_a_node_is_where_the_node_is() {
+    fn pod_created_on_node_gets_its_topology_labels() {
         let labels = json!({"topology.kubernetes.io/zone": "z1", "topology.kubernetes.io/region": "r", "other": "x"});
         let nodes = Nodes(json!({"metadata": {"name": "n", "labels": labels}}));
-        let labelled = |operation: Operation, node: &str| {
-            let own = json!({"app": "a", "topology.kubernetes.io/zone": "mine"});
-            let mut pod = json!({"metadata": {"labels": own}, "spec": {"nodeName": node}});
+        let labels_after_admission = |operation: Operation, node: &str| {
+            let pod_labels = json!({"app": "a", "topology.kubernetes.io/zone": "mine"});
+            let mut pod = json!({"metadata": {"labels": pod_labels}, "spec": {"nodeName": node}});
             let user = UserInfo::default();
             let mut request = Request {
                 user: &user,
@@ -77,13 +79,17 @@ mod tests {
             admit(&mut request, &nodes);
             pod["metadata"]["labels"].take()
         };
-        let own = json!({"app": "a", "topology.kubernetes.io/zone": "mine"});
+        let pod_labels = json!({"app": "a", "topology.kubernetes.io/zone": "mine"});
         assert_eq!(
-            labelled(Operation::Create, "n"),
+            labels_after_admission(Operation::Create, "n"),
             json!({"app": "a", "topology.kubernetes.io/zone": "z1", "topology.kubernetes.io/region": "r"})
         );
-        assert_eq!(labelled(Operation::Create, ""), own, "the scheduler will say where");
-        assert_eq!(labelled(Operation::Create, "gone"), own);
-        assert_eq!(labelled(Operation::Update, "n"), own);
+        assert_eq!(
+            labels_after_admission(Operation::Create, ""),
+            pod_labels,
+            "an unscheduled Pod is labelled at binding time"
+        );
+        assert_eq!(labels_after_admission(Operation::Create, "deleted"), pod_labels);
+        assert_eq!(labels_after_admission(Operation::Update, "n"), pod_labels);
     }
 }

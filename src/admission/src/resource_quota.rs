@@ -1,12 +1,14 @@
-//! `ResourceQuota`: how much of what a namespace may hold.
+//! The `ResourceQuota` plugin: limits the total resource usage of a namespace.
 //!
-//! A request that is let in is charged: what it uses is added to the quota's status. The caller writes the charges in the
-//! transaction that writes the object and requires the quotas to be those that were read, so that two requests can never
-//! share the last of something.
+//! An admitted request is charged by adding its usage to the quota's status. The caller commits the charges in the same
+//! transaction as the object, conditional on each quota's `resourceVersion`, so two requests can never both take the
+//! last unit of a resource.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use apimachinery::{
+    json::str_field,
+    meta,
     pod_resources::{self, Resources, containers},
     quantity::Quantity,
     quota_scopes::in_scope,
@@ -16,53 +18,55 @@ use apimachinery::{
 use auth::ObjectReader;
 use serde_json::Value;
 
-use crate::{Operation, Request, text};
+use crate::{Operation, Request};
 
-/// A quota with what a request adds to it.
+/// A ResourceQuota update to commit together with the admitted object.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Charge {
-    /// The quota with its new status; its `resourceVersion` is the one that was read.
+    /// The quota with its new `status.used`. Its `resourceVersion` is the one that was read.
     pub quota: Value,
 }
 
-/// Resources of pods of which every container must say how much it wants where they are limited.
-const EXPLICIT: [&str; 6] = ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
+/// If a quota limits one of these resources, every container must specify it.
+const REQUIRED_RESOURCES: [&str; 6] =
+    ["cpu", "limits.cpu", "limits.memory", "memory", "requests.cpu", "requests.memory"];
 
-/// What a request adds to the quotas of its namespace.
+/// Computes the request's charges against the quotas of its namespace.
 ///
 /// # Errors
-/// 403 when a quota has not enough left.
+/// Returns 403 if the request would exceed a quota.
 pub fn charges(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Vec<Charge>, Status> {
     let Some(object) = request.object.as_deref() else { return Ok(Vec::new()) };
-    if request.namespace.is_empty() || !is_counted(request) {
+    if request.namespace.is_empty() || !can_increase_usage(request) {
         return Ok(Vec::new());
     }
     let quotas = reader.list("", "resourcequotas", Some(request.namespace));
     if quotas.is_empty() {
         return Ok(Vec::new());
     }
-    let mut added = usage(request.group, request.resource, object);
+    let mut delta = usage(request.group, request.resource, object);
     if let Some(old) = request.old.filter(|_| request.operation == Operation::Update) {
         for (name, before) in usage(request.group, request.resource, old) {
-            added.entry(name).or_insert_with(Quantity::zero).sub(&before);
+            delta.entry(name).or_insert_with(Quantity::zero).sub(&before);
         }
     }
-    if let Some(negative) = joined(added.iter().filter(|(_, amount)| amount.sign() < 0).map(|(name, _)| name.as_str()))
+    if let Some(negative) =
+        join_names(delta.iter().filter(|(_, quantity)| quantity.sign() < 0).map(|(name, _)| name.as_str()))
         && request.operation == Operation::Create
     {
         return Err(request.forbidden(&format!("quota usage is negative for resource(s): {negative}")));
     }
     let mut charges = Vec::new();
     for quota in quotas {
-        if let Some(charge) = charge(request, object, &quota, &added)? {
+        if let Some(charge) = charge(request, object, &quota, &delta)? {
             charges.push(charge);
         }
     }
     Ok(charges)
 }
 
-/// Whether the operation can use more of anything.
-fn is_counted(request: &Request<'_>) -> bool {
+/// Returns whether the operation can increase quota usage.
+fn can_increase_usage(request: &Request<'_>) -> bool {
     match (request.group, request.resource, request.subresource) {
         ("", "pods", "resize") => request.operation == Operation::Update,
         ("", "services" | "persistentvolumeclaims", "") => {
@@ -73,15 +77,15 @@ fn is_counted(request: &Request<'_>) -> bool {
     }
 }
 
-fn joined<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
+fn join_names<'a>(names: impl Iterator<Item = &'a str>) -> Option<String> {
     let names: Vec<&str> = names.collect();
     (!names.is_empty()).then(|| names.join(","))
 }
 
-fn shown(amounts: &Resources, of: &[&String]) -> String {
+fn format_quantities(quantities: &Resources, names: &[&String]) -> String {
     let zero = Quantity::zero();
     let parts: Vec<String> =
-        of.iter().map(|name| format!("{name}={}", amounts.get(*name).unwrap_or(&zero).canonical())).collect();
+        names.iter().map(|name| format!("{name}={}", quantities.get(*name).unwrap_or(&zero).canonical())).collect();
     parts.join(",")
 }
 
@@ -89,61 +93,62 @@ fn charge(
     request: &Request<'_>,
     object: &Value,
     quota: &Arc<Value>,
-    added: &Resources,
+    delta: &Resources,
 ) -> Result<Option<Charge>, Status> {
     let hard = pod_resources::read(quota.pointer("/status/hard"));
-    let concerned: Vec<&String> = hard.keys().filter(|name| concerns(request, name)).collect();
-    if concerned.is_empty() || !in_scope(request.group, request.resource, object, quota) {
+    let matching: Vec<&String> = hard.keys().filter(|name| applies_to(request, name)).collect();
+    if matching.is_empty() || !in_scope(request.group, request.resource, object, quota) {
         return Ok(None);
     }
-    let name = text(quota, "/metadata/name");
+    let name = meta::name(quota);
     if request.group.is_empty()
         && request.resource == "pods"
-        && let Some(missing) = unspecified(object, &concerned)
+        && let Some(missing) = missing_requirements(object, &matching)
     {
         return Err(request.forbidden(&format!("failed quota: {name}: must specify {missing}")));
     }
     let mut used = pod_resources::read(quota.pointer("/status/used"));
-    if let Some(unknown) = joined(concerned.iter().filter(|name| !used.contains_key(**name)).map(|name| name.as_str()))
+    if let Some(unknown) =
+        join_names(matching.iter().filter(|name| !used.contains_key(**name)).map(|name| name.as_str()))
     {
         return Err(request.forbidden(&format!("status unknown for quota: {name}, resources: {unknown}")));
     }
-    let wanted: Resources = added
+    let requested: Resources = delta
         .iter()
-        .filter(|(name, amount)| hard.contains_key(*name) && !amount.is_zero())
-        .map(|(name, amount)| (name.clone(), amount.clone()))
+        .filter(|(name, quantity)| hard.contains_key(*name) && !quantity.is_zero())
+        .map(|(name, quantity)| (name.clone(), quantity.clone()))
         .collect();
-    if wanted.is_empty() {
+    if requested.is_empty() {
         return Ok(None);
     }
     let before = used.clone();
-    pod_resources::add(&mut used, &wanted);
+    pod_resources::add(&mut used, &requested);
     let exceeded: Vec<&String> =
-        wanted.keys().filter(|name| wanted[*name].sign() > 0 && used[*name] > hard[*name]).collect();
+        requested.keys().filter(|name| requested[*name].sign() > 0 && used[*name] > hard[*name]).collect();
     if !exceeded.is_empty() {
-        let why = format!(
+        let reason = format!(
             "exceeded quota: {name}, requested: {}, used: {}, limited: {}",
-            shown(&wanted, &exceeded),
-            shown(&before, &exceeded),
-            shown(&hard, &exceeded)
+            format_quantities(&requested, &exceeded),
+            format_quantities(&before, &exceeded),
+            format_quantities(&hard, &exceeded)
         );
-        return Err(request.forbidden(&why));
+        return Err(request.forbidden(&reason));
     }
     let mut quota = (**quota).clone();
-    for name in wanted.keys() {
+    for name in requested.keys() {
         quota["status"]["used"][name.as_str()] = used[name].canonical().into();
     }
     Ok(Some(Charge { quota }))
 }
 
-/// The name under which all objects of a resource are counted.
-fn count_of(request: &Request<'_>) -> String {
+/// Returns the object count quota name (`count/RESOURCE.GROUP`) of the request's resource.
+fn object_count_name(request: &Request<'_>) -> String {
     format!("count/{}", GroupResource::new(request.group, request.resource))
 }
 
-/// Whether a limit of this name is about the request's resource.
-fn concerns(request: &Request<'_>, name: &str) -> bool {
-    if name == count_of(request) {
+/// Returns whether the quota resource `name` applies to the request's API resource.
+fn applies_to(request: &Request<'_>, name: &str) -> bool {
+    if name == object_count_name(request) {
         return true;
     }
     match (request.group, request.resource) {
@@ -152,8 +157,8 @@ fn concerns(request: &Request<'_>, name: &str) -> bool {
                 || name.starts_with("hugepages-")
                 || name
                     .strip_prefix("limits.")
-                    .is_some_and(|what| matches!(what, "cpu" | "memory" | "ephemeral-storage"))
-                || name.strip_prefix("requests.").is_some_and(|what| what != "storage")
+                    .is_some_and(|resource| matches!(resource, "cpu" | "memory" | "ephemeral-storage"))
+                || name.strip_prefix("requests.").is_some_and(|resource| resource != "storage")
         }
         ("", "services") => matches!(name, "services" | "services.nodeports" | "services.loadbalancers"),
         ("", "persistentvolumeclaims") => {
@@ -165,17 +170,17 @@ fn concerns(request: &Request<'_>, name: &str) -> bool {
     }
 }
 
-/// What containers do not say although it is limited.
-fn unspecified(pod: &Value, limited: &[&String]) -> Option<String> {
+/// Describes the requests and limits that the quota requires but containers omit.
+fn missing_requirements(pod: &Value, limited: &[&String]) -> Option<String> {
     let mut missing: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-    for name in EXPLICIT.iter().filter(|name| limited.iter().any(|limited| limited.as_str() == **name)) {
-        let (side, resource) = name.split_once('.').unwrap_or(("requests", name));
-        if pod.pointer(&format!("/spec/resources/{side}/{resource}")).is_some() {
+    for name in REQUIRED_RESOURCES.iter().filter(|name| limited.iter().any(|limited| limited.as_str() == **name)) {
+        let (requirement, resource) = name.split_once('.').unwrap_or(("requests", name));
+        if pod.pointer(&format!("/spec/resources/{requirement}/{resource}")).is_some() {
             continue;
         }
         for container in containers(pod, "containers").chain(containers(pod, "initContainers")) {
-            if container.pointer(&format!("/resources/{side}/{resource}")).is_none() {
-                missing.entry(name).or_default().push(text(container, "/name"));
+            if container.pointer(&format!("/resources/{requirement}/{resource}")).is_none() {
+                missing.entry(name).or_default().push(str_field(container, "name"));
             }
         }
     }
@@ -196,9 +201,9 @@ mod tests {
 
     use super::*;
 
-    struct One(Value);
+    struct SingleQuota(Value);
 
-    impl ObjectReader for One {
+    impl ObjectReader for SingleQuota {
         fn get(&self, _: &str, _: &str, _: &str, _: &str) -> Option<Arc<Value>> {
             None
         }
@@ -208,14 +213,14 @@ mod tests {
     }
 
     #[test]
-    fn a_quota_is_charged_until_it_is_full() {
+    fn charges_quota_until_exceeded() {
         let quota = |used: &str| {
-            One(json!({"metadata": {"name": "q"}, "status": {
+            SingleQuota(json!({"metadata": {"name": "q"}, "status": {
                 "hard": {"configmaps": "3", "requests.cpu": "1", "services.nodeports": "0", "pods": "1"},
                 "used": {"configmaps": used, "requests.cpu": "0", "services.nodeports": "0", "pods": "0"}}}))
         };
         let user = UserInfo::default();
-        let ask = |resource: &'static str, mut object: Value, used: &str| {
+        let admit = |resource: &'static str, mut object: Value, used: &str| {
             let request = Request {
                 user: &user,
                 operation: Operation::Create,
@@ -233,11 +238,11 @@ mod tests {
             };
             charges(&request, &quota(used)).map_err(|status| status.message)
         };
-        let charged = ask("configmaps", json!({}), "2").unwrap();
+        let charged = admit("configmaps", json!({}), "2").unwrap();
         assert_eq!(charged[0].quota["status"]["used"]["configmaps"], "3");
         let container =
             |requests: Value| json!({"spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]}});
-        for (resource, object, why) in [
+        for (resource, object, reason) in [
             (
                 "configmaps",
                 json!({}),
@@ -260,8 +265,8 @@ mod tests {
                 "exceeded quota: q, requested: services.nodeports=1, used: services.nodeports=0, limited: services.nodeports=0",
             ),
         ] {
-            assert_eq!(ask(resource, object, "3").unwrap_err(), format!("{resource} \"x\" is forbidden: {why}"));
+            assert_eq!(admit(resource, object, "3").unwrap_err(), format!("{resource} \"x\" is forbidden: {reason}"));
         }
-        assert_eq!(ask("secrets", json!({}), "3").unwrap(), []);
+        assert_eq!(admit("secrets", json!({}), "3").unwrap(), []);
     }
 }

@@ -1,84 +1,91 @@
-//! `RuntimeClass`: a pod's runtime class exists, and brings its overhead and where its nodes are.
+//! The `RuntimeClass` plugin: a Pod's RuntimeClass must exist, and supplies its overhead, node selector and tolerations.
 
-use apimachinery::status::Status;
+use std::collections::BTreeMap;
+
+use apimachinery::{quantity::Quantity, status::Status, typed};
 use auth::ObjectReader;
-use serde_json::{Value, json};
+use k8s_openapi::{
+    api::{
+        core::v1::PodSpec,
+        node::v1::{RuntimeClass, Scheduling},
+    },
+    apimachinery::pkg::api::resource,
+};
+use serde_json::json;
 
-use apimachinery::pod_resources::read;
+use crate::{Request, pod_cache::PodCache};
 
-use crate::{Request, text};
-
-fn class_of(
+/// Returns `None` if the Pod names no RuntimeClass, and an error if it names one that does not exist.
+fn runtime_class(
     request: &Request<'_>,
-    pod: &Value,
+    spec: &PodSpec,
     reader: &dyn ObjectReader,
-) -> Result<Option<std::sync::Arc<Value>>, Status> {
-    let name = text(pod, "/spec/runtimeClassName");
-    if name.is_empty() {
-        return Ok(None);
-    }
-    let class = reader.get("node.k8s.io", "runtimeclasses", "", name);
-    if class.is_none() {
+) -> Result<Option<RuntimeClass>, Status> {
+    let Some(name) = spec.runtime_class_name.as_deref().filter(|name| !name.is_empty()) else { return Ok(None) };
+    let Some(class) = reader.get("node.k8s.io", "runtimeclasses", "", name) else {
         return Err(request.forbidden(&format!("pod rejected: RuntimeClass {name:?} not found")));
-    }
-    Ok(class)
+    };
+    request.decode(&class, typed::decode_without_metadata).map(Some)
 }
 
-/// Sets what the class says.
-pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) -> Result<(), Status> {
+/// Parses the quantities so that they compare by value (`1024` equals `1Ki`).
+fn parse_quantities(resources: &BTreeMap<String, resource::Quantity>) -> BTreeMap<&String, Quantity> {
+    resources.iter().filter_map(|(name, quantity)| Some((name, quantity.0.parse().ok()?))).collect()
+}
+
+/// Merges the RuntimeClass into a new Pod, and rejects a Pod that conflicts with it.
+pub fn admit(request: &mut Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<(), Status> {
     if !request.creates("pods") {
         return Ok(());
     }
-    let Some(pod) = request.object.as_deref() else { return Ok(()) };
-    let Some(class) = class_of(request, pod, reader)? else { return Ok(()) };
-    if let Some(overhead) = class.pointer("/overhead/podFixed").filter(|overhead| overhead.is_object()) {
-        let given = pod.pointer("/spec/overhead").filter(|given| given.is_object());
-        if given.is_some_and(|given| read(Some(given)) != read(Some(overhead))) {
-            return Err(request.forbidden("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"));
-        }
+    let Some(spec) = pods.pod(request)?.map(|pod| &pod.spec) else { return Ok(()) };
+    let Some(class) = runtime_class(request, spec, reader)? else { return Ok(()) };
+    let overhead = class.overhead.and_then(|overhead| overhead.pod_fixed);
+    let Scheduling { node_selector, tolerations } = class.scheduling.unwrap_or_default();
+
+    if let (Some(expected), Some(actual)) = (&overhead, &spec.overhead)
+        && parse_quantities(expected) != parse_quantities(actual)
+    {
+        return Err(request.forbidden("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"));
     }
-    let selector = class.pointer("/scheduling/nodeSelector").and_then(Value::as_object);
-    for (key, value) in selector.into_iter().flatten() {
-        let given = &pod["spec"]["nodeSelector"][key.as_str()];
-        if !given.is_null() && given != value {
-            let (class, pod) = (value.as_str().unwrap_or_default(), given.as_str().unwrap_or_default());
-            let why = format!(
-                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {class}; pod.spec.nodeSelector[{key}] = {pod}"
+    for (key, expected) in node_selector.iter().flatten() {
+        if let Some(actual) = spec.node_selector.as_ref().and_then(|selector| selector.get(key))
+            && actual != expected
+        {
+            let reason = format!(
+                "conflict: runtimeClass.scheduling.nodeSelector[{key}] = {expected}; pod.spec.nodeSelector[{key}] = {actual}"
             );
-            return Err(request.forbidden(&why));
+            return Err(request.forbidden(&reason));
         }
     }
+
     let Some(pod) = request.object.as_deref_mut() else { return Ok(()) };
-    if let Some(overhead) = class.pointer("/overhead/podFixed").filter(|overhead| overhead.is_object()) {
-        pod["spec"]["overhead"] = overhead.clone();
+    if let Some(overhead) = overhead {
+        pod["spec"]["overhead"] = json!(overhead);
     }
-    for (key, value) in selector.into_iter().flatten() {
-        if !pod["spec"]["nodeSelector"].is_object() {
-            pod["spec"]["nodeSelector"] = json!({});
-        }
-        pod["spec"]["nodeSelector"][key.as_str()] = value.clone();
+    for (key, value) in node_selector.into_iter().flatten() {
+        pod["spec"]["nodeSelector"][key] = value.into();
     }
-    for toleration in class.pointer("/scheduling/tolerations").and_then(Value::as_array).into_iter().flatten() {
+    for toleration in tolerations.iter().flatten().map(|toleration| json!(toleration)) {
         match pod["spec"]["tolerations"].as_array_mut() {
-            Some(tolerations) if tolerations.contains(toleration) => {}
-            Some(tolerations) => tolerations.push(toleration.clone()),
+            Some(existing) if existing.contains(&toleration) => {}
+            Some(existing) => existing.push(toleration),
             None => pod["spec"]["tolerations"] = json!([toleration]),
         }
     }
     Ok(())
 }
 
-/// Refuses an overhead that is not the class's.
-pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Status> {
+/// Rejects a new Pod that sets an overhead although its RuntimeClass defines none.
+pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<(), Status> {
     if !request.creates("pods") {
         return Ok(());
     }
-    let Some(pod) = request.object.as_deref() else { return Ok(()) };
-    let class = class_of(request, pod, reader)?;
-    let defined = class.as_ref().and_then(|class| class.pointer("/overhead/podFixed")).is_some();
-    if pod.pointer("/spec/overhead").is_some_and(Value::is_object) && !defined {
-        let why = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
-        return Err(request.forbidden(why));
+    let Some(pod) = pods.pod(request)? else { return Ok(()) };
+    let class_overhead = runtime_class(request, &pod.spec, reader)?.and_then(|class| class.overhead?.pod_fixed);
+    if pod.spec.overhead.is_some() && class_overhead.is_none() {
+        let reason = "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead";
+        return Err(request.forbidden(reason));
     }
     Ok(())
 }

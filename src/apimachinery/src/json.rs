@@ -36,6 +36,11 @@ pub fn strs_at<'a>(object: &'a Value, pointer: &str) -> impl Iterator<Item = &'a
     array_at(object, pointer).iter().filter_map(Value::as_str)
 }
 
+/// Like [`strs_at`], but returns owned strings.
+pub fn string_vec_at(object: &Value, pointer: &str) -> Vec<String> {
+    strs_at(object, pointer).map(str::to_owned).collect()
+}
+
 fn resolve<'a>(object: &'a Value, pointer: &str) -> Option<&'a Value> {
     // A field name passed by mistake would silently resolve to nothing.
     debug_assert!(pointer.is_empty() || pointer.starts_with('/'), "{pointer:?} is not a JSON pointer");

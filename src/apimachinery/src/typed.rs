@@ -46,6 +46,14 @@ pub fn decode_metadata(object: &Value) -> Result<ObjectMeta, DecodeError> {
     }
 }
 
+/// Decodes only `spec`, leaving the fields in `skipped` unset.
+///
+/// # Errors
+/// Fails if `spec` is missing or a decoded field has the wrong type.
+pub fn decode_spec_except<S: DeserializeOwned>(object: &Value, skipped: &[&str]) -> Result<S, DecodeError> {
+    decode_except(&object["spec"], skipped, "spec")
+}
+
 /// Decodes only `status`. A missing status is empty.
 ///
 /// # Errors

@@ -1,15 +1,15 @@
-//! What exists in a cluster before anyone adds to it: roles and bindings, priority classes, flow control.
+//! The objects that every new cluster starts with: RBAC roles and bindings, PriorityClasses and flow control.
 
 use serde_json::Value;
 
-/// Kubernetes' own, as kube-apiserver makes them.
-const KUBERNETES: &str = include_str!("../data/bootstrap-objects.json");
-/// Ours, called `coracle:…`: what machines that join may do, what all nodes may know, what a controller of our own may, and that
-/// whoever sees pods sees what they use.
-const OWN: &str = include_str!("../data/own-objects.json");
+/// The objects that kube-apiserver creates.
+const UPSTREAM_OBJECTS: &str = include_str!("../data/bootstrap-objects.json");
+/// Coracle's additions, all named `coracle:…`. They cover joining hosts, data that every node may read, Coracle's own
+/// controllers, and Pod metrics for users who can view Pods.
+const CORACLE_OBJECTS: &str = include_str!("../data/own-objects.json");
 
-/// The resources of the documents with the version and kind of each. Namespaces and the Service `kubernetes` are not
-/// here: the API server makes them with addresses of its own.
+/// The top-level keys of both documents, each with the `apiVersion` and `kind` of its items. Namespaces and the
+/// `kubernetes` Service are absent because the API server creates them itself, with its own IPs.
 const KINDS: &[(&str, &str, &str)] = &[
     ("clusterroles", "rbac.authorization.k8s.io/v1", "ClusterRole"),
     ("clusterrolebindings", "rbac.authorization.k8s.io/v1", "ClusterRoleBinding"),
@@ -20,11 +20,11 @@ const KINDS: &[(&str, &str, &str)] = &[
     ("flowschemas", "flowcontrol.apiserver.k8s.io/v1", "FlowSchema"),
 ];
 
-/// The objects, each with its kind and version.
+/// Returns all bootstrap objects, with `apiVersion` and `kind` filled in.
 pub fn objects() -> Vec<Value> {
     let mut objects = Vec::new();
-    for document in [KUBERNETES, OWN] {
-        let mut document: Value = serde_json::from_str(document).expect("the embedded document is JSON");
+    for document in [UPSTREAM_OBJECTS, CORACLE_OBJECTS] {
+        let mut document: Value = serde_json::from_str(document).expect("embedded document is valid JSON");
         for (resource, api_version, kind) in KINDS {
             let Value::Array(items) = document[*resource].take() else { continue };
             objects.extend(items.into_iter().map(|mut object| {
@@ -42,7 +42,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_roles_of_a_cluster_are_there() {
+    fn default_roles_and_priority_classes_exist() {
         let objects = objects();
         let has = |kind: &str, name: &str| {
             objects.iter().any(|object| object["kind"] == kind && object["metadata"]["name"] == name)
@@ -52,12 +52,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_ours_says_so_and_binds_roles_that_exist() {
-        let document: Value = serde_json::from_str(OWN).expect("JSON");
+    fn coracle_objects_are_prefixed_and_bind_existing_roles() {
+        let document: Value = serde_json::from_str(CORACLE_OBJECTS).expect("JSON");
         let all = objects();
         for (resource, _, _) in KINDS {
             for object in document[*resource].as_array().into_iter().flatten() {
-                let name = object["metadata"]["name"].as_str().expect("a name");
+                let name = object["metadata"]["name"].as_str().expect("object has a name");
                 assert!(name.starts_with("coracle:"), "{name}");
                 let role = &object["roleRef"];
                 let bound = |other: &Value| {

@@ -1,4 +1,6 @@
-//! Who is asking, and may they: the cluster's authority, authentication, RBAC and Node authorization.
+//! Authentication and authorization: the cluster CA, service account tokens, RBAC and the Node authorizer.
+//!
+//! Decisions are made on typed objects (see [`apimachinery::typed`]). An object that fails to decode grants nothing.
 
 pub mod authn;
 pub mod bootstrap;
@@ -9,6 +11,7 @@ pub mod tokens;
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use apimachinery::json::str_at;
 use serde_json::Value;
 
 pub use self::{
@@ -19,70 +22,65 @@ pub use self::{
     tokens::TokenSigner,
 };
 
-/// Who asks (`user.Info` in Kubernetes).
+/// An authenticated user (upstream: `user.Info`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UserInfo {
-    /// The name by which roles are bound.
+    /// The username that RBAC subjects match.
     pub name: String,
-    /// An identifier that is not given twice; empty where there is none.
+    /// An identifier that is never reused. Empty if the authenticator provides none.
     pub uid: String,
-    /// Groups.
+    /// The groups that the user belongs to.
     pub groups: Vec<String>,
-    /// What else the authenticator knows.
+    /// Additional attributes from the authenticator, such as the Pod that a token is bound to.
     pub extra: BTreeMap<String, Vec<String>>,
 }
 
-/// What is asked for (`authorizer.Attributes` in Kubernetes).
+/// The attributes of a request to authorize (upstream: `authorizer.Attributes`).
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attributes {
-    /// Who asks.
+    /// The requesting user.
     pub user: UserInfo,
-    /// What to do.
+    /// The API verb (`get`, `list`, ...), or the lower-case HTTP method of a non-resource request.
     pub verb: String,
-    /// The resource's group.
+    /// The API group. Empty for the core group.
     pub api_group: String,
-    /// The resource's version.
+    /// The API version, without the group.
     pub api_version: String,
-    /// The resource.
+    /// The plural resource name, such as `pods`.
     pub resource: String,
-    /// A part of it.
+    /// The subresource, such as `status`. Empty for the main resource.
     pub subresource: String,
-    /// One object of it.
+    /// The object name. Empty for requests on a collection.
     pub name: String,
-    /// Where; empty for the whole cluster.
+    /// The namespace. Empty for cluster-scoped and all-namespaces requests.
     pub namespace: String,
-    /// The path, when it is no resource.
+    /// The URL path of a non-resource request.
     pub path: String,
-    /// Whether it is a resource.
+    /// `true` for API resources, `false` for non-resource URLs such as `/healthz`.
     pub resource_request: bool,
 }
 
-/// What an authorizer says.
+/// An authorizer's decision, with its reason (which may be empty).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Decision {
-    /// Yes, because.
+    /// The request is allowed.
     Allow(String),
-    /// No, whatever others say.
+    /// The request is denied, and later authorizers are not consulted.
     Deny(String),
-    /// Others may know.
+    /// The decision is left to the next authorizer.
     NoOpinion(String),
 }
 
-/// The objects of the cluster as they are now.
+/// Read access to the current objects of the cluster, for authorizers and admission plugins.
 pub trait ObjectReader: Send + Sync {
-    /// One object; the namespace is empty for those of the whole cluster.
+    /// Returns one object. `namespace` is empty for cluster-scoped resources.
     fn get(&self, group: &str, resource: &str, namespace: &str, name: &str) -> Option<Arc<Value>>;
-    /// All objects of a resource, of one namespace or of all.
+    /// Lists a resource in one namespace, or in all namespaces if `namespace` is `None`.
     fn list(&self, group: &str, resource: &str, namespace: Option<&str>) -> Vec<Arc<Value>>;
-    /// The pods of a namespace that are bound to a node.
-    fn pods_of(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
+    /// Lists the Pods in `namespace` that are bound to `node`.
+    fn pods_on_node(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
         let mut pods = self.list("", "pods", Some(namespace));
-        pods.retain(|pod| text(pod, "/spec/nodeName") == node);
+        pods.retain(|pod| str_at(pod, "/spec/nodeName") == node);
         pods
     }
-}
-
-/// A text in an object; empty when it is not there.
-pub(crate) fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
 }

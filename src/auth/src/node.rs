@@ -1,44 +1,50 @@
-//! What a node may do: read what its own pods refer to, and keep its own objects.
+//! The Node authorizer: a kubelet may manage its own node's objects and read the objects that its Pods reference.
 
 use std::sync::Arc;
 
-use serde_json::Value;
+use apimachinery::{meta, pod_spec, typed};
+use k8s_openapi::api::{
+    core::v1::{Pod, PodSpec},
+    rbac::v1::{ClusterRole, PolicyRule},
+};
 
-use crate::{Attributes, Decision, ObjectReader, rbac::rule_allows, text};
+use crate::{Attributes, Decision, ObjectReader, rbac::rule_allows};
 
-/// Decides for users `system:node:NAME` of the group `system:nodes`.
+/// Authorizes users named `system:node:NAME` in the group `system:nodes`.
 pub struct NodeAuthorizer {
     reader: Arc<dyn ObjectReader>,
-    /// What every node may do besides: the rules of `system:node`, which nobody is bound to.
-    rules: Vec<Value>,
+    /// Rules for the resources without a special case, from the `system:node` ClusterRole (which has no subjects).
+    rules: Vec<PolicyRule>,
 }
 
-/// The name of the node that a user is, if it is one.
-pub fn node_of(user: &crate::UserInfo) -> Option<&str> {
+/// Returns the node name if `user` is a node identity.
+pub fn node_name(user: &crate::UserInfo) -> Option<&str> {
     let name = user.name.strip_prefix("system:node:")?;
     user.groups.iter().any(|group| group == "system:nodes").then_some(name)
 }
 
 impl NodeAuthorizer {
-    /// Over the objects that `reader` sees.
+    /// Creates an authorizer that looks up Pods in `reader`.
     pub fn new(reader: Arc<dyn ObjectReader>) -> Self {
         let roles = crate::bootstrap::objects();
-        let role = roles.iter().find(|role| role["kind"] == "ClusterRole" && role["metadata"]["name"] == "system:node");
-        let rules = role.and_then(|role| role["rules"].as_array()).cloned().unwrap_or_default();
+        let role = roles.iter().find(|role| role["kind"] == "ClusterRole" && meta::name(role) == "system:node");
+        let role: ClusterRole =
+            typed::decode(role.expect("bootstrap policy has system:node")).expect("valid ClusterRole");
+        let rules = role.rules.unwrap_or_default();
         Self { reader, rules }
     }
 
-    /// Decides what is asked by a node; has no opinion of others.
+    /// Authorizes a node's request. Has no opinion on other users, and never denies.
     pub fn authorize(&self, attributes: &Attributes) -> Decision {
-        let Some(node) = node_of(&attributes.user) else { return Decision::NoOpinion(String::new()) };
+        let Some(node) = node_name(&attributes.user) else { return Decision::NoOpinion(String::new()) };
         if !attributes.resource_request {
             return Decision::NoOpinion(String::new());
         }
         let allowed = match (attributes.api_group.as_str(), attributes.resource.as_str()) {
             ("", "secrets" | "configmaps" | "persistentvolumeclaims" | "serviceaccounts") => {
-                return self.referred_to(node, attributes);
+                return self.authorize_referenced_object(node, attributes);
             }
-            ("", "nodes") => Self::own_node(node, attributes),
+            ("", "nodes") => Self::allows_node_access(node, attributes),
             ("", "pods") => match attributes.subresource.as_str() {
                 "" => matches!(attributes.verb.as_str(), "get" | "list" | "watch" | "create" | "delete"),
                 "status" => matches!(attributes.verb.as_str(), "update" | "patch"),
@@ -78,7 +84,7 @@ impl NodeAuthorizer {
         if allowed { Decision::Allow(String::new()) } else { Decision::NoOpinion(String::new()) }
     }
 
-    fn own_node(node: &str, attributes: &Attributes) -> bool {
+    fn allows_node_access(node: &str, attributes: &Attributes) -> bool {
         match (attributes.subresource.as_str(), attributes.verb.as_str()) {
             ("", "create" | "get" | "list" | "watch") => true,
             ("" | "status", "update" | "patch") => attributes.name == node,
@@ -86,89 +92,74 @@ impl NodeAuthorizer {
         }
     }
 
-    /// Objects that pods bound to the node refer to.
-    fn referred_to(&self, node: &str, attributes: &Attributes) -> Decision {
-        let refusal = |why: &str| Decision::NoOpinion(why.to_owned());
+    /// Authorizes access to an object that a Pod on the node must reference.
+    fn authorize_referenced_object(&self, node: &str, attributes: &Attributes) -> Decision {
+        let no_opinion = |reason: &str| Decision::NoOpinion(reason.to_owned());
         if attributes.resource == "serviceaccounts" {
-            let ours = attributes.verb == "create" && attributes.subresource == "token";
-            let uses = |pod: &Value| {
-                let account = text(pod, "/spec/serviceAccountName");
-                attributes.name == if account.is_empty() { "default" } else { account }
-            };
-            let ours = ours && self.pods_of(node, &attributes.namespace).iter().any(|pod| uses(pod));
-            return if ours {
+            let requests_token = attributes.verb == "create" && attributes.subresource == "token";
+            return if requests_token && self.is_referenced(node, attributes) {
                 Decision::Allow(String::new())
             } else {
-                refusal("can only create tokens for individual service accounts")
+                no_opinion("can only create tokens for individual service accounts")
             };
         }
+
         if !matches!(attributes.verb.as_str(), "get" | "list" | "watch") || !attributes.subresource.is_empty() {
-            return refusal("can only read resources of this type");
+            return no_opinion("can only read resources of this type");
         }
         if attributes.name.is_empty() {
-            return refusal("No Object name found");
+            return no_opinion("No Object name found");
         }
-        let pods = self.pods_of(node, &attributes.namespace);
-        if pods.iter().any(|pod| refers(pod, &attributes.resource, &attributes.name)) {
+        if self.is_referenced(node, attributes) {
             return Decision::Allow(String::new());
         }
         Decision::NoOpinion(format!("no relationship found between node {node:?} and this object"))
     }
 
-    fn pods_of(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
-        self.reader.pods_of(node, namespace)
+    /// Returns whether a Pod on the node references the requested object. A Pod that fails to decode references nothing.
+    fn is_referenced(&self, node: &str, attributes: &Attributes) -> bool {
+        let pods = self.reader.pods_on_node(node, &attributes.namespace);
+        let mut pods = pods.iter().filter_map(|pod| typed::decode::<Pod>(pod).ok());
+        pods.any(|pod| references(&pod, &attributes.resource, &attributes.name))
     }
 }
 
-/// Whether a pod's specification names the object.
-fn refers(pod: &Value, resource: &str, name: &str) -> bool {
+fn references(pod: &Pod, resource: &str, name: &str) -> bool {
+    let Some(spec) = &pod.spec else { return false };
     match resource {
-        "configmaps" if name == "kube-root-ca.crt" => true,
-        "secrets" => names(&pod["spec"], &["secretKeyRef", "secretRef", "secret", "imagePullSecrets"], name),
-        "configmaps" => names(&pod["spec"], &["configMapKeyRef", "configMapRef", "configMap"], name),
-        _ => names(&pod["spec"], &["persistentVolumeClaim"], name) || has_own_claim(pod, name),
-    }
-}
-
-/// Whether the claim belongs to an ephemeral volume of the pod.
-fn has_own_claim(pod: &Value, claim: &str) -> bool {
-    let volumes = pod["spec"]["volumes"].as_array();
-    let ephemeral = volumes.into_iter().flatten().filter(|volume| volume["ephemeral"].is_object());
-    let name = text(pod, "/metadata/name");
-    ephemeral.map(|volume| text(volume, "/name")).any(|volume| claim == format!("{name}-{volume}"))
-}
-
-/// Looks for a reference called one of `keys` to `wanted`, anywhere in `value`.
-fn names(value: &Value, keys: &[&str], wanted: &str) -> bool {
-    let is_it = |reference: &Value| {
-        let named = |reference: &Value| {
-            ["name", "secretName", "claimName"]
-                .iter()
-                .any(|field| reference.get(*field).and_then(Value::as_str) == Some(wanted))
-        };
-        named(reference) || reference.as_array().is_some_and(|list| list.iter().any(named))
-    };
-    match value {
-        Value::Object(fields) => {
-            fields.iter().any(|(key, inner)| keys.contains(&key.as_str()) && is_it(inner) || names(inner, keys, wanted))
+        "secrets" => pod_spec::secret_names(spec).any(|secret| secret == name),
+        "configmaps" => {
+            name == "kube-root-ca.crt" || pod_spec::config_map_names(spec).any(|config_map| config_map == name)
         }
-        Value::Array(items) => items.iter().any(|inner| names(inner, keys, wanted)),
+        "persistentvolumeclaims" => uses_claim(pod.metadata.name.as_deref().unwrap_or_default(), spec, name),
+        "serviceaccounts" => {
+            name == spec.service_account_name.as_deref().filter(|account| !account.is_empty()).unwrap_or("default")
+        }
         _ => false,
     }
 }
 
+/// Returns whether the Pod mounts the PVC, either directly or through a generic ephemeral volume.
+fn uses_claim(pod_name: &str, spec: &PodSpec, claim: &str) -> bool {
+    spec.volumes.iter().flatten().any(|volume| {
+        volume.persistent_volume_claim.as_ref().is_some_and(|source| source.claim_name == claim)
+            || volume.ephemeral.is_some() && claim == format!("{pod_name}-{}", volume.name)
+    })
+}
+
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
 
     #[test]
-    fn a_pod_refers_to_what_it_mounts_and_reads() {
+    fn pod_references_its_secrets_config_maps_and_claims() {
         let pod = json!({"metadata": {"name": "p"}, "spec": {
             "imagePullSecrets": [{"name": "pull"}],
             "volumes": [{"name": "own", "ephemeral": {}}, {"secret": {"secretName": "keys"}}, {"projected": {"sources": [{"configMap": {"name": "settings"}}]}}],
             "containers": [{"env": [{"valueFrom": {"secretKeyRef": {"name": "word", "key": "k"}}}]}]}});
+        let pod: Pod = typed::decode(&pod).unwrap();
         for (resource, name) in [
             ("secrets", "pull"),
             ("secrets", "keys"),
@@ -176,14 +167,14 @@ mod tests {
             ("configmaps", "settings"),
             ("persistentvolumeclaims", "p-own"),
         ] {
-            assert!(refers(&pod, resource, name), "{resource} {name}");
+            assert!(references(&pod, resource, name), "{resource} {name}");
         }
-        assert!(!refers(&pod, "secrets", "settings") && !refers(&pod, "configmaps", "keys"));
+        assert!(!references(&pod, "secrets", "settings") && !references(&pod, "configmaps", "keys"));
     }
 
-    struct Nothing;
+    struct EmptyReader;
 
-    impl ObjectReader for Nothing {
+    impl ObjectReader for EmptyReader {
         fn get(&self, _: &str, _: &str, _: &str, _: &str) -> Option<Arc<Value>> {
             None
         }
@@ -193,14 +184,14 @@ mod tests {
     }
 
     #[test]
-    fn a_node_keeps_its_own_objects_and_reads_what_every_node_needs() {
-        let authorizer = NodeAuthorizer::new(Arc::new(Nothing));
+    fn node_manages_own_objects_and_reads_shared_ones() {
+        let authorizer = NodeAuthorizer::new(Arc::new(EmptyReader));
         let user = crate::UserInfo {
             name: "system:node:a".into(),
             groups: vec!["system:nodes".into()],
             ..crate::UserInfo::default()
         };
-        for (verb, group, resource, name, want) in [
+        for (verb, group, resource, name, expected) in [
             ("patch", "", "nodes", "a", true),
             ("patch", "", "nodes", "b", false),
             ("update", "storage.k8s.io", "csinodes", "a", true),
@@ -213,7 +204,7 @@ mod tests {
             ("get", "apps", "deployments", "x", false),
             ("create", "certificates.k8s.io", "certificatesigningrequests", "", true),
         ] {
-            let asked = Attributes {
+            let attributes = Attributes {
                 user: user.clone(),
                 verb: verb.into(),
                 api_group: group.into(),
@@ -223,8 +214,8 @@ mod tests {
                 resource_request: true,
                 ..Attributes::default()
             };
-            let allowed = matches!(authorizer.authorize(&asked), Decision::Allow(_));
-            assert_eq!(allowed, want, "{verb} {resource} {name}");
+            let allowed = matches!(authorizer.authorize(&attributes), Decision::Allow(_));
+            assert_eq!(allowed, expected, "{verb} {resource} {name}");
         }
     }
 }

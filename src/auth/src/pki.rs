@@ -1,7 +1,7 @@
-//! The cluster's authority, and the certificates and kubeconfigs that it signs.
+//! The cluster CA, and the certificates and kubeconfigs that it issues.
 //!
-//! Everything is in one folder, readable by its owner alone. The authority is made once; leaf certificates are made when
-//! they are asked for: at every start, and again when they get old.
+//! All files live in one directory that only its owner can read. The CA is created once. Leaf certificates are issued
+//! on demand: at every start, and again when they near expiry.
 
 use std::{
     fs, io,
@@ -16,78 +16,78 @@ use rcgen::{
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose, SanType,
 };
 
-/// How long the authority is good for: longer than the hardware.
-const AUTHORITY_DAYS: i64 = 3650 * 2;
-/// 2026: a clock that shows less when an authority is made is wrong, as that of a board without a battery, and will be set.
-/// kubectl would not believe an authority from then on that had ended in 1990.
-pub(crate) const AUTHORITY_SINCE: Timestamp = Timestamp::constant(1_767_225_600, 0);
-/// How long a leaf is good for.
-const LEAF_DAYS: i64 = 365;
-/// Since when what is asked for by the second is good: a little before now, for clocks that differ.
+/// Validity of the CA certificate, chosen to outlast the hardware.
+const CA_VALIDITY_DAYS: i64 = 3650 * 2;
+/// 2026-01-01. A clock that reads earlier is unset (a board without an RTC battery, for example) and will jump forward.
+/// CA validity is counted from no earlier than this, or kubectl would later see a CA that expired in 1990.
+pub(crate) const EARLIEST_PLAUSIBLE_TIME: Timestamp = Timestamp::constant(1_767_225_600, 0);
+/// Validity of a leaf certificate.
+const LEAF_VALIDITY_DAYS: i64 = 365;
+/// How far `notBefore` is backdated for a CSR with `expirationSeconds`, to tolerate clock skew.
 const BACKDATE: SignedDuration = SignedDuration::from_mins(5);
 
-/// Why there is no certificate.
+/// An error from loading, storing or issuing certificates and keys.
 #[derive(Debug, thiserror::Error)]
 pub enum PkiError {
-    /// The disk refused.
-    #[error("{}: {source}", path.display())]
+    /// A file or directory could not be read or written.
+    #[error("failed to access {}: {source}", path.display())]
     File {
-        /// Which file.
+        /// The file or directory.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A file does not hold what it should.
-    #[error("{} does not hold what it should: {reason}", path.display())]
+    /// A file does not contain a valid key or certificate.
+    #[error("failed to parse {}: {reason}", path.display())]
     Corrupt {
-        /// Which file.
+        /// The key or certificate file.
         path: PathBuf,
-        /// Why.
+        /// The parser's error message.
         reason: String,
     },
-    /// A certificate cannot be made of what was asked.
-    #[error("cannot make a certificate: {0}")]
+    /// Key generation or signing failed, or the CSR or a name is invalid.
+    #[error("failed to create certificate: {0}")]
     Certificate(#[from] rcgen::Error),
-    /// A certificate is asked for something that this authority does not sign for.
-    #[error("cannot sign for {0:?}: ask for client auth or server auth")]
+    /// A CSR requests a key usage that this CA does not sign.
+    #[error("failed to sign CSR: unsupported usage {0:?}; request \"client auth\" or \"server auth\"")]
     Usage(String),
 }
 
-/// A certificate and its key, PEM.
+/// A leaf certificate and its private key.
 #[derive(Debug, Clone)]
-pub struct Certified {
-    /// The certificate.
+pub struct CertKeyPair {
+    /// The certificate, as PEM.
     pub certificate: String,
-    /// The key (PKCS #8).
+    /// The private key, as PKCS #8 PEM.
     pub key: String,
 }
 
-/// The cluster's authority.
+/// A self-signed CA that issues client, serving and peer certificates.
 pub struct ClusterCa {
     issuer: Issuer<'static, KeyPair>,
     certificate: String,
 }
 
 impl ClusterCa {
-    /// Reads the authority from `folder`, or makes it there.
+    /// Loads `ca.crt` and `ca.key` from `dir`, creating them on first use.
     ///
     /// # Errors
-    /// When the folder cannot be used or holds something else.
-    pub fn open_or_create(folder: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
-        let (certificate_path, key_path) = (folder.join("ca.crt"), folder.join("ca.key"));
-        make_folder(folder)?;
+    /// Fails if the directory is not accessible or the files are corrupt.
+    pub fn open_or_create(dir: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
+        let (certificate_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
+        create_private_dir(dir)?;
         if !certificate_path.exists() {
             let key = KeyPair::generate()?;
             let mut params = CertificateParams::default();
-            params.distinguished_name = name("coracle-ca", &[]);
+            params.distinguished_name = distinguished_name("coracle-ca", &[]);
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params.key_usages =
                 vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
-            validity(&mut params, clock.now().max(AUTHORITY_SINCE), AUTHORITY_DAYS);
-            // Good at any time before: a clock may be set back too.
+            set_validity(&mut params, clock.now().max(EARLIEST_PLAUSIBLE_TIME), CA_VALIDITY_DAYS);
+            // Valid from the Unix epoch, because the clock may also be set back.
             params.not_before = rcgen::date_time_ymd(1970, 1, 1);
             let certificate = params.self_signed(&key)?;
-            // The key first: a certificate without it would be taken for the authority.
+            // Write the key first: the presence of the certificate marks the CA as complete.
             write_private(&key_path, key.serialize_pem().as_bytes())?;
             write_private(&certificate_path, certificate.pem().as_bytes())?;
         }
@@ -99,60 +99,61 @@ impl ClusterCa {
         Ok(Self { issuer, certificate })
     }
 
-    /// The authority's own certificate, PEM.
+    /// Returns the CA certificate as PEM.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate
     }
 
-    /// A client's certificate: user `user` in `groups`.
+    /// Issues a client certificate with `user` as the common name and `groups` as the organizations.
     ///
     /// # Errors
-    /// When the names cannot stand in a certificate.
-    pub fn client(&self, user: &str, groups: &[&str], now: Timestamp) -> Result<Certified, PkiError> {
+    /// Fails if a name is not valid in a certificate.
+    pub fn client(&self, user: &str, groups: &[&str], now: Timestamp) -> Result<CertKeyPair, PkiError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = name(user, groups);
+        params.distinguished_name = distinguished_name(user, groups);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        self.leaf(params, now)
+        self.issue_leaf(params, now)
     }
 
-    /// A server's certificate for `names`: host names and addresses.
+    /// Issues a serving certificate with `names` (DNS names and IP addresses) as its SANs.
     ///
     /// # Errors
-    /// When a name cannot stand in a certificate.
-    pub fn server(&self, common_name: &str, names: &[String], now: Timestamp) -> Result<Certified, PkiError> {
+    /// Fails if a name is not valid in a certificate.
+    pub fn server(&self, common_name: &str, names: &[String], now: Timestamp) -> Result<CertKeyPair, PkiError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = name(common_name, &[]);
-        for alternative in names {
-            params.subject_alt_names.push(match alternative.parse::<IpAddr>() {
+        params.distinguished_name = distinguished_name(common_name, &[]);
+        for san in names {
+            params.subject_alt_names.push(match san.parse::<IpAddr>() {
                 Ok(address) => SanType::IpAddress(address),
-                Err(_) => SanType::DnsName(alternative.as_str().try_into()?),
+                Err(_) => SanType::DnsName(san.as_str().try_into()?),
             });
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        self.leaf(params, now)
+        self.issue_leaf(params, now)
     }
 
-    /// The certificate of `name` among equals, who are each both client and server of the others.
+    /// Issues a peer certificate for `name`, valid for both client and server authentication.
     ///
     /// # Errors
-    /// When the name cannot stand in a certificate.
-    pub fn peer(&self, name: &str, now: Timestamp) -> Result<Certified, PkiError> {
+    /// Fails if the name is not valid in a certificate.
+    pub fn peer(&self, name: &str, now: Timestamp) -> Result<CertKeyPair, PkiError> {
         let mut params = CertificateParams::default();
-        params.distinguished_name = self::name(name, &[]);
+        params.distinguished_name = distinguished_name(name, &[]);
         params.subject_alt_names.push(SanType::DnsName(name.try_into()?));
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth, ExtendedKeyUsagePurpose::ServerAuth];
-        self.leaf(params, now)
+        self.issue_leaf(params, now)
     }
 
-    /// Signs a certificate signing request (PEM): its subject, names and key as they stand, for `usages` as Kubernetes names them
-    /// and so many seconds, at most a year. Without seconds it is good since yesterday, as all other leaves are: a node's
-    /// certificate is not lost when the server's clock, which kept local time, is set right.
+    /// Signs a PEM CSR, keeping its subject, SANs and public key. `usages` are the names of the Kubernetes CSR API.
+    ///
+    /// The certificate is valid for `seconds`, capped at a year. Without `seconds` it is backdated by a day like every
+    /// other leaf, so a node's certificate stays valid when a server clock that was on local time is corrected.
     ///
     /// # Errors
-    /// When it is malformed, or a usage is not one of clients and servers.
+    /// Fails if the CSR is malformed or requests a usage other than those of TLS clients and servers.
     pub fn sign_request(
         &self,
         request: &str,
@@ -162,15 +163,15 @@ impl ClusterCa {
     ) -> Result<String, PkiError> {
         let mut request = CertificateSigningRequestParams::from_pem(request)?;
         let params = &mut request.params;
-        validity(params, now, LEAF_DAYS);
-        // To the second, and not to the day: who renews at a part of its life looks at both ends.
-        let moment = |second: i64| {
+        set_validity(params, now, LEAF_VALIDITY_DAYS);
+        // Use second rather than day precision: clients that renew at a fraction of the lifetime depend on both bounds.
+        let from_unix = |second: i64| {
             let second = u64::try_from(second).unwrap_or_default();
             rcgen::date_time_ymd(1970, 1, 1) + std::time::Duration::from_secs(second)
         };
         if let Some(seconds) = seconds {
-            params.not_before = moment(now.as_second().saturating_sub(BACKDATE.as_secs()));
-            params.not_after = params.not_after.min(moment(now.as_second().saturating_add(seconds)));
+            params.not_before = from_unix(now.as_second().saturating_sub(BACKDATE.as_secs()));
+            params.not_after = params.not_after.min(from_unix(now.as_second().saturating_add(seconds)));
         }
         params.is_ca = IsCa::NoCa;
         (params.key_usages, params.extended_key_usages) = (Vec::new(), Vec::new());
@@ -186,15 +187,15 @@ impl ClusterCa {
         Ok(request.signed_by(&self.issuer)?.pem())
     }
 
-    fn leaf(&self, mut params: CertificateParams, now: Timestamp) -> Result<Certified, PkiError> {
-        validity(&mut params, now, LEAF_DAYS);
+    fn issue_leaf(&self, mut params: CertificateParams, now: Timestamp) -> Result<CertKeyPair, PkiError> {
+        set_validity(&mut params, now, LEAF_VALIDITY_DAYS);
         let key = KeyPair::generate()?;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        Ok(Certified { certificate: certificate.pem(), key: key.serialize_pem() })
+        Ok(CertKeyPair { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 }
 
-fn name(common_name: &str, organizations: &[&str]) -> DistinguishedName {
+fn distinguished_name(common_name: &str, organizations: &[&str]) -> DistinguishedName {
     let mut name = DistinguishedName::new();
     for organization in organizations {
         name.push(DnType::OrganizationName, *organization);
@@ -203,39 +204,36 @@ fn name(common_name: &str, organizations: &[&str]) -> DistinguishedName {
     name
 }
 
-/// The organizations (groups) that a certificate signing request (base64 of PEM, as objects carry it, or PEM) asks for; none of
-/// what is no request.
-pub fn request_organizations(request: &str) -> Vec<String> {
-    use base64::{Engine, engine::general_purpose::STANDARD};
+/// Returns the subject organizations (Kubernetes groups) of a PEM CSR, or none if it cannot be parsed.
+pub fn csr_organizations(csr_pem: &[u8]) -> Vec<String> {
     use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer};
-    let decoded = STANDARD.decode(request).unwrap_or_else(|_| request.as_bytes().to_vec());
-    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(&decoded) else { return Vec::new() };
+    let Ok((_, pem)) = x509_parser::pem::parse_x509_pem(csr_pem) else { return Vec::new() };
     let Ok((_, request)) = X509CertificationRequest::from_der(&pem.contents) else { return Vec::new() };
     let organizations = request.certification_request_info.subject.iter_organization();
     organizations.filter_map(|name| name.as_str().ok().map(str::to_owned)).collect()
 }
 
-/// From a little before now, for clocks that differ.
-fn validity(params: &mut CertificateParams, now: Timestamp, days: i64) {
-    let at = |hours: i64| {
-        // TLS does not read times before 1970, where a clock may be that nobody has set.
-        let moment = now.checked_add(SignedDuration::from_hours(hours)).unwrap_or(now).max(Timestamp::UNIX_EPOCH);
-        let date = moment.to_zoned(jiff::tz::TimeZone::UTC).date();
+/// Sets a validity of `days`, with day precision. `notBefore` is backdated by a day to tolerate clock skew.
+fn set_validity(params: &mut CertificateParams, now: Timestamp, days: i64) {
+    let date_after = |hours: i64| {
+        // The TLS library rejects times before 1970, which backdating would produce on an unset clock.
+        let time = now.checked_add(SignedDuration::from_hours(hours)).unwrap_or(now).max(Timestamp::UNIX_EPOCH);
+        let date = time.to_zoned(jiff::tz::TimeZone::UTC).date();
         rcgen::date_time_ymd(
             i32::from(date.year()),
             u8::try_from(date.month()).unwrap_or(1),
             u8::try_from(date.day()).unwrap_or(1),
         )
     };
-    params.not_before = at(-24);
-    params.not_after = at(days * 24);
+    params.not_before = date_after(-24);
+    params.not_after = date_after(days * 24);
 }
 
-/// The extension of a kubeconfig's cluster that lists the URLs of all servers: kubectl itself knows one.
+/// The kubeconfig cluster extension that lists the URLs of all servers. kubectl itself supports only one.
 pub const SERVERS_EXTENSION: &str = "coracle.dev/servers";
 
-/// A kubeconfig, YAML: for the first of these servers (URLs), and with all of them as an extension.
-pub fn kubeconfig(servers: &[String], authority: &str, user: &str, client: &Certified) -> String {
+/// Renders a YAML kubeconfig that points at the first URL in `servers` and lists all of them in [`SERVERS_EXTENSION`].
+pub fn kubeconfig(servers: &[String], ca_pem: &str, user: &str, client: &CertKeyPair) -> String {
     use base64::{Engine, engine::general_purpose::STANDARD};
     let encode = |pem: &str| STANDARD.encode(pem);
     let server = servers.first().map_or("", String::as_str);
@@ -245,7 +243,7 @@ pub fn kubeconfig(servers: &[String], authority: &str, user: &str, client: &Cert
          server: {server}\n    extensions:\n    - name: {SERVERS_EXTENSION}\n      extension:\n{all}contexts:\n- name: coracle\n  context:\n    cluster: coracle\n    user: {user}\n\
          current-context: coracle\npreferences: {{}}\nusers:\n- name: {user}\n  user:\n    \
          client-certificate-data: {}\n    client-key-data: {}\n",
-        encode(authority),
+        encode(ca_pem),
         encode(&client.certificate),
         encode(&client.key),
     )
@@ -255,18 +253,18 @@ fn read(path: &Path) -> Result<String, PkiError> {
     fs::read_to_string(path).map_err(|source| PkiError::File { path: path.to_owned(), source })
 }
 
-/// Makes a folder that only its owner may enter.
+/// Creates a directory that only its owner can access.
 ///
 /// # Errors
-/// When the disk refuses.
-pub fn make_folder(folder: &Path) -> Result<(), PkiError> {
-    files::make_private_folder(folder).map_err(|source| PkiError::File { path: folder.to_owned(), source })
+/// Fails on I/O errors.
+pub fn create_private_dir(dir: &Path) -> Result<(), PkiError> {
+    files::make_private_folder(dir).map_err(|source| PkiError::File { path: dir.to_owned(), source })
 }
 
-/// Writes a file that only its owner may read, whole or not at all.
+/// Atomically writes a file that only its owner can read.
 ///
 /// # Errors
-/// When the disk refuses.
+/// Fails on I/O errors.
 pub fn write_private(path: &Path, bytes: &[u8]) -> Result<(), PkiError> {
     files::write_private(path, bytes).map_err(|source| PkiError::File { path: path.to_owned(), source })
 }
@@ -280,63 +278,66 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_authority_is_made_once_and_its_key_is_private() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let first = ClusterCa::open_or_create(folder.path(), &SystemClock).expect("made");
-        let again = ClusterCa::open_or_create(folder.path(), &SystemClock).expect("read");
+    fn ca_is_created_once_with_private_key_file() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let first = ClusterCa::open_or_create(dir.path(), &SystemClock).expect("create CA");
+        let again = ClusterCa::open_or_create(dir.path(), &SystemClock).expect("load CA");
         assert_eq!(first.certificate_pem(), again.certificate_pem());
-        let mode = fs::metadata(folder.path().join("ca.key")).expect("there").permissions().mode();
+        let mode = fs::metadata(dir.path().join("ca.key")).expect("must exist").permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
     }
 
     #[test]
-    fn what_is_made_while_the_clock_is_at_1970_can_be_read_and_the_authority_outlives_its_being_set() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn certificates_issued_in_1970_parse_and_ca_survives_clock_correction() {
+        let dir = tempfile::tempdir().expect("create temp dir");
         let clock = ManualClock::new(Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1));
-        let ca = ClusterCa::open_or_create(folder.path(), &clock).expect("made");
-        let good = |pem: &str| {
+        let ca = ClusterCa::open_or_create(dir.path(), &clock).expect("create CA");
+        let validity_bounds = |pem: &str| {
             let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).expect("PEM");
-            let certificate = pem.parse_x509().expect("a certificate");
+            let certificate = pem.parse_x509().expect("parse certificate");
             (certificate.validity().not_before.timestamp(), certificate.validity().not_after.timestamp())
         };
-        let (begins, ends) = good(ca.certificate_pem());
-        assert!(begins == 0 && ends > AUTHORITY_SINCE.as_second() + 19 * 365 * 86_400, "{begins} {ends}");
-        assert_eq!(good(&ca.peer("1.x", clock.now()).expect("signed").certificate).0, 0);
+        let (not_before, not_after) = validity_bounds(ca.certificate_pem());
+        assert!(
+            not_before == 0 && not_after > EARLIEST_PLAUSIBLE_TIME.as_second() + 19 * 365 * 86_400,
+            "{not_before} {not_after}"
+        );
+        assert_eq!(validity_bounds(&ca.peer("1.x", clock.now()).expect("sign").certificate).0, 0);
     }
 
     #[test]
-    fn a_request_is_signed_for_what_was_asked_and_no_longer() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let ca = ClusterCa::open_or_create(folder.path(), &SystemClock).expect("made");
-        let key = KeyPair::generate().expect("a key");
+    fn csr_is_signed_with_requested_usages_and_lifetime() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let ca = ClusterCa::open_or_create(dir.path(), &SystemClock).expect("create CA");
+        let key = KeyPair::generate().expect("create key");
         let mut params = CertificateParams::default();
-        params.distinguished_name = name("system:node:n", &["system:nodes"]);
+        params.distinguished_name = distinguished_name("system:node:n", &["system:nodes"]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let request = params.serialize_request(&key).and_then(|request| request.pem()).expect("a request");
-        let now: Timestamp = "2026-01-01T00:00:00Z".parse().expect("a moment");
+        let request = params.serialize_request(&key).and_then(|request| request.pem()).expect("create CSR");
+        let now: Timestamp = "2026-01-01T00:00:00Z".parse().expect("valid timestamp");
         let usages = |usages: &[&str]| usages.iter().map(|usage| (*usage).to_owned()).collect::<Vec<_>>();
         let signed = ca.sign_request(&request, &usages(&["digital signature", "client auth"]), Some(600), now);
         let (_, pem) =
-            x509_parser::pem::parse_x509_pem(signed.expect("signed").as_bytes()).map(|it| ((), it.1)).expect("PEM");
-        let certificate = pem.parse_x509().expect("a certificate");
+            x509_parser::pem::parse_x509_pem(signed.expect("sign").as_bytes()).map(|it| ((), it.1)).expect("PEM");
+        let certificate = pem.parse_x509().expect("parse certificate");
         assert_eq!(certificate.validity().not_before.timestamp(), now.as_second() - 300);
         assert_eq!(certificate.validity().not_after.timestamp(), now.as_second() + 600);
         assert!(!certificate.is_ca());
-        let extended = certificate.extended_key_usage().expect("readable").expect("there").value;
+        let extended = certificate.extended_key_usage().expect("parse extension").expect("must exist").value;
         assert!(extended.client_auth && !extended.server_auth);
-        let signed = ca.sign_request(&request, &usages(&["server auth"]), None, now).expect("signed");
+        let signed = ca.sign_request(&request, &usages(&["server auth"]), None, now).expect("sign");
         let (_, pem) = x509_parser::pem::parse_x509_pem(signed.as_bytes()).expect("PEM");
-        let begins = pem.parse_x509().expect("a certificate").validity().not_before.timestamp();
-        assert_eq!(begins, now.as_second() - 86_400, "the clock may have been a time zone ahead");
+        let not_before = pem.parse_x509().expect("parse certificate").validity().not_before.timestamp();
+        assert_eq!(not_before, now.as_second() - 86_400, "the clock may have been a time zone ahead");
         assert!(matches!(ca.sign_request(&request, &usages(&["cert sign"]), None, now), Err(PkiError::Usage(_))));
     }
 
     #[test]
-    fn a_broken_authority_is_named() {
-        let folder = tempfile::tempdir().expect("a folder");
-        ClusterCa::open_or_create(folder.path(), &SystemClock).expect("made");
-        fs::write(folder.path().join("ca.key"), "nonsense").expect("written");
-        let error = ClusterCa::open_or_create(folder.path(), &SystemClock).err().expect("refused");
+    fn corrupt_ca_error_names_the_file() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        ClusterCa::open_or_create(dir.path(), &SystemClock).expect("create CA");
+        fs::write(dir.path().join("ca.key"), "nonsense").expect("write file");
+        let error = ClusterCa::open_or_create(dir.path(), &SystemClock).err().expect("must be rejected");
         assert!(error.to_string().contains("ca.key"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Service-account tokens: JSON Web Tokens with the claims of kube-apiserver, signed with the cluster's own key.
+//! Service account tokens: JWTs with the same claims as kube-apiserver's, signed with the cluster's ES256 key.
 
 use std::path::Path;
 
@@ -12,100 +12,100 @@ use sha2::{Digest, Sha256};
 
 use crate::pki::{self, PkiError};
 
-/// A service account.
+/// The service account that a token is issued for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceAccountRef {
-    /// Its namespace.
+    /// The namespace of the service account.
     pub namespace: String,
-    /// Its name.
+    /// The name of the service account.
     pub name: String,
-    /// Its uid: one of the same name that is made anew is another.
+    /// The UID, which distinguishes a re-created account from its predecessor.
     pub uid: String,
 }
 
-/// What a token lives and dies with.
+/// The object that a token is bound to. Deleting it invalidates the token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BoundObject {
     /// `Pod`, `Secret` or `Node`.
     pub kind: String,
-    /// Its name.
+    /// The object name. A Pod or Secret is in the service account's namespace.
     pub name: String,
-    /// Its uid.
+    /// The object UID.
     pub uid: String,
-    /// The node of a bound pod, with its uid.
+    /// The name and UID of the node that a bound Pod runs on.
     pub node: Option<(String, String)>,
 }
 
-/// A name with its uid, in claims.
+/// A reference to an object in the token's claims.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reference {
-    /// The name.
+    /// The object name.
     pub name: String,
-    /// The uid.
+    /// The object UID. If empty, any object of that name matches.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub uid: String,
 }
 
-/// Kubernetes' own claims.
+/// The private claims under `kubernetes.io`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KubernetesClaims {
-    /// The account's namespace.
+    /// The namespace of the service account.
     pub namespace: String,
-    /// The account.
+    /// The service account that the token authenticates as.
     pub serviceaccount: Reference,
-    /// The pod that it is bound to.
+    /// The bound Pod, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pod: Option<Reference>,
-    /// The secret that it is bound to.
+    /// The bound Secret, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub secret: Option<Reference>,
-    /// The node that it, or its pod, is bound to.
+    /// The bound Node, or the node of the bound Pod.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<Reference>,
 }
 
-/// All claims.
+/// The JWT claims of a service account token. Times are Unix timestamps in seconds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Claims {
-    /// For whom.
+    /// The audiences that the token is valid for.
     pub aud: Vec<String>,
-    /// Until when, in seconds since 1970.
+    /// The expiry time.
     pub exp: i64,
-    /// Since when.
+    /// The time of issue.
     pub iat: i64,
-    /// By whom.
+    /// The issuer.
     pub iss: String,
-    /// Its own identifier.
+    /// The unique token ID.
     pub jti: String,
-    /// Kubernetes' claims.
+    /// The service account and bound objects.
     #[serde(rename = "kubernetes.io")]
     pub kubernetes: KubernetesClaims,
-    /// Not before.
+    /// The time before which the token is not valid.
     pub nbf: i64,
-    /// The account's user name.
+    /// The subject, `system:serviceaccount:NAMESPACE:NAME`.
     pub sub: String,
 }
 
-/// Why a token is worth nothing, or cannot be made.
+/// An error from signing or verifying a token.
 #[derive(Debug, thiserror::Error)]
 pub enum TokenError {
-    /// It is malformed, expired or signed by another.
+    /// The token is malformed, has the wrong issuer or signature, or could not be signed.
     #[error("token: {0}")]
     Invalid(#[from] jsonwebtoken::errors::Error),
-    /// It is for others.
-    #[error("token is for {found:?}, not for {wanted:?}")]
+    /// The token has none of the accepted audiences.
+    #[error("token audiences {actual:?} do not include any of {expected:?}")]
     Audience {
-        /// Whom it names.
-        found: Vec<String>,
-        /// Who asks.
-        wanted: Vec<String>,
+        /// The token's `aud` claim.
+        actual: Vec<String>,
+        /// The audiences that the verifier accepts.
+        expected: Vec<String>,
     },
-    /// It has expired, or is not good yet.
-    #[error("token is not valid at this time")]
+    /// The token has expired or is not valid yet.
+    #[error("token has expired or is not yet valid")]
     Time,
 }
 
-/// Signs and verifies tokens.
+/// Signs and verifies service account tokens.
 pub struct TokenSigner {
     issuer: String,
     signing: EncodingKey,
@@ -116,10 +116,10 @@ pub struct TokenSigner {
 }
 
 impl TokenSigner {
-    /// Reads the key from `path`, or makes it there.
+    /// Loads the P-256 signing key from `path`, generating it on first use.
     ///
     /// # Errors
-    /// When the file cannot be used or holds something else.
+    /// Fails if the file is not accessible or does not contain such a key.
     pub fn open_or_create(path: &Path, issuer: &str, entropy: component_base::SharedEntropy) -> Result<Self, PkiError> {
         if !path.exists() {
             pki::write_private(path, KeyPair::generate()?.serialize_pem().as_bytes())?;
@@ -129,7 +129,7 @@ impl TokenSigner {
         let key = KeyPair::from_pem(&pem).map_err(|error| corrupt(error.to_string()))?;
         let point = key.public_key_raw();
         let (Some(x), Some(y)) = (point.get(1..33), point.get(33..65)) else {
-            return Err(corrupt("it is no P-256 key".to_owned()));
+            return Err(corrupt("not a P-256 key".to_owned()));
         };
         let key_id = URL_SAFE_NO_PAD.encode(Sha256::digest(key.subject_public_key_info()));
         let jwks = json!({"keys": [{"use": "sig", "kty": "EC", "kid": key_id, "crv": "P-256", "alg": "ES256",
@@ -140,20 +140,20 @@ impl TokenSigner {
         Ok(Self { issuer: issuer.to_owned(), signing, verifying, key_id, jwks, entropy })
     }
 
-    /// Who it signs for.
+    /// Returns the `iss` claim, which is also the API server's audience.
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// The public key, as clients of other systems read it.
+    /// Returns the public key as a JSON Web Key Set, for OIDC discovery.
     pub fn jwks(&self) -> Value {
         self.jwks.clone()
     }
 
-    /// A token for `account`, good for `seconds` from `now`.
+    /// Issues a token for `account` that is valid for `seconds` from `now`.
     ///
     /// # Errors
-    /// When it cannot be signed.
+    /// Fails if the JWT cannot be encoded or signed.
     pub fn sign(
         &self,
         account: &ServiceAccountRef,
@@ -162,11 +162,11 @@ impl TokenSigner {
         seconds: i64,
         now: Timestamp,
     ) -> Result<String, TokenError> {
-        let of_kind = |kind: &str| {
+        let bound_ref = |kind: &str| {
             let bound = bound.filter(|bound| bound.kind == kind)?;
             Some(Reference { name: bound.name.clone(), uid: bound.uid.clone() })
         };
-        let pods_node = bound.and_then(|bound| bound.node.clone()).map(|(name, uid)| Reference { name, uid });
+        let pod_node = bound.and_then(|bound| bound.node.clone()).map(|(name, uid)| Reference { name, uid });
         let now = now.as_second();
         let claims = Claims {
             aud: audiences.to_vec(),
@@ -177,9 +177,9 @@ impl TokenSigner {
             kubernetes: KubernetesClaims {
                 namespace: account.namespace.clone(),
                 serviceaccount: Reference { name: account.name.clone(), uid: account.uid.clone() },
-                pod: of_kind("Pod"),
-                secret: of_kind("Secret"),
-                node: of_kind("Node").or(pods_node),
+                pod: bound_ref("Pod"),
+                secret: bound_ref("Secret"),
+                node: bound_ref("Node").or(pod_node),
             },
             nbf: now,
             sub: format!("system:serviceaccount:{}:{}", account.namespace, account.name),
@@ -188,14 +188,16 @@ impl TokenSigner {
         Ok(jsonwebtoken::encode(&header, &claims, &self.signing)?)
     }
 
-    /// The claims of a token that this cluster signed, is good at `now`, and is for one of `audiences`.
+    /// Verifies the token's signature, issuer, validity at `now` and audience, and returns its claims. Does not check
+    /// that the service account or bound object still exists.
     ///
     /// # Errors
-    /// When it is none of that.
+    /// Fails if any of these checks fails.
     pub fn verify(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Claims, TokenError> {
         let mut validation = Validation::new(Algorithm::ES256);
         validation.set_issuer(&[&self.issuer]);
-        // Time is judged by the clock that is handed in, audiences below with both sides named.
+        // Expiry is checked below against the injected clock. Audiences are checked below so that the error can list
+        // both sides.
         validation.validate_exp = false;
         validation.validate_aud = false;
         let claims = jsonwebtoken::decode::<Claims>(token, &self.verifying, &validation)?.claims;
@@ -204,7 +206,7 @@ impl TokenSigner {
             return Err(TokenError::Time);
         }
         if !claims.aud.iter().any(|audience| audiences.contains(audience)) {
-            return Err(TokenError::Audience { found: claims.aud, wanted: audiences.to_vec() });
+            return Err(TokenError::Audience { actual: claims.aud, expected: audiences.to_vec() });
         }
         Ok(claims)
     }
@@ -219,19 +221,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_is_good_for_its_time_and_audience_alone() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn token_is_valid_only_within_lifetime_and_for_its_audience() {
+        let dir = tempfile::tempdir().expect("create temp dir");
         let open =
-            || TokenSigner::open_or_create(&folder.path().join("sa.key"), "me", Arc::new(OsEntropy)).expect("a key");
-        let (signer, now) = (open(), Timestamp::from_second(1_000_000).expect("a time"));
+            || TokenSigner::open_or_create(&dir.path().join("sa.key"), "me", Arc::new(OsEntropy)).expect("create key");
+        let (signer, now) = (open(), Timestamp::from_second(1_000_000).expect("valid timestamp"));
         let account = ServiceAccountRef { namespace: "default".into(), name: "a".into(), uid: "1".into() };
-        let mine = ["me".to_owned()];
-        let token = signer.sign(&account, None, &mine, 600, now).expect("signed");
-        let later = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).expect("a time");
-        let claims = open().verify(&token, &mine, later(599)).expect("the key is kept");
+        let audiences = ["me".to_owned()];
+        let token = signer.sign(&account, None, &audiences, 600, now).expect("sign");
+        let later = |seconds: i64| Timestamp::from_second(1_000_000 + seconds).expect("valid timestamp");
+        let claims = open().verify(&token, &audiences, later(599)).expect("reloaded key verifies the token");
         assert_eq!(claims.sub, "system:serviceaccount:default:a");
-        assert!(matches!(signer.verify(&token, &mine, later(600)), Err(TokenError::Time)));
+        assert!(matches!(signer.verify(&token, &audiences, later(600)), Err(TokenError::Time)));
         assert!(matches!(signer.verify(&token, &["other".into()], now), Err(TokenError::Audience { .. })));
-        assert!(signer.verify(&format!("{token}x"), &mine, now).is_err());
+        assert!(signer.verify(&format!("{token}x"), &audiences, now).is_err());
     }
 }

@@ -1,18 +1,19 @@
-//! The checks of the Pod Security Standards, each in the words in which Kubernetes refuses.
+//! The checks of the Pod Security Standards. Their order and messages match upstream's `pod-security-admission`.
 
-use serde_json::Value;
+use std::{collections::BTreeSet, fmt::Display, iter};
+
+use apimachinery::pod_spec::{ContainerView, all_containers};
+use k8s_openapi::api::core::v1::{SELinuxOptions, Volume};
 
 use super::Level;
-use apimachinery::pod_resources::containers;
+use crate::pod_cache::PodView;
 
-use crate::text;
-
-/// What a check found: its reason, and what exactly.
+/// A failed check.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
-    /// What is violated.
+    /// A short name for the violated rule.
     pub reason: String,
-    /// Where and how; empty where the reason says it all.
+    /// The offending containers and values. Empty if `reason` is sufficient.
     pub detail: String,
 }
 
@@ -20,11 +21,11 @@ fn violation(reason: &str, detail: impl Into<String>) -> Option<Violation> {
     Some(Violation { reason: reason.to_owned(), detail: detail.into() })
 }
 
-type Check = fn(&Pod<'_>) -> Option<Violation>;
+type Check = fn(&PodView) -> Option<Violation>;
 
 const BASELINE: &[Check] = &[
     app_armor,
-    added_capabilities,
+    baseline_capabilities,
     host_namespaces,
     host_path_volumes,
     host_ports,
@@ -32,12 +33,12 @@ const BASELINE: &[Check] = &[
     privileged,
     proc_mount,
     se_linux,
-    unconfined_seccomp,
+    baseline_seccomp,
     sysctls,
     windows_host_process,
 ];
 
-/// Those of the baseline that have no stricter counterpart, then the stricter ones.
+/// The baseline checks that have no stricter counterpart, followed by the stricter checks.
 const RESTRICTED: &[Check] = &[
     app_armor,
     host_namespaces,
@@ -49,100 +50,138 @@ const RESTRICTED: &[Check] = &[
     sysctls,
     windows_host_process,
     privilege_escalation,
-    dropped_capabilities,
+    restricted_capabilities,
     restricted_volumes,
     run_as_non_root,
     run_as_user,
-    required_seccomp,
+    restricted_seccomp,
 ];
 
-/// Everything in which a pod (its metadata and specification) violates `level`.
-pub fn violations(level: Level, metadata: &Value, spec: &Value) -> Vec<Violation> {
+/// Returns every violation of `level` in the Pod.
+pub fn violations(level: Level, pod: &PodView) -> Vec<Violation> {
     let checks = match level {
         Level::Privileged => return Vec::new(),
         Level::Baseline => BASELINE,
         Level::Restricted => RESTRICTED,
     };
-    let wrapped = serde_json::json!({"metadata": metadata, "spec": spec});
-    let pod = Pod(&wrapped);
-    checks.iter().filter_map(|check| check(&pod)).collect()
+    checks.iter().filter_map(|check| check(pod)).collect()
 }
 
-struct Pod<'a>(&'a Value);
+/// The settings that exist in both the Pod-level and the container-level security context. Unset strings are empty.
+#[derive(Clone, Copy, Default)]
+struct CommonSettings<'a> {
+    app_armor_type: &'a str,
+    seccomp_type: &'a str,
+    se_linux: Option<&'a SELinuxOptions>,
+    host_process: bool,
+    run_as_non_root: Option<bool>,
+    run_as_user: Option<i64>,
+}
 
-impl<'a> Pod<'a> {
-    fn spec(&self) -> &'a Value {
-        &self.0["spec"]
+/// Reads an `Option<&PodSecurityContext>` or `Option<&SecurityContext>`, which share these field names but no trait.
+macro_rules! common_settings {
+    ($context:expr) => {
+        $context.map_or_else(CommonSettings::default, |context| CommonSettings {
+            app_armor_type: context.app_armor_profile.as_ref().map_or("", |profile| &profile.type_),
+            seccomp_type: context.seccomp_profile.as_ref().map_or("", |profile| &profile.type_),
+            se_linux: context.se_linux_options.as_ref(),
+            host_process: context.windows_options.as_ref().is_some_and(|options| options.host_process == Some(true)),
+            run_as_non_root: context.run_as_non_root,
+            run_as_user: context.run_as_user,
+        })
+    };
+}
+
+fn pod_settings(pod: &PodView) -> CommonSettings<'_> {
+    common_settings!(pod.spec.security_context.as_ref())
+}
+
+fn container_settings(container: ContainerView<'_>) -> CommonSettings<'_> {
+    common_settings!(container.security_context)
+}
+
+/// The security contexts that have a forbidden setting.
+struct Offenders<'a> {
+    /// Whether the Pod-level context is one of them.
+    pod: bool,
+    containers: Vec<&'a str>,
+    settings: Vec<CommonSettings<'a>>,
+}
+
+impl<'a> Offenders<'a> {
+    /// Returns `None` if neither the Pod nor any container has a forbidden setting.
+    fn find(pod: &'a PodView, is_forbidden: impl Fn(&CommonSettings<'_>) -> bool) -> Option<Self> {
+        let all_settings = iter::once(pod_settings(pod)).chain(all_containers(&pod.spec).map(container_settings));
+        let settings: Vec<_> = all_settings.filter(&is_forbidden).collect();
+        (!settings.is_empty()).then(|| Self {
+            pod: is_forbidden(&pod_settings(pod)),
+            containers: containers_where(pod, |container| is_forbidden(&container_settings(container))),
+            settings,
+        })
     }
 
-    /// Init containers first, as Kubernetes visits them.
-    fn containers(&self) -> impl Iterator<Item = &'a Value> {
-        ["initContainers", "containers", "ephemeralContainers"].into_iter().flat_map(|list| containers(self.0, list))
-    }
-
-    fn named(&self, bad: impl Fn(&Value) -> bool) -> Vec<&'a str> {
-        self.containers().filter(|container| bad(container)).map(|container| text(container, "/name")).collect()
-    }
-
-    fn is_windows(&self) -> bool {
-        text(self.spec(), "/os/name") == "windows"
+    /// Formats as `pod`, `container "a"` or `pod and containers "a", "b"`.
+    fn describe(&self) -> String {
+        let pod = self.pod.then(|| "pod".to_owned());
+        let containers = (!self.containers.is_empty()).then(|| describe_containers(&self.containers));
+        pod.into_iter().chain(containers).collect::<Vec<_>>().join(" and ")
     }
 }
 
-fn quoted<T: AsRef<str>>(names: &[T]) -> String {
-    names.iter().map(|name| format!("{:?}", name.as_ref())).collect::<Vec<_>>().join(", ")
+/// Returns the names of the containers that satisfy `predicate`.
+fn containers_where<'a>(pod: &'a PodView, predicate: impl Fn(ContainerView<'a>) -> bool) -> Vec<&'a str> {
+    all_containers(&pod.spec).filter(|container| predicate(*container)).map(|container| container.name).collect()
 }
 
-fn many<'w>(one: &'w str, more: &'w str, count: usize) -> &'w str {
-    if count == 1 { one } else { more }
+/// Returns the names of the containers for which `forbidden` yields values, and the set of those values. Returns `None` if
+/// there are no such containers.
+fn forbidden_values<'a, T: Ord>(
+    pod: &'a PodView,
+    forbidden: impl Fn(ContainerView<'a>) -> Vec<T>,
+) -> Option<(Vec<&'a str>, BTreeSet<T>)> {
+    let containers = containers_where(pod, |container| !forbidden(container).is_empty());
+    (!containers.is_empty()).then(|| (containers, all_containers(&pod.spec).flat_map(forbidden).collect()))
 }
 
-/// `container "a"` or `containers "a", "b"`.
-fn the(names: &[&str]) -> String {
-    format!("{} {}", many("container", "containers", names.len()), quoted(names))
+fn is_windows(pod: &PodView) -> bool {
+    pod.spec.os.as_ref().is_some_and(|os| os.name == "windows")
 }
 
-/// Who set something: the pod, containers, or both.
-fn setters(pod: bool, containers: &[&str]) -> String {
-    let mut setters = Vec::new();
-    if pod {
-        setters.push("pod".to_owned());
-    }
-    if !containers.is_empty() {
-        setters.push(the(containers));
-    }
-    setters.join(" and ")
+fn join(items: impl IntoIterator<Item = impl Display>) -> String {
+    items.into_iter().map(|item| item.to_string()).collect::<Vec<_>>().join(", ")
 }
 
-fn sorted(mut values: Vec<String>) -> Vec<String> {
-    values.sort();
-    values.dedup();
-    values
+fn join_quoted(items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    join(items.into_iter().map(|item| format!("{:?}", item.as_ref())))
 }
 
-fn strings<'v>(value: &'v Value, pointer: &str) -> Vec<&'v str> {
-    let list = value.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(Value::as_str).collect()
+fn pluralize<'w>(singular: &'w str, plural: &'w str, count: usize) -> &'w str {
+    if count == 1 { singular } else { plural }
 }
 
-fn host_namespaces(pod: &Pod<'_>) -> Option<Violation> {
-    let set: Vec<String> = ["hostNetwork", "hostPID", "hostIPC"]
-        .iter()
-        .filter(|field| pod.spec()[**field] == true)
-        .map(|field| format!("{field}=true"))
-        .collect();
-    if set.is_empty() { None } else { violation("host namespaces", set.join(", ")) }
+/// Formats as `container "a"` or `containers "a", "b"`.
+fn describe_containers(names: &[&str]) -> String {
+    format!("{} {}", pluralize("container", "containers", names.len()), join_quoted(names))
 }
 
-fn privileged(pod: &Pod<'_>) -> Option<Violation> {
-    let bad = pod.named(|container| container["securityContext"]["privileged"] == true);
-    if bad.is_empty() {
+fn host_namespaces(pod: &PodView) -> Option<Violation> {
+    let fields =
+        [("hostNetwork", pod.spec.host_network), ("hostPID", pod.spec.host_pid), ("hostIPC", pod.spec.host_ipc)];
+    let enabled = join(fields.iter().filter(|(_, value)| *value == Some(true)).map(|(name, _)| format!("{name}=true")));
+    if enabled.is_empty() { None } else { violation("host namespaces", enabled) }
+}
+
+fn privileged(pod: &PodView) -> Option<Violation> {
+    let names = containers_where(pod, |container| {
+        container.security_context.and_then(|context| context.privileged) == Some(true)
+    });
+    if names.is_empty() {
         return None;
     }
-    violation("privileged", format!("{} must not set securityContext.privileged=true", the(&bad)))
+    violation("privileged", format!("{} must not set securityContext.privileged=true", describe_containers(&names)))
 }
 
-const CAPABILITIES: &[&str] = &[
+const BASELINE_CAPABILITIES: &[&str] = &[
     "AUDIT_WRITE",
     "CHOWN",
     "DAC_OVERRIDE",
@@ -158,258 +197,268 @@ const CAPABILITIES: &[&str] = &[
     "SYS_CHROOT",
 ];
 
-/// The containers that add capabilities beyond `allowed`, and which.
-fn added<'a>(pod: &Pod<'a>, allowed: &[&str]) -> (Vec<&'a str>, Vec<String>) {
-    const ADD: &str = "/securityContext/capabilities/add";
-    let bad = pod.named(|container| strings(container, ADD).iter().any(|added| !allowed.contains(added)));
-    let which = pod.containers().flat_map(|container| strings(container, ADD));
-    (bad, sorted(which.filter(|added| !allowed.contains(added)).map(str::to_owned).collect()))
+/// Describes the containers that add capabilities outside `allowed`, if there are any.
+fn describe_added_capabilities(pod: &PodView, allowed: &[&str]) -> Option<String> {
+    let (names, capabilities) = forbidden_values(pod, |container| {
+        let added = container.security_context.and_then(|context| context.capabilities.as_ref()?.add.as_ref());
+        added.into_iter().flatten().filter(|capability| !allowed.contains(&capability.as_str())).collect()
+    })?;
+    let (containers, capabilities) = (describe_containers(&names), join_quoted(capabilities));
+    Some(format!("{containers} must not include {capabilities} in securityContext.capabilities.add"))
 }
 
-fn added_capabilities(pod: &Pod<'_>) -> Option<Violation> {
-    let (bad, which) = added(pod, CAPABILITIES);
-    if bad.is_empty() {
-        return None;
-    }
-    let detail = format!("{} must not include {} in securityContext.capabilities.add", the(&bad), quoted(&which));
-    violation("non-default capabilities", detail)
+fn baseline_capabilities(pod: &PodView) -> Option<Violation> {
+    violation("non-default capabilities", describe_added_capabilities(pod, BASELINE_CAPABILITIES)?)
 }
 
-fn dropped_capabilities(pod: &Pod<'_>) -> Option<Violation> {
-    if pod.is_windows() {
+fn restricted_capabilities(pod: &PodView) -> Option<Violation> {
+    if is_windows(pod) {
         return None;
     }
-    let missing = pod.named(|container| !strings(container, "/securityContext/capabilities/drop").contains(&"ALL"));
-    let (adding, which) = added(pod, &["NET_BIND_SERVICE"]);
+    let missing_drop = containers_where(pod, |container| {
+        let dropped = container.security_context.and_then(|context| context.capabilities.as_ref()?.drop.as_ref());
+        !dropped.into_iter().flatten().any(|capability| capability == "ALL")
+    });
+
     let mut details = Vec::new();
-    if !missing.is_empty() {
-        details.push(format!("{} must set securityContext.capabilities.drop=[\"ALL\"]", the(&missing)));
+    if !missing_drop.is_empty() {
+        let containers = describe_containers(&missing_drop);
+        details.push(format!("{containers} must set securityContext.capabilities.drop=[\"ALL\"]"));
     }
-    if !adding.is_empty() {
-        let which = quoted(&which);
-        details.push(format!("{} must not include {which} in securityContext.capabilities.add", the(&adding)));
-    }
+    details.extend(describe_added_capabilities(pod, &["NET_BIND_SERVICE"]));
     if details.is_empty() { None } else { violation("unrestricted capabilities", details.join("; ")) }
 }
 
-fn volumes<'a>(pod: &Pod<'a>) -> impl Iterator<Item = &'a Value> {
-    pod.spec()["volumes"].as_array().into_iter().flatten()
-}
-
-fn host_path_volumes(pod: &Pod<'_>) -> Option<Violation> {
-    let bad: Vec<&str> =
-        volumes(pod).filter(|volume| !volume["hostPath"].is_null()).map(|volume| text(volume, "/name")).collect();
-    if bad.is_empty() {
+fn host_path_volumes(pod: &PodView) -> Option<Violation> {
+    let volumes = pod.spec.volumes.iter().flatten();
+    let names: Vec<_> = volumes.filter(|volume| volume.host_path.is_some()).map(|volume| &volume.name).collect();
+    if names.is_empty() {
         return None;
     }
-    violation("hostPath volumes", format!("{} {}", many("volume", "volumes", bad.len()), quoted(&bad)))
+    violation("hostPath volumes", format!("{} {}", pluralize("volume", "volumes", names.len()), join_quoted(&names)))
 }
 
-const VOLUMES: &[&str] = &[
-    "configMap",
-    "csi",
-    "downwardAPI",
-    "emptyDir",
-    "ephemeral",
-    "image",
-    "persistentVolumeClaim",
-    "projected",
-    "secret",
-];
+/// Returns the JSON name of the volume's source if the restricted level forbids it.
+fn restricted_volume_type(volume: &Volume) -> Option<&'static str> {
+    // The pattern is exhaustive so that a new volume type does not compile until it is classified.
+    let Volume {
+        name: _,
+        config_map: _,
+        csi: _,
+        downward_api: _,
+        empty_dir: _,
+        ephemeral: _,
+        image: _,
+        persistent_volume_claim: _,
+        projected: _,
+        secret: _,
+        aws_elastic_block_store,
+        azure_disk,
+        azure_file,
+        cephfs,
+        cinder,
+        fc,
+        flex_volume,
+        flocker,
+        gce_persistent_disk,
+        git_repo,
+        glusterfs,
+        host_path,
+        iscsi,
+        nfs,
+        photon_persistent_disk,
+        portworx_volume,
+        quobyte,
+        rbd,
+        scale_io,
+        storageos,
+        vsphere_volume,
+    } = volume;
+    let restricted = [
+        ("awsElasticBlockStore", aws_elastic_block_store.is_some()),
+        ("azureDisk", azure_disk.is_some()),
+        ("azureFile", azure_file.is_some()),
+        ("cephfs", cephfs.is_some()),
+        ("cinder", cinder.is_some()),
+        ("fc", fc.is_some()),
+        ("flexVolume", flex_volume.is_some()),
+        ("flocker", flocker.is_some()),
+        ("gcePersistentDisk", gce_persistent_disk.is_some()),
+        ("gitRepo", git_repo.is_some()),
+        ("glusterfs", glusterfs.is_some()),
+        ("hostPath", host_path.is_some()),
+        ("iscsi", iscsi.is_some()),
+        ("nfs", nfs.is_some()),
+        ("photonPersistentDisk", photon_persistent_disk.is_some()),
+        ("portworxVolume", portworx_volume.is_some()),
+        ("quobyte", quobyte.is_some()),
+        ("rbd", rbd.is_some()),
+        ("scaleIO", scale_io.is_some()),
+        ("storageos", storageos.is_some()),
+        ("vsphereVolume", vsphere_volume.is_some()),
+    ];
+    restricted.into_iter().find_map(|(name, is_set)| is_set.then_some(name))
+}
 
-fn restricted_volumes(pod: &Pod<'_>) -> Option<Violation> {
-    let kind = |volume: &Value| -> Option<String> {
-        let fields = volume.as_object()?;
-        let source = fields.iter().find(|(name, value)| *name != "name" && !value.is_null())?.0;
-        (!VOLUMES.contains(&source.as_str())).then(|| source.clone())
-    };
-    let bad: Vec<(&str, String)> =
-        volumes(pod).filter_map(|volume| Some((text(volume, "/name"), kind(volume)?))).collect();
-    if bad.is_empty() {
+fn restricted_volumes(pod: &PodView) -> Option<Violation> {
+    let volumes = pod.spec.volumes.iter().flatten();
+    let (names, types): (Vec<_>, BTreeSet<_>) =
+        volumes.filter_map(|volume| Some((&volume.name, restricted_volume_type(volume)?))).unzip();
+    if names.is_empty() {
         return None;
     }
-    let names: Vec<&str> = bad.iter().map(|(name, _)| *name).collect();
-    let kinds = sorted(bad.iter().map(|(_, kind)| kind.clone()).collect());
     let detail = format!(
         "{} {} {} {} {}",
-        many("volume", "volumes", names.len()),
-        quoted(&names),
-        many("uses", "use", names.len()),
-        many("restricted volume type", "restricted volume types", kinds.len()),
-        quoted(&kinds)
+        pluralize("volume", "volumes", names.len()),
+        join_quoted(&names),
+        pluralize("uses", "use", names.len()),
+        pluralize("restricted volume type", "restricted volume types", types.len()),
+        join_quoted(&types)
     );
     violation("restricted volume types", detail)
 }
 
-fn host_ports(pod: &Pod<'_>) -> Option<Violation> {
-    let ports = |container: &Value| -> Vec<i64> {
-        let list = container["ports"].as_array().into_iter().flatten();
-        list.filter_map(|port| port["hostPort"].as_i64()).filter(|port| *port != 0).collect()
-    };
-    let bad = pod.named(|container| !ports(container).is_empty());
-    if bad.is_empty() {
-        return None;
-    }
-    let which = sorted(pod.containers().flat_map(ports).map(|port| port.to_string()).collect());
+fn host_ports(pod: &PodView) -> Option<Violation> {
+    // Upstream sorts the ports as strings, so 443 comes before 80.
+    let (names, ports) = forbidden_values(pod, |container| {
+        let ports = container.ports.iter().filter_map(|port| port.host_port);
+        ports.filter(|port| *port != 0).map(|port| port.to_string()).collect()
+    })?;
     let detail = format!(
         "{} {} {} {}",
-        the(&bad),
-        many("uses", "use", bad.len()),
-        many("hostPort", "hostPorts", which.len()),
-        which.join(", ")
+        describe_containers(&names),
+        pluralize("uses", "use", names.len()),
+        pluralize("hostPort", "hostPorts", ports.len()),
+        join(&ports)
     );
     violation("hostPort", detail)
 }
 
-fn host_probes(pod: &Pod<'_>) -> Option<Violation> {
-    let hosts = |container: &Value| -> Vec<String> {
-        let places =
-            ["/livenessProbe", "/readinessProbe", "/startupProbe", "/lifecycle/postStart", "/lifecycle/preStop"];
-        let handlers = places.iter().filter_map(|place| container.pointer(place));
-        let named = handlers.flat_map(|handler| [text(handler, "/httpGet/host"), text(handler, "/tcpSocket/host")]);
-        named.filter(|host| !host.is_empty()).map(str::to_owned).collect()
-    };
-    let bad = pod.named(|container| !hosts(container).is_empty());
-    if bad.is_empty() {
-        return None;
-    }
-    let which = sorted(pod.containers().flat_map(hosts).collect());
+fn host_probes(pod: &PodView) -> Option<Violation> {
+    let (names, hosts) = forbidden_values(pod, |container| {
+        let probes = container.probes.into_iter().flatten().map(|probe| (&probe.http_get, &probe.tcp_socket));
+        let hooks = container.lifecycle.into_iter().flat_map(|lifecycle| [&lifecycle.post_start, &lifecycle.pre_stop]);
+        let hooks = hooks.flatten().map(|hook| (&hook.http_get, &hook.tcp_socket));
+        let hosts = probes.chain(hooks).flat_map(|(http, tcp)| {
+            [http.as_ref().and_then(|http| http.host.as_ref()), tcp.as_ref().and_then(|tcp| tcp.host.as_ref())]
+        });
+        hosts.flatten().filter(|host| !host.is_empty()).collect()
+    })?;
     let detail = format!(
         "{} {} probe or lifecycle {} {}",
-        the(&bad),
-        many("uses", "use", bad.len()),
-        many("host", "hosts", which.len()),
-        quoted(&which)
+        describe_containers(&names),
+        pluralize("uses", "use", names.len()),
+        pluralize("host", "hosts", hosts.len()),
+        join_quoted(&hosts)
     );
     violation("probe or lifecycle host", detail)
 }
 
-fn proc_mount(pod: &Pod<'_>) -> Option<Violation> {
-    let set = |container: &Value| text(container, "/securityContext/procMount").to_owned();
-    let is_bad = |container: &Value| !matches!(set(container).as_str(), "" | "Default");
-    let bad = pod.named(is_bad);
-    if bad.is_empty() {
-        return None;
-    }
-    let which = sorted(pod.containers().filter(|container| is_bad(container)).map(set).collect());
-    let detail = format!("{} must not set securityContext.procMount to {}", the(&bad), quoted(&which));
+fn proc_mount(pod: &PodView) -> Option<Violation> {
+    let (names, types) = forbidden_values(pod, |container| {
+        let proc_mount = container.security_context.and_then(|context| context.proc_mount.as_deref());
+        proc_mount.filter(|proc_mount| !matches!(*proc_mount, "" | "Default")).into_iter().collect()
+    })?;
+    let detail =
+        format!("{} must not set securityContext.procMount to {}", describe_containers(&names), join_quoted(types));
     violation("procMount", detail)
 }
 
-fn se_linux(pod: &Pod<'_>) -> Option<Violation> {
-    const TYPES: &[&str] = &["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
-    let options = |holder: &Value| holder["securityContext"]["seLinuxOptions"].clone();
-    let is_bad = |holder: &Value| {
-        let options = options(holder);
-        !TYPES.contains(&text(&options, "/type"))
-            || !text(&options, "/user").is_empty()
-            || !text(&options, "/role").is_empty()
-    };
-    let of_pod = is_bad(pod.spec());
-    let bad = pod.named(is_bad);
-    if !of_pod && bad.is_empty() {
-        return None;
+fn se_linux(pod: &PodView) -> Option<Violation> {
+    fn forbidden_type(options: &SELinuxOptions) -> Option<&str> {
+        const ALLOWED: &[&str] = &["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
+        options.type_.as_deref().filter(|name| !ALLOWED.contains(name))
     }
-    let all: Vec<Value> =
-        std::iter::once(pod.spec()).chain(pod.containers()).filter(|holder| is_bad(holder)).map(options).collect();
-    let types = all.iter().map(|options| text(options, "/type")).filter(|name| !TYPES.contains(name));
-    let types = sorted(types.map(str::to_owned).collect());
-    let mut data = Vec::new();
+    let sets_user = |options: &SELinuxOptions| options.user.as_ref().is_some_and(|user| !user.is_empty());
+    let sets_role = |options: &SELinuxOptions| options.role.as_ref().is_some_and(|role| !role.is_empty());
+    let offenders = Offenders::find(pod, |settings| {
+        settings
+            .se_linux
+            .is_some_and(|options| forbidden_type(options).is_some() || sets_user(options) || sets_role(options))
+    })?;
+
+    let options = || offenders.settings.iter().filter_map(|settings| settings.se_linux);
+    let types: BTreeSet<_> = options().filter_map(forbidden_type).collect();
+    let mut details = Vec::new();
     if !types.is_empty() {
-        data.push(format!("{} {}", many("type", "types", types.len()), quoted(&types)));
+        details.push(format!("{} {}", pluralize("type", "types", types.len()), join_quoted(&types)));
     }
-    for field in ["user", "role"] {
-        if all.iter().any(|options| !text(options, &format!("/{field}")).is_empty()) {
-            data.push(format!("{field} may not be set"));
-        }
+    if options().any(sets_user) {
+        details.push("user may not be set".to_owned());
     }
-    let detail = format!("{} set forbidden securityContext.seLinuxOptions: {}", setters(of_pod, &bad), data.join("; "));
+    if options().any(sets_role) {
+        details.push("role may not be set".to_owned());
+    }
+    let detail =
+        format!("{} set forbidden securityContext.seLinuxOptions: {}", offenders.describe(), details.join("; "));
     violation("seLinuxOptions", detail)
 }
 
-fn app_armor(pod: &Pod<'_>) -> Option<Violation> {
-    let profile = |holder: &Value| text(holder, "/securityContext/appArmorProfile/type").to_owned();
-    let is_bad = |holder: &Value| !matches!(profile(holder).as_str(), "" | "RuntimeDefault" | "Localhost");
-    let of_pod = is_bad(pod.spec());
-    let bad = pod.named(is_bad);
+/// Returns whether an AppArmor or seccomp profile type is forbidden. An unset type is allowed.
+fn is_forbidden_profile(profile_type: &str) -> bool {
+    !matches!(profile_type, "" | "RuntimeDefault" | "Localhost")
+}
+
+fn app_armor(pod: &PodView) -> Option<Violation> {
     let mut details = Vec::new();
-    if of_pod || !bad.is_empty() {
-        let holders = std::iter::once(pod.spec()).chain(pod.containers()).filter(|holder| is_bad(holder));
-        let which = sorted(holders.map(profile).collect());
-        let setters = setters(of_pod, &bad);
-        details.push(format!("{setters} must not set securityContext.appArmorProfile.type to {}", quoted(&which)));
+    let mut count = 0;
+    if let Some(offenders) = Offenders::find(pod, |settings| is_forbidden_profile(settings.app_armor_type)) {
+        let types: BTreeSet<_> = offenders.settings.iter().map(|settings| settings.app_armor_type).collect();
+        let (setters, types) = (offenders.describe(), join_quoted(types));
+        details.push(format!("{setters} must not set securityContext.appArmorProfile.type to {types}"));
+        count += offenders.settings.len();
     }
-    let annotations = pod.0["metadata"]["annotations"].as_object();
-    let forbidden: Vec<String> = annotations
-        .into_iter()
+
+    let annotations: Vec<String> = pod
+        .metadata
+        .annotations
+        .iter()
         .flatten()
         .filter(|(key, value)| {
-            let value = value.as_str().unwrap_or_default();
             key.starts_with("container.apparmor.security.beta.kubernetes.io/")
-                && !matches!(value, "" | "runtime/default")
+                && !matches!(value.as_str(), "" | "runtime/default")
                 && !value.starts_with("localhost/")
         })
-        .map(|(key, value)| format!("{key}={:?}", value.as_str().unwrap_or_default()))
+        .map(|(key, value)| format!("{key}={value:?}"))
         .collect();
-    if !forbidden.is_empty() {
-        let word = many("annotation", "annotations", forbidden.len());
-        details.push(format!("{word} {}", forbidden.join(", ")));
+    if !annotations.is_empty() {
+        details.push(format!("{} {}", pluralize("annotation", "annotations", annotations.len()), join(&annotations)));
+        count += annotations.len();
     }
+
     if details.is_empty() {
         return None;
     }
-    let count = bad.len() + forbidden.len() + usize::from(of_pod);
-    let reason = many("forbidden AppArmor profile", "forbidden AppArmor profiles", count);
-    violation(reason, details.join("; "))
+    violation(pluralize("forbidden AppArmor profile", "forbidden AppArmor profiles", count), details.join("; "))
 }
 
-fn seccomp(holder: &Value) -> &str {
-    text(holder, "/securityContext/seccompProfile/type")
+fn baseline_seccomp(pod: &PodView) -> Option<Violation> {
+    let offenders = Offenders::find(pod, |settings| is_forbidden_profile(settings.seccomp_type))?;
+    let types: BTreeSet<_> = offenders.settings.iter().map(|settings| settings.seccomp_type).collect();
+    let (setters, types) = (offenders.describe(), join_quoted(types));
+    violation("seccompProfile", format!("{setters} must not set securityContext.seccompProfile.type to {types}"))
 }
 
-/// Who sets a seccomp profile that is not allowed.
-fn bad_seccomp(pod: &Pod<'_>) -> Option<Violation> {
-    let is_bad = |holder: &Value| !matches!(seccomp(holder), "" | "RuntimeDefault" | "Localhost");
-    let of_pod = is_bad(pod.spec());
-    let bad = pod.named(is_bad);
-    if !of_pod && bad.is_empty() {
+fn restricted_seccomp(pod: &PodView) -> Option<Violation> {
+    if is_windows(pod) {
         return None;
     }
-    let holders = std::iter::once(pod.spec()).chain(pod.containers()).filter(|holder| is_bad(holder));
-    let which = sorted(holders.map(|holder| seccomp(holder).to_owned()).collect());
-    let setters = setters(of_pod, &bad);
-    violation(
-        "seccompProfile",
-        format!("{setters} must not set securityContext.seccompProfile.type to {}", quoted(&which)),
-    )
-}
+    if let Some(violation) = baseline_seccomp(pod) {
+        return Some(violation);
+    }
 
-fn unconfined_seccomp(pod: &Pod<'_>) -> Option<Violation> {
-    bad_seccomp(pod)
-}
-
-fn required_seccomp(pod: &Pod<'_>) -> Option<Violation> {
-    if pod.is_windows() {
-        return None;
-    }
-    if let Some(bad) = bad_seccomp(pod) {
-        return Some(bad);
-    }
-    if !seccomp(pod.spec()).is_empty() {
-        return None;
-    }
-    let silent = pod.named(|container| seccomp(container).is_empty());
-    if silent.is_empty() {
+    let unset = containers_where(pod, |container| container_settings(container).seccomp_type.is_empty());
+    if !pod_settings(pod).seccomp_type.is_empty() || unset.is_empty() {
         return None;
     }
     let detail = format!(
         "pod or {} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
-        the(&silent)
+        describe_containers(&unset)
     );
     violation("seccompProfile", detail)
 }
 
-const SYSCTLS: &[&str] = &[
+const SAFE_SYSCTLS: &[&str] = &[
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
     "net.ipv4.tcp_syncookies",
@@ -424,57 +473,43 @@ const SYSCTLS: &[&str] = &[
     "net.ipv4.tcp_wmem",
 ];
 
-fn sysctls(pod: &Pod<'_>) -> Option<Violation> {
-    let list = pod.spec()["securityContext"]["sysctls"].as_array().into_iter().flatten();
-    let bad: Vec<&str> = list.map(|sysctl| text(sysctl, "/name")).filter(|name| !SYSCTLS.contains(name)).collect();
-    if bad.is_empty() { None } else { violation("forbidden sysctls", bad.join(", ")) }
+fn sysctls(pod: &PodView) -> Option<Violation> {
+    let sysctls = pod.spec.security_context.as_ref()?.sysctls.iter().flatten();
+    let names: Vec<_> =
+        sysctls.map(|sysctl| sysctl.name.as_str()).filter(|name| !SAFE_SYSCTLS.contains(name)).collect();
+    if names.is_empty() { None } else { violation("forbidden sysctls", join(names)) }
 }
 
-fn windows_host_process(pod: &Pod<'_>) -> Option<Violation> {
-    let is_bad = |holder: &Value| holder["securityContext"]["windowsOptions"]["hostProcess"] == true;
-    let of_pod = is_bad(pod.spec());
-    let bad = pod.named(is_bad);
-    if !of_pod && bad.is_empty() {
-        return None;
-    }
-    let setters = setters(of_pod, &bad);
+fn windows_host_process(pod: &PodView) -> Option<Violation> {
+    let setters = Offenders::find(pod, |settings| settings.host_process)?.describe();
     violation("hostProcess", format!("{setters} must not set securityContext.windowsOptions.hostProcess=true"))
 }
 
-fn privilege_escalation(pod: &Pod<'_>) -> Option<Violation> {
-    if pod.is_windows() {
+fn privilege_escalation(pod: &PodView) -> Option<Violation> {
+    let names = containers_where(pod, |container| {
+        container.security_context.and_then(|context| context.allow_privilege_escalation) != Some(false)
+    });
+    if is_windows(pod) || names.is_empty() {
         return None;
     }
-    let bad = pod.named(|container| container["securityContext"]["allowPrivilegeEscalation"] != false);
-    if bad.is_empty() {
-        return None;
-    }
-    let detail = format!("{} must set securityContext.allowPrivilegeEscalation=false", the(&bad));
+    let detail = format!("{} must set securityContext.allowPrivilegeEscalation=false", describe_containers(&names));
     violation("allowPrivilegeEscalation != false", detail)
 }
 
-fn run_as_non_root(pod: &Pod<'_>) -> Option<Violation> {
+fn run_as_non_root(pod: &PodView) -> Option<Violation> {
     const REASON: &str = "runAsNonRoot != true";
-    let set = |holder: &Value| holder["securityContext"]["runAsNonRoot"].as_bool();
-    let of_pod = set(pod.spec());
-    let bad = pod.named(|container| set(container) == Some(false));
-    if of_pod == Some(false) || !bad.is_empty() {
-        let setters = setters(of_pod == Some(false), &bad);
-        return violation(REASON, format!("{setters} must not set securityContext.runAsNonRoot=false"));
+    if let Some(offenders) = Offenders::find(pod, |settings| settings.run_as_non_root == Some(false)) {
+        return violation(REASON, format!("{} must not set securityContext.runAsNonRoot=false", offenders.describe()));
     }
-    let silent = pod.named(|container| set(container).is_none());
-    if of_pod == Some(true) || silent.is_empty() {
+
+    let unset = containers_where(pod, |container| container_settings(container).run_as_non_root.is_none());
+    if pod_settings(pod).run_as_non_root == Some(true) || unset.is_empty() {
         return None;
     }
-    violation(REASON, format!("pod or {} must set securityContext.runAsNonRoot=true", the(&silent)))
+    violation(REASON, format!("pod or {} must set securityContext.runAsNonRoot=true", describe_containers(&unset)))
 }
 
-fn run_as_user(pod: &Pod<'_>) -> Option<Violation> {
-    let is_root = |holder: &Value| holder["securityContext"]["runAsUser"] == 0;
-    let of_pod = is_root(pod.spec());
-    let bad = pod.named(is_root);
-    if !of_pod && bad.is_empty() {
-        return None;
-    }
-    violation("runAsUser=0", format!("{} must not set runAsUser=0", setters(of_pod, &bad)))
+fn run_as_user(pod: &PodView) -> Option<Violation> {
+    let setters = Offenders::find(pod, |settings| settings.run_as_user == Some(0))?.describe();
+    violation("runAsUser=0", format!("{setters} must not set runAsUser=0"))
 }

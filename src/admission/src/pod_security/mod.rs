@@ -1,4 +1,4 @@
-//! `PodSecurity`: the Pod Security Standards, as the labels of a namespace ask for them.
+//! The `PodSecurity` plugin: applies the Pod Security Standards that a namespace's labels select.
 
 mod checks;
 
@@ -6,28 +6,41 @@ use std::{collections::BTreeMap, fmt};
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
+    meta,
     status::{GroupKind, Status},
+    typed::{self, DecodeError, decode_without_metadata},
 };
 use auth::ObjectReader;
+use k8s_openapi::{
+    api::{
+        apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet},
+        batch::v1::{CronJob, Job},
+        core::v1::{PodSpec, PodTemplate, PodTemplateSpec, ReplicationController},
+    },
+    apimachinery::pkg::apis::meta::v1::ObjectMeta,
+};
 use serde_json::Value;
 
 use self::checks::Violation;
-use crate::{Operation, Request, text};
+use crate::{
+    Operation, Request,
+    pod_cache::{PodCache, PodView},
+};
 
-const PREFIX: &str = "pod-security.kubernetes.io/";
+const LABEL_PREFIX: &str = "pod-security.kubernetes.io/";
 
-/// How strict.
+/// A Pod Security Standards level, ordered from least to most strict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
-    /// Everything is allowed.
+    /// No restrictions.
     Privileged,
-    /// What is known to lead out of the container is not.
+    /// Prevents known privilege escalations.
     Baseline,
-    /// Only what is known to be safe is.
+    /// Allows only settings that are known to be safe.
     Restricted,
 }
 
-/// A level as of a version of Kubernetes.
+/// A level, pinned to a Kubernetes version (`v1.x` or `latest`).
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Policy {
     level: Level,
@@ -35,23 +48,24 @@ struct Policy {
 }
 
 impl Policy {
-    /// What the labels of a namespace ask for in `mode`; what they say wrongly is taken as strictly as Kubernetes does.
-    fn of(namespace: &Value, mode: &str) -> Self {
-        let label = |name: String| namespace["metadata"]["labels"][name].as_str().map(str::to_owned);
-        let level = match label(format!("{PREFIX}{mode}")).as_deref() {
+    /// Reads the policy for `mode` (`enforce`, `audit` or `warn`) from a namespace's labels. Invalid labels fall back to
+    /// the same values as in Kubernetes.
+    fn from_labels(namespace: &ObjectMeta, mode: &str) -> Self {
+        let level = match label(namespace, &format!("{LABEL_PREFIX}{mode}")) {
             None | Some("privileged") => Level::Privileged,
             Some("baseline") => Level::Baseline,
             Some("restricted") => Level::Restricted,
-            // Only enforcement fails closed: a warning that nobody asked for helps nobody.
+            // Only `enforce` fails closed. For the other modes that would only produce unrequested warnings.
             Some(_) if mode == "enforce" => Level::Restricted,
             Some(_) => Level::Privileged,
         };
-        let version = label(format!("{PREFIX}{mode}-version")).filter(|version| is_version(version));
-        Self { level, version: version.unwrap_or_else(|| "latest".to_owned()) }
+        let version =
+            label(namespace, &format!("{LABEL_PREFIX}{mode}-version")).filter(|version| is_valid_version(version));
+        Self { level, version: version.unwrap_or("latest").to_owned() }
     }
 
-    fn violations(&self, metadata: &Value, spec: &Value) -> Vec<Violation> {
-        checks::violations(self.level, metadata, spec)
+    fn violations(&self, pod: &PodView) -> Vec<Violation> {
+        checks::violations(self.level, pod)
     }
 }
 
@@ -66,7 +80,11 @@ impl fmt::Display for Policy {
     }
 }
 
-fn is_version(version: &str) -> bool {
+fn label<'a>(metadata: &'a ObjectMeta, key: &str) -> Option<&'a str> {
+    metadata.labels.as_ref()?.get(key).map(String::as_str)
+}
+
+fn is_valid_version(version: &str) -> bool {
     let minor = version.strip_prefix("v1.");
     version == "latest"
         || minor.is_some_and(|minor| {
@@ -75,137 +93,185 @@ fn is_version(version: &str) -> bool {
 }
 
 fn details(violations: &[Violation]) -> String {
-    let one = |violation: &Violation| {
+    let describe = |violation: &Violation| {
         if violation.detail.is_empty() {
             violation.reason.clone()
         } else {
             format!("{} ({})", violation.reason, violation.detail)
         }
     };
-    violations.iter().map(one).collect::<Vec<_>>().join(", ")
+    violations.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
 fn reasons(violations: &[Violation]) -> String {
     violations.iter().map(|violation| violation.reason.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// Refuses, or warns of, what the namespace does not want.
-pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
+/// Rejects a Pod that violates its namespace's `enforce` policy, and returns warnings for the `warn` policy. Also validates
+/// the Pod Security labels of namespaces.
+pub fn validate(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
     if !matches!(request.operation, Operation::Create | Operation::Update) {
         return Ok(Vec::new());
     }
     let Some(object) = request.object.as_deref() else { return Ok(Vec::new()) };
     match (request.group, request.resource, request.subresource) {
-        ("", "namespaces", "") => namespace(request, object, reader),
-        ("", "pods", "" | "ephemeralcontainers" | "resize") => pod(request, object, reader),
-        (_, _, "") => Ok(template(request, object, reader)),
+        ("", "namespaces", "") => validate_namespace(request, object, reader),
+        ("", "pods", "" | "ephemeralcontainers" | "resize") => validate_pod(request, pods, reader),
+        (_, _, "") => validate_workload(request, object, reader),
         _ => Ok(Vec::new()),
     }
 }
 
-fn pod(request: &Request<'_>, pod: &Value, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
-    if request.old.is_some_and(|old| !is_significant(pod, old)) {
-        return Ok(Vec::new());
-    }
-    let Some(namespace) = reader.get("", "namespaces", "", request.namespace) else { return Ok(Vec::new()) };
-    let (metadata, spec) = (&pod["metadata"], &pod["spec"]);
-    let enforce = Policy::of(&namespace, "enforce");
-    let violations = enforce.violations(metadata, spec);
-    if !violations.is_empty() {
-        let why = format!("violates PodSecurity {:?}: {}", enforce.to_string(), details(&violations));
-        return Err(request.forbidden(&why));
-    }
-    Ok(warning(&Policy::of(&namespace, "warn"), metadata, spec))
+fn namespace_metadata(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Option<ObjectMeta>, Status> {
+    let namespace = reader.get("", "namespaces", "", request.namespace);
+    namespace.map(|namespace| request.decode(&namespace, typed::decode_metadata)).transpose()
 }
 
-fn warning(policy: &Policy, metadata: &Value, spec: &Value) -> Vec<String> {
-    let violations = policy.violations(metadata, spec);
+fn validate_pod(request: &Request<'_>, pods: &PodCache, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
+    let Some(namespace) = namespace_metadata(request, reader)? else { return Ok(Vec::new()) };
+    let (enforce, warn) = (Policy::from_labels(&namespace, "enforce"), Policy::from_labels(&namespace, "warn"));
+    if enforce.level == Level::Privileged && warn.level == Level::Privileged {
+        return Ok(Vec::new());
+    }
+
+    let Some(pod) = pods.pod(request)? else { return Ok(Vec::new()) };
+    if pods.old_pod(request)?.is_some_and(|old| !is_significant_update(pod, old)) {
+        return Ok(Vec::new());
+    }
+
+    let violations = enforce.violations(pod);
+    if !violations.is_empty() {
+        let reason = format!("violates PodSecurity {:?}: {}", enforce.to_string(), details(&violations));
+        return Err(request.forbidden(&reason));
+    }
+    Ok(warnings(&warn, pod))
+}
+
+fn warnings(policy: &Policy, pod: &PodView) -> Vec<String> {
+    let violations = policy.violations(pod);
     if violations.is_empty() {
         return Vec::new();
     }
     vec![format!("would violate PodSecurity {:?}: {}", policy.to_string(), details(&violations))]
 }
 
-/// Whether an update of a pod can make it worse: most of a pod cannot change, and the rest mostly does not matter.
-fn is_significant(new: &Value, old: &Value) -> bool {
-    let part = |pod: &Value| {
-        let mut spec = pod["spec"].clone();
-        if let Some(fields) = spec.as_object_mut() {
-            for field in
-                ["activeDeadlineSeconds", "tolerations", "schedulingGates", "nodeName", "terminationGracePeriodSeconds"]
-            {
-                fields.remove(field);
-            }
-        }
-        let annotations = pod["metadata"]["annotations"].as_object().cloned().unwrap_or_default();
-        let profiles: BTreeMap<String, Value> = annotations
-            .into_iter()
-            .filter(|(key, _)| key.contains("seccomp.security.alpha") || key.contains("apparmor.security.beta"))
-            .collect();
+/// Returns whether an update changes anything that could affect the Pod's security. Other updates are exempt, so a Pod
+/// that predates the policy can still be relabelled or finalized.
+fn is_significant_update(new: &PodView, old: &PodView) -> bool {
+    let significant_fields = |pod: &PodView| {
+        let spec = PodSpec {
+            active_deadline_seconds: None,
+            tolerations: None,
+            scheduling_gates: None,
+            node_name: None,
+            termination_grace_period_seconds: None,
+            ..pod.spec.clone()
+        };
+        let mut profiles = pod.metadata.annotations.clone().unwrap_or_default();
+        profiles.retain(|key, _| key.contains("seccomp.security.alpha") || key.contains("apparmor.security.beta"));
         (spec, profiles)
     };
-    part(new) != part(old)
+    significant_fields(new) != significant_fields(old)
 }
 
-/// Warns of a workload whose pods would be refused.
-fn template(request: &Request<'_>, object: &Value, reader: &dyn ObjectReader) -> Vec<String> {
-    let pointer = match (request.group, request.resource) {
-        ("", "podtemplates") => "/template",
-        ("", "replicationcontrollers")
-        | ("apps", "deployments" | "replicasets" | "statefulsets" | "daemonsets")
-        | ("batch", "jobs") => "/spec/template",
-        ("batch", "cronjobs") => "/spec/jobTemplate/spec/template",
-        _ => return Vec::new(),
+type TemplateDecoder = fn(&Value) -> Result<Option<PodTemplateSpec>, DecodeError>;
+
+/// Returns the function that extracts a workload's Pod template, or `None` if the resource has no template.
+fn template_decoder(group: &str, resource: &str) -> Option<TemplateDecoder> {
+    let decoder: TemplateDecoder = match (group, resource) {
+        ("", "podtemplates") => |object| Ok(decode_without_metadata::<PodTemplate>(object)?.template),
+        ("", "replicationcontrollers") => {
+            |object| Ok(decode_without_metadata::<ReplicationController>(object)?.spec.and_then(|spec| spec.template))
+        }
+        ("apps", "deployments") => {
+            |object| Ok(decode_without_metadata::<Deployment>(object)?.spec.map(|spec| spec.template))
+        }
+        ("apps", "replicasets") => {
+            |object| Ok(decode_without_metadata::<ReplicaSet>(object)?.spec.and_then(|spec| spec.template))
+        }
+        ("apps", "statefulsets") => {
+            |object| Ok(decode_without_metadata::<StatefulSet>(object)?.spec.map(|spec| spec.template))
+        }
+        ("apps", "daemonsets") => {
+            |object| Ok(decode_without_metadata::<DaemonSet>(object)?.spec.map(|spec| spec.template))
+        }
+        ("batch", "jobs") => |object| Ok(decode_without_metadata::<Job>(object)?.spec.map(|spec| spec.template)),
+        ("batch", "cronjobs") => {
+            |object| Ok(decode_without_metadata::<CronJob>(object)?.spec.job_template.spec.map(|spec| spec.template))
+        }
+        _ => return None,
     };
-    let Some(template) = object.pointer(pointer) else { return Vec::new() };
-    let Some(namespace) = reader.get("", "namespaces", "", request.namespace) else { return Vec::new() };
-    warning(&Policy::of(&namespace, "warn"), &template["metadata"], &template["spec"])
+    Some(decoder)
 }
 
-/// The labels of a namespace that say nothing, as field and error.
-fn wrong_labels(namespace: &Value) -> Vec<FieldError> {
+/// Warns about a workload whose Pod template violates the `warn` policy. Enforcement happens when its Pods are created.
+fn validate_workload(request: &Request<'_>, object: &Value, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
+    let Some(decode_template) = template_decoder(request.group, request.resource) else { return Ok(Vec::new()) };
+    let Some(namespace) = namespace_metadata(request, reader)? else { return Ok(Vec::new()) };
+    let warn = Policy::from_labels(&namespace, "warn");
+    if warn.level == Level::Privileged {
+        return Ok(Vec::new());
+    }
+
+    Ok(match decode_template(object) {
+        Ok(template) => template.map(|template| warnings(&warn, &template.into())).unwrap_or_default(),
+        Err(error) => vec![format!("failed to evaluate PodSecurity {:?}: {error}", warn.to_string())],
+    })
+}
+
+/// Returns an error for each Pod Security label whose value is invalid.
+fn label_errors(namespace: &ObjectMeta) -> Vec<FieldError> {
     let mut errors = Vec::new();
     let path = Path::new("metadata").child("labels");
     for mode in ["enforce", "audit", "warn"] {
-        let name = format!("{PREFIX}{mode}");
-        if let Some(level) = namespace["metadata"]["labels"][&name].as_str()
+        let name = format!("{LABEL_PREFIX}{mode}");
+        if let Some(level) = label(namespace, &name)
             && !matches!(level, "privileged" | "baseline" | "restricted")
         {
             let detail = "must be one of privileged, baseline, restricted";
             errors.push(FieldError::invalid(&path.key(&name), level, detail));
         }
         let name = format!("{name}-version");
-        if let Some(version) = namespace["metadata"]["labels"][&name].as_str().filter(|version| !is_version(version)) {
+        if let Some(version) = label(namespace, &name).filter(|version| !is_valid_version(version)) {
             errors.push(FieldError::invalid(&path.key(&name), version, "must be \"latest\" or \"v1.x\""));
         }
     }
     errors
 }
 
-fn namespace(request: &Request<'_>, new: &Value, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
-    let errors = wrong_labels(new);
-    // What was wrong before may stay so, or nothing else of the namespace could be changed.
-    let known = request.old.map(wrong_labels).unwrap_or_default();
-    if !errors.is_empty() && errors.iter().any(|error| !known.iter().any(|old| old.to_string() == error.to_string())) {
+/// Rejects invalid labels, and warns about existing Pods that a stricter `enforce` policy would reject.
+fn validate_namespace(request: &Request<'_>, object: &Value, reader: &dyn ObjectReader) -> Result<Vec<String>, Status> {
+    let new = request.decode(object, typed::decode_metadata)?;
+    let old = request.old.map(|old| request.decode(old, typed::decode_metadata)).transpose()?;
+
+    // Errors that the stored object already has are tolerated, or they would block every other change to the namespace.
+    let errors = label_errors(&new);
+    let old_errors = old.as_ref().map(label_errors).unwrap_or_default();
+    if !errors.is_empty()
+        && errors.iter().any(|error| !old_errors.iter().any(|old| old.to_string() == error.to_string()))
+    {
         let errors: ErrorList = errors.into_iter().collect();
         return Err(Status::invalid(&GroupKind::new("", "Namespace"), request.name, &errors));
     }
-    let Some(old) = request.old else { return Ok(Vec::new()) };
-    let (enforce, before) = (Policy::of(new, "enforce"), Policy::of(old, "enforce"));
-    if enforce == before || enforce.version == before.version && enforce.level <= before.level {
+    let Some(old) = old else { return Ok(Vec::new()) };
+    let (enforce, old_enforce) = (Policy::from_labels(&new, "enforce"), Policy::from_labels(&old, "enforce"));
+    if enforce == old_enforce || enforce.version == old_enforce.version && enforce.level <= old_enforce.level {
         return Ok(Vec::new());
     }
-    let mut found: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut pods_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for pod in reader.list("", "pods", Some(request.name)) {
-        let violations = enforce.violations(&pod["metadata"], &pod["spec"]);
-        if !violations.is_empty() {
-            found.entry(reasons(&violations)).or_default().push(text(&pod, "/metadata/name").to_owned());
+        let summary = match PodView::decode(&pod) {
+            Ok(pod) => reasons(&enforce.violations(&pod)),
+            Err(error) => error.to_string(),
+        };
+        if !summary.is_empty() {
+            pods_by_reasons.entry(summary).or_default().push(meta::name(&pod).to_owned());
         }
     }
-    if found.is_empty() {
+    if pods_by_reasons.is_empty() {
         return Ok(Vec::new());
     }
-    let mut lines: Vec<String> = found
+    let mut lines: Vec<String> = pods_by_reasons
         .into_iter()
         .map(|(reasons, pods)| match pods.as_slice() {
             [pod] => format!("{pod}: {reasons}"),
@@ -233,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn violations_are_worded_as_kubernetes_words_them() {
+    fn violations_use_upstream_messages() {
         let plain = json!({"containers": [{"name": "c", "image": "i"}]});
         let bad = json!({
             "hostNetwork": true, "containers": [{"name": "c", "securityContext": {"privileged": true}}],
@@ -251,7 +317,7 @@ mod tests {
                 {"name": "b", "securityContext": {"capabilities": {"add": ["NET_RAW"]}, "seccompProfile": {"type": "Unconfined"}}}],
             "securityContext": {"sysctls": [{"name": "kernel.msgmax"}], "seLinuxOptions": {"type": "spc_t", "user": "u"}},
         });
-        for (level, spec, want) in [
+        for (level, spec, expected) in [
             (Level::Privileged, &bad, ""),
             (Level::Baseline, &plain, ""),
             (Level::Restricted, &good, ""),
@@ -281,15 +347,17 @@ mod tests {
                  forbidden sysctls (kernel.msgmax)",
             ),
         ] {
-            assert_eq!(details(&checks::violations(level, &json!({}), spec)), want, "{level:?}");
+            let pod = PodView::decode(&json!({"spec": spec})).unwrap();
+            assert_eq!(details(&checks::violations(level, &pod)), expected, "{level:?}");
         }
     }
 
     #[test]
-    fn labels_that_say_nothing_are_named() {
+    fn invalid_labels_are_reported() {
         let namespace = json!({"metadata": {"labels": {
             "pod-security.kubernetes.io/enforce": "nonsense", "pod-security.kubernetes.io/warn-version": "v2"}}});
-        let errors: Vec<String> = wrong_labels(&namespace).iter().map(ToString::to_string).collect();
+        let namespace = typed::decode_metadata(&namespace).unwrap();
+        let errors: Vec<String> = label_errors(&namespace).iter().map(ToString::to_string).collect();
         assert_eq!(
             errors,
             [
@@ -297,6 +365,6 @@ mod tests {
                 "metadata.labels[pod-security.kubernetes.io/warn-version]: Invalid value: \"v2\": must be \"latest\" or \"v1.x\"",
             ]
         );
-        assert!(is_version("v1.36") && !is_version("v1.01") && !is_version("v1."));
+        assert!(is_valid_version("v1.36") && !is_valid_version("v1.01") && !is_valid_version("v1."));
     }
 }
