@@ -1,24 +1,12 @@
-//! Label selectors and node selectors over typed objects.
+//! Node selectors over typed objects. Label selectors are in [`apimachinery::selectors`].
 
 use std::collections::BTreeMap;
 
-use k8s_openapi::{
-    api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm},
-    apimachinery::pkg::apis::meta::v1::LabelSelector,
-};
+use apimachinery::selectors::Operator;
+use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
 
 /// An object's `metadata.labels`.
 pub type Labels = BTreeMap<String, String>;
-
-/// Whether `labels` satisfy `selector`; no selector selects nothing, an empty one everything.
-pub fn selects(selector: Option<&LabelSelector>, labels: &Labels) -> bool {
-    let Some(selector) = selector else { return false };
-    let equal = selector.match_labels.iter().flatten().all(|(key, value)| labels.get(key) == Some(value));
-    equal
-        && selector.match_expressions.iter().flatten().all(|expression| {
-            matches(&expression.operator, labels.get(&expression.key), expression.values.as_deref().unwrap_or_default())
-        })
-}
 
 /// Returns whether a node satisfies `selector`. Terms are ORed and the requirements within a term are ANDed.
 pub fn node_matches(selector: &NodeSelector, name: &str, labels: &Labels) -> bool {
@@ -32,28 +20,13 @@ pub fn node_matches_term(term: &NodeSelectorTerm, name: &str, labels: &Labels) -
     if expressions.is_empty() && fields.is_empty() {
         return false;
     }
-    let name = name.to_owned();
-    let satisfied = |requirement: &NodeSelectorRequirement, value| {
-        matches(&requirement.operator, value, requirement.values.as_deref().unwrap_or_default())
-    };
-    expressions.iter().all(|requirement| satisfied(requirement, labels.get(&requirement.key)))
-        && fields.iter().all(|requirement| requirement.key == "metadata.name" && satisfied(requirement, Some(&name)))
+    expressions.iter().all(|requirement| is_satisfied(requirement, labels.get(&requirement.key).map(String::as_str)))
+        && fields.iter().all(|requirement| requirement.key == "metadata.name" && is_satisfied(requirement, Some(name)))
 }
 
-fn matches(operator: &str, value: Option<&String>, values: &[String]) -> bool {
-    let compare = |holds: fn(i64, i64) -> bool| {
-        let bound = values.first().and_then(|bound| bound.parse().ok());
-        value.and_then(|value| value.parse().ok()).zip(bound).is_some_and(|(value, bound)| holds(value, bound))
-    };
-    match operator {
-        "In" => value.is_some_and(|value| values.contains(value)),
-        "NotIn" => value.is_none_or(|value| !values.contains(value)),
-        "Exists" => value.is_some(),
-        "DoesNotExist" => value.is_none(),
-        "Gt" => compare(|value, bound| value > bound),
-        "Lt" => compare(|value, bound| value < bound),
-        _ => false,
-    }
+fn is_satisfied(requirement: &NodeSelectorRequirement, value: Option<&str>) -> bool {
+    let values = requirement.values.as_deref().unwrap_or_default();
+    Operator::from_name(&requirement.operator).is_some_and(|operator| operator.matches(value, values))
 }
 
 #[cfg(test)]
@@ -76,11 +49,5 @@ mod tests {
         assert!(holds("NotIn", "zone", &["a"]) && !holds("NotIn", "disk", &["ssd"]));
         assert!(holds("Exists", "disk", &[]) && holds("DoesNotExist", "zone", &[]));
         assert!(holds("Gt", "cores", &["7"]) && !holds("Lt", "cores", &["8"]) && !holds("Gt", "disk", &["1"]));
-    }
-
-    #[test]
-    fn no_selector_selects_nothing_and_an_empty_one_everything() {
-        assert!(!selects(None, &labels()));
-        assert!(selects(Some(&LabelSelector::default()), &labels()));
     }
 }

@@ -7,7 +7,7 @@
 
 use std::{cmp::Reverse, sync::Arc};
 
-use component_helpers::labels::selects;
+use apimachinery::selectors::matches_selector;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 use kube::ResourceExt;
 
@@ -129,7 +129,7 @@ fn partition_by_pdb_violation(cycle: &Cycle<'_>, pods: Vec<Arc<PodInfo>>) -> (Ve
             let covers = budget.namespace().as_deref() == Some(pod.namespace.as_str())
                 && !empty
                 && !pod.labels.is_empty()
-                && selects(selector, &pod.labels);
+                && matches_selector(selector, &pod.labels);
             let counted = status(index).and_then(|status| status.disrupted_pods.as_ref());
             if covers && counted.is_none_or(|disrupted| !disrupted.contains_key(&pod.name)) {
                 allowed[index] -= 1;

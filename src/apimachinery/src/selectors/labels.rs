@@ -95,7 +95,7 @@ pub fn matches_map(selector: &BTreeMap<String, String>, labels: &BTreeMap<String
 /// Returns whether `labels` satisfy a typed selector. `None` matches nothing, and an empty selector matches everything.
 ///
 /// Unlike [`LabelSelector::from_typed`], this neither validates nor allocates. An unknown operator matches nothing.
-pub fn matches_typed(selector: Option<&v1::LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
+pub fn matches_selector(selector: Option<&v1::LabelSelector>, labels: &BTreeMap<String, String>) -> bool {
     let Some(selector) = selector else { return false };
     selector.match_labels.as_ref().is_none_or(|required| matches_map(required, labels))
         && selector.match_expressions.iter().flatten().all(|expression| {
@@ -555,6 +555,13 @@ mod tests {
     }
 
     #[test]
+    fn null_selector_matches_nothing_and_empty_selector_everything() {
+        let labels = labels(&[("disk", "ssd"), ("cores", "8")]);
+        assert!(!matches_selector(None, &labels));
+        assert!(matches_selector(Some(&v1::LabelSelector::default()), &labels));
+    }
+
+    #[test]
     fn typed_matching_agrees_with_converted_selector() {
         let expression = |operator: &str, values: &[&str]| json!({"matchExpressions": [{"key": "a", "operator": operator, "values": values}]});
         for selector in [
@@ -570,7 +577,7 @@ mod tests {
             let converted = LabelSelector::from_typed(typed.as_ref()).unwrap();
             for labels in [labels(&[]), labels(&[("a", "x")]), labels(&[("a", "y")])] {
                 assert_eq!(
-                    matches_typed(typed.as_ref(), &labels),
+                    matches_selector(typed.as_ref(), &labels),
                     converted.matches(&labels),
                     "{selector} on {labels:?}"
                 );

@@ -5,4 +5,4 @@ mod labels;
 mod lexer;
 
 pub use fields::{FieldRequirement, FieldSelector};
-pub use labels::{LabelSelector, Operator, Requirement, SelectorError, matches_map, matches_typed};
+pub use labels::{LabelSelector, Operator, Requirement, SelectorError, matches_map, matches_selector};

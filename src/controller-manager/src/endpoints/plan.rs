@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use apimachinery::meta;
+use apimachinery::{meta, selectors::matches_map};
 use jiff::Timestamp;
 use k8s_openapi::{
     api::core::v1::{
@@ -13,7 +13,7 @@ use k8s_openapi::{
 };
 use md5::{Digest, Md5};
 
-use crate::pods;
+use crate::{framework::labels_of, pods};
 
 /// The label that marks Endpoints written by this controller.
 const MANAGED_BY: (&str, &str) = ("endpoints.kubernetes.io/managed-by", "endpoint-controller");
@@ -46,11 +46,7 @@ pub fn is_managed(service: &Service) -> bool {
 /// Returns whether the Service's selector matches the Pod.
 pub fn selects(service: &Service, pod: &Pod) -> bool {
     let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
-    let labels = pod.metadata.labels.as_ref();
-    selector.is_some_and(|selector| {
-        !selector.is_empty()
-            && selector.iter().all(|(key, value)| labels.and_then(|labels| labels.get(key)) == Some(value))
-    })
+    selector.is_some_and(|selector| !selector.is_empty() && matches_map(selector, labels_of(pod)))
 }
 
 /// Returns whether two versions of a Pod produce the same endpoint.

@@ -13,9 +13,7 @@ use super::SyncError;
 /// # Errors
 /// Fails if a key, value or operator is invalid.
 pub fn parse_selector(selector: Option<&v1::LabelSelector>) -> Result<LabelSelector, SyncError> {
-    let Some(selector) = selector else { return Ok(LabelSelector::nothing()) };
-    let value = serde_json::to_value(selector).map_err(|error| SyncError::Other(error.to_string()))?;
-    LabelSelector::from_value(&value).map_err(|error| SyncError::Other(error.to_string()))
+    LabelSelector::from_typed(selector).map_err(|error| SyncError::Other(error.to_string()))
 }
 
 /// Returns an object's labels, or an empty map.

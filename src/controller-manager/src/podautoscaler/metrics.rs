@@ -192,8 +192,7 @@ fn encoded(text: &str) -> String {
 }
 
 fn selector_string(selector: &v1::LabelSelector) -> Result<String, String> {
-    let value = serde_json::to_value(selector).map_err(|error| error.to_string())?;
-    LabelSelector::from_value(&value).map(|selector| selector.to_string()).map_err(|error| error.to_string())
+    LabelSelector::from_typed(Some(selector)).map(|selector| selector.to_string()).map_err(|error| error.to_string())
 }
 
 fn metric_selector(before: char, selector: Option<&v1::LabelSelector>) -> Result<String, String> {

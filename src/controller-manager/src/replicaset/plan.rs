@@ -2,6 +2,7 @@
 
 use std::{cmp::Ordering, collections::HashMap, sync::Arc};
 
+use apimachinery::selectors::matches_map;
 use jiff::Timestamp;
 use k8s_openapi::{
     api::{
@@ -119,9 +120,7 @@ pub fn status<O: ReplicaOwner>(owner: &O, result: &ScaleResult<'_>, now: &Time) 
         Some(to_i32(count)).filter(|count| *count != 0)
     };
     let template = owner.template().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
-    let fully_labeled = |pod: &Pod| {
-        template.is_none_or(|labels| labels.iter().all(|(key, value)| labels_of(pod).get(key) == Some(value)))
-    };
+    let fully_labeled = |pod: &Pod| template.is_none_or(|labels| matches_map(labels, labels_of(pod)));
     ReplicaSetStatus {
         replicas: to_i32(result.active.len()),
         fully_labeled_replicas: count(&fully_labeled),

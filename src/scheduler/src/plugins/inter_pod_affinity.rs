@@ -2,7 +2,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use component_helpers::labels::selects;
+use apimachinery::selectors::matches_selector;
 use k8s_openapi::{
     api::core::v1::PodAffinityTerm,
     apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelectorRequirement},
@@ -62,14 +62,14 @@ fn domain(key: &str, node: &NodeInfo) -> Option<Domain> {
 fn term_matches(term: &PodAffinityTerm, owner: &PodInfo, other: &PodInfo, cache: &Cache) -> bool {
     let listed = term.namespaces.iter().flatten().any(|namespace| *namespace == other.namespace);
     let by_label = term.namespace_selector.as_ref().is_some_and(|selector| {
-        cache.namespace(&other.namespace).is_some_and(|labels| selects(Some(selector), labels))
+        cache.namespace(&other.namespace).is_some_and(|labels| matches_selector(Some(selector), labels))
     });
     let same_namespace = term.namespaces.as_ref().is_none_or(Vec::is_empty) && term.namespace_selector.is_none();
     (listed || by_label || same_namespace && owner.namespace == other.namespace)
         && term
             .label_selector
             .as_ref()
-            .is_some_and(|selector| selects(Some(&merge_label_keys(selector, term, owner)), &other.labels))
+            .is_some_and(|selector| matches_selector(Some(&merge_label_keys(selector, term, owner)), &other.labels))
 }
 
 /// Merges `matchLabelKeys` and `mismatchLabelKeys` into the selector, using the owner's label values.

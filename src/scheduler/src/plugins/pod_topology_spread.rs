@@ -4,10 +4,8 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use component_helpers::{
-    labels::{Labels, selects},
-    taints::tolerates,
-};
+use apimachinery::selectors::{matches_map, matches_selector};
+use component_helpers::{labels::Labels, taints::tolerates};
 use k8s_openapi::{
     api::core::v1::TopologySpreadConstraint, apimachinery::pkg::apis::meta::v1::LabelSelector,
     apimachinery::pkg::apis::meta::v1::LabelSelectorRequirement,
@@ -39,11 +37,9 @@ pub struct DefaultSelectors {
 impl DefaultSelectors {
     /// Combines the selectors of the Pod's Services and controller. Returns `None` if the result is empty.
     fn selector(&self, pod: &PodInfo) -> Option<LabelSelector> {
-        let selects = |labels: &Labels| {
-            !labels.is_empty() && labels.iter().all(|(key, value)| pod.labels.get(key) == Some(value))
-        };
+        let selects_pod = |selector: &Labels| !selector.is_empty() && matches_map(selector, &pod.labels);
         let services =
-            self.services.iter().filter(|((namespace, _), labels)| *namespace == pod.namespace && selects(labels));
+            self.services.iter().filter(|((namespace, _), labels)| *namespace == pod.namespace && selects_pod(labels));
         let mut labels: BTreeMap<_, _> = services.flat_map(|(_, labels)| labels.clone()).collect();
         let controller = pod.pod.owner_references().iter().find(|owner| owner.controller == Some(true));
         let workloads = [&self.replica_sets, &self.stateful_sets, &self.replication_controllers];
@@ -96,7 +92,9 @@ impl Constraint {
             return 0;
         }
         let matching = node.pods.values().filter(|other| {
-            other.namespace == pod.namespace && !other.terminating() && selects(Some(&self.selector), &other.labels)
+            other.namespace == pod.namespace
+                && !other.terminating()
+                && matches_selector(Some(&self.selector), &other.labels)
         });
         i64::try_from(matching.count()).unwrap_or(i64::MAX)
     }
@@ -147,7 +145,11 @@ pub fn count(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<ConstraintCounts> {
                 *per_domain.entry(domain.clone()).or_insert(0) += constraint.matching(pod, node);
             }
         }
-        ConstraintCounts { self_match: selects(Some(&constraint.selector), &pod.labels), constraint, per_domain }
+        ConstraintCounts {
+            self_match: matches_selector(Some(&constraint.selector), &pod.labels),
+            constraint,
+            per_domain,
+        }
     });
     counted.collect()
 }

@@ -8,12 +8,8 @@ use std::{
     sync::Arc,
 };
 
-use apimachinery::quantity::Quantity as ParsedQuantity;
-use component_helpers::{
-    labels::{node_matches, selects},
-    local_volumes,
-    storage::topology_allows,
-};
+use apimachinery::{quantity::Quantity as ParsedQuantity, selectors::matches_selector};
+use component_helpers::{labels::node_matches, local_volumes, storage::topology_allows};
 use k8s_openapi::{
     api::{
         core::v1::{PersistentVolume, PersistentVolumeClaim, Volume},
@@ -112,7 +108,7 @@ impl Volumes {
             let limit = capacity.maximum_volume_size.as_ref().or(capacity.capacity.as_ref());
             Some(&capacity.storage_class_name) == class.metadata.name.as_ref()
                 && limit.is_some_and(|limit| parse_quantity(Some(limit)) >= required)
-                && selects(capacity.node_topology.as_ref(), &node.labels)
+                && matches_selector(capacity.node_topology.as_ref(), &node.labels)
         })
     }
 
@@ -380,7 +376,7 @@ fn find_matching_volume<'v>(
             && own.storage_class_name.as_deref().unwrap_or_default() == class_name(claim).unwrap_or_default()
             && own.volume_mode.as_deref().unwrap_or("Filesystem") == spec.volume_mode.as_deref().unwrap_or("Filesystem")
             && modes(claim).iter().all(|mode| own_modes.contains(mode))
-            && spec.selector.as_ref().is_none_or(|selector| selects(Some(selector), volume.labels()))
+            && spec.selector.as_ref().is_none_or(|selector| matches_selector(Some(selector), volume.labels()))
             && capacity(volume) >= required
             && is_accessible(volume, node)
     };
