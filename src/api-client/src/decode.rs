@@ -64,7 +64,7 @@ fn repair(schema: &Schema, value: &mut Value) {
                 let is_null = object.get(&*field.name).is_none_or(Value::is_null);
 
                 // Go does not check the `kind` and `apiVersion` of an embedded object, such as a volume claim template.
-                if &*field.via == "TypeMeta." || is_null && !field.required {
+                if &*field.embedded_in == "TypeMeta." || is_null && !field.required {
                     object.remove(&*field.name);
                 } else {
                     repair(&field.schema, object.entry(&*field.name).or_insert(Value::Null));

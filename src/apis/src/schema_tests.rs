@@ -210,7 +210,7 @@ impl Generator {
                 };
                 let mut object = Map::from_iter([(TYPE_KEY.to_owned(), json!(definition.name))]);
                 for field in &definition.fields {
-                    let is_recursive = definition.short() == "JSONSchemaProps" && depth > 5;
+                    let is_recursive = definition.short_name() == "JSONSchemaProps" && depth > 5;
                     if !is_recursive && self.rng.random_bool(density) {
                         object.insert(field.name.to_string(), self.value(&field.schema, depth + 1));
                     }

@@ -7,7 +7,7 @@ use apimachinery::{
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-pub use apimachinery::structured::forget_times;
+pub use apimachinery::structured::strip_timestamps;
 
 use crate::{
     endpoints::{Failure, body::Target},
@@ -25,7 +25,7 @@ fn resource_schema(resource: &Resource) -> Option<Schema> {
 pub fn on_create(resource: &Resource, object: &mut Value, manager: &str, now: Timestamp) {
     let Some(schema) = resource_schema(resource) else { return };
     let api_version = resource.api_version();
-    let request = Request { schema: &schema, api_version: &api_version, side: None, manager, now };
+    let request = Request { schema: &schema, api_version: &api_version, subresource: None, manager, now };
     structured::create(&request, object);
 }
 
@@ -48,7 +48,7 @@ pub fn on_update(
         return;
     }
     let api_version = resource.api_version();
-    let request = Request { schema: &schema, api_version: &api_version, side: subresource, manager, now };
+    let request = Request { schema: &schema, api_version: &api_version, subresource, manager, now };
     structured::update(&request, object, old);
 }
 
@@ -67,7 +67,7 @@ pub fn apply(
 ) -> Result<Value, Failure> {
     let Some(schema) = resource_schema(resource) else { return Err(fail::unknown_patch().into()) };
     let api_version = resource.api_version();
-    let request = Request { schema: &schema, api_version: &api_version, side: subresource, manager, now };
+    let request = Request { schema: &schema, api_version: &api_version, subresource, manager, now };
     let applied = structured::apply(&request, live, config, force).map_err(|error| match error {
         ApplyError::Conflicts(ref conflicts) => {
             let causes: Vec<Value> = conflicts
@@ -79,8 +79,8 @@ pub fn apply(
                 .collect();
             fail::status(409, "Conflict", error.to_string(), Some(json!({"causes": causes})))
         }
-        ApplyError::NamesOwners => fail::bad_request(error.to_string()),
-        ApplyError::Unfit(msg) => {
+        ApplyError::ManagedFieldsSet => fail::bad_request(error.to_string()),
+        ApplyError::SchemaMismatch(msg) => {
             let (namespace, name) = (meta::text(config, "namespace"), meta::text(config, "name"));
             let kind = format!("{}/{}, Kind={}", resource.group, resource.version, resource.kind);
             fail::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {msg}"))

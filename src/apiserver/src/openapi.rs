@@ -2,7 +2,7 @@
 
 use apimachinery::{
     VERSION, kinds,
-    openapi::{Described, Form, document as build_document, to_protobuf},
+    openapi::{ResourceSpec, SpecVersion, document as build_document, to_protobuf},
 };
 use axum::body::Body;
 use http::{HeaderValue, Response, StatusCode, header};
@@ -33,12 +33,12 @@ pub fn v2(core: &Core, context: &Context) -> Response<Body> {
         return respond::status(&fail::not_acceptable());
     }
     let table = core.table();
-    let all: Vec<Described> = versions(&table)
+    let all: Vec<ResourceSpec> = versions(&table)
         .iter()
         .flat_map(|(group, version)| table.resources(group, version))
         .map(|resource| describe(resource))
         .collect();
-    let document = build_document(Form::V2, &all);
+    let document = build_document(SpecVersion::V2, &all);
     if !protobuf {
         return respond::json(StatusCode::OK, &document);
     }
@@ -84,8 +84,8 @@ pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<B
         *response.status_mut() = StatusCode::NOT_MODIFIED;
         response
     } else {
-        let described: Vec<Described> = resources.iter().map(|resource| describe(resource)).collect();
-        respond::json(StatusCode::OK, &build_document(Form::V3, &described))
+        let described: Vec<ResourceSpec> = resources.iter().map(|resource| describe(resource)).collect();
+        respond::json(StatusCode::OK, &build_document(SpecVersion::V3, &described))
     };
     if let Ok(etag) = HeaderValue::from_str(&etag) {
         response.headers_mut().insert(header::ETAG, etag);
@@ -114,7 +114,7 @@ fn hash(table: &Table, group: &str, version: &str) -> String {
     hex::encode_upper(digest.finalize())
 }
 
-fn describe(resource: &Resource) -> Described {
+fn describe(resource: &Resource) -> ResourceSpec {
     let subresources = resource.subresources.iter().map(|sub| kinds::Subresource {
         name: sub.name.clone(),
         group: sub.group.clone(),
@@ -123,7 +123,7 @@ fn describe(resource: &Resource) -> Described {
         verbs: sub.verbs.clone(),
         accepted_types: Vec::new(),
     });
-    Described {
+    ResourceSpec {
         info: kinds::ResourceInfo {
             group: resource.group.clone(),
             version: resource.version.clone(),

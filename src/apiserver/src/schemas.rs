@@ -44,7 +44,7 @@ pub fn canonicalize(target: &Target, object: &mut Value) -> Result<Vec<String>, 
 pub fn stored(target: &Target, object: Value) -> Result<Value, String> {
     let Some(schema) = builtin::of(&target.group, &target.version, &target.kind) else { return Ok(object) };
     let type_meta = ["apiVersion", "kind"].map(|field| (field, object.get(field).cloned()));
-    let mut stored = decode::stored(&schema, Tree::from(object))?;
+    let mut stored = decode::decode_stored(&schema, Tree::from(object))?;
     for (field, value) in type_meta {
         if let Some(value) = value {
             stored[field] = value;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use apimachinery::{pod_resources::at_most, quantity::Quantity};
+use apimachinery::{pod_resources::peak_usage, quantity::Quantity};
 use k8s_openapi::{
     api::core::v1::{Container, PodSpec},
     apimachinery::pkg::api::resource::Quantity as ApiQuantity,
@@ -88,7 +88,7 @@ impl Requests {
             let is_sidecar = |container: &Container| container.restart_policy.as_deref() == Some("Always");
             let init =
                 spec.init_containers.iter().flatten().map(|container| (request(container), is_sidecar(container)));
-            let mut sum = at_most(spec.containers.iter().map(request), init, Resources::add, Resources::max_assign);
+            let mut sum = peak_usage(spec.containers.iter().map(request), init, Resources::add, Resources::max_assign);
             if let Some(pod_level) = spec.resources.as_ref().and_then(|resources| resources.requests.as_ref()) {
                 Resources::from_list(Some(pod_level)).iter().for_each(|(name, value)| sum.set(name, value));
             }

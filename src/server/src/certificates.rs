@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use auth::{PkiError, pki::Certified};
+use auth::{PkiError, pki::CertKeyPair};
 use component_base::SharedClock;
 use jiff::Timestamp;
 use rustls::{
@@ -27,7 +27,7 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 use crate::tls::TlsError;
 
 /// Makes a certificate that is good from a moment on.
-type Issue = dyn Fn(Timestamp) -> Result<Certified, PkiError> + Send + Sync;
+type Issue = dyn Fn(Timestamp) -> Result<CertKeyPair, PkiError> + Send + Sync;
 
 /// A certificate with its key that is never too old to be shown.
 pub struct Renewed {
@@ -40,7 +40,7 @@ pub struct Renewed {
 }
 
 struct Current {
-    certified: Certified,
+    certified: CertKeyPair,
     key: Arc<CertifiedKey>,
     life: Life,
 }
@@ -88,7 +88,7 @@ impl Renewed {
         what: &'static str,
         clock: &SharedClock,
         authority: Option<&str>,
-        issue: impl Fn(Timestamp) -> Result<Certified, PkiError> + Send + Sync + 'static,
+        issue: impl Fn(Timestamp) -> Result<CertKeyPair, PkiError> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, RenewalError> {
         let current = make(&issue, clock.now(), authority)?;
         let (clock, authority) = (clock.clone(), authority.map(str::to_owned));
@@ -96,7 +96,7 @@ impl Renewed {
     }
 
     /// The certificate and key to be shown now.
-    pub fn certified(&self) -> Certified {
+    pub fn certified(&self) -> CertKeyPair {
         self.look(|current| current.certified.clone())
     }
 

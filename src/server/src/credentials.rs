@@ -49,7 +49,7 @@ impl NodeCredentials {
     /// # Errors
     /// When the disk refuses.
     pub fn write(&self, folder: &Path) -> Result<(), ServerError> {
-        pki::make_folder(folder)?;
+        pki::create_private_dir(folder)?;
         let texts = [&self.node_name, &self.kubeconfig, &self.serving_certificate, &self.serving_key, &self.cluster_ca];
         for (file, text) in FILES.iter().zip(texts) {
             pki::write_private(&folder.join(file), text.as_bytes())?;

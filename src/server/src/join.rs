@@ -289,9 +289,9 @@ pub fn read(folder: &Path) -> Result<BTreeMap<String, String>, ServerError> {
 }
 
 fn write(given: &BTreeMap<String, String>, folder: &Path) -> Result<(), ServerError> {
-    pki::make_folder(folder)?;
+    pki::create_private_dir(folder)?;
     for authority in [PEERS, etcd_door::AUTHORITY] {
-        pki::make_folder(&folder.join(authority))?;
+        pki::create_private_dir(&folder.join(authority))?;
     }
     for name in KEYS {
         let path = folder.join(name);

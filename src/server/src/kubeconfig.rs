@@ -107,7 +107,7 @@ impl EtcdClient {
     /// # Errors
     /// When the disk refuses.
     pub fn write(&self) -> Result<(), ServerError> {
-        pki::make_folder(&self.folder)?;
+        pki::create_private_dir(&self.folder)?;
         let client = self.client.certified();
         let write = |name: &str, text: &str| pki::write_private(&self.folder.join(name), text.as_bytes());
         write("ca.crt", &self.authority)?;

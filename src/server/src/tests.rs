@@ -53,7 +53,7 @@ async fn connect_as(
     folder: &TempDir,
     server: &Server,
     clock: &SharedClock,
-    client: Option<&pki::Certified>,
+    client: Option<&pki::CertKeyPair>,
 ) -> TlsStream<TcpStream> {
     let mut roots = RootCertStore::empty();
     let authority = std::fs::read(folder.path().join("server/pki/ca.crt")).unwrap();

@@ -91,7 +91,7 @@ fn generate(schema: &Schema, rng: &mut StdRng, depth: u32) -> Value {
         Kind::Int(32) => json!([0, -1, i32::MIN, i32::MAX]),
         Kind::Int(_) => json!([0, -1, i64::MIN, i64::MAX]),
         Kind::Float => json!([0, -1.5, 1e308, u64::MAX]),
-        Kind::Text => json!(["", "x", "\"\u{0}\u{1F600}"]),
+        Kind::String => json!(["", "x", "\"\u{0}\u{1F600}"]),
         Kind::Bytes => json!(["", "YQ==", "YR==", "YW\nJj"]),
         Kind::Quantity => json!([0, 1.5, "0", "-1m", "8Ei", "1e30"]),
         Kind::IntOrString => json!([0, i32::MIN, "", "50%"]),
@@ -138,7 +138,7 @@ fn clients_decode_every_object_that_the_api_server_decodes() {
             object["kind"] = kind.as_str().into();
 
             let accepted = api::decode(&schema, object.into()).expect("a well-typed object").value;
-            let stored = api::stored(&schema, accepted.clone().into()).expect("a canonical object");
+            let stored = api::decode_stored(&schema, accepted.clone().into()).expect("a canonical object");
             let error = [accepted, stored].iter().find_map(|object| decoder(&object.to_string()).err())?;
             Some(format!("{group}/{version} {kind}, seed {seed}: {error}"))
         }));

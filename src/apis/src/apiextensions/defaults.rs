@@ -32,7 +32,7 @@ fn check_recursive(schema: &Value, is_root: bool, path: &Path, errors: &mut Erro
 }
 
 fn check_default(schema: &Value, default: &Value, is_embedded: bool, path: &Path, errors: &mut ErrorList) {
-    let compiled = custom::compile_part(schema, is_embedded);
+    let compiled = custom::compile_subschema(schema, is_embedded);
     let mut pruned = default.clone();
     custom::prune(&compiled, &mut pruned);
     if pruned != *default {
@@ -41,7 +41,7 @@ fn check_default(schema: &Value, default: &Value, is_embedded: bool, path: &Path
     let before = errors.len();
     embedded::validate(&compiled, default, path, errors);
     if errors.len() == before {
-        errors.extend(custom::validate_part(&compiled, default, path));
+        errors.extend(custom::validate_subschema(&compiled, default, path));
     }
 }
 

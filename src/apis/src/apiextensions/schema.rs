@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
     gotext,
-    schema::custom::knows_format,
+    schema::custom::is_known_format,
 };
 use serde_json::Value;
 
@@ -345,7 +345,7 @@ fn check_key_values(items: &Value, keys: &[&str], path: &Path, errors: &mut Erro
 /// Collects the formats that are not defined for their schema's type. They are accepted and ignored.
 pub(super) fn unknown_formats<'s>(schema: &'s Value, formats: &mut Vec<&'s str>) {
     let format = text(schema, "format");
-    if !format.is_empty() && !knows_format(text(schema, "type"), format) {
+    if !format.is_empty() && !is_known_format(text(schema, "type"), format) {
         formats.push(format);
     }
     let children = ["items", "not", "additionalProperties"].iter().filter_map(|name| non_null(schema, name));

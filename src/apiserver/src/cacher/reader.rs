@@ -31,7 +31,7 @@ impl ObjectReader for CacheReader {
     }
 
     /// Filters before decoding, because nodes send many requests and most Pods belong to other nodes.
-    fn pods_of(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
+    fn pods_on_node(&self, node: &str, namespace: &str) -> Vec<Arc<Value>> {
         let Some(cache) = self.0.resource("", "pods") else { return Vec::new() };
         let scope = Scope::Namespace(namespace.to_owned());
         let bound = cache.list(&scope, None, |entry| entry.field("spec.nodeName") == node).0;

@@ -180,7 +180,7 @@ fn strategic_patch(target: &body::Target, current: &Value, patch: &Value) -> Res
     let Some(schema) = schemas::lookup(target) else { return Err(fail::unknown_patch().into()) };
     strategic::apply(&schema, current, patch).map_err(|error| match error {
         strategic::Error::Malformed(_) => fail::bad_request(error.to_string()).into(),
-        strategic::Error::Unfit(_) => fail::unknown(error.to_string()).into(),
+        strategic::Error::Unmergeable(_) => fail::unknown(error.to_string()).into(),
     })
 }
 

@@ -333,8 +333,8 @@ fn is_noop(encoded: &encoding::Encoded, entry: &Entry) -> bool {
         return true;
     }
     let (Ok(mut new), Ok(mut stored)) = (encoded.decode(0), entry.encoded.decode(0)) else { return false };
-    managed_fields::forget_times(&mut new);
-    managed_fields::forget_times(&mut stored);
+    managed_fields::strip_timestamps(&mut new);
+    managed_fields::strip_timestamps(&mut stored);
     new == stored
 }
 

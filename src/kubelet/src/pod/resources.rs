@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use apimachinery::{
-    pod_resources::{Resources, add, at_most, raise},
+    pod_resources::{Resources, add, max_resources, peak_usage},
     quantity::Quantity as ParsedQuantity,
 };
 use cri::v1;
@@ -165,7 +165,7 @@ fn total(pod: &Pod, select: Selector) -> Resources {
 fn of_containers(pod: &Pod, select: Selector) -> Resources {
     let of = |container: &Container| parsed(container.resources.as_ref().and_then(select));
     let init = pod.init_containers().iter().map(|container| (of(container), is_sidecar(container)));
-    at_most(pod.containers().iter().map(of), init, add, raise)
+    peak_usage(pod.containers().iter().map(of), init, add, max_resources)
 }
 
 fn overhead(pod: &Pod) -> Resources {

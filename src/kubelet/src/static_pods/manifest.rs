@@ -6,7 +6,7 @@ use apimachinery::{
     meta,
     schema::{
         builtin,
-        decode::{Decoded, decode},
+        decode::{DecodeOutput, decode},
     },
 };
 use cri::labels;
@@ -41,7 +41,8 @@ pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Mani
         )));
     }
     let schema = builtin::of("", "v1", "Pod").expect("pods are built in");
-    let Decoded { value: mut pod, problems } = decode(&schema, value.into()).map_err(|error| parse_error(&error))?;
+    let DecodeOutput { value: mut pod, problems } =
+        decode(&schema, value.into()).map_err(|error| parse_error(&error))?;
     let name = pod["metadata"]["name"].as_str().filter(|name| !name.is_empty());
     let name = name.ok_or("invalid pod: name is needed for the pod")?;
     let name = format!("{name}-{node}");

@@ -1,6 +1,6 @@
 //! Defaulting of Pods and Pod templates.
 
-use apimachinery::{pod_resources::of_containers, quantity::Quantity};
+use apimachinery::{pod_resources::container_totals, quantity::Quantity};
 use serde_json::{Map, Value, json};
 
 use super::{CONTAINERS, resources::is_huge_page};
@@ -71,7 +71,7 @@ fn default_pod_requests(spec: &mut Value) {
         return;
     }
     let supported = |name: &str| matches!(name, "cpu" | "memory") || is_huge_page(name);
-    let sums = of_containers(spec, "requests").into_iter().filter(|(name, _)| supported(name));
+    let sums = container_totals(spec, "requests").into_iter().filter(|(name, _)| supported(name));
     let mut requests: Map<String, Value> = sums.map(|(name, sum)| (name, sum.canonical().into())).collect();
     for (name, limit) in entries(resources, "limits").filter(|(name, _)| supported(name)) {
         if !requests.contains_key(name) {

@@ -29,7 +29,7 @@ mod warnings;
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
-    pod_resources::quality,
+    pod_resources::qos_class,
 };
 use serde_json::{Value, json};
 
@@ -69,7 +69,7 @@ impl Kind for Pod {
     }
 
     fn initial_status(&self, object: &Value) -> Value {
-        json!({"phase": "Pending", "qosClass": quality(field(object, "spec"))})
+        json!({"phase": "Pending", "qosClass": qos_class(field(object, "spec"))})
     }
 
     fn defaults(&self, _version: &str, object: &mut Value) {

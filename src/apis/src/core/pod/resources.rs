@@ -126,7 +126,7 @@ pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, spec: &Value, pod_c
 
 /// Pod-level requests must cover the aggregate container requests, and Pod-level limits each container's limit.
 fn check_covers_containers(errors: &mut ErrorList, path: &Path, spec: &Value, resources: &Value) {
-    for (name, sum) in pod_resources::of_containers(spec, "requests") {
+    for (name, sum) in pod_resources::container_totals(spec, "requests") {
         let pod_request =
             non_null(field(resources, "requests"), &name).and_then(parse_quantity).unwrap_or_else(Quantity::zero);
         if sum > pod_request {

@@ -3,7 +3,7 @@
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
     gotext,
-    pod_resources::quality,
+    pod_resources::qos_class,
 };
 use serde_json::Value;
 
@@ -101,7 +101,7 @@ pub(crate) fn resize_unsupported(old: &Value) -> Option<FieldError> {
 pub(crate) fn check_resize(errors: &mut ErrorList, new: &Value, old: &Value) {
     let path = Path::new("spec");
     let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
-    let (before, after) = (quality(old_spec), quality(spec));
+    let (before, after) = (qos_class(old_spec), qos_class(spec));
     if before != after {
         let rendered = text(field(new, "status"), "qosClass");
         errors.push(FieldError::invalid(&path, rendered, "Pod QOS Class may not change as a result of resizing"));
