@@ -34,9 +34,10 @@ pub(crate) fn has(object: &Value, name: &str) -> bool {
     non_null(object, name).is_some()
 }
 
-/// A text; empty when there is none.
+/// [`apimachinery::json::str_field`], with the schema check of test builds.
 pub(crate) fn text<'a>(object: &'a Value, name: &str) -> &'a str {
-    field(object, name).as_str().unwrap_or_default()
+    record_lookup(object, name);
+    apimachinery::json::str_field(object, name)
 }
 
 /// Returns an integer field.
@@ -49,9 +50,10 @@ pub(crate) fn flag(object: &Value, name: &str) -> bool {
     field(object, name).as_bool().unwrap_or_default()
 }
 
-/// Returns an array field, or an empty slice if it is absent.
+/// [`apimachinery::json::array_field`], with the schema check of test builds.
 pub(crate) fn list<'a>(object: &'a Value, name: &str) -> &'a [Value] {
-    field(object, name).as_array().map(Vec::as_slice).unwrap_or_default()
+    record_lookup(object, name);
+    apimachinery::json::array_field(object, name)
 }
 
 /// Iterates over a map field in key order.

@@ -105,8 +105,9 @@ impl<'a> Admission<'a> {
         let mut mutation = Mutation::default();
         for charge in self.core.admission.charges(&request)? {
             let quota = charge.quota;
-            let key = keys::full("", "resourcequotas", meta::text(&quota, "namespace"), meta::text(&quota, "name"));
-            let revision = meta::text(&quota, "resourceVersion").parse().unwrap_or(0);
+            let key =
+                keys::full("", "resourcequotas", meta::str_field(&quota, "namespace"), meta::str_field(&quota, "name"));
+            let revision = meta::str_field(&quota, "resourceVersion").parse().unwrap_or(0);
             mutation.unchanged(key.clone(), revision).put(key, encoding::encode(&quota).stored().clone());
         }
         Ok(mutation)
@@ -134,7 +135,7 @@ impl<'a> Admission<'a> {
         let path = &self.context.info.name;
         match (self.name, object) {
             (Some(name), _) => name.to_owned(),
-            (None, Some(object)) if path.is_empty() => meta::text(object, "name").to_owned(),
+            (None, Some(object)) if path.is_empty() => meta::str_field(object, "name").to_owned(),
             _ => path.clone(),
         }
     }

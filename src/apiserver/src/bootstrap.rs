@@ -276,7 +276,7 @@ fn storage_location(core: &Core, object: &Value) -> Option<(String, String, Stri
     let resource =
         table.resources(group, version).iter().find(|resource| resource.kind == kind && resource.is_stored())?;
     let (group, name) = strategy::storage_resource(&resource.group, &resource.name);
-    let key = keys::object(meta::text(object, "namespace"), meta::text(object, "name"));
+    let key = keys::object(meta::str_field(object, "namespace"), meta::str_field(object, "name"));
     Some((group.to_owned(), name.to_owned(), key))
 }
 

@@ -81,7 +81,7 @@ pub fn apply(
         }
         ApplyError::ManagedFieldsSet => fail::bad_request(error.to_string()),
         ApplyError::SchemaMismatch(msg) => {
-            let (namespace, name) = (meta::text(config, "namespace"), meta::text(config, "name"));
+            let (namespace, name) = (meta::str_field(config, "namespace"), meta::str_field(config, "name"));
             let kind = format!("{}/{}, Kind={}", resource.group, resource.version, resource.kind);
             fail::unknown(format!("failed to create typed patch object ({namespace}/{name}; {kind}): {msg}"))
         }

@@ -149,7 +149,7 @@ async fn collect_metrics(core: &Core, resource: &Resource, entries: Vec<Arc<Entr
             .collect();
         items.extend(entries.iter().filter_map(|pod| {
             let object = pod.object();
-            pod_metrics(pod, pods.get(meta::text(&object, "uid"))?, now)
+            pod_metrics(pod, pods.get(meta::str_field(&object, "uid"))?, now)
         }));
     }
     for item in &mut items {

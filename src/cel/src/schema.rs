@@ -5,6 +5,7 @@ use std::{
     sync::Arc,
 };
 
+use apimachinery::json::str_field;
 use serde_json::Value as Json;
 
 use crate::{
@@ -67,10 +68,6 @@ pub(crate) struct DeclField {
     pub(crate) decl: Arc<Decl>,
 }
 
-fn text<'v>(schema: &'v Json, name: &str) -> &'v str {
-    schema.get(name).and_then(Json::as_str).unwrap_or_default()
-}
-
 fn flag(schema: &Json, name: &str) -> bool {
     schema.get(name).and_then(Json::as_bool).unwrap_or_default()
 }
@@ -106,7 +103,7 @@ impl Decl {
             let max = limit(schema, "maxLength").map_or(REQUEST_BYTES_MAX - 2, |max| max * 4);
             return Some(Self::scalar(Type::Dyn, max, 1));
         }
-        match text(schema, "type") {
+        match str_field(schema, "type") {
             "array" => Self::from_array(schema, name),
             "object" => Self::from_object(schema, root, name),
             "string" => Some(Self::from_string(schema)),
@@ -121,7 +118,7 @@ impl Decl {
         let items = schema.get("items")?;
         let element = Self::from_schema(items, flag(items, "x-kubernetes-embedded-resource"), &format!("{name}.@idx"))?;
         let max = limit(schema, "maxItems").unwrap_or((REQUEST_BYTES_MAX - 2) / (element.min_bytes + 1));
-        let kind = match text(schema, "x-kubernetes-list-type") {
+        let kind = match str_field(schema, "x-kubernetes-list-type") {
             "set" => ListKind::Set,
             "map" => {
                 let keys = schema.get("x-kubernetes-list-map-keys").and_then(Json::as_array).into_iter().flatten();
@@ -182,7 +179,7 @@ impl Decl {
 
     fn from_string(schema: &Json) -> Self {
         let any = REQUEST_BYTES_MAX - 2;
-        match text(schema, "format") {
+        match str_field(schema, "format") {
             "byte" => Self::scalar(Type::Bytes, limit(schema, "maxLength").unwrap_or(any), 2),
             "duration" => Self::scalar(Type::Duration, 32, 3),
             "date" => Self { is_date: true, ..Self::scalar(Type::Timestamp, 12, 12) },

@@ -12,6 +12,7 @@ mod proxy;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use apimachinery::json::string_vec_at;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
@@ -20,7 +21,6 @@ use crate::{
     cacher::{Cursor, Entry, Scope},
     conditions::update_condition,
     core::Core,
-    custom::strings,
     resources::{Resource, Subresource, Table},
 };
 
@@ -188,14 +188,14 @@ fn resources(service: &ApiService, list: &Value) -> Vec<Resource> {
                 group: text("group"),
                 version: text("version"),
                 kind: text("kind"),
-                verbs: strings(item, "/verbs"),
+                verbs: string_vec_at(item, "/verbs"),
             }),
             None => {
                 resource.singular = text("singularName");
                 resource.kind = text("kind");
-                resource.verbs = strings(item, "/verbs");
-                resource.short_names = strings(item, "/shortNames");
-                resource.categories = strings(item, "/categories");
+                resource.verbs = string_vec_at(item, "/verbs");
+                resource.short_names = string_vec_at(item, "/shortNames");
+                resource.categories = string_vec_at(item, "/categories");
             }
         }
     }

@@ -3,13 +3,16 @@
 
 use std::{sync::Arc, time::Duration};
 
-use apimachinery::status::Status;
+use apimachinery::{
+    json::{str_at, string_vec_at},
+    status::Status,
+};
 use auth::UserInfo;
 use http::HeaderMap;
 use serde_json::{Value, json};
 use storage::StoreError;
 
-use super::{resources, strings, text};
+use super::resources;
 use crate::{
     cacher::{Entry, Scope},
     chain::RequestInfo,
@@ -32,7 +35,7 @@ const RESOURCE: &str = "customresourcedefinitions";
 
 /// Adds the cleanup finalizer and the `Terminating` condition to a CRD on its first deletion.
 pub fn mark_terminating(crd: &mut Value, now: jiff::Timestamp) {
-    if !text(crd, "/metadata/deletionTimestamp").is_empty() {
+    if !str_at(crd, "/metadata/deletionTimestamp").is_empty() {
         return;
     }
     let mut finalizers: Vec<String> = meta::list(crd, "finalizers").into_iter().map(str::to_owned).collect();
@@ -129,7 +132,8 @@ async fn reconcile_all(core: &Arc<Core>) -> Requeue {
     sync_table(core).await;
     for entry in &crds {
         let crd = entry.object();
-        if !text(&crd, "/metadata/deletionTimestamp").is_empty() && meta::list(&crd, "finalizers").contains(&FINALIZER)
+        if !str_at(&crd, "/metadata/deletionTimestamp").is_empty()
+            && meta::list(&crd, "finalizers").contains(&FINALIZER)
         {
             finalize(core, entry, &crd, &mut requeue).await;
         }
@@ -159,13 +163,13 @@ fn names_in_use(group: &str, name: &str, crds: &[Arc<Entry>]) -> NamesInUse {
     let mut used = NamesInUse { names: Vec::new(), kinds: Vec::new() };
     for entry in crds.iter().filter(|entry| entry.name() != name) {
         let other = entry.object();
-        if text(&other, "/spec/group") != group {
+        if str_at(&other, "/spec/group") != group {
             continue;
         }
         let accepted = &other["status"]["acceptedNames"];
-        used.names.extend([text(accepted, "/plural"), text(accepted, "/singular")].map(str::to_owned));
-        used.names.extend(strings(accepted, "/shortNames"));
-        used.kinds.extend([text(accepted, "/kind"), text(accepted, "/listKind")].map(str::to_owned));
+        used.names.extend([str_at(accepted, "/plural"), str_at(accepted, "/singular")].map(str::to_owned));
+        used.names.extend(string_vec_at(accepted, "/shortNames"));
+        used.kinds.extend([str_at(accepted, "/kind"), str_at(accepted, "/listKind")].map(str::to_owned));
     }
     used.names.retain(|name| !name.is_empty());
     used.kinds.retain(|kind| !kind.is_empty());
@@ -178,7 +182,7 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
     let mut status = if crd["status"].is_object() { crd["status"].clone() } else { json!({}) };
     let names = requested_names(crd);
     let mut accepted = if status["acceptedNames"].is_object() { status["acceptedNames"].clone() } else { json!({}) };
-    let used = names_in_use(text(crd, "/spec/group"), text(crd, "/metadata/name"), crds);
+    let used = names_in_use(str_at(crd, "/spec/group"), str_at(crd, "/metadata/name"), crds);
     let mut conflict = None;
     for (field, is_kind, reason) in [
         ("plural", false, "PluralConflict"),
@@ -189,7 +193,7 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
     ] {
         let requested = match &names[field] {
             Value::String(name) => vec![name.clone()],
-            _ => strings(&names, &format!("/{field}")),
+            _ => string_vec_at(&names, &format!("/{field}")),
         };
         let taken = if is_kind { &used.kinds } else { &used.names };
         let conflicts: Vec<String> = requested
@@ -227,10 +231,10 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
     };
     set_condition(&mut status, "NamesAccepted", accepted, &now);
     set_condition(&mut status, "Established", established, &now);
-    let mut stored = strings(&status, "/storedVersions");
+    let mut stored = string_vec_at(&status, "/storedVersions");
     let versions = crd.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten();
     for version in versions.filter(|version| version["storage"] == true) {
-        let name = text(version, "/name").to_owned();
+        let name = str_at(version, "/name").to_owned();
         if !stored.contains(&name) {
             stored.push(name);
         }
@@ -242,11 +246,11 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
 /// Returns `spec.names` with `singular` and `listKind` defaulted.
 fn requested_names(crd: &Value) -> Value {
     let mut names = crd.pointer("/spec/names").cloned().unwrap_or_else(|| json!({}));
-    let kind = text(&names, "/kind").to_owned();
-    if text(&names, "/singular").is_empty() {
+    let kind = str_at(&names, "/kind").to_owned();
+    if str_at(&names, "/singular").is_empty() {
         names["singular"] = kind.to_lowercase().into();
     }
-    if text(&names, "/listKind").is_empty() {
+    if str_at(&names, "/listKind").is_empty() {
         names["listKind"] = format!("{kind}List").into();
     }
     names
@@ -275,7 +279,7 @@ pub fn set_condition(status: &mut Value, kind: &str, (state, reason, message): (
 
 /// Deletes the custom resources of a terminating CRD, and removes the cleanup finalizer once none remain.
 async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Requeue) {
-    let (group, plural) = (text(crd, "/spec/group"), text(crd, "/spec/names/plural"));
+    let (group, plural) = (str_at(crd, "/spec/group"), str_at(crd, "/spec/names/plural"));
     let table = core.table();
     let served = table.custom().filter(|resource| resource.group == group && resource.name == plural);
     // Prefer the storage version, which needs no conversion.

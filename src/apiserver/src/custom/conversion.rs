@@ -6,10 +6,13 @@
 
 use std::{iter, sync::Arc};
 
-use apimachinery::{field, gotext};
+use apimachinery::{
+    field, gotext,
+    json::{str_at, string_vec_at},
+};
 use serde_json::{Map, Value, json};
 
-use super::{CrdVersion, strings, text};
+use super::CrdVersion;
 use crate::{
     cacher::{ConversionSender, Entry},
     core::Core,
@@ -36,7 +39,7 @@ impl Webhook {
     /// Returns the CRD's webhook if its conversion strategy is `Webhook`.
     pub fn from_crd(crd: &Value) -> Option<Self> {
         let conversion = crd.pointer("/spec/conversion").filter(|conversion| conversion["strategy"] == "Webhook")?;
-        let versions = strings(conversion, "/webhook/conversionReviewVersions");
+        let versions = string_vec_at(conversion, "/webhook/conversionReviewVersions");
         Some(Self {
             client_config: conversion["webhook"]["clientConfig"].clone(),
             review_version: versions.into_iter().find(|version| matches!(version.as_str(), "v1" | "v1beta1")),
@@ -46,7 +49,8 @@ impl Webhook {
     /// Converts `objects`, none of which may already be in `api_version`.
     async fn convert(&self, core: &Core, objects: &[Value], api_version: &str) -> Result<Vec<Value>, String> {
         let Some(first) = objects.first() else { return Ok(Vec::new()) };
-        let prefix = format!("conversion webhook for {}, Kind={}", text(first, "/apiVersion"), text(first, "/kind"));
+        let prefix =
+            format!("conversion webhook for {}, Kind={}", str_at(first, "/apiVersion"), str_at(first, "/kind"));
         let version = self.review_version.as_deref().ok_or("no supported conversion review versions")?;
         let uid = core.entropy.uuid();
         let review = json!({
@@ -69,7 +73,7 @@ impl Webhook {
 
 /// Validates a ConversionReview response and returns its objects.
 fn parse_response(review: Value, version: &str, uid: &str) -> Result<Vec<Value>, String> {
-    let kind = |review: &Value| format!("{}, Kind={}", text(review, "/apiVersion"), text(review, "/kind"));
+    let kind = |review: &Value| format!("{}, Kind={}", str_at(review, "/apiVersion"), str_at(review, "/kind"));
     // v1beta1 responses are not required to carry their type or the request UID.
     let is_strict = version == "v1";
     let expected = "apiextensions.k8s.io/v1, Kind=ConversionReview";
@@ -77,11 +81,11 @@ fn parse_response(review: Value, version: &str, uid: &str) -> Result<Vec<Value>,
         return Err(format!("expected webhook response of {expected}, got {}", kind(&review)));
     }
     let response = webhooks::response(review).ok_or("no response provided")?;
-    let response_uid = text(&response, "/uid");
+    let response_uid = str_at(&response, "/uid");
     if is_strict && response_uid != uid {
         return Err(format!("expected response.uid={}, got {}", gotext::quote(uid), gotext::quote(response_uid)));
     }
-    match (text(&response, "/result/status"), text(&response, "/result/message")) {
+    match (str_at(&response, "/result/status"), str_at(&response, "/result/message")) {
         ("Success", _) => {}
         (status, "") => return Err(format!("response.result.status was '{status}', not 'Success'")),
         (_, message) => return Err(message.to_owned()),
@@ -105,14 +109,14 @@ fn validate_converted(
     let mismatch = |what: &str, expected: &str, got: &str| {
         format!("invalid object at index {index}: invalid {what} (expected {expected}, received {got})")
     };
-    if text(&converted, "/apiVersion") != api_version {
-        return Err(mismatch("groupVersion", api_version, text(&converted, "/apiVersion")));
+    if str_at(&converted, "/apiVersion") != api_version {
+        return Err(mismatch("groupVersion", api_version, str_at(&converted, "/apiVersion")));
     }
     if converted["kind"] != original["kind"] {
-        return Err(mismatch("kind", text(original, "/kind"), text(&converted, "/kind")));
+        return Err(mismatch("kind", str_at(original, "/kind"), str_at(&converted, "/kind")));
     }
     for (field, name) in [("name", "name"), ("namespace", "namespace"), ("uid", "UID")] {
-        let get = |object| text(object, &format!("/metadata/{field}")).to_owned();
+        let get = |object| str_at(object, &format!("/metadata/{field}")).to_owned();
         let (before, after) = (get(original), get(&converted));
         if before != after {
             return Err(format!("invalid object: must have the same {name}: {before} != {after}"));
@@ -163,7 +167,7 @@ fn merge_metadata(original: &Value, converted: &mut Value) -> Result<Map<String,
 impl CrdVersion {
     /// Returns whether converting `object` to `api_version` requires a webhook call.
     pub fn needs_webhook(&self, object: &Value, api_version: &str) -> bool {
-        self.webhook.is_some() && text(object, "/apiVersion") != api_version
+        self.webhook.is_some() && str_at(object, "/apiVersion") != api_version
     }
 
     /// Converts `object` with the webhook. Returns it unchanged if the CRD has none.

@@ -17,7 +17,10 @@ mod table;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use apimachinery::schema::{self, Schema};
+use apimachinery::{
+    json::{str_at, string_vec_at},
+    schema::{self, Schema},
+};
 use serde_json::Value;
 
 pub use self::{
@@ -145,37 +148,27 @@ pub struct Column {
     pub path: JsonPath,
 }
 
-fn text<'v>(value: &'v Value, pointer: &str) -> &'v str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
-/// Returns the strings in the array at a JSON pointer; empty if there is no array.
-pub fn strings(value: &Value, pointer: &str) -> Vec<String> {
-    let list = value.pointer(pointer).and_then(Value::as_array).into_iter().flatten();
-    list.filter_map(|item| item.as_str().map(str::to_owned)).collect()
-}
-
 fn verbs(verbs: &[&str]) -> Vec<String> {
     verbs.iter().map(|verb| (*verb).to_owned()).collect()
 }
 
 /// Returns one resource per served version of an accepted CRD, highest version priority first.
 pub fn resources(crd: &Value) -> Vec<Resource> {
-    let group = text(crd, "/spec/group");
+    let group = str_at(crd, "/spec/group");
     let names = &crd["status"]["acceptedNames"];
-    let kind = text(names, "/kind");
-    let list_kind = match text(names, "/listKind") {
+    let kind = str_at(names, "/kind");
+    let list_kind = match str_at(names, "/listKind") {
         "" => format!("{kind}List"),
         explicit => explicit.to_owned(),
     };
     let all: Vec<&Value> = crd.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten().collect();
-    let storage = all.iter().find(|version| version["storage"] == true).map_or("", |version| text(version, "/name"));
+    let storage = all.iter().find(|version| version["storage"] == true).map_or("", |version| str_at(version, "/name"));
     let mut served: Vec<&Value> = all.iter().copied().filter(|version| version["served"] == true).collect();
-    served.sort_by(|a, b| compare_versions(text(a, "/name"), text(b, "/name")));
+    served.sort_by(|a, b| compare_versions(str_at(a, "/name"), str_at(b, "/name")));
     let schema_of = |version: &Value| version.pointer("/schema/openAPIV3Schema").cloned().map(Arc::new);
     let preserve_unknown = crd["spec"]["preserveUnknownFields"] == true;
     let compiled = |version: &&Value| {
-        (text(version, "/name").to_owned(), CompiledSchema::new(schema_of(version), preserve_unknown))
+        (str_at(version, "/name").to_owned(), CompiledSchema::new(schema_of(version), preserve_unknown))
     };
     let versions: Arc<BTreeMap<String, CompiledSchema>> = Arc::new(all.iter().map(compiled).collect());
     let compiled =
@@ -183,13 +176,15 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
     let stored = compiled(storage);
     let webhook = Webhook::from_crd(crd).map(Arc::new);
     let transform = |version: &Value| {
-        let name = text(version, "/name");
+        let name = str_at(version, "/name");
         let sub = |part: &str| version.pointer(&format!("/subresources/{part}")).filter(|part| part.is_object());
-        let path = |value: &Value, pointer: &str| JsonPath::parse(text(value, pointer)).unwrap_or_default();
+        let path = |value: &Value, pointer: &str| JsonPath::parse(str_at(value, pointer)).unwrap_or_default();
         let scale = sub("scale").map(|scale| Scale {
             spec: path(scale, "/specReplicasPath"),
             status: path(scale, "/statusReplicasPath"),
-            selector: Some(text(scale, "/labelSelectorPath")).filter(|text| !text.is_empty()).and_then(JsonPath::parse),
+            selector: Some(str_at(scale, "/labelSelectorPath"))
+                .filter(|text| !text.is_empty())
+                .and_then(JsonPath::parse),
         });
         let mut subresources = Vec::new();
         let mut add = |name: &str, group: &str, version: &str, kind: &str| {
@@ -207,7 +202,7 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
         if scale.is_some() {
             add("scale", "autoscaling", "v1", "Scale");
         }
-        let deprecation = (version["deprecated"] == true).then(|| match text(version, "/deprecationWarning") {
+        let deprecation = (version["deprecated"] == true).then(|| match str_at(version, "/deprecationWarning") {
             "" => match replacement(&served, name) {
                 Some(better) => format!("{group}/{name} {kind} is deprecated; use {group}/{better} {kind}"),
                 None => format!("{group}/{name} {kind} is deprecated"),
@@ -215,14 +210,14 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
             explicit => explicit.to_owned(),
         });
         let selectable = version["selectableFields"].as_array().into_iter().flatten().filter_map(|field| {
-            let path = text(field, "/jsonPath");
+            let path = str_at(field, "/jsonPath");
             Some((path.trim_start_matches('.').to_owned(), JsonPath::parse(path)?))
         });
         let schema = schema_of(version);
         let rules = schema.as_deref().and_then(Rules::from_schema).map(Arc::new);
         let custom = CrdVersion {
             rules: CompiledRules(rules),
-            crd_name: text(crd, "/metadata/name").to_owned(),
+            crd_name: str_at(crd, "/metadata/name").to_owned(),
             list_kind: list_kind.clone(),
             differs_from_storage: stored.source != schema,
             stored: stored.clone(),
@@ -230,25 +225,25 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
             versions: versions.clone(),
             webhook: webhook.clone(),
             schema,
-            crd_revision: CrdRevision(text(crd, "/metadata/resourceVersion").parse().unwrap_or_default()),
+            crd_revision: CrdRevision(str_at(crd, "/metadata/resourceVersion").parse().unwrap_or_default()),
             has_status: sub("status").is_some(),
             scale,
             columns: table::columns(version),
             selectable: selectable.collect(),
             storage_version: storage.to_owned(),
             deprecation,
-            is_terminating: !text(crd, "/metadata/deletionTimestamp").is_empty(),
+            is_terminating: !str_at(crd, "/metadata/deletionTimestamp").is_empty(),
         };
         Resource {
             group: group.to_owned(),
             version: name.to_owned(),
-            name: text(names, "/plural").to_owned(),
-            singular: text(names, "/singular").to_owned(),
+            name: str_at(names, "/plural").to_owned(),
+            singular: str_at(names, "/singular").to_owned(),
             kind: kind.to_owned(),
-            namespaced: text(crd, "/spec/scope") == "Namespaced",
+            namespaced: str_at(crd, "/spec/scope") == "Namespaced",
             verbs: verbs(&["delete", "deletecollection", "get", "list", "patch", "create", "update", "watch"]),
-            short_names: strings(names, "/shortNames"),
-            categories: strings(names, "/categories"),
+            short_names: string_vec_at(names, "/shortNames"),
+            categories: string_vec_at(names, "/categories"),
             subresources,
             custom: Some(Arc::new(custom)),
             is_aggregated: false,
@@ -260,7 +255,7 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
 /// Returns the best served, non-deprecated version with a higher priority than `deprecated`.
 fn replacement<'d>(served: &[&'d Value], deprecated: &str) -> Option<&'d str> {
     let better = served.iter().copied().filter(|version| version["deprecated"] != true);
-    let better = better.map(|version| text(version, "/name"));
+    let better = better.map(|version| str_at(version, "/name"));
     better.filter(|name| compare_versions(name, deprecated).is_lt()).min_by(|a, b| compare_versions(a, b))
 }
 

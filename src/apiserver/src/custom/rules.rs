@@ -6,7 +6,10 @@
 
 use std::collections::BTreeMap;
 
-use apimachinery::field::{ErrorKind, ErrorList, FieldError, Path};
+use apimachinery::{
+    field::{ErrorKind, ErrorList, FieldError, Path},
+    json::str_field,
+};
 use cel::{Decl, EvalError, PER_CALL_LIMIT, PER_OBJECT_LIMIT, Program, Value as CelValue};
 use serde_json::Value;
 
@@ -41,10 +44,6 @@ struct Rule {
     field_path: String,
     optional_old: bool,
     uses_old: bool,
-}
-
-fn text<'v>(value: &'v Value, name: &str) -> &'v str {
-    value.get(name).and_then(Value::as_str).unwrap_or_default()
 }
 
 impl Rules {
@@ -98,9 +97,9 @@ impl Node {
         if rules.is_empty() && fields.is_empty() && element.is_none() {
             return None;
         }
-        let list = text(schema, "x-kubernetes-list-type");
+        let list = str_field(schema, "x-kubernetes-list-type");
         let keys = schema.get("x-kubernetes-list-map-keys").and_then(Value::as_array).into_iter().flatten();
-        let kind = text(schema, "type").to_owned();
+        let kind = str_field(schema, "type").to_owned();
         let correlates = kind != "array" || list == "map";
         let keys = keys.filter_map(|key| key.as_str().map(str::to_owned)).collect();
         Some(Self { decl, kind, rules, fields, element, correlates, keys })
@@ -117,18 +116,18 @@ impl Rule {
     fn compile(rule: &Value, schema: &Value, decl: &Decl) -> Self {
         let optional_old = rule.get("optionalOldSelf").and_then(Value::as_bool).unwrap_or_default();
         let env = apis::rule_environment(decl, optional_old);
-        let program = Program::compile(text(rule, "rule"), &env);
+        let program = Program::compile(str_field(rule, "rule"), &env);
         let uses_old = program.as_ref().is_ok_and(|program| program.refers_to("oldSelf"));
-        let expression = text(rule, "messageExpression");
+        let expression = str_field(rule, "messageExpression");
         Self {
             program,
-            text: text(rule, "rule").trim().to_owned(),
-            message: text(rule, "message").trim().to_owned(),
+            text: str_field(rule, "rule").trim().to_owned(),
+            message: str_field(rule, "message").trim().to_owned(),
             message_program: Some(expression)
                 .filter(|text| !text.is_empty())
                 .and_then(|text| Program::compile(text, &env).ok()),
-            reason: text(rule, "reason").to_owned(),
-            field_path: apis::field_path(text(rule, "fieldPath"), schema).unwrap_or_default(),
+            reason: str_field(rule, "reason").to_owned(),
+            field_path: apis::field_path(str_field(rule, "fieldPath"), schema).unwrap_or_default(),
             optional_old,
             uses_old,
         }

@@ -1,9 +1,10 @@
 //! Server-side printing (`Table`) of custom resources from `additionalPrinterColumns`.
 
+use apimachinery::json::str_at;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use super::{Column, CrdVersion, JsonPath, text};
+use super::{Column, CrdVersion, JsonPath};
 use crate::registry::meta;
 
 const AGE: &str = "CreationTimestamp is a timestamp representing the server time when this object was created. It is not \
@@ -21,17 +22,17 @@ pub fn columns(version: &Value) -> Vec<Column> {
     let age = json!([{"name": "Age", "type": "date", "description": AGE, "jsonPath": ".metadata.creationTimestamp"}]);
     let columns = declared.or(age.as_array()).cloned().unwrap_or_default();
     let read = |column: &Value| {
-        let path = text(column, "/jsonPath");
-        let description = match text(column, "/description") {
+        let path = str_at(column, "/jsonPath");
+        let description = match str_at(column, "/description") {
             "" => format!("Custom resource definition column (in JSONPath format): {path}"),
             declared => declared.to_owned(),
         };
         Some(Column {
             definition: json!({
-                "name": text(column, "/name"), "type": text(column, "/type"), "format": text(column, "/format"),
+                "name": str_at(column, "/name"), "type": str_at(column, "/type"), "format": str_at(column, "/format"),
                 "description": description, "priority": column["priority"].as_i64().unwrap_or(0),
             }),
-            kind: text(column, "/type").to_owned(),
+            kind: str_at(column, "/type").to_owned(),
             path: JsonPath::parse(path)?,
         })
     };
@@ -46,7 +47,7 @@ impl CrdVersion {
         })];
         definitions.extend(self.columns.iter().map(|column| column.definition.clone()));
         let row = |object: &Value| {
-            let mut cells = vec![Value::from(meta::text(object, "name"))];
+            let mut cells = vec![Value::from(meta::str_field(object, "name"))];
             cells.extend(self.columns.iter().map(|column| cell(column, object, now)));
             json!({"cells": cells, "object": null})
         };

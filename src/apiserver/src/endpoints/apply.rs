@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use apimachinery::kinds;
+use apimachinery::{json::str_field, kinds};
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::Value;
@@ -51,7 +51,7 @@ pub async fn apply(
         core.cacher.sync().await?;
         if !exists() && subresource.is_none() {
             let object = transform(None)?;
-            let uid = meta::text(&object, "uid");
+            let uid = meta::str_field(&object, "uid");
             if !uid.is_empty() {
                 let msg =
                     format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
@@ -91,10 +91,9 @@ pub fn read(target: &body::Target, bytes: &Bytes) -> Result<Value, Failure> {
         body::to_json(bytes).map_err(|msg| Box::new(fail::bad_request(format!("error decoding YAML: {msg}"))))?;
     let config: Value = serde_json::from_slice(&json)
         .map_err(|msg| Box::new(fail::bad_request(format!("error decoding YAML: {msg}"))))?;
-    let text = |field: &str| config.get(field).and_then(Value::as_str).unwrap_or_default();
-    let (group, version) = kinds::split_api_version(text("apiVersion"));
-    if (group, version, text("kind")) != (&target.group, &target.version, &target.kind) {
-        let msg = format!("invalid object type: {group}/{version}, Kind={}", text("kind"));
+    let (group, version) = kinds::split_api_version(str_field(&config, "apiVersion"));
+    if (group, version, str_field(&config, "kind")) != (&target.group, &target.version, &target.kind) {
+        let msg = format!("invalid object type: {group}/{version}, Kind={}", str_field(&config, "kind"));
         return Err(fail::bad_request(msg).into());
     }
     Ok(config)

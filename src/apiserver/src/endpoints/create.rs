@@ -58,11 +58,11 @@ pub async fn create_object(
     let namespace = resource.namespace_of(&context.info).to_owned();
     check_namespace(resource, &mut object, &namespace)?;
     // An unparsable resourceVersion is treated as unset.
-    if meta::text(&object, "resourceVersion").parse::<u64>().is_ok_and(|version| version > 0) {
+    if meta::str_field(&object, "resourceVersion").parse::<u64>().is_ok_and(|version| version > 0) {
         return Err(fail::unknown("resourceVersion should not be set on objects to be created").into());
     }
-    let base = meta::text(&object, "generateName").to_owned();
-    let generate_name = !base.is_empty() && meta::text(&object, "name").is_empty();
+    let base = meta::str_field(&object, "generateName").to_owned();
+    let generate_name = !base.is_empty() && meta::str_field(&object, "name").is_empty();
     meta::omit_empty(&mut object);
     for field in ["resourceVersion", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
         meta::remove(&mut object, field);
@@ -116,7 +116,7 @@ async fn try_create(
     }
     requester::stamp(resource, &mut object, &context.user);
     times::on_create(resource, &mut object, now);
-    let name = meta::text(&object, "name").to_owned();
+    let name = meta::str_field(&object, "name").to_owned();
     let mut errors = ErrorList::from_iter(admin_access::check(core, resource, None, &object));
     errors.extend(match &resource.custom {
         Some(custom) => custom.validate_create(&object),
@@ -182,7 +182,7 @@ pub fn check_namespace(resource: &Resource, object: &mut Value, namespace: &str)
         meta::remove(object, "namespace");
         return Ok(());
     }
-    let actual = meta::text(object, "namespace");
+    let actual = meta::str_field(object, "namespace");
     if actual.is_empty() {
         meta::set(object, "namespace", namespace);
         return Ok(());

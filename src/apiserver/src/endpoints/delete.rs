@@ -55,8 +55,8 @@ pub async fn delete(
     let deleted = delete_object(core, context, resource, &context.info.name, &options).await?;
     match deleted {
         DeleteOutcome::Removed(object) if !strategy::returns_deleted(&resource.group, &resource.name) => {
-            let name = meta::text(&object, "name");
-            let mut details = json!({"name": name, "kind": resource.name, "uid": meta::text(&object, "uid")});
+            let name = meta::str_field(&object, "name");
+            let mut details = json!({"name": name, "kind": resource.name, "uid": meta::str_field(&object, "uid")});
             if !resource.group.is_empty() {
                 details["group"] = resource.group.clone().into();
             }
@@ -165,7 +165,7 @@ async fn try_delete(
 /// `metadata.finalizers` are both empty.
 fn namespace_action(namespace: &Value, now: jiff::Timestamp) -> DeleteAction {
     let mut marked = namespace.clone();
-    if meta::text(namespace, "deletionTimestamp").is_empty() {
+    if meta::str_field(namespace, "deletionTimestamp").is_empty() {
         meta::set(&mut marked, "deletionTimestamp", meta::time(now));
     }
     let has_finalizers =
@@ -179,10 +179,10 @@ fn namespace_action(namespace: &Value, now: jiff::Timestamp) -> DeleteAction {
 }
 
 fn check_preconditions(resource: &Resource, object: &Value, options: &DeleteOptions) -> Result<(), Failure> {
-    let name = meta::text(object, "name");
+    let name = meta::str_field(object, "name");
     let conflict = |msg: String| -> Failure { Box::new(fail::conflict(&resource.group, &resource.kind, name, &msg)) };
     if let Some(uid) = &options.uid {
-        let record = meta::text(object, "uid");
+        let record = meta::str_field(object, "uid");
         if uid != record {
             return Err(conflict(format!(
                 "the UID in the precondition ({uid}) does not match the UID in record ({record}). The object might have been deleted and then recreated"
@@ -190,7 +190,7 @@ fn check_preconditions(resource: &Resource, object: &Value, options: &DeleteOpti
         }
     }
     if let Some(version) = &options.resource_version {
-        let record = meta::text(object, "resourceVersion");
+        let record = meta::str_field(object, "resourceVersion");
         if version != record {
             return Err(conflict(format!(
                 "the ResourceVersion in the precondition ({version}) does not match the ResourceVersion in record ({record}). The object might have been modified"

@@ -88,7 +88,7 @@ pub async fn update(
 /// # Errors
 /// Returns 400 otherwise.
 pub fn check_name(object: &Value, name: &str) -> Result<(), Failure> {
-    let provided = meta::text(object, "name");
+    let provided = meta::str_field(object, "name");
     if provided == name {
         return Ok(());
     }
@@ -274,16 +274,16 @@ fn should_remove(resource: &Resource, new: &Value, old: &Value) -> bool {
 
 /// Treats a UID in the request as a precondition, which also fails if the object does not exist.
 fn check_uid(resource: &Resource, new: &Value, old: &Value) -> Result<(), Failure> {
-    let (provided, current) = (meta::text(new, "uid"), meta::text(old, "uid"));
+    let (provided, current) = (meta::str_field(new, "uid"), meta::str_field(old, "uid"));
     if provided.is_empty() || provided == current {
         return Ok(());
     }
-    let key = registry_key(resource, meta::text(new, "namespace"), meta::text(new, "name"));
+    let key = registry_key(resource, meta::str_field(new, "namespace"), meta::str_field(new, "name"));
     let msg = format!(
         "StorageError: invalid object, Code: 4, Key: {key}, ResourceVersion: 0, AdditionalErrorMsg: Precondition failed: \
          UID in precondition: {provided}, UID in object meta: {current}"
     );
-    Err(fail::conflict(&resource.group, &resource.name, meta::text(new, "name"), &msg).into())
+    Err(fail::conflict(&resource.group, &resource.name, meta::str_field(new, "name"), &msg).into())
 }
 
 /// Returns the etcd key that kube-apiserver would use, for its error messages.
@@ -304,8 +304,8 @@ fn registry_key(resource: &Resource, namespace: &str, name: &str) -> String {
 
 /// Rejects a stale or missing `resourceVersion`. Returns whether the update is conditional on it.
 fn check_version(resource: &Resource, new: &Value, old: &Value, revision: u64, patched: bool) -> Result<bool, Failure> {
-    let provided = meta::text(new, "resourceVersion");
-    let name = meta::text(old, "name");
+    let provided = meta::str_field(new, "resourceVersion");
+    let name = meta::str_field(old, "name");
     if provided.is_empty() || provided == "0" {
         let requires_version =
             resource.custom.is_some() || !strategy::allows_unconditional_update(&resource.group, &resource.name);

@@ -2,6 +2,7 @@
 
 use std::{collections::HashMap, fmt, sync::Arc};
 
+use apimachinery::json::{array_field, str_field};
 use cel::{Environment, Extension, Program};
 use parking_lot::Mutex;
 use serde_json::Value;
@@ -46,12 +47,9 @@ pub struct Validation {
     pub message: Option<Program>,
 }
 
-fn text<'v>(value: &'v Value, field: &str) -> &'v str {
-    value.get(field).and_then(Value::as_str).unwrap_or_default().trim()
-}
-
-fn list<'v>(value: &'v Value, field: &str) -> &'v [Value] {
-    value.get(field).and_then(Value::as_array).map_or(&[], Vec::as_slice)
+/// Returns a string field without surrounding whitespace.
+fn trimmed<'v>(value: &'v Value, field: &str) -> &'v str {
+    str_field(value, field).trim()
 }
 
 impl ExpressionCache {
@@ -63,7 +61,7 @@ impl ExpressionCache {
         part: &str,
         compile: impl FnOnce() -> CompiledExpressions,
     ) -> Arc<CompiledExpressions> {
-        let (uid, version) = (meta::text(object, "uid"), meta::text(object, "resourceVersion"));
+        let (uid, version) = (meta::str_field(object, "uid"), meta::str_field(object, "resourceVersion"));
         let key = format!("{uid}/{part}");
         if let Some((cached_version, compiled)) = self.0.lock().get(&key)
             && cached_version == version
@@ -85,23 +83,23 @@ impl ExpressionCache {
             let spec = &policy["spec"];
             let env = apis::environment(true, spec["paramKind"].is_object());
             let conditions = conditions(spec, &env);
-            let declared = list(spec, "variables");
+            let declared = array_field(spec, "variables");
             let variables = declared.iter().enumerate().map(|(index, variable)| {
                 let env = apis::with_variables(&env, &declared[..index]);
-                (text(variable, "name").to_owned(), Program::compile(text(variable, "expression"), &env))
+                (trimmed(variable, "name").to_owned(), Program::compile(trimmed(variable, "expression"), &env))
             });
             let variables = variables.collect();
             let env = apis::with_variables(&env, declared);
-            let validations = list(spec, "validations").iter().map(|validation| Validation {
-                expression: Program::compile(text(validation, "expression"), &env),
-                message: Program::compile(text(validation, "messageExpression"), &env).ok(),
+            let validations = array_field(spec, "validations").iter().map(|validation| Validation {
+                expression: Program::compile(trimmed(validation, "expression"), &env),
+                message: Program::compile(trimmed(validation, "messageExpression"), &env).ok(),
             });
             let validations = validations.collect();
             let env = env.extended(Extension::Mutation);
-            let mutations = list(spec, "mutations").iter().map(|mutation| {
+            let mutations = array_field(spec, "mutations").iter().map(|mutation| {
                 let is_patch = mutation["patchType"] == "JSONPatch";
                 let source = &mutation[if is_patch { "jsonPatch" } else { "applyConfiguration" }];
-                (is_patch, Program::compile(text(source, "expression"), &env))
+                (is_patch, Program::compile(trimmed(source, "expression"), &env))
             });
             CompiledExpressions { conditions, variables, validations, mutations: mutations.collect() }
         })
@@ -109,7 +107,7 @@ impl ExpressionCache {
 
     /// Returns the match conditions of one webhook in a configuration.
     pub fn webhook(&self, configuration: &Value, webhook: &Value) -> Arc<CompiledExpressions> {
-        self.get(configuration, text(webhook, "name"), || CompiledExpressions {
+        self.get(configuration, trimmed(webhook, "name"), || CompiledExpressions {
             conditions: conditions(webhook, &apis::environment(false, false)),
             ..CompiledExpressions::default()
         })
@@ -117,8 +115,10 @@ impl ExpressionCache {
 }
 
 fn conditions(object: &Value, env: &Environment) -> Vec<(String, Expression)> {
-    let declared = list(object, "matchConditions").iter();
+    let declared = array_field(object, "matchConditions").iter();
     declared
-        .map(|condition| (text(condition, "name").to_owned(), Program::compile(text(condition, "expression"), env)))
+        .map(|condition| {
+            (trimmed(condition, "name").to_owned(), Program::compile(trimmed(condition, "expression"), env))
+        })
         .collect()
 }

@@ -127,7 +127,7 @@ fn apply_configuration(
     if config.pointer("/metadata/managedFields").is_some() {
         return Err("managedFields must not be set by an ApplyConfiguration".into());
     }
-    let (name, object_namespace) = (meta::text(object, "name"), meta::text(object, "namespace"));
+    let (name, object_namespace) = (meta::str_field(object, "name"), meta::str_field(object, "namespace"));
     if !config["metadata"].is_object() {
         config["metadata"] = json!({});
     }

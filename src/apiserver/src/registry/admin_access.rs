@@ -25,7 +25,8 @@ pub fn check(core: &Core, resource: &Resource, subresource: Option<&str>, object
     };
     let index =
         object.pointer(list)?.as_array()?.iter().position(|item| item.pointer(field) == Some(&Value::Bool(true)))?;
-    let namespace = core.cacher.resource("", "namespaces")?.get(&keys::object("", meta::text(object, "namespace")));
+    let namespace =
+        core.cacher.resource("", "namespaces")?.get(&keys::object("", meta::str_field(object, "namespace")));
     if namespace.is_some_and(|namespace| namespace.labels.get(LABEL).is_some_and(|value| value == "true")) {
         return None;
     }

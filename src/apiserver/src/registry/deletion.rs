@@ -76,7 +76,7 @@ fn apply_grace_period(
         return GraceState::Immediate;
     }
     let requested = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
-    let deleted = meta::text(object, "deletionTimestamp").to_owned();
+    let deleted = meta::str_field(object, "deletionTimestamp").to_owned();
     if !deleted.is_empty() {
         let current = meta::number(object, "deletionGracePeriodSeconds").unwrap_or(0);
         if current == 0 {
@@ -106,7 +106,7 @@ fn apply_grace_period(
 }
 
 fn mark(object: &mut Value, now: Timestamp) {
-    if meta::text(object, "deletionTimestamp").is_empty() {
+    if meta::str_field(object, "deletionTimestamp").is_empty() {
         meta::set(object, "deletionTimestamp", meta::time(now));
         bump_generation(object);
     }
@@ -153,7 +153,7 @@ fn finalizers(object: &Value, options: &DeleteOptions, orphan_by_default: bool) 
 /// Returns whether an update completes a pending deletion: no finalizers and no grace period remain.
 pub fn is_completed_by_update(new: &Value, old: &Value) -> bool {
     meta::list(new, "finalizers").is_empty()
-        && !meta::text(old, "deletionTimestamp").is_empty()
+        && !meta::str_field(old, "deletionTimestamp").is_empty()
         && meta::number(old, "deletionGracePeriodSeconds").unwrap_or(0) == 0
 }
 

@@ -112,7 +112,7 @@ fn require_permissions(
         quoted(&user.groups),
         lines.join("\n")
     );
-    Err(fail::forbidden(&resource.group, &resource.name, meta::text(new, "name"), &msg).into())
+    Err(fail::forbidden(&resource.group, &resource.name, meta::str_field(new, "name"), &msg).into())
 }
 
 fn quoted<T: AsRef<str>>(items: &[T]) -> String {

@@ -3,6 +3,8 @@
 use jiff::Timestamp;
 use serde_json::{Map, Value};
 
+pub use apimachinery::meta::str_field;
+
 /// `generateName` is truncated to this length, so that the name with its suffix fits in 63 bytes.
 const GENERATE_BASE_MAX: usize = 58;
 /// Length of the random suffix of a generated name.
@@ -21,11 +23,6 @@ pub fn metadata(object: &mut Value) -> &mut Map<String, Value> {
     metadata.as_object_mut().expect("set to an object above")
 }
 
-/// Returns a string field of `metadata`; empty if absent.
-pub fn text<'a>(object: &'a Value, field: &str) -> &'a str {
-    object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_str).unwrap_or_default()
-}
-
 /// Returns an integer field of `metadata`.
 pub fn number(object: &Value, field: &str) -> Option<i64> {
     object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_i64)
@@ -33,8 +30,7 @@ pub fn number(object: &Value, field: &str) -> Option<i64> {
 
 /// Returns a string array field of `metadata`; empty if absent.
 pub fn list<'a>(object: &'a Value, field: &str) -> Vec<&'a str> {
-    let list = object.get("metadata").and_then(|metadata| metadata.get(field)).and_then(Value::as_array);
-    list.map(|list| list.iter().filter_map(Value::as_str).collect()).unwrap_or_default()
+    apimachinery::json::strs_field(&object["metadata"], field).collect()
 }
 
 /// Sets a field of `metadata`.

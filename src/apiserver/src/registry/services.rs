@@ -61,14 +61,14 @@ impl Reservations {
             },
             "spec": {"parentRef": {
                 "group": "", "resource": "services",
-                "namespace": meta::text(service, "namespace"), "name": meta::text(service, "name"),
+                "namespace": meta::str_field(service, "namespace"), "name": meta::str_field(service, "name"),
             }},
         });
         self.allocated.push((ip_key(&address.to_string()), encoding::encode(&object).stored().clone()));
     }
 
     fn allocate_port(&mut self, port: u16, service: &Value) {
-        let owner = format!("{}/{}", meta::text(service, "namespace"), meta::text(service, "name"));
+        let owner = format!("{}/{}", meta::str_field(service, "namespace"), meta::str_field(service, "name"));
         self.allocated.push((port_key(port), Bytes::from(owner)));
     }
 }
@@ -337,7 +337,7 @@ fn validate_requested_ip(core: &Core, service: &Value, requested: &str) -> Resul
         _ => format!("provided IP is not in the valid range. The range of valid IPs is {range}"),
     };
     let message = format!("Invalid value: [{requested:?}]: failed to allocate IP {requested}: {msg}");
-    let name = meta::text(service, "name");
+    let name = meta::str_field(service, "name");
     Err(fail::invalid_one("", "Service", name, "spec.clusterIPs", "FieldValueInvalid", &message).into())
 }
 
@@ -446,7 +446,7 @@ fn validate_requested_port(core: &Core, service: &Value, field: &str, port: u16)
         return Ok(());
     };
     let message = format!("Invalid value: {port}: {msg}");
-    let name = meta::text(service, "name");
+    let name = meta::str_field(service, "name");
     Err(fail::invalid_one("", "Service", name, field, "FieldValueInvalid", &message).into())
 }
 

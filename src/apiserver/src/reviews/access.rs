@@ -2,6 +2,7 @@
 
 use apimachinery::{
     field::{ErrorList, FieldError, Path},
+    json::{array_field, str_field},
     names,
     selectors::LabelSelector,
     status::{GroupKind, Status},
@@ -34,19 +35,19 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
     }
     let resource = spec_field(review, "resourceAttributes");
     let spec_attributes = resource.or_else(|| spec_field(review, "nonResourceAttributes"));
-    let text = |field: &str| {
-        spec_attributes.map(|spec_attributes| text(spec_attributes, field).to_owned()).unwrap_or_default()
+    let attribute = |field: &str| {
+        spec_attributes.map(|spec_attributes| str_field(spec_attributes, field).to_owned()).unwrap_or_default()
     };
     let attributes = Attributes {
         user,
-        verb: text("verb"),
-        api_group: text("group"),
-        api_version: text("version"),
-        resource: text("resource"),
-        subresource: text("subresource"),
-        name: text("name"),
-        namespace: text("namespace"),
-        path: text("path"),
+        verb: attribute("verb"),
+        api_group: attribute("group"),
+        api_version: attribute("version"),
+        resource: attribute("resource"),
+        subresource: attribute("subresource"),
+        name: attribute("name"),
+        namespace: attribute("namespace"),
+        path: attribute("path"),
         resource_request: resource.is_some(),
     };
     let (allowed, denied, reason) = match core.authorizers.decide(&attributes) {
@@ -72,14 +73,6 @@ fn spec_field<'v>(review: &'v Value, field: &str) -> Option<&'v Value> {
     review.get("spec")?.get(field).filter(|value| !value.is_null())
 }
 
-fn text<'v>(value: &'v Value, field: &str) -> &'v str {
-    value.get(field).and_then(Value::as_str).unwrap_or_default()
-}
-
-fn list<'v>(value: &'v Value, field: &str) -> &'v [Value] {
-    value.get(field).and_then(Value::as_array).map_or(&[], Vec::as_slice)
-}
-
 fn check(review: &Value, kind: Kind) -> ErrorList {
     let mut errors = ErrorList::new();
     let spec = Path::new("spec");
@@ -88,7 +81,7 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
     // Upstream prints the internal Go struct, which has no JSON field names.
     let bad_value = non_resource.map_or(
         Value::Null,
-        |non_resource| json!({"Path": text(non_resource, "path"), "Verb": text(non_resource, "verb")}),
+        |non_resource| json!({"Path": str_field(non_resource, "path"), "Verb": str_field(non_resource, "verb")}),
     );
     let (resource_path, non_resource_path) = (spec.child("resourceAttributes"), spec.child("nonResourceAttributes"));
     match (resource, non_resource) {
@@ -103,7 +96,10 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
         _ => {}
     }
     let spec_value = review.get("spec").unwrap_or(&Value::Null);
-    if kind != Kind::SelfSubject && text(spec_value, "user").is_empty() && list(spec_value, "groups").is_empty() {
+    if kind != Kind::SelfSubject
+        && str_field(spec_value, "user").is_empty()
+        && array_field(spec_value, "groups").is_empty()
+    {
         errors.push(FieldError::invalid(&spec.child("user"), "", "at least one of user or group must be specified"));
     }
     if let Some(resource) = resource {
@@ -112,8 +108,8 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
     }
     check_metadata(&mut errors, review, kind);
     if kind == Kind::Local {
-        let namespace = resource.map(|resource| text(resource, "namespace"));
-        if let Some(namespace) = namespace.filter(|namespace| *namespace != meta::text(review, "namespace")) {
+        let namespace = resource.map(|resource| str_field(resource, "namespace"));
+        if let Some(namespace) = namespace.filter(|namespace| *namespace != meta::str_field(review, "namespace")) {
             let msg = "must match metadata.namespace";
             errors.push(FieldError::invalid(&resource_path.child("namespace"), namespace, msg));
         }
@@ -136,7 +132,7 @@ fn check_metadata(errors: &mut ErrorList, review: &Value, kind: Kind) {
 
 fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>, is_label_selector: bool) {
     let Some(selector) = selector.filter(|selector| !selector.is_null()) else { return };
-    let (raw, requirements) = (text(selector, "rawSelector"), list(selector, "requirements"));
+    let (raw, requirements) = (str_field(selector, "rawSelector"), array_field(selector, "requirements"));
     if !raw.is_empty() && !requirements.is_empty() {
         let msg = "may not specified at the same time as requirements";
         errors.push(FieldError::invalid(&path.child("rawSelector"), raw, msg));
@@ -148,13 +144,13 @@ fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>,
     }
     for (index, requirement) in requirements.iter().enumerate() {
         let path = requirements_path.index(index);
-        let key = text(requirement, "key");
+        let key = str_field(requirement, "key");
         if !is_label_selector && key.is_empty() {
             errors.push(FieldError::required(&path.child("key"), "must be specified"));
         }
-        let values = list(requirement, "values");
+        let values = array_field(requirement, "values");
         // Unknown operators are allowed, since the client may be newer than the server.
-        match text(requirement, "operator") {
+        match str_field(requirement, "operator") {
             "In" | "NotIn" if values.is_empty() => {
                 let msg = "must be specified when `operator` is 'In' or 'NotIn'";
                 errors.push(FieldError::required(&path.child("values"), msg));
@@ -186,17 +182,17 @@ fn ignored_selectors(resource: &Value) -> Vec<String> {
     };
     let count = |field: &str, is_valid: &dyn Fn(&Value) -> bool, parses: &dyn Fn(&str) -> bool| {
         let selector = resource.get(field)?;
-        let requirements = list(selector, "requirements");
+        let requirements = array_field(selector, "requirements");
         if requirements.is_empty() {
-            return describe(field, usize::from(!parses(text(selector, "rawSelector"))), 1);
+            return describe(field, usize::from(!parses(str_field(selector, "rawSelector"))), 1);
         }
         describe(field, requirements.iter().filter(|requirement| !is_valid(requirement)).count(), requirements.len())
     };
-    let operator = |requirement: &Value| text(requirement, "operator").to_owned();
+    let operator = |requirement: &Value| str_field(requirement, "operator").to_owned();
     let fields = count(
         "fieldSelector",
         &|requirement| {
-            matches!(operator(requirement).as_str(), "In" | "NotIn") && list(requirement, "values").len() == 1
+            matches!(operator(requirement).as_str(), "In" | "NotIn") && array_field(requirement, "values").len() == 1
         },
         &|raw| apimachinery::selectors::FieldSelector::parse(raw).is_ok(),
     );

@@ -4,6 +4,7 @@ mod access;
 
 use std::sync::Arc;
 
+use apimachinery::json::string_vec_at;
 use auth::UserInfo;
 use axum::body::Body;
 use http::{Request, StatusCode};
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 
 use crate::{
     core::Core,
-    custom::strings,
     endpoints::{Context, Failure, HandlerResult, Renderer, body, check_namespace, options::WriteOptions},
     fail, managed_fields,
     registry::meta,
@@ -89,7 +89,7 @@ fn token(core: &Core, review: &Value) -> Result<Value, Failure> {
     if token.is_empty() {
         return Err(fail::bad_request("token is required for TokenReview in authentication").into());
     }
-    let audiences = strings(review, "/spec/audiences");
+    let audiences = string_vec_at(review, "/spec/audiences");
     Ok(match core.authenticator.review_token(token, &audiences) {
         Ok((user, audiences)) => {
             let mut status = json!({"authenticated": true, "user": user_body(&user)});
@@ -108,8 +108,8 @@ fn subject(review: &Value) -> UserInfo {
     UserInfo {
         name: text("/spec/user"),
         uid: text("/spec/uid"),
-        groups: strings(review, "/spec/groups"),
-        extra: extra.map(|(key, values)| (key.clone(), strings(values, ""))).collect(),
+        groups: string_vec_at(review, "/spec/groups"),
+        extra: extra.map(|(key, values)| (key.clone(), string_vec_at(values, ""))).collect(),
     }
 }
 

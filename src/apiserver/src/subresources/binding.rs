@@ -36,7 +36,7 @@ pub async fn bind_named(core: &Arc<Core>, context: &Context, request: Request<Bo
     let mut context = context.clone();
     context.info.resource = "pods".into();
     context.info.subresource = "binding".into();
-    context.info.name = meta::text(&binding, "name").to_owned();
+    context.info.name = meta::str_field(&binding, "name").to_owned();
     apply_binding(core, &context, &pods, &binding, &options).await
 }
 
@@ -57,7 +57,7 @@ async fn apply_binding(
     options: &WriteOptions,
 ) -> HandlerResult {
     let name = context.info.name.as_str();
-    if meta::text(binding, "name") != name {
+    if meta::str_field(binding, "name") != name {
         return Err(fail::bad_request("name in URL does not match name in Binding object").into());
     }
     let kind = binding.pointer("/target/kind").and_then(Value::as_str).unwrap_or_default();
@@ -80,15 +80,15 @@ async fn apply_binding(
     let now = core.clock.now();
     let transform = |pod: Value| -> Result<Value, Failure> {
         let conflict = |msg: String| -> Failure { Box::new(fail::conflict("", "pods/binding", name, &msg)) };
-        let uid = meta::text(binding, "uid");
-        if !uid.is_empty() && uid != meta::text(&pod, "uid") {
+        let uid = meta::str_field(binding, "uid");
+        if !uid.is_empty() && uid != meta::str_field(&pod, "uid") {
             let msg = format!(
                 "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
-                meta::text(&pod, "uid")
+                meta::str_field(&pod, "uid")
             );
             return Err(conflict(msg));
         }
-        if !meta::text(&pod, "deletionTimestamp").is_empty() {
+        if !meta::str_field(&pod, "deletionTimestamp").is_empty() {
             return Err(conflict(format!("pod {name} is being deleted, cannot be assigned to a host")));
         }
         let bound = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();

@@ -42,7 +42,7 @@ pub async fn evict(
     let target = body::Target { group: "policy".into(), version: "v1".into(), kind: "Eviction".into(), custom: None };
     let eviction = body::decode(core, &target, &context.headers, &bytes, write.field_validation, &context.warnings)?;
     let info = &context.info;
-    if meta::text(&eviction, "name") != info.name {
+    if meta::str_field(&eviction, "name") != info.name {
         return Err(fail::bad_request("name in URL does not match name in Eviction object").into());
     }
     let mut options = DeleteOptions::parse(&context.uri, eviction.get("deleteOptions"))?;
@@ -64,7 +64,7 @@ pub async fn evict(
 /// Terminal, pending and terminating Pods are exempt from PDBs.
 fn is_subject_to_pdb(pod: &Value) -> bool {
     let phase = pod.pointer("/status/phase").and_then(Value::as_str).unwrap_or_default();
-    !matches!(phase, "Succeeded" | "Failed" | "Pending") && meta::text(pod, "deletionTimestamp").is_empty()
+    !matches!(phase, "Succeeded" | "Failed" | "Pending") && meta::str_field(pod, "deletionTimestamp").is_empty()
 }
 
 /// Adds the `DisruptionTarget` condition to the Pod.
@@ -138,7 +138,7 @@ async fn check_and_decrement(core: &Core, pod: &Entry, namespace: &str, dry_run:
 
 /// Returns the PDB with one disruption deducted, or `None` if an unready Pod can be evicted without one.
 fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Value>, Failure> {
-    let name = meta::text(pdb, "name");
+    let name = meta::str_field(pdb, "name");
     let number = |field: &str| pdb.pointer(&format!("/status/{field}")).and_then(Value::as_i64).unwrap_or(0);
     let conditions = |object: &Value| object.pointer("/status/conditions").and_then(Value::as_array).cloned();
     let is_ready = conditions(pod)
@@ -182,7 +182,7 @@ fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Va
     if !status["disruptedPods"].is_object() {
         status["disruptedPods"] = json!({});
     }
-    status["disruptedPods"][meta::text(pod, "name")] = meta::time(now).into();
+    status["disruptedPods"][meta::str_field(pod, "name")] = meta::time(now).into();
     let is_allowed_condition =
         |condition: &&mut Value| condition["type"] == "DisruptionAllowed" && condition["status"] == "True";
     let list = status.get_mut("conditions").and_then(Value::as_array_mut).into_iter().flatten();

@@ -27,7 +27,7 @@ pub async fn finalize(
     let provided = body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
     let transform = |namespace: Value| -> Result<Value, Failure> {
         let mut namespace = namespace;
-        let version = meta::text(&provided, "resourceVersion").to_owned();
+        let version = meta::str_field(&provided, "resourceVersion").to_owned();
         if !version.is_empty() {
             meta::set(&mut namespace, "resourceVersion", version);
         }

@@ -89,7 +89,7 @@ pub async fn scale(
             }
         };
         let mut changed = object;
-        let version = meta::text(&desired, "resourceVersion").to_owned();
+        let version = meta::str_field(&desired, "resourceVersion").to_owned();
         if !version.is_empty() {
             meta::set(&mut changed, "resourceVersion", version);
         }
@@ -111,7 +111,7 @@ fn set_replicas(resource: &Resource, object: &mut Value, replicas: Value) {
 
 /// Translates an applied `Scale` to an apply configuration for the workload that sets only its replicas.
 fn workload_config(resource: &Resource, scale: &Value) -> Value {
-    let mut config = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": meta::text(scale, "name")}});
+    let mut config = json!({"apiVersion": resource.api_version(), "kind": resource.kind, "metadata": {"name": meta::str_field(scale, "name")}});
     if let Some(replicas) = scale.pointer("/spec/replicas") {
         set_replicas(resource, &mut config, replicas.clone());
     }

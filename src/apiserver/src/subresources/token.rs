@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use apimachinery::json::{str_field, string_vec_at};
 use axum::body::Body;
 use http::{Request, StatusCode};
 use serde_json::{Value, json};
 
 use crate::{
     core::Core,
-    custom::strings,
     endpoints::{Context, Failure, HandlerResult, Renderer, body, check_namespace, options::WriteOptions},
     fail, keys, managed_fields,
     registry::meta,
@@ -54,7 +54,7 @@ pub async fn request(
     let seconds =
         token_request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     check_expiration(seconds)?;
-    let requested = strings(&token_request, "/spec/audiences");
+    let requested = string_vec_at(&token_request, "/spec/audiences");
     let audiences = if requested.is_empty() { vec![core.config.issuer.clone()] } else { requested };
     let bound = token_request.pointer("/spec/boundObjectRef").filter(|reference| !reference.is_null()).cloned();
     let bound_to = match &bound {
@@ -64,7 +64,7 @@ pub async fn request(
     let account_ref = auth::tokens::ServiceAccountRef {
         namespace: info.namespace.clone(),
         name: info.name.clone(),
-        uid: meta::text(&account, "uid").to_owned(),
+        uid: meta::str_field(&account, "uid").to_owned(),
     };
     let now = core.clock.now();
     let issued = core
@@ -93,7 +93,7 @@ pub async fn request(
 
 /// A name in the request must match the ServiceAccount.
 fn check_name(token_request: &Value, name: &str) -> Result<(), Failure> {
-    let requested_name = meta::text(token_request, "name");
+    let requested_name = meta::str_field(token_request, "name");
     if requested_name.is_empty() || requested_name == name {
         return Ok(());
     }
@@ -104,14 +104,14 @@ fn check_name(token_request: &Value, name: &str) -> Result<(), Failure> {
 
 /// A UID in the request must match the ServiceAccount, which may have been re-created.
 fn check_uid(token_request: &Value, account: &Value) -> Result<(), Failure> {
-    let (requested, actual_uid) = (meta::text(token_request, "uid"), meta::text(account, "uid"));
+    let (requested, actual_uid) = (meta::str_field(token_request, "uid"), meta::str_field(account, "uid"));
     if requested.is_empty() || requested == actual_uid {
         return Ok(());
     }
     let msg = format!(
         "the UID in the token request ({requested}) does not match the UID of the service account ({actual_uid})"
     );
-    Err(fail::conflict("authentication.k8s.io", "TokenRequest", meta::text(account, "name"), &msg).into())
+    Err(fail::conflict("authentication.k8s.io", "TokenRequest", meta::str_field(account, "name"), &msg).into())
 }
 
 fn check_expiration(seconds: i64) -> Result<(), Failure> {
@@ -141,9 +141,8 @@ fn bound_object(
     reference: &Value,
     namespace: &str,
 ) -> Result<auth::tokens::BoundObject, Failure> {
-    let text = |field: &str| reference.get(field).and_then(Value::as_str).unwrap_or_default();
-    let (kind, name, uid) = (text("kind"), text("name"), text("uid"));
-    let location = match (text("apiVersion"), kind) {
+    let (kind, name, uid) = (str_field(reference, "kind"), str_field(reference, "name"), str_field(reference, "uid"));
+    let location = match (str_field(reference, "apiVersion"), kind) {
         ("v1", "Pod") => ("pods", namespace),
         ("v1", "Secret") => ("secrets", namespace),
         ("v1", "Node") => ("nodes", ""),
@@ -158,15 +157,15 @@ fn bound_object(
     let object = object.ok_or_else(|| Box::new(fail::not_found("", resource, name)))?.object();
     if kind == "Pod" {
         let used = object.pointer("/spec/serviceAccountName").and_then(Value::as_str).unwrap_or("default");
-        if used != meta::text(account, "name") {
+        if used != meta::str_field(account, "name") {
             let msg = format!(
                 "cannot bind token for serviceaccount {:?} to pod running with different serviceaccount name.",
-                meta::text(account, "name")
+                meta::str_field(account, "name")
             );
             return Err(fail::bad_request(msg).into());
         }
     }
-    let actual_uid = meta::text(&object, "uid");
+    let actual_uid = meta::str_field(&object, "uid");
     if !uid.is_empty() && uid != actual_uid {
         let msg = format!(
             "the UID in the bound object reference ({uid}) does not match the UID in record. The object might have been deleted and then recreated"
@@ -178,7 +177,7 @@ fn bound_object(
         .cacher
         .resource("", "nodes")
         .and_then(|nodes| nodes.get(node))
-        .map(|node| meta::text(&node.object(), "uid").to_owned());
+        .map(|node| meta::str_field(&node.object(), "uid").to_owned());
     Ok(auth::tokens::BoundObject {
         kind: kind.to_owned(),
         name: name.to_owned(),

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use apimachinery::json::str_at;
 use axum::body::Body;
 use base64::Engine;
 use http::{Request, header};
@@ -32,12 +33,8 @@ struct Endpoint {
     url: String,
 }
 
-fn text<'v>(value: &'v Value, pointer: &str) -> &'v str {
-    value.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
 fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String> {
-    let url = text(config, "/url");
+    let url = str_at(config, "/url");
     if !url.is_empty() {
         let uri: http::Uri = url.parse().map_err(|error| format!("invalid url {url:?}: {error}"))?;
         let host = uri.host().ok_or_else(|| format!("url {url:?} has no host"))?;
@@ -49,9 +46,9 @@ fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String
             url: url.to_owned(),
         });
     }
-    let (namespace, name) = (text(config, "/service/namespace"), text(config, "/service/name"));
+    let (namespace, name) = (str_at(config, "/service/namespace"), str_at(config, "/service/name"));
     let port = config.pointer("/service/port").and_then(Value::as_u64).unwrap_or(443);
-    let path = match text(config, "/service/path") {
+    let path = match str_at(config, "/service/path") {
         "" => "/",
         explicit => explicit,
     };
@@ -69,7 +66,7 @@ fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String
 /// # Errors
 /// Fails if the bundle is not base64-encoded PEM certificates.
 pub fn roots(config: &Value) -> Result<RootCertStore, String> {
-    let bundle = text(config, "/caBundle");
+    let bundle = str_at(config, "/caBundle");
     let pem = base64::engine::general_purpose::STANDARD.decode(bundle).map_err(|error| format!("caBundle: {error}"))?;
     let mut roots = RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(&pem) {

@@ -1,6 +1,6 @@
 //! Matches requests against the rules and selectors of webhooks and admission policies.
 
-use apimachinery::selectors::LabelSelector;
+use apimachinery::{json::strs_field, selectors::LabelSelector};
 use serde_json::Value;
 
 /// The request attributes that rules match on.
@@ -20,10 +20,6 @@ pub struct Subject<'a> {
     pub namespace: &'a str,
 }
 
-fn strings<'v>(rule: &'v Value, field: &str) -> impl Iterator<Item = &'v str> {
-    rule.get(field).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str)
-}
-
 /// Returns whether any of the webhook's rules matches the request.
 pub fn matches_rules(webhook: &Value, subject: &Subject<'_>) -> bool {
     webhook.get("rules").is_some_and(|rules| matches_any_rule(rules, subject, ""))
@@ -36,20 +32,20 @@ pub fn matches_any_rule(rules: &Value, subject: &Subject<'_>, name: &str) -> boo
 
 /// Returns whether `rule` matches the request.
 pub fn matches_rule(rule: &Value, subject: &Subject<'_>, name: &str) -> bool {
-    let has = |field, value: &str| strings(rule, field).any(|pattern| pattern == "*" || pattern == value);
+    let has = |field, value: &str| strs_field(rule, field).any(|pattern| pattern == "*" || pattern == value);
     let scope = match rule.get("scope").and_then(Value::as_str) {
         Some("Cluster") => subject.namespace.is_empty(),
         Some("Namespaced") => !subject.namespace.is_empty(),
         _ => true,
     };
-    let mut names = strings(rule, "resourceNames").peekable();
+    let mut names = strs_field(rule, "resourceNames").peekable();
     let named = names.peek().is_none() || names.any(|pattern| pattern == name);
     scope
         && named
         && has("operations", subject.operation)
         && has("apiGroups", subject.group)
         && has("apiVersions", subject.version)
-        && strings(rule, "resources").any(|pattern| {
+        && strs_field(rule, "resources").any(|pattern| {
             let (resource, subresource) = pattern.split_once('/').unwrap_or((pattern, ""));
             let subresource_matches = subresource == subject.subresource || subresource == "*";
             (resource == "*" || resource == subject.resource) && subresource_matches

@@ -8,7 +8,7 @@ pub use call::{call, roots};
 use std::sync::Arc;
 
 use admission::Operation;
-use apimachinery::status::Status;
+use apimachinery::{json::str_field, status::Status};
 use base64::Engine;
 use serde_json::{Value, json};
 
@@ -340,15 +340,14 @@ fn apply_response(
 /// Builds the `Status` for a denied request.
 fn denial(name: &str, result: &Value) -> Status {
     let denied = format!("admission webhook {name:?} denied the request");
-    let text = |field: &str| result.get(field).and_then(Value::as_str).unwrap_or_default();
-    let message = match (text("message"), text("reason")) {
+    let message = match (str_field(result, "message"), str_field(result, "reason")) {
         ("", "") => format!("{denied} without explanation"),
         ("", reason) => format!("{denied}: {reason}"),
         (message, _) => format!("{denied}: {message}"),
     };
     let code = result.get("code").and_then(Value::as_u64).and_then(|code| u16::try_from(code).ok()).unwrap_or(0);
     let details = result.get("details").filter(|details| details.is_object()).cloned();
-    fail::status(code.max(400), text("reason"), message, details)
+    fail::status(code.max(400), str_field(result, "reason"), message, details)
 }
 
 #[cfg(test)]

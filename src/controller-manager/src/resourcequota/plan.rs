@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use apimachinery::{
+    json::str_at,
     quantity::{Format, Quantity},
     quota_scopes::in_scope,
     quota_usage::usage,
@@ -58,13 +59,9 @@ pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now
     (!same("hard") || !same("used")).then_some(status)
 }
 
-fn text<'a>(object: &'a Value, pointer: &str) -> &'a str {
-    object.pointer(pointer).and_then(Value::as_str).unwrap_or_default()
-}
-
 /// Returns whether a terminating Pod's grace period has expired.
 fn is_overdue(pod: &Value, now: Timestamp) -> bool {
-    let at = text(pod, "/metadata/deletionTimestamp").parse::<Timestamp>();
+    let at = str_at(pod, "/metadata/deletionTimestamp").parse::<Timestamp>();
     at.is_ok_and(|at| now > at)
 }
 
