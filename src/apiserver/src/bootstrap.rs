@@ -8,7 +8,9 @@ use std::{
     time::Duration,
 };
 
+use apimachinery::{json::array_field, typed::decode_without_metadata};
 use futures::future::select_all;
+use k8s_openapi::api::rbac::v1::Role;
 use serde_json::{Value, json};
 use storage::StoreError;
 use tokio::time::sleep;
@@ -339,15 +341,16 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
                 *list != "rules" || !desired["aggregationRule"].is_object()
             });
             for list in lists {
-                let missing: Vec<Value> = items(desired, list)
+                let missing: Vec<Value> = array_field(desired, list)
+                    .iter()
                     .filter(|item| {
-                        let covered = list == "rules" && auth::rbac::covers_all(items(&object, list), item);
-                        !covered && !items(&object, list).any(|existing| existing == *item)
+                        let covered = list == "rules" && role_covers(&object, item);
+                        !covered && !array_field(&object, list).iter().any(|existing| existing == *item)
                     })
                     .cloned()
                     .collect();
                 if !missing.is_empty() {
-                    let mut all: Vec<Value> = items(&object, list).cloned().collect();
+                    let mut all: Vec<Value> = array_field(&object, list).iter().cloned().collect();
                     all.extend(missing);
                     object[list] = all.into();
                 }
@@ -372,8 +375,12 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
     Ok(())
 }
 
-fn items<'v>(object: &'v Value, list: &str) -> impl Iterator<Item = &'v Value> {
-    object.get(list).and_then(Value::as_array).into_iter().flatten()
+/// Returns whether the role's rules already grant everything that `rule` does.
+fn role_covers(role: &Value, rule: &Value) -> bool {
+    match (decode_without_metadata::<Role>(role), serde_json::from_value(rule.clone())) {
+        (Ok(role), Ok(rule)) => auth::rbac::covers_all(&role.rules.unwrap_or_default(), &rule),
+        _ => false,
+    }
 }
 
 fn add_missing(existing: &mut Value, desired: &Value) {

@@ -1,9 +1,14 @@
 //! RBAC privilege escalation prevention. Writing a role requires holding all its permissions or the `escalate` verb.
-//! Writing a binding requires holding the role's permissions or the `can_bind` verb.
+//! Writing a binding requires holding the role's permissions or the `bind` verb.
 
 use std::collections::BTreeSet;
 
-use auth::Attributes;
+use apimachinery::typed::{DecodeError, decode_without_metadata};
+use auth::{
+    Attributes,
+    rbac::{RoleError, all_permissions},
+};
+use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, RoleBinding};
 use serde_json::Value;
 
 use super::meta;
@@ -31,37 +36,41 @@ pub fn check(
     if !is_rbac || context.user.groups.iter().any(|group| group == "system:masters") {
         return Ok(());
     }
+    let fail_closed = |error: DecodeError| -> Failure {
+        fail::forbidden(&resource.group, &resource.name, meta::str_field(new, "name"), &error.to_string()).into()
+    };
+
     match resource.name.as_str() {
         "roles" | "clusterroles" => {
-            let part = |object: &Value| (object["rules"].clone(), object["aggregationRule"].clone());
-            if old.is_some_and(|old| part(old) == part(new)) || is_allowed(core, context, resource, "escalate", "") {
+            // A Role has a subset of a ClusterRole's fields.
+            let role: ClusterRole = decode_without_metadata(new).map_err(fail_closed)?;
+            let old: Option<ClusterRole> = old.map(decode_without_metadata).transpose().map_err(fail_closed)?;
+            if old.as_ref() == Some(&role) || is_allowed(core, context, resource, "escalate", "") {
                 return Ok(());
             }
-            let mut rules = new["rules"].as_array().cloned().unwrap_or_default();
-            if new["aggregationRule"].is_object()
-                && old.is_none_or(|old| old["aggregationRule"] != new["aggregationRule"])
-            {
+
+            let mut rules = role.rules.unwrap_or_default();
+            if role.aggregation_rule.is_some() && old.is_none_or(|old| old.aggregation_rule != role.aggregation_rule) {
                 // An aggregated role can come to include any permission.
-                rules.push(serde_json::json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
-                rules.push(serde_json::json!({"verbs": ["*"], "nonResourceURLs": ["*"]}));
+                rules.extend(all_permissions());
             }
             require_permissions(core, context, resource, new, &rules)
         }
         "rolebindings" | "clusterrolebindings" => {
-            let part = |object: &Value| (object["roleRef"].clone(), object["subjects"].clone());
-            if old.is_some_and(|old| part(old) == part(new)) {
+            // Both kinds of binding have the same fields.
+            let binding: RoleBinding = decode_without_metadata(new).map_err(fail_closed)?;
+            let old: Option<RoleBinding> = old.map(decode_without_metadata).transpose().map_err(fail_closed)?;
+            let role = &binding.role_ref;
+            let roles = if role.kind == "ClusterRole" { "clusterroles" } else { "roles" };
+            if old.as_ref() == Some(&binding) || can_bind(core, context, roles, &role.name) {
                 return Ok(());
             }
-            let role = &new["roleRef"];
-            let text = |field: &str| role.get(field).and_then(Value::as_str).unwrap_or_default();
-            let roles = if text("kind") == "ClusterRole" { "clusterroles" } else { "roles" };
-            if can_bind(core, context, roles, text("name")) {
-                return Ok(());
+
+            match core.authorizers.rbac.role_rules(role, &context.info.namespace) {
+                Ok(rules) => require_permissions(core, context, resource, new, &rules),
+                Err(RoleError::NotFound { .. }) => Err(fail::not_found(GROUP, roles, &role.name).into()),
+                Err(RoleError::Decode(error)) => Err(fail_closed(error)),
             }
-            let Some(rules) = core.authorizers.rbac.rules_of(role, &context.info.namespace) else {
-                return Err(fail::not_found(GROUP, roles, text("name")).into());
-            };
-            require_permissions(core, context, resource, new, &rules)
         }
         _ => Ok(()),
     }
@@ -97,9 +106,9 @@ fn require_permissions(
     context: &Context,
     resource: &Resource,
     new: &Value,
-    rules: &[Value],
+    rules: &[PolicyRule],
 ) -> Result<(), Failure> {
-    let missing = core.authorizers.rbac.uncovered(&context.user, &context.info.namespace, rules);
+    let missing = core.authorizers.rbac.uncovered_rules(&context.user, &context.info.namespace, rules);
     if missing.is_empty() {
         return Ok(());
     }
@@ -121,21 +130,13 @@ fn quoted<T: AsRef<str>>(items: &[T]) -> String {
 }
 
 /// Merges rules that differ only in their verbs.
-fn compact(rules: Vec<Value>) -> Vec<Value> {
-    let mut compacted: Vec<Value> = Vec::new();
+fn compact(rules: Vec<PolicyRule>) -> Vec<PolicyRule> {
+    let without_verbs = |rule: &PolicyRule| PolicyRule { verbs: Vec::new(), ..rule.clone() };
+    let mut compacted: Vec<PolicyRule> = Vec::new();
     for rule in rules {
-        let same = |other: &&mut Value| {
-            ["apiGroups", "resources", "resourceNames", "nonResourceURLs"]
-                .iter()
-                .all(|field| other[*field] == rule[*field])
-        };
-        match compacted.iter_mut().find(same) {
-            Some(existing) => {
-                let verbs = rule["verbs"].as_array().cloned().unwrap_or_default();
-                if let Some(list) = existing["verbs"].as_array_mut() {
-                    list.extend(verbs);
-                }
-            }
+        let key = without_verbs(&rule);
+        match compacted.iter_mut().find(|other| without_verbs(other) == key) {
+            Some(existing) => existing.verbs.extend(rule.verbs),
             None => compacted.push(rule),
         }
     }
@@ -143,18 +144,17 @@ fn compact(rules: Vec<Value>) -> Vec<Value> {
 }
 
 /// Formats a rule like Kubernetes' `CompactString`.
-fn format_rule(rule: &Value) -> String {
+fn format_rule(rule: &PolicyRule) -> String {
     let mut parts = Vec::new();
-    for (name, field) in [
-        ("APIGroups", "apiGroups"),
-        ("Resources", "resources"),
-        ("NonResourceURLs", "nonResourceURLs"),
-        ("ResourceNames", "resourceNames"),
-        ("Verbs", "verbs"),
+    for (name, items) in [
+        ("APIGroups", rule.api_groups.as_ref()),
+        ("Resources", rule.resources.as_ref()),
+        ("NonResourceURLs", rule.non_resource_urls.as_ref()),
+        ("ResourceNames", rule.resource_names.as_ref()),
+        ("Verbs", Some(&rule.verbs)),
     ] {
-        let items: Vec<&str> = rule[field].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-        if !items.is_empty() {
-            parts.push(format!("{name}:{}", quoted(&items)));
+        if let Some(items) = items.filter(|items| !items.is_empty()) {
+            parts.push(format!("{name}:{}", quoted(items)));
         }
     }
     format!("{{{}}}", parts.join(", "))
@@ -173,6 +173,7 @@ mod tests {
             json!({"verbs": ["list"], "apiGroups": [""], "resources": ["pods"]}),
             json!({"verbs": ["get"], "nonResourceURLs": ["/x"]}),
         ];
+        let rules = serde_json::from_value(rules.into()).unwrap();
         let lines: Vec<String> = compact(rules).iter().map(format_rule).collect();
         assert_eq!(
             lines,

@@ -116,19 +116,17 @@ fn subject(review: &Value) -> UserInfo {
 fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
     let mut rules = core.authorizers.rbac.rules_for(user, namespace);
     if user.groups.iter().any(|group| group == "system:masters") {
-        rules.push(json!({"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}));
-        rules.push(json!({"verbs": ["*"], "nonResourceURLs": ["*"]}));
+        rules.extend(auth::rbac::all_permissions());
     }
     let (mut resource_rules, mut path_rules) = (Vec::new(), Vec::new());
     for rule in rules {
-        if rule.get("nonResourceURLs").and_then(Value::as_array).is_some_and(|urls| !urls.is_empty()) {
-            path_rules.push(json!({"verbs": rule["verbs"], "nonResourceURLs": rule["nonResourceURLs"]}));
+        if let Some(urls) = rule.non_resource_urls.filter(|urls| !urls.is_empty()) {
+            path_rules.push(json!({"verbs": rule.verbs, "nonResourceURLs": urls}));
         }
-        if rule.get("resources").and_then(Value::as_array).is_some_and(|resources| !resources.is_empty()) {
-            let mut resource_rule =
-                json!({"verbs": rule["verbs"], "apiGroups": rule["apiGroups"], "resources": rule["resources"]});
-            if let Some(names) = rule.get("resourceNames") {
-                resource_rule["resourceNames"] = names.clone();
+        if let Some(resources) = rule.resources.filter(|resources| !resources.is_empty()) {
+            let mut resource_rule = json!({"verbs": rule.verbs, "apiGroups": rule.api_groups, "resources": resources});
+            if let Some(names) = rule.resource_names {
+                resource_rule["resourceNames"] = names.into();
             }
             resource_rules.push(resource_rule);
         }
