@@ -1,6 +1,6 @@
-"""CRI as published, over a Unix socket: nothing here knows whose runtime answers.
+"""A runtime-agnostic CRI client over a Unix socket.
 
-The messages are generated from the published `v1.proto` at the time of the test, into a folder that `PYTHONPATH` names.
+The test generates `v1_pb2` from the upstream `v1.proto` into a directory on `PYTHONPATH`.
 """
 
 import grpc
@@ -8,7 +8,7 @@ import v1_pb2 as v1
 
 
 class Service:
-    """A service of `runtime.v1`: `service.Version(version="v1")` sends a `VersionRequest`, and gives back the answer."""
+    """A `runtime.v1` service. `service.Version(version="v1")` sends a `VersionRequest` and returns the response."""
 
     def __init__(self, channel, name):
         self._channel = channel
@@ -28,16 +28,16 @@ class Service:
 
 
 def connect(socket):
-    """The two services of the runtime that listens at `socket`."""
-    # Without this it says the socket's path, which servers take for a bad address.
+    """Returns the RuntimeService and ImageService clients for `socket`."""
+    # By default gRPC sends the socket path as the authority, which servers reject as invalid.
     channel = grpc.insecure_channel(f"unix://{socket}", options=[("grpc.default_authority", "localhost")])
     return Service(channel, "RuntimeService"), Service(channel, "ImageService")
 
 
-def refusal(call, **fields):
-    """How a call is refused: the code's name and the text."""
+def expect_error(call, **fields):
+    """Makes a call that must fail, and returns the gRPC status name and message."""
     try:
-        answer = call(**fields)
+        response = call(**fields)
     except grpc.RpcError as error:
         return error.code().name, error.details()
-    raise AssertionError(f"{fields} was not refused, but answered: {answer}")
+    raise AssertionError(f"{fields} should have failed, but returned: {response}")

@@ -1,68 +1,68 @@
-"""The addresses that a runtime gives out for exec, attach and port-forward, spoken to over WebSocket."""
+"""A WebSocket client for the streaming URLs that Exec, Attach and PortForward return."""
 
 import json
 
 import websocket
 
 STDIN, STDOUT, STDERR, ERROR = range(4)
-# What all runtimes speak, and what only newer ones do: there a client can say that it has said all.
+# All runtimes support v4. Newer ones also support v5, which lets a client close a channel.
 V4, V5 = "v4.channel.k8s.io", "v5.channel.k8s.io"
 
 
 class Connection:
-    """Numbered channels over one connection."""
+    """Multiplexes numbered channels over one WebSocket."""
 
     def __init__(self, url, protocol=V4):
         url = url.replace("http://", "ws://", 1)
         self._socket = websocket.create_connection(url, subprotocols=[protocol], timeout=60)
 
-    def say(self, channel, data):
+    def send(self, channel, data):
         self._socket.send_binary(bytes([channel]) + data)
 
-    def end(self, channel):
+    def close_channel(self, channel):
         self._socket.send_binary(bytes([255, channel]))
 
-    def hear(self, channel, end):
-        """What is said in a channel, until it ends in `end`."""
-        heard = b""
-        while not heard.endswith(end):
+    def read_until(self, channel, end):
+        """Reads from `channel` until the data ends with `end`."""
+        received = b""
+        while not received.endswith(end):
             message = self._socket.recv()
-            assert message, f"it ended after {heard}"
+            assert message, f"connection closed after {received}"
             if message[0] == channel:
-                heard += message[1:]
-        return heard
+                received += message[1:]
+        return received
 
-    def rest(self):
-        """All that is said until the other side hangs up, by channel."""
-        heard = {}
+    def read_to_end(self):
+        """Reads until the server closes the connection, and returns the data by channel."""
+        received = {}
         while message := self._socket.recv():
-            heard[message[0]] = heard.get(message[0], b"") + message[1:]
-        return heard
+            received[message[0]] = received.get(message[0], b"") + message[1:]
+        return received
 
     def close(self):
         self._socket.close()
 
 
-def exit_code(heard):
-    """How a command ended, as its client is told."""
-    status = json.loads(heard[ERROR])
+def exit_code(received):
+    """Returns the exit code from the Status on the error channel."""
+    status = json.loads(received[ERROR])
     if status["status"] == "Success":
         return 0
     assert status["reason"] == "NonZeroExitCode", status
     return int(status["details"]["causes"][0]["message"])
 
 
-def forwarded(url, port):
-    """Says something to a port of a pod, and gives back all of the answer."""
+def port_forward(url, port):
+    """Returns a function that sends a request to a Pod's port and returns the whole response."""
     connection = Connection(url)
 
-    def ask(question):
-        # Both channels of a port begin with its number.
+    def round_trip(request):
+        # The data and error channels both start with the port number.
         number = port.to_bytes(2, "little")
-        assert connection.hear(0, number) == number
-        connection.say(0, question)
-        heard = connection.rest()
-        assert heard.get(1, number) == number, heard
-        return heard[0]
+        assert connection.read_until(0, number) == number
+        connection.send(0, request)
+        received = connection.read_to_end()
+        assert received.get(1, number) == number, received
+        return received[0]
 
-    return ask
+    return round_trip

@@ -1,16 +1,16 @@
-//! Bad input gets a clear error, and nothing is lost.
+//! Invalid input produces a clear error and loses no data.
 
 use std::{fs, net::TcpListener};
 
 use crate::cluster::{Cluster, coracle};
 
 fn stderr(output: &std::process::Output) -> String {
-    assert!(!output.status.success(), "it should have failed: {}", String::from_utf8_lossy(&output.stdout));
+    assert!(!output.status.success(), "expected the command to fail: {}", String::from_utf8_lossy(&output.stdout));
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
-fn the_api_names_what_is_wrong_with_an_object() {
+fn api_errors_name_the_invalid_field() {
     let cluster = Cluster::up();
     let cases = [
         ("apiVersion: v1\nkind: ConfigMap\nmetadata: {name: c}\nspce: {}\n", "unknown field \"spce\""),
@@ -25,28 +25,28 @@ fn the_api_names_what_is_wrong_with_an_object() {
 }
 
 #[test]
-fn a_second_start_on_live_data_names_the_holder() {
+fn locked_data_directory_error_names_the_owning_process() {
     let cluster = Cluster::up();
     let output = coracle().args(["server", "--listen", "127.0.0.1:0", "--data-dir"]).arg(cluster.data()).output();
-    let error = stderr(&output.expect("it runs"));
+    let error = stderr(&output.expect("run command"));
     assert!(error.contains(&cluster.pid().to_string()), "{error}");
 }
 
 #[test]
-fn a_port_in_use_is_named() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let holder = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = holder.local_addr().expect("bound").to_string();
-    let output = coracle().args(["server", "--listen", &address, "--data-dir"]).arg(folder.path()).output();
-    let error = stderr(&output.expect("it runs"));
+fn port_in_use_error_names_the_address() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind port");
+    let address = listener.local_addr().expect("get local address").to_string();
+    let output = coracle().args(["server", "--listen", &address, "--data-dir"]).arg(dir.path()).output();
+    let error = stderr(&output.expect("run command"));
     assert!(error.contains(&address), "{error}");
 }
 
 #[test]
-fn options_that_make_no_sense_are_refused_in_a_line_before_anything_is_touched() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let data = folder.path().join("data");
-    for (words, told) in [
+fn invalid_options_are_rejected_before_any_data_is_written() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let data = dir.path().join("data");
+    for (args, expected) in [
         (&["server", "--listen", "localhost:6443"][..], "as 10.0.0.1:6443"),
         (&["server", "--service-cidr", "10.96.0.0"], "write it as 127.96.0.0/16"),
         (&["up", "--cluster-cidr", "10.0.0.0/24"], "has room for this"),
@@ -55,26 +55,26 @@ fn options_that_make_no_sense_are_refused_in_a_line_before_anything_is_touched()
         (&["up", "--insecure-registry", "http://localhost:5000"], "without http://"),
         (&["up", "--max-pods", "many"], "'many' for '--max-pods <COUNT>'"),
     ] {
-        let output = coracle().args(words).arg("--data-dir").arg(&data).output();
-        let error = stderr(&output.expect("it runs"));
-        let first = error.lines().next().expect("a line");
-        assert!(first.contains(words[1]) && first.contains(told), "{words:?}: {error}");
+        let output = coracle().args(args).arg("--data-dir").arg(&data).output();
+        let error = stderr(&output.expect("run command"));
+        let first = error.lines().next().expect("read line");
+        assert!(first.contains(args[1]) && first.contains(expected), "{args:?}: {error}");
         assert!(!data.exists());
     }
-    let mut variable = coracle();
-    variable.env("CORACLE_LISTEN", "6443").arg("server").arg("--data-dir").arg(&data);
-    let error = stderr(&variable.output().expect("it runs"));
+    let mut command = coracle();
+    command.env("CORACLE_LISTEN", "6443").arg("server").arg("--data-dir").arg(&data);
+    let error = stderr(&command.output().expect("run command"));
     assert!(error.trim_end().ends_with("(listen is set by CORACLE_LISTEN)"), "{error}");
 }
 
 #[test]
-fn whoever_cannot_start_says_in_a_line_what_to_do() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let (data, file) = (folder.path().join("data"), folder.path().join("file"));
-    fs::write(&file, "").expect("written");
-    let (data, below_file) = (data.to_str().expect("a text"), file.join("data"));
-    let below_file = below_file.to_str().expect("a text");
-    for (words, told) in [
+fn startup_errors_are_one_actionable_line() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let (data, file) = (dir.path().join("data"), dir.path().join("file"));
+    fs::write(&file, "").expect("write data");
+    let (data, below_file) = (data.to_str().expect("valid string"), file.join("data"));
+    let below_file = below_file.to_str().expect("valid string");
+    for (args, expected) in [
         (&["server", "--listen", "127.0.0.1:0", "--data-dir", below_file][..], "--data-dir"),
         (
             &["server", "--listen", "192.0.2.1:6443", "--data-dir", data],
@@ -85,37 +85,37 @@ fn whoever_cannot_start_says_in_a_line_what_to_do() {
         (&["node", "credentials", "n", "--output", data, "--data-dir", data], "there is no cluster in"),
         (&["image", "list", "--data-dir", data], "is the cluster up"),
     ] {
-        let error = stderr(&coracle().args(words).output().expect("it runs"));
+        let error = stderr(&coracle().args(args).output().expect("run command"));
         assert!(
-            error.starts_with("error: ") && error.lines().count() == 1 && error.contains(told),
-            "{words:?}: {error}"
+            error.starts_with("error: ") && error.lines().count() == 1 && error.contains(expected),
+            "{args:?}: {error}"
         );
     }
 }
 
 #[test]
-fn a_node_that_cannot_serve_ends_the_cluster_before_it_is_called_up_and_leaves_no_runtime() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let holder = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = holder.local_addr().expect("bound").to_string();
+fn up_fails_and_stops_the_runtime_when_the_kubelet_port_is_in_use() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind port");
+    let address = listener.local_addr().expect("get local address").to_string();
     let mut up = coracle();
-    up.args(["up", "--listen", "127.0.0.1:0", "--kubelet-listen", &address, "--data-dir"]).arg(folder.path());
-    let output = up.output().expect("it runs");
+    up.args(["up", "--listen", "127.0.0.1:0", "--kubelet-listen", &address, "--data-dir"]).arg(dir.path());
+    let output = up.output().expect("run command");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("Coracle is up"));
     let error = stderr(&output);
     assert!(error.contains(&address) && error.contains("choose another with --kubelet-listen"), "{error}");
-    let socket = folder.path().join("agent/runtime/cri.sock");
-    assert!(std::os::unix::net::UnixStream::connect(socket).is_err(), "nobody is left to serve it");
+    let socket = dir.path().join("agent/runtime/cri.sock");
+    assert!(std::os::unix::net::UnixStream::connect(socket).is_err(), "the runtime must have exited");
 }
 
 #[test]
-fn data_of_a_newer_format_is_left_alone() {
+fn newer_store_format_is_rejected_and_left_unchanged() {
     let mut cluster = Cluster::up();
     cluster.kill();
     let format = cluster.data().join("server/store/FORMAT");
-    fs::write(&format, "coracle-store 999\n").expect("written");
+    fs::write(&format, "coracle-store 999\n").expect("write data");
     let output = coracle().args(["server", "--listen", "127.0.0.1:0", "--data-dir"]).arg(cluster.data()).output();
-    let error = stderr(&output.expect("it runs"));
+    let error = stderr(&output.expect("run command"));
     assert!(error.contains("999"), "{error}");
-    assert_eq!(fs::read_to_string(format).expect("still there"), "coracle-store 999\n");
+    assert_eq!(fs::read_to_string(format).expect("read file"), "coracle-store 999\n");
 }

@@ -1,76 +1,82 @@
-//! A cluster in a folder of its own.
+//! Test fixture: a cluster with a temporary data directory.
 
 use std::{
+    collections::BTreeSet,
+    env,
+    fmt::Debug,
     fs::{self, File},
     io::{BufRead, BufReader},
     path::{Path, PathBuf},
     process::{Child, Command, Output, Stdio},
-    sync::mpsc,
+    sync::{LazyLock, mpsc},
     thread,
-    time::{Duration, Instant},
+    time::Instant,
 };
 
 use tempfile::TempDir;
 
 use crate::{
-    sharing::{Slot, free_port},
-    traces::Traces,
+    host_resources::HostResources,
+    poll::{TIMEOUT, poll},
+    ports::{Slot, free_port},
 };
 
-/// Nothing here takes this long unless it hangs.
-pub const DEADLINE: Duration = Duration::from_secs(60);
-
-/// A running cluster; ends with the test.
+/// A running single-node cluster. Dropping it kills its processes and containers.
 pub struct Cluster {
     data: TempDir,
     port: u16,
     kubelet_port: u16,
-    /// Its part of the loopback network.
+    /// Selects this cluster's Pod and Service CIDRs within `127.0.0.0/8`.
     slot: Slot,
-    /// `coracle up`, or `coracle server` where the agent is a process of its own.
+    /// `coracle up`, or `coracle server` if the agent is a separate process.
     process: Option<Child>,
     agent: Option<Child>,
     split: bool,
-    /// Of `coracle up` or the agent, further ones.
+    /// Extra arguments for `coracle up` or `coracle agent`.
     arguments: Vec<String>,
-    /// What comes before it, in a mount namespace of its own.
+    /// Shell script that runs before `coracle`, in a private mount namespace.
     script: Option<String>,
 }
 
-/// The program under test, without this machine's own configuration.
+/// Returns a command for the binary under test that ignores the host's config file.
 pub fn coracle() -> Command {
-    by_itself(Command::new(env!("CARGO_BIN_EXE_coracle")))
+    isolate_from_host(Command::new(env!("CARGO_BIN_EXE_coracle")))
 }
 
-/// However full this machine's disk is, no pod and no image has to go for it.
-fn by_itself(mut command: Command) -> Command {
+/// Ignores the host's config file, and disables disk-based eviction and image GC so that a full host disk has no
+/// effect.
+fn isolate_from_host(mut command: Command) -> Command {
     command.env("CORACLE_CONFIG", "/dev/null");
     command.env("CORACLE_EVICTION_HARD", "memory.available<100Mi").env("CORACLE_IMAGE_GC_HIGH_THRESHOLD", "100");
     command
 }
 
-fn coracle_after(script: &str) -> Command {
+fn coracle_after_script(script: &str) -> Command {
     let mut command = Command::new("unshare");
     command.args(["--mount", "sh", "-c", &format!("{script}; exec \"$0\" \"$@\""), env!("CARGO_BIN_EXE_coracle")]);
-    by_itself(command)
+    isolate_from_host(command)
 }
 
-/// A guest of `wasm-examples`, as the Makefile builds it.
+/// Returns the path of a Wasm guest from `wasm-examples`, built by `make guests`.
 pub fn guest(name: &str) -> PathBuf {
     let path = root().join("wasm-examples/target/guests").join(name);
     assert!(path.exists(), "{} is missing: `make guests` builds it", path.display());
     path
 }
 
-/// The repository.
+/// Returns the repository root. It is resolved at run time so that a cached test binary works in any clone.
 pub fn root() -> &'static Path {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
+    static ROOT: LazyLock<PathBuf> = LazyLock::new(|| match env::var_os("CARGO_MANIFEST_DIR") {
+        Some(dir) => dir.into(),
+        None => env::current_dir().expect("get current directory"),
+    });
+    &ROOT
 }
 
 impl Cluster {
     fn new(split: bool) -> Self {
         Self {
-            data: tempfile::tempdir().expect("a folder"),
+            data: tempfile::tempdir().expect("create directory"),
             port: free_port(),
             kubelet_port: free_port(),
             slot: Slot::claim("network"),
@@ -82,69 +88,70 @@ impl Cluster {
         }
     }
 
-    /// Starts `coracle up` and waits until it says that it is up.
+    /// Starts `coracle up` and waits until Pods can be created.
     pub fn up() -> Self {
         Self::up_with(&[])
     }
 
-    /// The same, with further arguments.
+    /// Like [`Self::up`], with extra arguments.
     pub fn up_with(arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
-        cluster.until_it_takes_pods();
+        cluster.wait_until_ready();
         cluster
     }
 
-    /// The same, after a shell's script that changes what is mounted for this cluster alone, which only root can.
-    pub fn up_after(script: &str, arguments: &[&str]) -> Self {
+    /// Like [`Self::up_with`], but first runs `script` in the cluster's own mount namespace. Requires root.
+    pub fn up_after_script(script: &str, arguments: &[&str]) -> Self {
         let mut cluster = Self::new(false);
         cluster.script = Some(script.to_owned());
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
-        cluster.until_it_takes_pods();
+        cluster.wait_until_ready();
         cluster
     }
 
-    /// Starts `coracle server` and `coracle agent`, each a process of its own.
+    /// Starts `coracle server` and `coracle agent` as separate processes.
     pub fn split() -> Self {
         Self::split_with(&[])
     }
 
-    /// The same, with further arguments of the agent.
+    /// Like [`Self::split`], with extra agent arguments.
     pub fn split_with(arguments: &[&str]) -> Self {
         let mut cluster = Self::new(true);
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
         let credentials = cluster.data().join("credentials");
-        let made = coracle()
+        let output = coracle()
             .args(["node", "credentials", "node", "--data-dir"])
             .arg(cluster.data())
             .arg("--output")
             .arg(&credentials)
             .output()
-            .expect("it runs");
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+            .expect("run command");
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         cluster.start_agent();
-        cluster.until_it_takes_pods();
+        cluster.wait_until_ready();
         cluster
     }
 
-    /// As in Kubernetes the node and the first service account come a moment after the API serves.
-    pub fn until_it_takes_pods(&self) {
+    /// Waits for the Node and the default ServiceAccount. As in Kubernetes, they appear shortly after the API starts
+    /// serving.
+    pub fn wait_until_ready(&self) {
         for object in ["serviceaccount/default", "node/node"] {
             self.wait_for("create", object);
         }
     }
 
-    /// Starts `coracle server` alone.
+    /// Starts `coracle server` without an agent.
     pub fn server() -> Self {
         let mut cluster = Self::new(true);
         cluster.start();
         cluster
     }
 
-    /// The command of this cluster's agent, which has still to be told how it joins.
+    /// Returns the agent command without credentials or join flags.
     pub fn agent_command(&self) -> Command {
         let mut command = coracle();
         command.args(["agent", "--log", "info", "--data-dir"]).arg(self.data().join("agent"));
@@ -152,23 +159,23 @@ impl Cluster {
         command
     }
 
-    /// Starts the agent by that command.
+    /// Runs `command` as this cluster's agent and waits until it is ready.
     pub fn run_agent(&mut self, command: Command) {
         self.agent = Some(start_and_wait(command, &self.data().join("agent.log"), "The agent runs"));
     }
 
-    /// Starts the process (again) on the same data.
+    /// Starts or restarts the main process on the same data directory.
     pub fn start(&mut self) {
-        let mut command = self.script.as_deref().map_or_else(coracle, coracle_after);
-        let (verb, line) = if self.split { ("server", "Coracle serves") } else { ("up", "Coracle is up") };
+        let mut command = self.script.as_deref().map_or_else(coracle, coracle_after_script);
+        let (subcommand, line) = if self.split { ("server", "Coracle serves") } else { ("up", "Coracle is up") };
         command
-            .arg(verb)
+            .arg(subcommand)
             .args(["--log", "info", "--data-dir"])
             .arg(self.data())
             .args(["--listen", &format!("127.0.0.1:{}", self.port)]);
-        for (range, first) in [("--cluster-cidr", 64), ("--service-cidr", 96)] {
-            if !self.arguments.iter().any(|word| word == range) {
-                command.args([range, &format!("127.{}.0.0/16", first + self.slot.number)]);
+        for (flag, first) in [("--cluster-cidr", 64), ("--service-cidr", 96)] {
+            if !self.arguments.iter().any(|word| word == flag) {
+                command.args([flag, &format!("127.{}.0.0/16", first + self.slot.number)]);
             }
         }
         if !self.split {
@@ -180,7 +187,7 @@ impl Cluster {
         self.process = Some(start_and_wait(command, &self.data().join("coracle.log"), line));
     }
 
-    /// Starts the agent (again) on the same data.
+    /// Starts or restarts the agent on the same data directory.
     pub fn start_agent(&mut self) {
         let mut command = coracle();
         command
@@ -195,74 +202,74 @@ impl Cluster {
         self.agent = Some(start_and_wait(command, &self.data().join("agent.log"), "The agent runs"));
     }
 
-    /// `kill -9` of the agent alone.
+    /// Sends SIGKILL to the agent only.
     pub fn kill_agent(&mut self) {
-        let mut agent = self.agent.take().expect("it runs");
-        agent.kill().expect("killed");
-        agent.wait().expect("reaped");
+        let mut agent = self.agent.take().expect("process is running");
+        agent.kill().expect("kill process");
+        agent.wait().expect("wait for process");
     }
 
-    /// Sends the agent a signal, named as for `kill`.
+    /// Sends the agent a signal, given as a `kill` flag such as `-STOP`.
     pub fn signal_agent(&self, signal: &str) {
-        let pid = self.agent.as_ref().expect("it runs").id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().expect("kill runs").success());
+        let pid = self.agent.as_ref().expect("process is running").id().to_string();
+        assert!(Command::new("kill").args([signal, &pid]).status().expect("run kill").success());
     }
 
-    /// Tells the agent to end, and waits until it has.
+    /// Sends SIGTERM to the agent and asserts that it exits successfully.
     pub fn stop_agent(&mut self) {
         self.signal_agent("-TERM");
-        assert!(self.agent.take().expect("it runs").wait().expect("reaped").success());
+        assert!(self.agent.take().expect("process is running").wait().expect("wait for process").success());
     }
 
-    /// Shuts the agent's machine down, with all that runs there.
+    /// Simulates a node shutdown by stopping the agent, the runtime and all containers.
     pub fn shut_down_node(&mut self) {
         self.stop_agent();
         let killed = Command::new("kill").args(["-9", &self.runtime_pid().to_string()]).status();
-        assert!(killed.expect("it runs").success());
-        if let Some(traces) = self.traces() {
-            traces.clear();
+        assert!(killed.expect("run command").success());
+        if let Some(host_resources) = self.host_resources() {
+            host_resources.clear();
         }
     }
 
-    /// The folder that holds all state.
+    /// Returns the data directory, which holds all cluster state.
     pub fn data(&self) -> &Path {
         self.data.path()
     }
 
-    /// What its pods leave on this machine; `None` before it has a runtime.
-    pub fn traces(&self) -> Option<Traces> {
-        Traces::of(self.data(), 64 + self.slot.number)
+    /// Returns the host resources of this cluster's Pods, or `None` if the runtime has never started.
+    pub fn host_resources(&self) -> Option<HostResources> {
+        HostResources::new(self.data(), 64 + self.slot.number)
     }
 
-    /// The process id of `coracle up`.
+    /// Returns the PID of the main process.
     pub fn pid(&self) -> u32 {
-        self.process.as_ref().expect("it runs").id()
+        self.process.as_ref().expect("process is running").id()
     }
 
-    /// The process id of the runtime.
+    /// Returns the PID from the runtime's PID file.
     pub fn runtime_pid(&self) -> u32 {
         let path = self.data().join("agent/runtime/runtime.pid");
-        fs::read_to_string(path).expect("the runtime's pid").trim().parse().expect("a number")
+        fs::read_to_string(path).expect("read runtime PID file").trim().parse().expect("valid number")
     }
 
-    /// Where the API is served.
+    /// Returns the API server's base URL.
     pub fn url(&self) -> String {
         format!("https://127.0.0.1:{}", self.port)
     }
 
-    /// Where its kubelet serves.
+    /// Returns the kubelet's base URL.
     pub fn kubelet_url(&self) -> String {
         format!("https://127.0.0.1:{}", self.kubelet_port)
     }
 
-    /// `kill -9` of the cluster's process, and no time to say good-bye.
+    /// Sends SIGKILL to the main process.
     pub fn kill(&mut self) {
-        let mut process = self.process.take().expect("it runs");
-        process.kill().expect("killed");
-        process.wait().expect("reaped");
+        let mut process = self.process.take().expect("process is running");
+        process.kill().expect("kill process");
+        process.wait().expect("wait for process");
     }
 
-    /// Brings a guest in under `name`.
+    /// Imports a Wasm guest as the image `name`.
     pub fn import(&self, guest_file: &str, name: &str) {
         let output = coracle()
             .args(["image", "import"])
@@ -270,11 +277,11 @@ impl Cluster {
             .args(["--name", name, "--data-dir"])
             .arg(self.data())
             .output()
-            .expect("it runs");
+            .expect("run command");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     }
 
-    /// A kubectl command against this cluster.
+    /// Returns a kubectl command that uses the admin kubeconfig.
     pub fn kubectl_command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(kubectl_path());
         command.arg("--kubeconfig").arg(self.data().join("admin.kubeconfig")).args(arguments);
@@ -282,12 +289,12 @@ impl Cluster {
         command
     }
 
-    /// Runs kubectl, whatever comes of it.
+    /// Runs kubectl without checking its exit status.
     pub fn try_kubectl(&self, arguments: &[&str]) -> Output {
-        self.kubectl_command(arguments).stdin(Stdio::null()).output().expect("kubectl runs")
+        self.kubectl_command(arguments).stdin(Stdio::null()).output().expect("run kubectl")
     }
 
-    /// Runs kubectl, which must succeed; what it prints.
+    /// Runs kubectl, asserts success and returns stdout.
     pub fn kubectl(&self, arguments: &[&str]) -> String {
         let output = self.try_kubectl(arguments);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -295,7 +302,7 @@ impl Cluster {
         out.into_owned()
     }
 
-    /// Runs kubectl with `input` on its standard input, which must succeed; what it prints.
+    /// Like [`Self::kubectl`], with `input` on stdin.
     pub fn kubectl_with(&self, arguments: &[&str], input: &str) -> String {
         let output = self.try_kubectl_with(arguments, input);
         let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -303,28 +310,29 @@ impl Cluster {
         out.into_owned()
     }
 
-    /// Runs kubectl with `input` on its standard input, whatever comes of it.
+    /// Like [`Self::try_kubectl`], with `input` on stdin.
     pub fn try_kubectl_with(&self, arguments: &[&str], input: &str) -> Output {
         let mut command = self.kubectl_command(arguments);
         let mut child =
-            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("kubectl runs");
-        std::io::Write::write_all(&mut child.stdin.take().expect("piped"), input.as_bytes()).expect("written");
-        child.wait_with_output().expect("kubectl ends")
+            command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("run kubectl");
+        std::io::Write::write_all(&mut child.stdin.take().expect("stdio is piped"), input.as_bytes())
+            .expect("write data");
+        child.wait_with_output().expect("wait for kubectl")
     }
 
-    /// Applies a manifest.
+    /// Runs `kubectl apply` on a manifest.
     pub fn apply(&self, manifest: &str) -> String {
         self.kubectl_with(&["apply", "-f", "-"], manifest)
     }
 
-    /// One field of one object.
+    /// Returns the value at a JSONPath of `object`.
     pub fn field(&self, object: &str, path: &str) -> String {
         self.kubectl(&["get", object, "-o", &format!("jsonpath={{{path}}}")])
     }
 
-    /// Waits with `kubectl wait` for a condition.
+    /// Runs `kubectl wait --for condition`, and panics with the object's description and the logs on failure.
     pub fn wait_for(&self, condition: &str, object: &str) {
-        let timeout = format!("--timeout={}s", DEADLINE.as_secs());
+        let timeout = format!("--timeout={}s", TIMEOUT.as_secs());
         let output = self.try_kubectl(&["wait", "--for", condition, object, &timeout]);
         if !output.status.success() {
             let state = self.try_kubectl(&["describe", object]);
@@ -337,7 +345,47 @@ impl Cluster {
         }
     }
 
-    /// The end of the logs, for a test that failed.
+    /// Waits until each string is a substring of some event, formatted as `OBJECT REASON: MESSAGE`.
+    ///
+    /// Events are written asynchronously, after the change that they report, so a single list could miss them.
+    pub fn wait_for_events(&self, events: &[&str]) {
+        self.watch_events(events.iter().copied().collect(), |event, line| line.contains(*event));
+    }
+
+    /// Watches events until every item of `missing` has matched one, formatted as `OBJECT REASON: MESSAGE`.
+    pub fn watch_events<T: Debug + Ord>(&self, mut missing: BTreeSet<T>, matches: impl Fn(&T, &str) -> bool) {
+        let template = "jsonpath={.involvedObject.name} {.reason}: {.message}{\"\\n\"}";
+        let timeout = format!("--request-timeout={}s", TIMEOUT.as_secs());
+        let mut watch = self
+            .kubectl_command(&["get", "events", "--watch", &timeout, "-o", template])
+            .stdout(Stdio::piped())
+            .spawn()
+            .expect("run kubectl");
+
+        let mut lines = BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok);
+        let mut received = Vec::new();
+        while !missing.is_empty() {
+            let Some(line) = lines.next() else { break };
+            missing.retain(|event| !matches(event, &line));
+            received.push(line);
+        }
+
+        watch.kill().expect("kill process");
+        watch.wait().expect("wait for process");
+        assert!(
+            missing.is_empty(),
+            "missing events {missing:?}, received:\n{}{}",
+            received.join("\n"),
+            self.last_logs()
+        );
+    }
+
+    /// Retries `attempt` until it succeeds. Panics with its last error and the logs after [`TIMEOUT`].
+    pub fn poll<T>(&self, attempt: impl FnMut() -> Result<T, String>) -> T {
+        poll(TIMEOUT, attempt).unwrap_or_else(|error| panic!("timed out: {error}{}", self.last_logs()))
+    }
+
+    /// Returns the tail of each log, for failure messages.
     pub fn last_logs(&self) -> String {
         let mut text = String::new();
         for file in ["coracle.log", "agent.log", "agent/runtime/runtime.log"] {
@@ -353,50 +401,50 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         let pid_file = self.data().join("agent/runtime/runtime.pid");
         for mut process in self.agent.take().into_iter().chain(self.process.take()) {
-            // Errors mean that it has ended already.
+            // The process may already have exited.
             let _ = process.kill();
             let _ = process.wait();
         }
         if let Ok(pid) = fs::read_to_string(pid_file) {
             let _ = Command::new("kill").args(["-9", pid.trim()]).output();
         }
-        // Linux containers live on without a runtime.
-        if let Some(traces) = self.traces() {
-            traces.clear();
+        // Linux containers outlive the runtime.
+        if let Some(host_resources) = self.host_resources() {
+            host_resources.clear();
         }
     }
 }
 
-/// kubectl, as `make test` fetched it.
+/// Returns the path of the kubectl that `scripts/setup.sh test` installs.
 pub fn kubectl_path() -> PathBuf {
     let path = root().join(".tools/bin/kubectl");
     assert!(path.exists(), "{} is missing: `scripts/setup.sh test` fetches it", path.display());
     path
 }
 
-/// Starts a command, and waits until a line of its output begins with `line`.
+/// Spawns `command` with stderr appended to `log`, and waits for a stdout line that starts with `line`.
 pub fn start_and_wait(mut command: Command, log: &Path, line: &'static str) -> Child {
-    let log_file = File::options().create(true).append(true).open(log).expect("a log");
-    let mut child = command.stdout(Stdio::piped()).stderr(log_file).spawn().expect("it starts");
-    let output = child.stdout.take().expect("piped");
+    let log_file = File::options().create(true).append(true).open(log).expect("open log");
+    let mut child = command.stdout(Stdio::piped()).stderr(log_file).spawn().expect("spawn process");
+    let output = child.stdout.take().expect("stdio is piped");
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
         for text in BufReader::new(output).lines().map_while(Result::ok) {
-            // The test may have got what it waited for and listen no more.
+            // The receiver is dropped once the expected line has arrived.
             let _ = sender.send(text);
         }
     });
     let started = Instant::now();
     let mut seen = Vec::new();
-    while let Ok(text) = receiver.recv_timeout(DEADLINE.saturating_sub(started.elapsed())) {
+    while let Ok(text) = receiver.recv_timeout(TIMEOUT.saturating_sub(started.elapsed())) {
         let found = text.starts_with(line);
         seen.push(text);
         if found {
             return child;
         }
     }
-    // It may have ended by itself; what it wrote tells more than its code.
+    // The process may already have exited. Its log is more useful than its exit status.
     let _ = child.kill();
     let _ = child.wait();
-    panic!("never said {line:?}, but {seen:?}\n{}", fs::read_to_string(log).unwrap_or_default());
+    panic!("expected {line:?} on stdout, got {seen:?}\n{}", fs::read_to_string(log).unwrap_or_default());
 }

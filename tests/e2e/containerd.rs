@@ -1,8 +1,7 @@
-//! Coracle's kubelet on another container runtime: containerd, with runc, in a folder of its own.
+//! Coracle's kubelet on containerd and runc, with a temporary state directory.
 //!
-//! What other groups of tests show of Linux containers has to be seen there too, so the same tests run again: while a
-//! [`Containerd`] is [in use](Containerd::used_for), clusters of the thread have their pods run by it. It is one for all of
-//! them, and knows nothing of which cluster asks.
+//! Reruns Linux container tests from other modules: inside [`Containerd::run_tests`], clusters started on the current
+//! thread use containerd as their runtime. They all share one instance, which does not distinguish between them.
 
 use std::{
     cell::RefCell,
@@ -11,33 +10,32 @@ use std::{
     os::unix::net::UnixStream,
     path::PathBuf,
     process::{Child, Command},
-    time::Instant,
 };
 
 use serde_json::json;
 use tempfile::TempDir;
 
 use crate::{
-    cluster::{Cluster, DEADLINE},
+    cluster::Cluster,
     cri_client, linux,
-    pods::until_told,
+    poll::{TIMEOUT, poll},
     registry::{Registry, digest},
     streams,
 };
 
-/// Where the plug-ins have the pods' addresses from: those that a cluster gives its first node.
+/// The CIDR for CNI IPAM. It equals the Pod CIDR that a cluster assigns to its first node.
 const POD_CIDR: &str = "10.212.0.0/18";
 const CLUSTER_CIDR: &str = "10.212.0.0/16";
 const SERVICE_CIDR: &str = "10.213.0.0/16";
 const BRIDGE: &str = "coracle-e2e";
 
 thread_local! {
-    static IN_USE: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
+    static ACTIVE_SOCKET: RefCell<Option<PathBuf>> = const { RefCell::new(None) };
 }
 
-/// What clusters of this thread are told so that another runtime than their own runs their pods; mostly nothing.
+/// Returns the flags that point this thread's clusters at containerd; empty outside [`Containerd::run_tests`].
 pub fn arguments() -> Vec<String> {
-    let socket = IN_USE.with_borrow(Clone::clone);
+    let socket = ACTIVE_SOCKET.with_borrow(Clone::clone);
     let arguments = socket.map(|socket| {
         let socket = format!("unix://{}", socket.display());
         ["--container-runtime-endpoint", &socket, "--cluster-cidr", CLUSTER_CIDR, "--service-cidr", SERVICE_CIDR]
@@ -46,30 +44,30 @@ pub fn arguments() -> Vec<String> {
     arguments.into_iter().flatten().collect()
 }
 
-/// How many containers the runtime in use has, pods counted too; `None` where clusters use their own.
-pub fn containers_left() -> Option<usize> {
-    let socket = IN_USE.with_borrow(Clone::clone)?;
+/// Counts containerd's containers, including sandboxes. Returns `None` if this thread uses the built-in runtime.
+pub fn container_count() -> Option<usize> {
+    let socket = ACTIVE_SOCKET.with_borrow(Clone::clone)?;
     let output = Command::new("ctr")
         .arg("--address")
         .arg(socket)
         .args(["--namespace", "k8s.io", "containers", "list", "--quiet"])
         .output()
-        .expect("ctr runs");
+        .expect("run ctr");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Some(output.stdout.split(|byte| *byte == b'\n').filter(|id| !id.is_empty()).count())
 }
 
 struct Containerd {
-    folder: TempDir,
+    dir: TempDir,
     process: Child,
-    /// It has the image of which each pod runs one container that does nothing.
+    /// Serves the pause image.
     registry: Registry,
 }
 
 impl Containerd {
     fn start() -> Self {
-        let (folder, registry) = (tempfile::tempdir().expect("a folder"), Registry::start());
-        let path = |name: &str| folder.path().join(name);
+        let (dir, registry) = (tempfile::tempdir().expect("create directory"), Registry::start());
+        let path = |name: &str| dir.path().join(name);
         let config = format!(
             r#"
 version = 2
@@ -102,50 +100,46 @@ conf_dir = {networks:?}
                 },
             }],
         });
-        fs::create_dir(path("net.d")).expect("a folder");
-        fs::write(path("net.d/pods.conflist"), network.to_string()).expect("a file");
-        fs::write(path("config.toml"), config).expect("a file");
-        let log = fs::File::create(path("log")).expect("a file");
+        fs::create_dir(path("net.d")).expect("create directory");
+        fs::write(path("net.d/pods.conflist"), network.to_string()).expect("access file");
+        fs::write(path("config.toml"), config).expect("access file");
+        let log = fs::File::create(path("log")).expect("access file");
         let process = Command::new("containerd")
             .arg("--config")
             .arg(path("config.toml"))
             .stderr(log)
             .spawn()
             .expect("containerd runs: `scripts/setup.sh test` installs it");
-        let containerd = Self { folder, process, registry };
-        let begun = Instant::now();
-        while UnixStream::connect(containerd.socket()).is_err() {
-            assert!(begun.elapsed() < DEADLINE, "it never listened");
-            std::thread::yield_now();
-        }
+        let containerd = Self { dir, process, registry };
+        poll(TIMEOUT, || UnixStream::connect(containerd.socket())).expect("connect to containerd");
         containerd
     }
 
     fn socket(&self) -> PathBuf {
-        self.folder.path().join("containerd.sock")
+        self.dir.path().join("containerd.sock")
     }
 
-    /// Runs tests whose clusters have their pods run here.
-    fn used_for(&self, tests: impl FnOnce()) {
-        IN_USE.set(Some(self.socket()));
+    /// Runs `tests` with this instance as their container runtime.
+    fn run_tests(&self, tests: impl FnOnce()) {
+        ACTIVE_SOCKET.set(Some(self.socket()));
         tests();
-        IN_USE.set(None);
+        ACTIVE_SOCKET.set(None);
     }
 }
 
 impl Drop for Containerd {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+            let log = fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
             let lines: Vec<&str> = log.lines().collect();
             let last = lines[lines.len().saturating_sub(40)..].join("\n");
             let _ = writeln!(std::io::stderr(), "--- containerd\n{last}");
         }
-        // Containers would go on without it.
-        if let Err(why) = cri_client::run("clear.py", &self.socket(), &[]) {
-            let _ = writeln!(std::io::stderr(), "containerd's pods are left: {why}");
+        // Containers would outlive containerd.
+        if let Err(message) = cri_client::run("remove_pods.py", &self.socket(), &[]) {
+            let _ = writeln!(std::io::stderr(), "failed to remove containerd's Pods: {message}");
         }
-        // Errors mean that it has ended already.
+        // The process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
         for link in [["link", "delete", BRIDGE].as_slice(), &["route", "delete", "local", SERVICE_CIDR, "dev", "lo"]] {
@@ -155,24 +149,24 @@ impl Drop for Containerd {
 }
 
 #[test]
-fn what_linux_containers_do_on_our_runtime_they_do_on_containerd() {
+fn linux_container_tests_pass_on_containerd() {
     test_support::require_root!();
     let containerd = Containerd::start();
-    // What our own runtime is held against is right.
-    cri_client::live(&containerd.socket(), "linux", &containerd.registry.image(), &[]);
-    containerd.used_for(|| {
-        linux::a_deployment_and_a_job_of_a_linux_image_run_as_any_other_and_leave_nothing();
-        linux::how_a_container_ended_is_told();
-        streams::a_command_in_a_container_has_its_own_streams_and_exit_code();
-        streams::a_terminal_has_the_clients_size();
-        streams::files_are_copied_both_ways();
-        streams::a_containers_own_program_is_spoken_to();
-        streams::pythons_client_runs_commands();
-        pods_live_as_anywhere(&wasm_image(&containerd.registry));
+    // Validate the CRI test suite itself against containerd.
+    cri_client::run_lifecycle(&containerd.socket(), "linux", &containerd.registry.image(), &[]);
+    containerd.run_tests(|| {
+        linux::deployment_and_job_run_and_leak_nothing();
+        linux::container_termination_state_is_reported();
+        streams::exec_returns_separate_streams_and_exit_code();
+        streams::exec_tty_has_the_client_terminal_size();
+        streams::kubectl_cp_copies_both_ways_and_contains_hostile_archives();
+        streams::attach_connects_to_the_main_process();
+        streams::python_client_can_exec_forward_and_stream_logs();
+        check_pod_lifecycle(&wasm_image(&containerd.registry));
     });
 }
 
-/// The name of an image whose program, an empty one, is for WebAssembly.
+/// Pushes an image that holds an empty Wasm module and returns its reference.
 fn wasm_image(registry: &Registry) -> String {
     let add = |kind: &str, content: &[u8]| {
         let digest = digest(content);
@@ -191,8 +185,8 @@ fn wasm_image(registry: &Registry) -> String {
     format!("{}/wasm:v1", registry.host())
 }
 
-/// Volumes, probes, names and ports, what a restart of the agent leaves alone, and what cannot be run.
-fn pods_live_as_anywhere(wasm: &str) {
+/// Covers volumes, probes, DNS, named ports, a kubelet restart and an unsupported Wasm image.
+fn check_pod_lifecycle(wasm: &str) {
     let (mut cluster, image) = linux::cluster();
     cluster.apply(&format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: words}}\ndata: {{index.html: hello}}\n\
@@ -221,23 +215,23 @@ fn pods_live_as_anywhere(wasm: &str) {
     assert!(before.starts_with("containerd://"), "{before}");
     cluster.kill();
     cluster.start();
-    // The new kubelet serves before it has heard of its pods.
-    let begun = Instant::now();
-    while !cluster.try_kubectl(&["exec", "web", "--", "true"]).status.success() {
-        assert!(begun.elapsed() < DEADLINE, "the pod was never known again{}", cluster.last_logs());
-    }
-    assert_eq!(id(&cluster), before, "it goes on");
-    // Unhealthy once, and well again where the file is back.
+    // The restarted kubelet serves requests before it has synced its Pods.
+    cluster.poll(|| {
+        let output = cluster.try_kubectl(&["exec", "web", "--", "true"]);
+        if output.status.success() { Ok(()) } else { Err(format!("failed to exec in the Pod: {output:?}")) }
+    });
+    assert_eq!(id(&cluster), before, "the container must survive the restart");
+    // Fail the liveness probe to force a restart.
     cluster.kubectl(&["exec", "web", "--", "rm", "/shared/index.html"]);
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/web");
 
     cluster.apply(&format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: wasm}}\nspec:\n  containers: [{{name: c, image: '{wasm}'}}]\n"
     ));
-    let why = "the image is a WebAssembly module, which this node's container runtime cannot run";
-    // containerd keeps what it could not unpack, and tries to run it the next time.
+    let cause = "the image is a WebAssembly module, which this node's container runtime cannot run";
+    // containerd keeps the image that it failed to unpack, and tries to run it on the next attempt.
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", "pod/wasm");
-    let told = cluster.field("pod/wasm", ".status.containerStatuses[0].state.waiting.message");
-    assert!(told.starts_with(why), "{told}");
-    until_told(&cluster, &[&format!("Failed to pull image \"{wasm}\": {why}"), &format!("Error: {why}")]);
+    let message = cluster.field("pod/wasm", ".status.containerStatuses[0].state.waiting.message");
+    assert!(message.starts_with(cause), "{message}");
+    cluster.wait_for_events(&[&format!("Failed to pull image \"{wasm}\": {cause}"), &format!("Error: {cause}")]);
 }

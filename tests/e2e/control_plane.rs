@@ -1,4 +1,4 @@
-//! Scheduler and controllers, where it matters in which order they hear of things. Nodes are objects here, without a kubelet.
+//! Scheduler and controller behaviour that depends on event order. Nodes are API objects only, with no kubelet.
 
 use serde_json::{Value, json};
 
@@ -15,13 +15,13 @@ fn create(cluster: &Cluster, objects: impl IntoIterator<Item = Value>) {
     cluster.kubectl_with(&["create", "--validate=false", "-f", "-"], &list.to_string());
 }
 
-/// A node with room for so many pods, whose condition `Ready` has that status.
+/// Returns a Node with the given Pod capacity and `Ready` condition status.
 fn node(name: &str, pods: u32, ready: &str) -> Value {
     json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"kubernetes.io/hostname": name}},
         "status": {"allocatable": {"pods": pods.to_string()}, "conditions": [{"type": "Ready", "status": ready}]}})
 }
 
-/// A pod with its name as label `app`, and with `spec` besides its container.
+/// Returns a Pod labelled `app=NAME`, with one container added to `spec`.
 fn pod(name: &str, mut spec: Value) -> Value {
     spec["containers"] = json!([{"name": "c", "image": "i"}]);
     json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name, "labels": {"app": name}}, "spec": spec})
@@ -32,13 +32,14 @@ fn set_status(cluster: &Cluster, object: &str, status: &Value) {
     cluster.kubectl(&["patch", object, "--subresource=status", "--patch", &patch]);
 }
 
-/// Waits for something that comes at once, and that the look at a silent node after fifty seconds would bring too.
-fn soon(cluster: &Cluster, condition: &str, object: &str) {
+/// Waits for an event-driven change. The timeout is below the 50 s node monitor grace period, which would also trigger
+/// it.
+fn wait_promptly(cluster: &Cluster, condition: &str, object: &str) {
     cluster.kubectl(&["wait", "--for", condition, object, "--timeout=30s"]);
 }
 
 #[test]
-fn a_pod_that_waits_for_others_is_tried_again_when_they_come_or_change() {
+fn pod_affinity_is_retried_when_other_pods_change() {
     let cluster = server();
     let term = |app: &str| {
         json!({"requiredDuringSchedulingIgnoredDuringExecution": [
@@ -49,15 +50,15 @@ fn a_pod_that_waits_for_others_is_tried_again_when_they_come_or_change() {
     create(&cluster, [pod("web", json!({"affinity": {"podAffinity": term("db")}}))]);
     cluster.wait_for("condition=PodScheduled=False", "pod/web");
     create(&cluster, [pod("db", json!({}))]);
-    soon(&cluster, "condition=PodScheduled", "pod/web");
+    wait_promptly(&cluster, "condition=PodScheduled", "pod/web");
     create(&cluster, [pod("shy", json!({"affinity": {"podAntiAffinity": term("db")}}))]);
     cluster.wait_for("condition=PodScheduled=False", "pod/shy");
     cluster.kubectl(&["label", "pod", "db", "app-"]);
-    soon(&cluster, "condition=PodScheduled", "pod/shy");
+    wait_promptly(&cluster, "condition=PodScheduled", "pod/shy");
 }
 
 #[test]
-fn pods_that_are_decided_at_once_get_a_volume_each() {
+fn pods_scheduled_together_bind_distinct_volumes() {
     let cluster = server();
     let names = ["one", "two", "three", "four"];
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "disks"},
@@ -76,13 +77,13 @@ fn pods_that_are_decided_at_once_get_a_volume_each() {
     create(&cluster, names.map(user));
     cluster.wait_for("condition=PodScheduled=False", "pod/four");
     create(&cluster, [node("a", 9, "True")]);
-    names.iter().for_each(|name| soon(&cluster, "condition=PodScheduled", &format!("pod/{name}")));
+    names.iter().for_each(|name| wait_promptly(&cluster, "condition=PodScheduled", &format!("pod/{name}")));
 }
 
 #[test]
-fn a_new_leader_places_nothing_before_it_knows_all_pods() {
+fn new_leader_schedules_only_after_listing_all_pods() {
     let mut cluster = server();
-    // More than a page of a list, and the one that does not fit is on the first.
+    // The Pods span more than one list page, and the unschedulable one is on the first.
     let full = (0..510).map(|number| pod(&format!("placed-{number}"), json!({"nodeName": "a"})));
     create(&cluster, [node("a", 510, "True")].into_iter().chain(full));
     for late in ["late-1", "late-2", "late-3"] {
@@ -95,20 +96,20 @@ fn a_new_leader_places_nothing_before_it_knows_all_pods() {
 }
 
 #[test]
-fn pods_are_driven_off_a_node_that_stays_away_when_the_others_come_back() {
+fn not_ready_node_is_tainted_once_another_node_recovers() {
     let cluster = server();
     let taint = |effect: &str| format!("jsonpath={{.spec.taints[?(@.effect==\"{effect}\")].key}}");
     create(&cluster, [node("comes-back", 9, "False"), node("stays-away", 9, "False")]);
-    // By its older name for this the controller shows that it has seen the node, at a time when none was ready.
+    // The controller adds the beta OS label, which proves that it has reconciled the node while no node was ready.
     cluster.kubectl(&["label", "node", "stays-away", "kubernetes.io/os=linux"]);
     cluster.wait_for(r"jsonpath={.metadata.labels.beta\.kubernetes\.io/os}", "node/stays-away");
     assert_eq!(cluster.kubectl(&["get", "node/stays-away", "-o", &taint("NoExecute")]), "");
     set_status(&cluster, "node/comes-back", &json!({"conditions": [{"type": "Ready", "status": "True"}]}));
-    soon(&cluster, &taint("NoExecute"), "node/stays-away");
+    wait_promptly(&cluster, &taint("NoExecute"), "node/stays-away");
 }
 
 #[test]
-fn pods_of_a_silent_node_that_the_last_leader_did_not_get_to_are_not_ready() {
+fn pods_on_node_already_marked_unknown_become_not_ready() {
     let cluster = server();
     create(&cluster, [node("a", 9, "True"), pod("p", json!({"nodeName": "a"}))]);
     set_status(&cluster, "pod/p", &json!({"conditions": [{"type": "Ready", "status": "True"}]}));
@@ -117,13 +118,13 @@ fn pods_of_a_silent_node_that_the_last_leader_did_not_get_to_are_not_ready() {
         "node/a",
         &json!({"conditions": [{"type": "Ready", "status": "Unknown", "reason": "NodeStatusUnknown"}]}),
     );
-    soon(&cluster, "condition=Ready=False", "pod/p");
+    wait_promptly(&cluster, "condition=Ready=False", "pod/p");
 }
 
 #[test]
-fn what_objects_own_goes_with_their_definition_and_not_because_they_are_not_served() {
+fn dependents_are_collected_when_crd_is_deleted_but_not_when_unserved() {
     let cluster = server();
-    let define = |plural: &str, kind: &str| {
+    let create_crd = |plural: &str, kind: &str| {
         let version =
             json!({"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": {"type": "object"}}});
         create(
@@ -135,49 +136,49 @@ fn what_objects_own_goes_with_their_definition_and_not_because_they_are_not_serv
         );
         cluster.wait_for("condition=Established", &format!("crd/{plural}.example.test"));
     };
-    let owner_of = |kind: &str, name: &str| {
+    let create_with_dependent = |kind: &str, name: &str| {
         create(&cluster, [json!({"apiVersion": "example.test/v1", "kind": kind, "metadata": {"name": name}})]);
         let uid = cluster.field(&format!("{kind}/{name}"), ".metadata.uid");
         let owner = json!({"apiVersion": "example.test/v1", "kind": kind, "name": name, "uid": uid});
         let metadata = json!({"name": name, "ownerReferences": [owner]});
         create(&cluster, [json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})]);
     };
-    // Shows that the collector has heard of the kind, and of all before it.
-    let collects = |kind: &str| {
-        owner_of(kind, "goes");
+    // Proves that the garbage collector has processed this kind and all earlier CRD changes.
+    let assert_collected = |kind: &str| {
+        create_with_dependent(kind, "goes");
         cluster.kubectl(&["delete", kind, "goes", "--cascade=foreground", "--timeout=60s"]);
         cluster.wait_for("delete", "configmap/goes");
     };
-    define("things", "Thing");
-    owner_of("Thing", "stays");
-    collects("Thing");
+    create_crd("things", "Thing");
+    create_with_dependent("Thing", "stays");
+    assert_collected("Thing");
     let unserved = json!([{"op": "replace", "path": "/spec/versions/0/served", "value": false}]).to_string();
     cluster.kubectl(&["patch", "crd/things.example.test", "--type=json", "--patch", &unserved]);
-    define("others", "Other");
-    collects("Other");
+    create_crd("others", "Other");
+    assert_collected("Other");
     cluster.kubectl(&["get", "configmap/stays"]);
     cluster.kubectl(&["delete", "crd/things.example.test", "--timeout=60s"]);
     cluster.wait_for("delete", "configmap/stays");
 }
 
 #[test]
-fn a_node_that_was_deleted_under_its_pods_gets_their_range_again() {
+fn recreated_node_gets_the_cidr_of_its_remaining_pods() {
     let cluster = server();
-    let range_of = |name: &str| {
+    let register_node = |name: &str| {
         create(&cluster, [node(name, 9, "True")]);
         cluster.wait_for("jsonpath={.spec.podCIDR}", &format!("node/{name}"));
         cluster.field(&format!("node/{name}"), ".spec.podCIDR")
     };
-    let [_, range] = ["a", "b"].map(range_of);
+    let [_, cidr] = ["a", "b"].map(register_node);
     create(&cluster, [pod("p", json!({"nodeName": "b"}))]);
-    let address = range.replace(".0/18", ".7");
+    let address = cidr.replace(".0/18", ".7");
     set_status(&cluster, "pod/p", &json!({"podIP": address, "podIPs": [{"ip": address}]}));
     cluster.kubectl(&["delete", "nodes", "a", "b"]);
-    assert_eq!(range_of("b"), range);
+    assert_eq!(register_node("b"), cidr);
 }
 
 #[test]
-fn a_pod_that_is_deleted_in_the_foreground_and_its_own_claim_do_not_wait_for_each_other() {
+fn foreground_pod_deletion_does_not_deadlock_with_ephemeral_pvc() {
     let cluster = server();
     let claim = json!({"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}});
     let volume = json!({"name": "v", "ephemeral": {"volumeClaimTemplate": {"spec": claim}}});
@@ -189,7 +190,7 @@ fn a_pod_that_is_deleted_in_the_foreground_and_its_own_claim_do_not_wait_for_eac
 }
 
 #[test]
-fn a_budget_is_counted_anew_when_its_pods_are_adopted() {
+fn pdb_is_recomputed_when_its_pods_are_adopted() {
     let cluster = server();
     let (labels, spec) = (json!({"app": "web"}), pod("web", json!({"nodeName": "a"}))["spec"].take());
     let selector = json!({"matchLabels": labels});
@@ -202,5 +203,5 @@ fn a_budget_is_counted_anew_when_its_pods_are_adopted() {
     let set = json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "metadata": {"name": "web"},
         "spec": {"selector": selector, "template": {"metadata": {"labels": labels}, "spec": spec}}});
     create(&cluster, [set]);
-    soon(&cluster, "jsonpath={.status.disruptionsAllowed}=1", "pdb/web");
+    wait_promptly(&cluster, "jsonpath={.status.disruptionsAllowed}=1", "pdb/web");
 }

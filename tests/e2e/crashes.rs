@@ -1,4 +1,4 @@
-//! `kill -9` of everything, at any moment.
+//! Recovery from SIGKILL of each component.
 
 use std::{
     net::SocketAddr,
@@ -9,22 +9,22 @@ use std::{
     },
 };
 
-use crate::{cluster::Cluster, cri_client, first_light::demo, http, pods::probe};
+use crate::{cluster::Cluster, cri_client, http, pods::probe, smoke::demo};
 
-/// A cluster whose demo answers at the address that is returned.
-fn serving() -> (Cluster, SocketAddr) {
+/// Starts a cluster that runs the demo, and returns it with the demo's NodePort address.
+fn cluster_with_demo() -> (Cluster, SocketAddr) {
     let cluster = Cluster::up();
     cluster.import("hello-http.wasm", "coracle.local/hello-http:v1");
     cluster.apply(&demo());
     cluster.wait_for("condition=Available", "deployment/hello-http");
     let port = cluster.field("service/hello-http", ".spec.ports[0].nodePort");
-    let address = format!("127.0.0.1:{port}").parse().expect("an address");
+    let address = format!("127.0.0.1:{port}").parse().expect("valid address");
     (cluster, address)
 }
 
 #[test]
-fn acknowledged_writes_and_running_pods_outlive_kill_9() {
-    let (mut cluster, address) = serving();
+fn acknowledged_writes_and_running_pods_survive_sigkill() {
+    let (mut cluster, address) = cluster_with_demo();
     for round in 0..3 {
         let stop = Arc::new(AtomicBool::new(false));
         let writer = {
@@ -34,13 +34,13 @@ fn acknowledged_writes_and_running_pods_outlive_kill_9() {
                 let mut acknowledged = Vec::new();
                 for number in 0.. {
                     let name = format!("w{round}-{number}");
-                    let made = Command::new(&kubectl)
+                    let output = Command::new(&kubectl)
                         .arg("--kubeconfig")
                         .arg(&kubeconfig)
                         .args(["create", "configmap", &name])
                         .output()
-                        .expect("kubectl runs");
-                    if made.status.success() {
+                        .expect("run kubectl");
+                    if output.status.success() {
                         acknowledged.push(name);
                     }
                     if stop.load(Ordering::Relaxed) {
@@ -50,21 +50,21 @@ fn acknowledged_writes_and_running_pods_outlive_kill_9() {
                 acknowledged
             })
         };
-        while !cluster.kubectl(&["get", "configmaps", "-o", "name"]).contains(&format!("w{round}-2")) {}
+        cluster.wait_for("create", &format!("configmap/w{round}-2"));
         cluster.kill();
         stop.store(true, Ordering::Relaxed);
-        let acknowledged = writer.join().expect("no panic");
+        let acknowledged = writer.join().expect("join thread");
         cluster.start();
-        let there = cluster.kubectl(&["get", "configmaps", "-o", "name"]);
+        let listed = cluster.kubectl(&["get", "configmaps", "-o", "name"]);
         for name in acknowledged {
-            assert!(there.contains(&format!("configmap/{name}\n")), "{name} was acknowledged and is lost");
+            assert!(listed.contains(&format!("configmap/{name}\n")), "{name} was acknowledged and is lost");
         }
         http::get_until_ok(address, "/");
     }
 }
 
 #[test]
-fn pods_answer_throughout_when_a_separate_agent_was_killed() {
+fn pods_keep_serving_while_agent_is_killed() {
     let mut cluster = Cluster::split();
     cluster.import("hello-http.wasm", "coracle.local/hello-http:v1");
     cluster.apply(&demo());
@@ -73,45 +73,45 @@ fn pods_answer_throughout_when_a_separate_agent_was_killed() {
     let addresses: Vec<SocketAddr> = ips.split(' ').map(|ip| format!("{ip}:8080").parse().expect("an IP")).collect();
     let runtime = cluster.runtime_pid();
     let stop = Arc::new(AtomicBool::new(false));
-    let asking = {
+    let client = {
         let (stop, addresses) = (stop.clone(), addresses.clone());
         std::thread::spawn(move || {
-            let mut asked = 0;
+            let mut requests = 0;
             while !stop.load(Ordering::Relaxed) {
                 for address in &addresses {
-                    let answer = http::get(*address, "/");
-                    assert!(answer.as_ref().is_ok_and(|answer| answer.code == 200), "{address}: {answer:?}");
-                    asked += 1;
+                    let response = http::get(*address, "/");
+                    assert!(response.as_ref().is_ok_and(|response| response.code == 200), "{address}: {response:?}");
+                    requests += 1;
                 }
             }
-            asked
+            requests
         })
     };
     cluster.kill_agent();
     cluster.start_agent();
     cluster.wait_for("condition=Ready", "node/node");
     stop.store(true, Ordering::Relaxed);
-    assert!(asking.join().expect("every request was answered") > 0);
-    assert_eq!(cluster.runtime_pid(), runtime, "the same runtime runs them");
+    assert!(client.join().expect("all requests succeed") > 0);
+    assert_eq!(cluster.runtime_pid(), runtime, "the runtime must not restart");
     let restarts =
         cluster.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.containerStatuses[0].restartCount}"]);
     assert_eq!(restarts, "0 0");
-    // The new agent knows the pods: those that are deleted now are ended and replaced.
+    // The restarted agent has adopted the Pods, so it can terminate and replace them.
     cluster.kubectl(&["delete", "pod", "--all", "--wait=true", "--timeout=60s"]);
     cluster.wait_for("condition=Available", "deployment/hello-http");
 }
 
 #[test]
-fn a_container_that_an_agent_made_and_did_not_live_to_start_runs_all_the_same() {
+fn container_created_before_agent_crash_still_runs() {
     let mut cluster = Cluster::split();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
-    // What it lacks keeps this agent from starting it.
+    // The missing ConfigMap keeps this agent from starting the container.
     cluster.apply(&probe("once", "Never", &["env"], "    envFrom: [{configMapRef: {name: late}}]\n"));
     let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
     cluster.wait_for(waiting, "pod/once");
     cluster.kill_agent();
     let socket = cluster.data().join("agent/runtime/cri.sock");
-    cri_client::run("half_start.py", &socket, &["once", "coracle.local/probe:v1"]).expect("it is made");
+    cri_client::run("create_container.py", &socket, &["once", "coracle.local/probe:v1"]).expect("create container");
     cluster.kubectl(&["create", "configmap", "late", "--from-literal=WORD=there"]);
     cluster.start_agent();
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.terminated.reason}", "pod/once");
@@ -120,10 +120,11 @@ fn a_container_that_an_agent_made_and_did_not_live_to_start_runs_all_the_same() 
 }
 
 #[test]
-fn a_node_that_was_deleted_unheard_registers_again_and_owns_its_lease() {
+fn node_deleted_while_agent_is_paused_registers_again_and_owns_its_lease() {
     let mut cluster = Cluster::split();
     cluster.signal_agent("-STOP");
-    // What follows is not in a connection that the agent has, nor in the history of a server that it finds.
+    // Restart the server around the deletion, so that it appears neither on the agent's open watch nor in the watch
+    // history.
     cluster.kill();
     cluster.start();
     cluster.kubectl(&["delete", "node", "node"]);
@@ -140,20 +141,20 @@ fn a_node_that_was_deleted_unheard_registers_again_and_owns_its_lease() {
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "a figure, for who reads the output")]
-fn pods_serve_again_when_the_runtime_was_killed() {
-    let (cluster, address) = serving();
+#[expect(clippy::print_stdout, reason = "reports the recovery time")]
+fn pods_serve_again_after_runtime_is_killed() {
+    let (cluster, address) = cluster_with_demo();
     let before = cluster.runtime_pid();
-    Command::new("kill").args(["-9", &before.to_string()]).status().expect("kill runs");
+    Command::new("kill").args(["-9", &before.to_string()]).status().expect("run kill");
     let (_, took) = http::get_until_ok(address, "/");
-    assert_ne!(cluster.runtime_pid(), before, "another process serves");
+    assert_ne!(cluster.runtime_pid(), before, "the runtime must have restarted");
     println!("served again after {took:?}");
     cluster.kubectl(&["get", "nodes"]);
 }
 
 #[test]
-#[expect(clippy::print_stdout, reason = "a figure, for who reads the output")]
-fn a_crashed_guest_is_restarted_and_its_last_state_is_kept() {
+#[expect(clippy::print_stdout, reason = "reports the recovery time")]
+fn crashed_guest_is_restarted_and_reports_last_state() {
     let cluster = Cluster::up();
     cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
     cluster.apply(
@@ -161,9 +162,10 @@ fn a_crashed_guest_is_restarted_and_its_last_state_is_kept() {
          image: coracle.local/probe-server:v1\n    ports: [{containerPort: 8080}]\n",
     );
     cluster.wait_for("condition=Ready", "pod/p");
-    let address: SocketAddr = format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("an address");
+    let address: SocketAddr =
+        format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("valid address");
     http::get_until_ok(address, "/");
-    // The trap's own request may be answered or cut off: what counts is the next.
+    // The request that traps may or may not get a response. Only the next one matters.
     let _ = http::get(address, "/trap");
     let (_, took) = http::get_until_ok(address, "/");
     println!("served again after {took:?}");

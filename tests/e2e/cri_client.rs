@@ -1,5 +1,5 @@
-//! Coracle's runtime as a client sees it that knows nothing but CRI: a program in Python (`tests/cri`), with messages that are
-//! generated from the interface as published.
+//! Tests the runtime with an independent CRI client: the Python scripts in `tests/cri`, which use messages generated
+//! from the upstream proto file.
 
 use std::{
     path::{Path, PathBuf},
@@ -13,36 +13,36 @@ use crate::{
     linux,
 };
 
-/// Takes a pod of an image through its whole life, on the runtime that listens at `socket`. `kind` says what the image holds;
-/// `more` is what the runtime is asked for besides.
-pub fn live(socket: &Path, kind: &str, image: &str, more: &[&str]) {
-    if let Err(why) = run("life.py", socket, &[[kind, image].as_slice(), more].concat()) {
-        panic!("{why}");
+/// Runs the Pod lifecycle suite against the runtime at `socket`. `kind` is `linux` or `wasm`, and `extra` names
+/// optional features to test.
+pub fn run_lifecycle(socket: &Path, kind: &str, image: &str, extra: &[&str]) {
+    if let Err(message) = run("lifecycle.py", socket, &[[kind, image].as_slice(), extra].concat()) {
+        panic!("{message}");
     }
 }
 
-/// Runs one of the client's programs on the runtime that listens at `socket`; what it prints, or why it failed.
-pub fn run(program: &str, socket: &Path, arguments: &[&str]) -> Result<String, String> {
-    let messages = tempfile::tempdir().expect("a folder");
-    let published = published();
+/// Runs a script from `tests/cri` against the runtime at `socket`. Returns its stdout, or all its output on failure.
+pub fn run(script: &str, socket: &Path, arguments: &[&str]) -> Result<String, String> {
+    let messages = tempfile::tempdir().expect("create directory");
+    let proto_path = proto_path();
     let generated = Command::new("protoc")
         .arg("--python_out")
         .arg(messages.path())
         .arg("-I")
-        .arg(published.parent().expect("it is in a folder"))
-        .arg(&published)
+        .arg(proto_path.parent().expect("path has a parent"))
+        .arg(&proto_path)
         .status()
-        .expect("protoc runs");
+        .expect("run protoc");
     assert!(generated.success());
-    let path = std::env::join_paths([messages.path(), &root().join(".tools/python")]).expect("paths");
+    let path = std::env::join_paths([messages.path(), &root().join(".tools/python")]).expect("join paths");
     let output = Command::new("python3")
-        .arg(root().join("tests/cri").join(program))
+        .arg(root().join("tests/cri").join(script))
         .arg(socket)
         .args(arguments)
         .env("PYTHONPATH", path)
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .output()
-        .expect("python runs");
+        .expect("run python");
     let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     if output.status.success() {
         Ok(out.into_owned())
@@ -51,22 +51,22 @@ pub fn run(program: &str, socket: &Path, arguments: &[&str]) -> Result<String, S
     }
 }
 
-/// The interface, as the crate has it from which our own side is generated.
-fn published() -> PathBuf {
+/// Returns the path of `v1.proto` in the `k8s-cri` crate, from which the runtime's own types are generated.
+fn proto_path() -> PathBuf {
     let output = Command::new(env!("CARGO"))
-        // What only other systems need was never fetched here.
+        // Dependencies for other platforms have not been downloaded.
         .args(["metadata", "--format-version", "1", "--offline", "--filter-platform", "host-tuple"])
         .current_dir(root())
         .output()
-        .expect("cargo runs");
-    let metadata: Value = serde_json::from_slice(&output.stdout).expect("cargo's JSON");
+        .expect("run cargo");
+    let metadata: Value = serde_json::from_slice(&output.stdout).expect("parse cargo metadata");
     let mut packages = metadata["packages"].as_array().expect("packages").iter();
-    let package = packages.find(|package| package["name"] == "k8s-cri").expect("it is used");
-    Path::new(package["manifest_path"].as_str().expect("a path")).with_file_name("proto").join("v1.proto")
+    let package = packages.find(|package| package["name"] == "k8s-cri").expect("find the k8s-cri package");
+    Path::new(package["manifest_path"].as_str().expect("valid path")).with_file_name("proto").join("v1.proto")
 }
 
 #[test]
-fn pods_of_both_kinds_live_by_the_calls_of_a_foreign_client() {
+fn independent_cri_client_runs_linux_and_wasm_pods() {
     let both = test_support::check_root().then(linux::cluster);
     let (cluster, image) = match both {
         Some((cluster, image)) => (cluster, Some(image)),
@@ -74,9 +74,9 @@ fn pods_of_both_kinds_live_by_the_calls_of_a_foreign_client() {
     };
     let socket = cluster.data().join("agent/runtime/cri.sock");
     cluster.import("probe.wasm", "coracle.local/probe:v1");
-    live(&socket, "wasm", "coracle.local/probe:v1", &["events"]);
+    run_lifecycle(&socket, "wasm", "coracle.local/probe:v1", &["events"]);
     if let Some(image) = image {
-        live(&socket, "linux", &image, &["events"]);
-        linux::nothing_is_left(&cluster);
+        run_lifecycle(&socket, "linux", &image, &["events"]);
+        linux::wait_for_cleanup(&cluster);
     }
 }

@@ -9,7 +9,7 @@ fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
         .args(arguments)
         .current_dir(crate::cluster::root())
         .output()
-        .expect("cargo runs");
+        .expect("run cargo");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 
     let lines = String::from_utf8_lossy(&output.stdout);

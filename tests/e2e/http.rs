@@ -1,4 +1,4 @@
-//! HTTP as a user's client speaks it: one request, one answer, over a plain socket.
+//! A minimal HTTP/1.1 client that opens one connection per request.
 
 use std::{
     io::{self, Read, Write},
@@ -6,57 +6,55 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::cluster::DEADLINE;
+use crate::poll::{TIMEOUT, poll};
 
-/// An answer.
+/// An HTTP response.
 #[derive(Debug)]
-pub struct Answer {
-    /// The status code.
+pub struct Response {
+    /// HTTP status code.
     pub code: u16,
-    /// The body.
+    /// Body with any chunked encoding removed.
     pub body: String,
 }
 
-/// Asks once.
-pub fn get(address: SocketAddr, path: &str) -> io::Result<Answer> {
-    let mut stream = TcpStream::connect_timeout(&address, DEADLINE)?;
-    stream.set_read_timeout(Some(DEADLINE))?;
+/// Sends one GET request, without retries.
+pub fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
+    let mut stream = TcpStream::connect_timeout(&address, TIMEOUT)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
     let mut text = Vec::new();
     stream.read_to_end(&mut text)?;
     let text = String::from_utf8_lossy(&text);
-    let (head, body) = text.split_once("\r\n\r\n").ok_or_else(|| io::Error::other(format!("no answer: {text:?}")))?;
+    let (head, body) =
+        text.split_once("\r\n\r\n").ok_or_else(|| io::Error::other(format!("incomplete response: {text:?}")))?;
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let code = code.ok_or_else(|| io::Error::other(format!("no status: {head:?}")))?;
-    let body =
-        if head.to_ascii_lowercase().contains("transfer-encoding: chunked") { unchunk(body) } else { body.to_owned() };
-    Ok(Answer { code, body })
+    let code = code.ok_or_else(|| io::Error::other(format!("missing status code: {head:?}")))?;
+    let body = if head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
+        decode_chunked(body)
+    } else {
+        body.to_owned()
+    };
+    Ok(Response { code, body })
 }
 
-fn unchunk(mut rest: &str) -> String {
-    let mut whole = String::new();
+fn decode_chunked(mut rest: &str) -> String {
+    let mut body = String::new();
     while let Some((size, tail)) = rest.split_once("\r\n") {
         let size = usize::from_str_radix(size.trim(), 16).unwrap_or_default();
         let Some(chunk) = tail.get(..size).filter(|_| size > 0) else { break };
-        whole += chunk;
+        body += chunk;
         rest = tail.get(size + 2..).unwrap_or_default();
     }
-    whole
+    body
 }
 
-/// Asks until the answer is 200; how long that took.
-pub fn get_until_ok(address: SocketAddr, path: &str) -> (Answer, Duration) {
+/// Retries a GET until it returns 200. Returns the response and the total time taken.
+pub fn get_until_ok(address: SocketAddr, path: &str) -> (Response, Duration) {
     let started = Instant::now();
-    loop {
-        let last = get(address, path);
-        if let Ok(answer) = last {
-            if answer.code == 200 {
-                return (answer, started.elapsed());
-            }
-            assert!(started.elapsed() < DEADLINE, "{address}{path} never answered 200, but {answer:?}");
-        } else {
-            assert!(started.elapsed() < DEADLINE, "{address}{path} never answered, but {last:?}");
-        }
-        std::thread::yield_now();
-    }
+    let response = poll(TIMEOUT, || match get(address, path) {
+        Ok(response) if response.code == 200 => Ok(response),
+        other => Err(other),
+    });
+    let response = response.unwrap_or_else(|last| panic!("{address}{path} never returned 200, last result: {last:?}"));
+    (response, started.elapsed())
 }

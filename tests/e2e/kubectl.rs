@@ -1,13 +1,13 @@
-//! kubectl, unmodified: the verbs that people use every day.
+//! Common subcommands of an unmodified kubectl.
 
 use std::{
     io::{BufRead, BufReader},
     process::{Command, Stdio},
 };
 
-use crate::{cluster::Cluster, first_light::demo, pods::until_told};
+use crate::{cluster::Cluster, smoke::demo};
 
-/// A cluster with the demo running.
+/// Starts a cluster and waits until the demo Deployment is available.
 fn with_demo() -> Cluster {
     let cluster = Cluster::up();
     cluster.import("hello-http.wasm", "coracle.local/hello-http:v1");
@@ -18,7 +18,7 @@ fn with_demo() -> Cluster {
 }
 
 #[test]
-fn what_runs_can_be_looked_at() {
+fn get_describe_and_explain_show_running_workloads() {
     let cluster = with_demo();
     let wide = cluster.kubectl(&["get", "pods", "-o", "wide"]);
     assert!(wide.contains("NODE") && wide.contains("Running") && wide.contains("127."), "{wide}");
@@ -26,8 +26,8 @@ fn what_runs_can_be_looked_at() {
     assert!(yaml.contains("kind: Deployment") && yaml.contains("availableReplicas: 2"), "{yaml}");
     let pod = cluster.kubectl(&["get", "pods", "-o", "name"]).lines().next().expect("a pod").to_owned();
     let name = pod.trim_start_matches("pod/");
-    until_told(&cluster, &[&format!("{name} Scheduled:"), &format!("{name} Started:"), "ScalingReplicaSet:"]);
-    // Of several objects kubectl shows no events.
+    cluster.wait_for_events(&[&format!("{name} Scheduled:"), &format!("{name} Started:"), "ScalingReplicaSet:"]);
+    // `kubectl describe` omits events when it describes several objects.
     let described = cluster.kubectl(&["describe", &pod]);
     assert!(described.contains("Started") && described.contains("Successfully assigned"), "{described}");
     let described = cluster.kubectl(&["describe", "deployment", "hello-http"]);
@@ -40,7 +40,7 @@ fn what_runs_can_be_looked_at() {
 }
 
 #[test]
-fn what_nodes_and_pods_use_is_told_to_kubectl_to_autoscalers_and_to_whoever_may_ask_the_kubelet() {
+fn resource_metrics_reach_kubectl_top_hpa_and_authorized_scrapers() {
     let cluster = with_demo();
     let top = cluster.kubectl(&["top", "pods", "--containers", "-l", "app=hello-http", "--no-headers"]);
     let rows: Vec<Vec<&str>> = top.lines().map(|line| line.split_whitespace().collect()).collect();
@@ -49,25 +49,25 @@ fn what_nodes_and_pods_use_is_told_to_kubectl_to_autoscalers_and_to_whoever_may_
     assert!(top.starts_with("node ") && top.matches('%').count() == 2, "{top}");
     let shown = cluster.kubectl(&["get", "pods.metrics.k8s.io"]);
     assert!(shown.starts_with("NAME") && shown.contains("WINDOW"), "{shown}");
-    let missing = cluster.try_kubectl(&["top", "pod", "nobody"]);
+    let missing = cluster.try_kubectl(&["top", "pod", "missing"]);
     let missing = String::from_utf8_lossy(&missing.stderr).into_owned();
-    assert!(missing.contains(r#"pods "nobody" not found"#), "{missing}");
+    assert!(missing.contains(r#"pods "missing" not found"#), "{missing}");
 
     cluster.kubectl(&["autoscale", "deployment", "hello-http", "--memory=60Mi", "--min=1", "--max=2"]);
     cluster.wait_for("condition=ScalingActive", "horizontalpodautoscaler/hello-http");
 
-    // As Prometheus does.
+    // Scrape the kubelet the way Prometheus does.
     cluster.kubectl(&["create", "serviceaccount", "prometheus"]);
     let token = cluster.kubectl(&["create", "token", "prometheus"]);
-    let ask = |header: &str| {
+    let scrape = |header: &str| {
         let url = format!("{}/metrics/resource", cluster.kubelet_url());
         let output = Command::new("curl").args(["-sk", "-w", "%{http_code}", "-H", header, &url]).output();
-        String::from_utf8_lossy(&output.expect("curl runs").stdout).into_owned()
+        String::from_utf8_lossy(&output.expect("run curl").stdout).into_owned()
     };
     let header = format!("Authorization: Bearer {}", token.trim());
-    assert_eq!(ask("Accept: */*"), "Unauthorized401");
-    let refused = ask(&header);
-    assert!(refused.starts_with("Forbidden (user=system:serviceaccount:default:prometheus, verb=get"), "{refused}");
+    assert_eq!(scrape("Accept: */*"), "Unauthorized401");
+    let forbidden = scrape(&header);
+    assert!(forbidden.starts_with("Forbidden (user=system:serviceaccount:default:prometheus, verb=get"), "{forbidden}");
     cluster.kubectl(&["create", "clusterrole", "scrape", "--verb=get", "--resource=nodes/metrics"]);
     cluster.kubectl(&[
         "create",
@@ -76,12 +76,15 @@ fn what_nodes_and_pods_use_is_told_to_kubectl_to_autoscalers_and_to_whoever_may_
         "--clusterrole=scrape",
         "--serviceaccount=default:prometheus",
     ]);
-    let told = ask(&header);
-    assert!(told.contains("container_memory_working_set_bytes{container=\"hello\"") && told.ends_with("200"), "{told}");
+    let metrics = scrape(&header);
+    assert!(
+        metrics.contains("container_memory_working_set_bytes{container=\"hello\"") && metrics.ends_with("200"),
+        "{metrics}"
+    );
 }
 
 #[test]
-fn a_rollout_goes_forth_and_back() {
+fn rollout_and_undo_complete() {
     let cluster = with_demo();
     cluster.kubectl(&["set", "image", "deployment/hello-http", "hello=coracle.local/hello-http:v2"]);
     cluster.kubectl(&["rollout", "status", "deployment/hello-http", "--timeout=60s"]);
@@ -94,7 +97,7 @@ fn a_rollout_goes_forth_and_back() {
 }
 
 #[test]
-fn whoever_deletes_all_services_still_has_that_of_the_api() {
+fn kubernetes_service_is_recreated_after_deletion() {
     let cluster = Cluster::server();
     let address = cluster.field("service/kubernetes", ".spec.clusterIP");
     cluster.kubectl(&["delete", "services,endpointslices", "--all"]);
@@ -105,7 +108,7 @@ fn whoever_deletes_all_services_still_has_that_of_the_api() {
 }
 
 #[test]
-fn scaling_is_up_and_down() {
+fn deployment_scales_up_and_down() {
     let cluster = with_demo();
     cluster.kubectl(&["scale", "deployment/hello-http", "--replicas=5"]);
     cluster.wait_for("jsonpath={.status.readyReplicas}=5", "deployment/hello-http");
@@ -114,7 +117,7 @@ fn scaling_is_up_and_down() {
 }
 
 #[test]
-fn objects_are_labelled_annotated_patched_edited_compared_and_deleted() {
+fn label_annotate_patch_edit_diff_and_delete_work() {
     let cluster = Cluster::up();
     cluster.kubectl(&["create", "configmap", "c", "--from-literal=a=1"]);
     cluster.kubectl(&["label", "configmap", "c", "x=y"]);
@@ -124,7 +127,7 @@ fn objects_are_labelled_annotated_patched_edited_compared_and_deleted() {
     let json = r#"[{"op":"add","path":"/data/json","value":"3"}]"#;
     cluster.kubectl(&["patch", "configmap", "c", "--type=json", "-p", json]);
     let mut edit = cluster.kubectl_command(&["edit", "configmap", "c"]);
-    let edited = edit.env("KUBE_EDITOR", "sed -i s/merge/edited/").output().expect("kubectl runs");
+    let edited = edit.env("KUBE_EDITOR", "sed -i s/merge/edited/").output().expect("run kubectl");
     assert!(edited.status.success(), "{}", String::from_utf8_lossy(&edited.stderr));
     let data = cluster.field("configmap/c", ".data");
     assert_eq!(data, r#"{"a":"1","edited":"2","json":"3","strategic":"1"}"#);
@@ -134,29 +137,29 @@ fn objects_are_labelled_annotated_patched_edited_compared_and_deleted() {
     assert_eq!(diff.status.code(), Some(1), "{}", String::from_utf8_lossy(&diff.stderr));
     assert!(String::from_utf8_lossy(&diff.stdout).contains("+  a: \"2\""));
     cluster.kubectl(&["delete", "configmap", "c"]);
-    let gone = cluster.try_kubectl(&["get", "configmap", "c"]);
+    let deleted = cluster.try_kubectl(&["get", "configmap", "c"]);
     assert_eq!(
-        String::from_utf8_lossy(&gone.stderr).trim(),
+        String::from_utf8_lossy(&deleted.stderr).trim(),
         r#"Error from server (NotFound): configmaps "c" not found"#
     );
 }
 
 #[test]
-fn a_watch_tells_of_changes_as_they_happen() {
+fn watch_streams_changes() {
     let cluster = Cluster::up();
     cluster.kubectl(&["create", "configmap", "c"]);
     let watch = ["get", "configmap", "c", "-w", "-o", "jsonpath={.data.a}{\"\\n\"}"];
-    let mut watching = cluster.kubectl_command(&watch).stdout(Stdio::piped()).spawn().expect("kubectl runs");
-    let mut lines = BufReader::new(watching.stdout.take().expect("piped")).lines();
-    assert_eq!(lines.next().expect("the first state").expect("text"), "");
+    let mut child = cluster.kubectl_command(&watch).stdout(Stdio::piped()).spawn().expect("run kubectl");
+    let mut lines = BufReader::new(child.stdout.take().expect("stdio is piped")).lines();
+    assert_eq!(lines.next().expect("the first state").expect("valid string"), "");
     cluster.kubectl(&["patch", "configmap", "c", "-p", r#"{"data":{"a":"seen"}}"#]);
-    assert_eq!(lines.next().expect("the change").expect("text"), "seen");
-    watching.kill().expect("killed");
-    watching.wait().expect("reaped");
+    assert_eq!(lines.next().expect("the change").expect("valid string"), "seen");
+    child.kill().expect("kill process");
+    child.wait().expect("wait for process");
 }
 
 #[test]
-fn a_token_is_made_for_a_service_account_and_is_worth_what_its_roles_say() {
+fn service_account_token_is_authorized_by_rbac() {
     let cluster = Cluster::up();
     cluster.kubectl(&["create", "serviceaccount", "reader"]);
     let token = cluster.kubectl(&["create", "token", "reader"]);
@@ -164,10 +167,10 @@ fn a_token_is_made_for_a_service_account_and_is_worth_what_its_roles_say() {
         let (server, token) = (cluster.url(), token.trim());
         let server = ["--server", &server, "--token", token, "--insecure-skip-tls-verify", "--kubeconfig=/dev/null"];
         let mut command = cluster.kubectl_command(&[]);
-        command.args(server).args(arguments).output().expect("kubectl runs")
+        command.args(server).args(arguments).output().expect("run kubectl")
     };
-    let refused = with_token(&["get", "pods"]);
-    assert!(String::from_utf8_lossy(&refused.stderr).contains(
+    let forbidden = with_token(&["get", "pods"]);
+    assert!(String::from_utf8_lossy(&forbidden.stderr).contains(
         r#"User "system:serviceaccount:default:reader" cannot list resource "pods" in API group "" in the namespace "default""#
     ));
     cluster.kubectl(&["create", "rolebinding", "r", "--clusterrole=view", "--serviceaccount=default:reader"]);

@@ -1,7 +1,7 @@
-//! The layers of the design, held against what cargo says.
+//! Checks the crate layering against `cargo metadata`.
 //!
-//! A crate may use what is listed for it, and nothing else of ours; some libraries belong to one crate alone. A new edge
-//! is a decision: it is written here, and in `ARCHITECTURE.md`, or it is not made.
+//! A crate may depend only on the workspace crates listed for it, and some libraries are restricted to specific crates.
+//! Record every new dependency edge both here and in `ARCHITECTURE.md`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::Value;
 
-/// Each of our crates, with those of ours that it may use.
+/// Each workspace crate, with the workspace crates that it may depend on.
 const EDGES: &[(&str, &[&str])] = &[
     ("apimachinery", &[]),
     ("component-base", &[]),
@@ -66,7 +66,7 @@ const EDGES: &[(&str, &[&str])] = &[
     ("workspace-hack", &[]),
 ];
 
-/// Libraries that only these crates may name.
+/// Third-party libraries, with the only crates that may depend on them.
 const BELONGS_TO: &[(&str, &[&str])] = &[
     ("openraft", &["raft"]),
     ("rocksdb", &["storage", "raft"]),
@@ -86,7 +86,7 @@ fn packages() -> Vec<Value> {
     metadata["packages"].as_array().expect("packages").clone()
 }
 
-/// The normal dependencies of a package; those of tests may be anything.
+/// Returns the normal dependencies of a package. Dev and build dependencies are unrestricted.
 fn dependencies(package: &Value) -> BTreeSet<&str> {
     let all = package["dependencies"].as_array().expect("dependencies");
     all.iter()

@@ -1,70 +1,60 @@
-//! Linux containers, by themselves and beside WebAssembly. They need root.
+//! Linux containers, alone and alongside Wasm containers. These tests require root.
 
-use std::{collections::BTreeSet, net::SocketAddr, process::Command, time::Instant};
+use std::{collections::BTreeSet, net::SocketAddr, process::Command};
 
-use crate::{
-    cluster::{Cluster, DEADLINE},
-    containerd, http,
-    registry::Registry,
-    sharing::free_port,
-    traces::Traces,
-};
+use crate::{cluster::Cluster, containerd, host_resources::HostResources, http, ports::free_port, registry::Registry};
 
-/// A cluster that may pull from a registry, whose image is called as is returned. Requires root.
+/// Starts a cluster and a registry, and returns the cluster with the busybox image reference. Requires root.
 pub fn cluster() -> (Cluster, String) {
-    cluster_by(Cluster::up_with)
+    cluster_with(Cluster::up_with)
 }
 
-/// The same, started by `up` with the arguments that it needs for that.
-pub fn cluster_by(up: impl Fn(&[&str]) -> Cluster) -> (Cluster, String) {
+/// Like [`cluster`], but calls `up` with the required flags to start the cluster.
+pub fn cluster_with(up: impl Fn(&[&str]) -> Cluster) -> (Cluster, String) {
     let registry = Registry::start();
-    let elsewhere = containerd::arguments();
-    let arguments = ["--insecure-registry", registry.host()].into_iter().chain(elsewhere.iter().map(String::as_str));
+    let runtime_flags = containerd::arguments();
+    let arguments =
+        ["--insecure-registry", registry.host()].into_iter().chain(runtime_flags.iter().map(String::as_str));
     let cluster = up(&arguments.collect::<Vec<_>>());
     (cluster, registry.image())
 }
 
-/// A Pod of one container that runs a shell's script.
-pub fn pod(name: &str, image: &str, restart: &str, script: &str, more: &str) -> String {
-    let command = serde_json::to_string(&["sh", "-c", script]).expect("JSON");
+/// Returns a Pod whose container `c` runs a shell script. `extra` is YAML appended after the container's command.
+pub fn pod(name: &str, image: &str, restart: &str, script: &str, extra: &str) -> String {
+    let command = serde_json::to_string(&["sh", "-c", script]).expect("valid JSON");
     format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: {restart}\n  \
          terminationGracePeriodSeconds: 1\n  containers:\n  - name: c\n    image: {image}\n    \
-         command: {command}\n{more}"
+         command: {command}\n{extra}"
     )
 }
 
-fn traces(cluster: &Cluster) -> Traces {
-    cluster.traces().expect("it has a runtime")
+fn host_resources(cluster: &Cluster) -> HostResources {
+    cluster.host_resources().expect("runtime has started")
 }
 
-/// Waits until there is as much as expected of what `list` finds: the end of a Pod is told before its last file is gone.
-fn until_left<T: std::fmt::Debug>(cluster: &Cluster, count: usize, list: fn(&Traces) -> Vec<T>) -> Vec<T> {
-    let (traces, begun) = (traces(cluster), Instant::now());
-    loop {
-        let left = list(&traces);
-        if left.len() == count {
-            return left;
-        }
-        assert!(begun.elapsed() < DEADLINE, "{count} expected, but {left:#?}{}", cluster.last_logs());
-        std::thread::yield_now();
-    }
+/// Waits until `list` returns `count` items. A Pod is reported as deleted before all its resources are released.
+fn wait_for_count<T: std::fmt::Debug>(cluster: &Cluster, count: usize, list: fn(&HostResources) -> Vec<T>) -> Vec<T> {
+    let resources = host_resources(cluster);
+    cluster.poll(|| {
+        let left = list(&resources);
+        if left.len() == count { Ok(left) } else { Err(format!("expected {count} items, got {left:#?}")) }
+    })
 }
 
-/// Waits until nothing is left of containers.
-pub fn nothing_is_left(cluster: &Cluster) {
-    let begun = Instant::now();
-    while let Some(left) = containerd::containers_left() {
-        if left == 0 {
-            return;
-        }
-        assert!(begun.elapsed() < DEADLINE, "{left} containers are left{}", cluster.last_logs());
+/// Waits until all containers and their host resources have been removed.
+pub fn wait_for_cleanup(cluster: &Cluster) {
+    if containerd::container_count().is_some() {
+        return cluster.poll(|| match containerd::container_count() {
+            Some(left @ 1..) => Err(format!("{left} containers remain")),
+            _ => Ok(()),
+        });
     }
-    until_left(cluster, 0, Traces::list);
+    wait_for_count(cluster, 0, HostResources::list);
 }
 
 #[test]
-pub fn a_deployment_and_a_job_of_a_linux_image_run_as_any_other_and_leave_nothing() {
+pub fn deployment_and_job_run_and_leak_nothing() {
     test_support::require_root!();
     let (cluster, image) = cluster();
     let port = free_port();
@@ -80,8 +70,8 @@ pub fn a_deployment_and_a_job_of_a_linux_image_run_as_any_other_and_leave_nothin
     ));
     cluster.wait_for("condition=Available", "deployment/web");
     let address = SocketAddr::from(([127, 0, 0, 1], port));
-    let answer = http::get(address, "/").expect("an answer");
-    assert!(answer.body.starts_with("hello from web-"), "{answer:?}");
+    let response = http::get(address, "/").expect("get response");
+    assert!(response.body.starts_with("hello from web-"), "{response:?}");
 
     cluster.apply(&format!(
         "apiVersion: batch/v1\nkind: Job\nmetadata: {{name: sums}}\nspec:\n  completions: 2\n  parallelism: 2\n  \
@@ -92,11 +82,11 @@ pub fn a_deployment_and_a_job_of_a_linux_image_run_as_any_other_and_leave_nothin
     assert_eq!(cluster.kubectl(&["logs", "-l", "batch.kubernetes.io/job-name=sums"]), "42\n42\n");
 
     cluster.kubectl(&["delete", "deployment/web", "job/sums", "--cascade=foreground", "--timeout=60s"]);
-    nothing_is_left(&cluster);
+    wait_for_cleanup(&cluster);
 }
 
 #[test]
-pub fn how_a_container_ended_is_told() {
+pub fn container_termination_state_is_reported() {
     test_support::require_root!();
     let (cluster, image) = cluster();
     cluster.apply(&pod(
@@ -126,52 +116,55 @@ pub fn how_a_container_ended_is_told() {
     let message = state("absent", "message");
     assert!(message.contains("exec: \"fly\": executable file not found in $PATH"), "{message}");
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
-    nothing_is_left(&cluster);
+    wait_for_cleanup(&cluster);
 }
 
 #[test]
-fn a_wasm_container_and_a_linux_one_share_a_pod_and_its_volume() {
+fn wasm_and_linux_containers_share_a_pod_volume() {
     test_support::require_root!();
     let (cluster, image) = cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     let wait = "until [ -e /data/word ]; do sleep 0.05; done; cat /data/word; echo; echo answer > /data/answer";
-    let more = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
+    let extra = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
                 - {name: wasm, image: 'coracle.local/probe:v1', args: [write, /data/word, from-wasm], \
                 volumeMounts: [{name: d, mountPath: /data}]}\n  volumes: [{name: d, emptyDir: {}}]\n";
-    cluster.apply(&pod("mixed", &image, "Never", wait, more));
+    cluster.apply(&pod("mixed", &image, "Never", wait, extra));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/mixed");
     assert_eq!(cluster.kubectl(&["logs", "mixed", "-c", "c"]), "from-wasm\n");
     cluster.kubectl(&["delete", "pod", "mixed", "--timeout=60s"]);
-    nothing_is_left(&cluster);
+    wait_for_cleanup(&cluster);
 }
 
 #[test]
-fn a_container_outlives_the_runtime_and_is_started_anew_without_its_helper() {
+fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
     test_support::require_root!();
     let (cluster, image) = cluster();
     cluster.apply(&pod("daemon", &image, "Always", "echo up; exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/daemon");
     let kill = |pid: u32| {
-        let killed = Command::new("kill").args(["-9", &pid.to_string()]).status().expect("kill runs");
+        let killed = Command::new("kill").args(["-9", &pid.to_string()]).status().expect("run kill");
         assert!(killed.success());
     };
     let id = || cluster.field("pod/daemon", ".status.containerStatuses[0].containerID");
-    let (container, processes, runtime) = (id(), traces(&cluster).processes(), cluster.runtime_pid());
+    let (container, processes, runtime) = (id(), host_resources(&cluster).processes(), cluster.runtime_pid());
     kill(runtime);
-    // Only the next one can run this.
+    // Only a restarted runtime can run this Pod.
     cluster.apply(&pod("next", &image, "Never", "true", ""));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/next");
-    assert_ne!(cluster.runtime_pid(), runtime, "another runtime serves");
-    assert_eq!(id(), container, "it is the same one");
-    assert!(processes.iter().all(|pid| traces(&cluster).processes().contains(pid)), "all its processes go on");
+    assert_ne!(cluster.runtime_pid(), runtime, "the runtime must have restarted");
+    assert_eq!(id(), container, "the container must not restart");
+    assert!(
+        processes.iter().all(|pid| host_resources(&cluster).processes().contains(pid)),
+        "all processes must survive"
+    );
 
     cluster.kubectl(&["delete", "pod", "next", "--timeout=60s"]);
-    // One pod has one.
-    kill(until_left(&cluster, 1, Traces::helpers)[0]);
+    // One Pod remains, so there is one shim.
+    kill(wait_for_count(&cluster, 1, HostResources::shims)[0]);
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/daemon");
     cluster.wait_for("condition=Ready", "pod/daemon");
     assert_ne!(id(), container);
     assert_eq!(cluster.kubectl(&["logs", "daemon", "--previous"]), "up\n");
     cluster.kubectl(&["delete", "pod", "daemon", "--timeout=60s"]);
-    nothing_is_left(&cluster);
+    wait_for_cleanup(&cluster);
 }

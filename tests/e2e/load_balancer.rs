@@ -1,20 +1,13 @@
-//! Services of type LoadBalancer, for which the node itself answers.
+//! LoadBalancer Services, which are served on the node's IP.
 
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, UdpSocket},
-    thread,
-    time::Instant,
 };
 
-use crate::{
-    cluster::{Cluster, DEADLINE},
-    http,
-    pods::until_told,
-    sharing::free_port,
-};
+use crate::{cluster::Cluster, http, ports::free_port};
 
-/// A cluster whose node has this address, with a Deployment that answers `probe`.
+/// Starts a cluster with the given node IP and a Deployment that responds with `probe`.
 fn cluster(node: IpAddr) -> Cluster {
     let cluster = Cluster::up_with(&["--node-ip", &node.to_string()]);
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
@@ -33,65 +26,63 @@ fn expose(cluster: &Cluster, name: &str, port: u16) {
     ));
 }
 
-/// Waits until a Service has the node's address, and asks there.
-fn ask(cluster: &Cluster, name: &str, at: SocketAddr) {
-    cluster
-        .wait_for(&format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={}", at.ip()), &format!("service/{name}"));
-    assert_eq!(http::get_until_ok(at, "/").0.body, "probe\n");
+/// Waits until the Service's ingress IP is that of `address`, and checks that it serves requests there.
+fn assert_serves(cluster: &Cluster, name: &str, address: SocketAddr) {
+    cluster.wait_for(
+        &format!("jsonpath={{.status.loadBalancer.ingress[0].ip}}={}", address.ip()),
+        &format!("service/{name}"),
+    );
+    assert_eq!(http::get_until_ok(address, "/").0.body, "probe\n");
 }
 
-/// The address by which this machine speaks to others, if it can.
-fn own_address() -> io::Result<IpAddr> {
+/// Returns the source IP of the host's default route. Connecting a UDP socket sends no packets.
+fn host_ip() -> io::Result<IpAddr> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9))?;
     Ok(socket.local_addr()?.ip())
 }
 
 #[test]
-fn it_answers_at_the_nodes_address_and_its_own_port_for_pods_too() {
-    let node = own_address().unwrap_or(Ipv4Addr::LOCALHOST.into());
+fn service_is_reachable_on_node_ip_from_host_and_pods() {
+    let node = host_ip().unwrap_or(Ipv4Addr::LOCALHOST.into());
     let cluster = cluster(node);
-    let at = SocketAddr::new(node, free_port());
-    expose(&cluster, "web", at.port());
-    ask(&cluster, "web", at);
-    until_told(&cluster, &["web EnsuringLoadBalancer: ", "web EnsuredLoadBalancer: Ensured load balancer"]);
-    // What a pod finds at a loopback address is its own.
+    let address = SocketAddr::new(node, free_port());
+    expose(&cluster, "web", address.port());
+    assert_serves(&cluster, "web", address);
+    cluster.wait_for_events(&["web EnsuringLoadBalancer: ", "web EnsuredLoadBalancer: Ensured load balancer"]);
+    // From inside a Pod, a loopback address refers to the Pod itself.
     if !node.is_loopback() {
         let pod = cluster.kubectl(&["get", "pod", "-l", "app=web", "-o", "jsonpath={.items[0].status.podIP}"]);
-        let pod: SocketAddr = format!("{pod}:8080").parse().expect("an address");
-        assert_eq!(http::get(pod, &format!("/fetch/http/{at}/")).expect("an answer").body, "probe\n");
+        let pod: SocketAddr = format!("{pod}:8080").parse().expect("valid address");
+        assert_eq!(http::get(pod, &format!("/fetch/http/{address}/")).expect("get response").body, "probe\n");
     }
 
     cluster.kubectl(&["patch", "service", "web", "-p", r#"{"spec": {"type": "ClusterIP"}}"#]);
-    until_told(&cluster, &["web DeletedLoadBalancer: "]);
+    cluster.wait_for_events(&["web DeletedLoadBalancer: "]);
     assert_eq!(cluster.field("service/web", ".status"), r#"{"loadBalancer":{}}"#);
-    let started = Instant::now();
-    while let Err(error) = TcpListener::bind(at) {
-        assert!(started.elapsed() < DEADLINE, "{at} is never free: {error}");
-        thread::yield_now();
-    }
+    cluster.poll(|| TcpListener::bind(address).map_err(|error| format!("failed to bind {address}: {error}")));
 }
 
 #[test]
-fn a_port_that_another_has_is_waited_for() {
+fn service_stays_pending_until_its_port_is_free() {
     let cluster = cluster(Ipv4Addr::LOCALHOST.into());
-    let at = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
-    expose(&cluster, "first", at.port());
-    ask(&cluster, "first", at);
-    expose(&cluster, "second", at.port());
-    let why = format!("port {}/TCP of the nodes belongs to the Service default/first", at.port());
-    until_told(&cluster, &[&format!("second SyncLoadBalancerFailed: Error syncing load balancer: {why}")]);
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
+    expose(&cluster, "first", address.port());
+    assert_serves(&cluster, "first", address);
+    expose(&cluster, "second", address.port());
+    let message = format!("port {}/TCP of the nodes belongs to the Service default/first", address.port());
+    cluster.wait_for_events(&[&format!("second SyncLoadBalancerFailed: Error syncing load balancer: {message}")]);
     assert_eq!(cluster.field("service/second", ".status.loadBalancer"), "{}");
     cluster.kubectl(&["delete", "service", "first"]);
-    ask(&cluster, "second", at);
+    assert_serves(&cluster, "second", address);
 
-    // Another program of the machine.
+    // The port is held by an unrelated process.
     let other = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("a free port");
-    let at = other.local_addr().expect("bound");
-    expose(&cluster, "third", at.port());
-    let why = format!("node node cannot listen on {}/TCP: address in use", at.port());
-    until_told(&cluster, &[&format!("third SyncLoadBalancerFailed: Error syncing load balancer: {why}")]);
+    let address = other.local_addr().expect("get local address");
+    expose(&cluster, "third", address.port());
+    let message = format!("node node cannot listen on {}/TCP: address in use", address.port());
+    cluster.wait_for_events(&[&format!("third SyncLoadBalancerFailed: Error syncing load balancer: {message}")]);
     assert_eq!(cluster.field("service/third", ".status.loadBalancer"), "{}");
     drop(other);
-    ask(&cluster, "third", at);
+    assert_serves(&cluster, "third", address);
 }

@@ -1,12 +1,11 @@
-//! The end-to-end tests: the real binary, real guests, real kubectl, in one test binary.
+//! End-to-end tests of the `coracle` binary with real Wasm guests and kubectl, built as one test binary.
 //!
-//! [`cluster`] starts a cluster in a folder of its own, with addresses that no other test uses; every other file is a
-//! group of tests by what they show. Tests wait for events (a line of output, `kubectl wait`, a connection) with a
-//! deadline, never for a time.
+//! [`cluster`] starts a cluster with its own data directory, ports and CIDRs. Most other modules group tests by
+//! feature. Tests wait for an event (a line of output, `kubectl wait`, a watch) with a timeout, or use [`poll`] where
+//! there is none. They never rely on a fixed delay.
 
 mod bad_containers;
 mod bad_input;
-mod changes;
 mod cluster;
 mod configuration;
 mod conformance;
@@ -14,10 +13,10 @@ mod containerd;
 mod control_plane;
 mod crashes;
 mod cri_client;
-mod deaths;
+mod fault_injection;
 mod features;
-mod first_light;
 mod full_disk;
+mod host_resources;
 mod http;
 mod joining;
 mod kubectl;
@@ -25,19 +24,21 @@ mod layers;
 mod linux;
 mod load_balancer;
 mod local_volumes;
-mod machines;
-mod memory;
 mod mesh;
+mod offline_cache;
 mod pod_files;
 mod pod_network;
+mod pod_updates;
 mod pods;
+mod poll;
+mod ports;
 mod power_cuts;
 mod pressure;
+mod random_kills;
 mod registry;
 mod request_isolation;
 mod servers;
-mod sharing;
+mod smoke;
 mod static_pods;
 mod streams;
 mod tolerant_decoding;
-mod traces;

@@ -1,8 +1,8 @@
-//! Pods of two machines: whatever runs them and however they are addressed, they reach one another, and notice soon when
-//! they no longer do.
+//! Pod networking across two nodes: Linux and Wasm Pods reach each other by IP and by Service, and detect a lost node
+//! quickly.
 //!
-//! The machines are those of `nemesis`. On the first the agent may tell the kernel what it likes; on the second it is as
-//! an ordinary user's, who may not, nor bind a port below 1024.
+//! The simulated hosts come from `nemesis`. The first agent has full network privileges. The second lacks
+//! `CAP_NET_ADMIN` and `CAP_NET_BIND_SERVICE`, like an agent run by an unprivileged user.
 
 use std::{
     io::{Read, Write},
@@ -22,16 +22,17 @@ use tokio::runtime::Runtime;
 
 use crate::{
     cluster::{guest, kubectl_path},
+    host_resources::HostResources,
     http,
+    poll::poll,
     registry::Registry,
-    traces::Traces,
 };
 
 const IMAGE: &str = "coracle.local/probe-http:v1";
-/// Within this time it shows that a machine is gone.
-const SOON: Duration = Duration::from_secs(10);
+/// Maximum time to detect that a node is unreachable.
+const DETECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A cluster of a server and two nodes, and a registry for both.
+/// One server, two nodes and a registry that both nodes can reach.
 struct Mesh {
     cluster: Cluster,
     agents: Vec<Process>,
@@ -39,33 +40,33 @@ struct Mesh {
 }
 
 impl Mesh {
-    async fn start(folder: &Path) -> Self {
+    async fn start(dir: &Path) -> Self {
         let binary = PathBuf::from(env!("CARGO_BIN_EXE_coracle"));
-        let cluster = Cluster::new(folder, vec![binary], 1, 2).expect("machines");
+        let cluster = Cluster::new(dir, vec![binary], 1, 2).expect("create simulated hosts");
         let registry = Registry::start_at(address(CLIENTS));
-        cluster.form(1).await.expect("a server");
-        let token = cluster.token(&[0], "agent").await.expect("a token");
+        cluster.form(1).await.expect("start server");
+        let token = cluster.token(&[0], "agent").await.expect("get token");
         let mut mesh = Self { cluster, agents: Vec::new(), registry };
         mesh.start_agent(&["env"], &token).await;
         mesh.start_agent(&["setpriv", "--bounding-set", "-net_admin,-net_bind_service"], &token).await;
         mesh
     }
 
-    /// Starts the next agent, by a command that starts others.
-    async fn start_agent(&mut self, by: &[&str], token: &Path) {
+    /// Starts the next agent through the `wrapper` command.
+    async fn start_agent(&mut self, wrapper: &[&str], token: &Path) {
         let node = format!("n{}", self.agents.len() + 1);
         let machine = self.machine(self.agents.len());
-        let (disk, guest) = (machine.disk().to_str().expect("text"), guest("probe-http.wasm"));
-        let mut command = machine.command(by[0]);
-        command.args(&by[1..]).arg(env!("CARGO_BIN_EXE_coracle"));
+        let (disk, guest) = (machine.disk().to_str().expect("valid string"), guest("probe-http.wasm"));
+        let mut command = machine.command(wrapper[0]);
+        command.args(&wrapper[1..]).arg(env!("CARGO_BIN_EXE_coracle"));
         command.args(["agent", "--log", "info", "--node-name", &node, "--data-dir", &format!("{disk}/agent")]);
         command.args(["--insecure-registry", self.registry.host(), "--join", &self.cluster.url(0)]);
         command.arg("--token-file").arg(token);
         let log = self.cluster.folder().join(format!("{node}.log"));
-        let agent = Process::start(command, &log, "The agent runs").expect("it starts");
-        agent.ready_within(PATIENCE).await.expect("it runs");
-        let import = ["image", "import", guest.to_str().expect("text"), "--name", IMAGE, "--data-dir", disk];
-        self.cluster.local(&import).await.expect("imported");
+        let agent = Process::start(command, &log, "The agent runs").expect("spawn process");
+        agent.ready_within(PATIENCE).await.expect("process becomes ready");
+        let import = ["image", "import", guest.to_str().expect("valid string"), "--name", IMAGE, "--data-dir", disk];
+        self.cluster.local(&import).await.expect("import image");
         self.agents.push(agent);
     }
 
@@ -73,7 +74,7 @@ impl Mesh {
         self.cluster.machines().at(agent_port(agent))
     }
 
-    /// Runs kubectl, which must succeed; what it prints.
+    /// Runs kubectl, asserts success and returns stdout.
     fn kubectl(&self, arguments: &[&str], input: &str) -> String {
         let mut command = Command::new(kubectl_path());
         command.arg("--kubeconfig").arg(self.cluster.folder().join("s1.kubeconfig")).args(arguments);
@@ -88,18 +89,18 @@ impl Mesh {
         self.kubectl(&["get", "pod", pod, "-o", "jsonpath={.status.podIP}"], "")
     }
 
-    /// What a pod answers to a program of the first node's.
-    fn ask(&self, pod: &str, path: &str) -> http::Answer {
-        let pod: SocketAddr = pod.parse().expect("an address");
-        let asked = on(self.machine(0), || http::get(pod, path));
-        asked.unwrap_or_else(|error| panic!("{pod}{path}: {error}{}", self.logs()))
+    /// Sends a GET request to a Pod from the first node.
+    fn request(&self, pod: &str, path: &str) -> http::Response {
+        let pod: SocketAddr = pod.parse().expect("valid address");
+        let response = in_network_of(self.machine(0), || http::get(pod, path));
+        response.unwrap_or_else(|error| panic!("{pod}{path}: {error}{}", self.logs()))
     }
 
-    /// What it answers where all is well.
+    /// Like [`Self::request`], but asserts status 200 and returns the body.
     fn get(&self, pod: &str, path: &str) -> String {
-        let answer = self.ask(pod, path);
-        assert_eq!(answer.code, 200, "{pod}{path}: {}{}", answer.body, self.logs());
-        answer.body
+        let response = self.request(pod, path);
+        assert_eq!(response.code, 200, "{pod}{path}: {}{}", response.body, self.logs());
+        response.body
     }
 
     fn logs(&self) -> String {
@@ -112,23 +113,23 @@ impl Mesh {
     }
 }
 
-/// Does `work` in a machine's network.
-fn on<T: Send>(machine: &Machine, work: impl FnOnce() -> T + Send) -> T {
+/// Runs `work` in the host's network namespace.
+fn in_network_of<T: Send>(machine: &Machine, work: impl FnOnce() -> T + Send) -> T {
     let inside = || {
-        machine.network().enter().expect("entered");
+        machine.network().enter().expect("enter network namespace");
         work()
     };
-    thread::scope(|scope| scope.spawn(inside).join().expect("no panic"))
+    thread::scope(|scope| scope.spawn(inside).join().expect("join thread"))
 }
 
 fn run(command: &mut Command, input: &str) -> Output {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
-    let mut child = piped.expect("it starts");
-    child.stdin.take().expect("piped").write_all(input.as_bytes()).expect("written");
-    child.wait_with_output().expect("it ends")
+    let mut child = piped.expect("spawn process");
+    child.stdin.take().expect("stdio is piped").write_all(input.as_bytes()).expect("write data");
+    child.wait_with_output().expect("wait for process")
 }
 
-/// Pods that each stay on their node, with a Service each.
+/// Returns Pods pinned to their nodes, each with a Service.
 fn pods(linux: Option<&str>) -> String {
     let pod = |name: &str, node: &str, container: &str, port: u16| {
         format!(
@@ -142,81 +143,81 @@ fn pods(linux: Option<&str>) -> String {
     let wasm = format!("image: '{IMAGE}'");
     let mut all = pod("near", "n1", &wasm, 8080) + &pod("far", "n2", &wasm, 80);
     if let Some(image) = linux {
-        // Says who asks.
+        // Responds with the client's IP.
         let script = "mkdir /tmp/cgi-bin; cd /tmp/cgi-bin; printf '#!/bin/sh\\necho; echo $REMOTE_ADDR\\n' > who; \
                       chmod +x who; exec httpd -f -h /tmp -p 8080";
-        let command = serde_json::to_string(&["sh", "-c", script]).expect("JSON");
+        let command = serde_json::to_string(&["sh", "-c", script]).expect("valid JSON");
         all += &pod("linux", "n1", &format!("image: '{image}', command: {command}"), 8080);
     }
     all
 }
 
 #[test]
-fn pods_of_two_machines_reach_one_another_and_notice_when_one_is_gone() {
+fn pods_communicate_across_nodes_and_detect_node_loss() {
     if !namespaces::inside() {
-        let test = "mesh::pods_of_two_machines_reach_one_another_and_notice_when_one_is_gone";
+        let test = "mesh::pods_communicate_across_nodes_and_detect_node_loss";
         let arguments = ["--exact", test, "--nocapture"];
         let status = if test_support::check_precondition(namespaces::is_root(), "its Linux containers require root") {
             namespaces::run_inside_as_root(arguments)
         } else {
             namespaces::run_inside(arguments)
         };
-        let status = status.expect("unshare runs");
-        assert!(status.success(), "it failed inside, see above: {status}");
+        let status = status.expect("run unshare");
+        assert!(status.success(), "the re-executed test failed, see its output above: {status}");
         return;
     }
-    let folder = tempfile::tempdir().expect("a folder");
-    let runtime = Runtime::new().expect("a runtime");
-    let mesh = runtime.block_on(Mesh::start(folder.path()));
+    let dir = tempfile::tempdir().expect("create directory");
+    let runtime = Runtime::new().expect("create Tokio runtime");
+    let mesh = runtime.block_on(Mesh::start(dir.path()));
     let image = namespaces::is_root().then(|| mesh.registry.image());
     mesh.kubectl(&["apply", "-f", "-"], &pods(image.as_deref()));
     mesh.kubectl(&["wait", "--for", "condition=Ready", "pod", "--all", "--timeout=60s"], "");
     let (near, far) = (format!("{}:8080", mesh.address("near")), format!("{}:80", mesh.address("far")));
 
-    guests_reach_one_another(&mesh, &near, &far);
+    check_wasm_to_wasm(&mesh, &near, &far);
     if image.is_some() {
-        processes_and_guests_reach_one_another(&mesh, &near, &far);
+        check_linux_to_wasm(&mesh, &near, &far);
     }
-    only_nodes_of_the_cluster_may_ask(&mesh, &far);
-    who_is_gone_is_noticed(&mesh, &runtime, &near, &far);
+    check_tunnel_requires_node_certificate(&mesh, &far);
+    check_node_loss_is_detected(&mesh, &runtime, &near, &far);
 
     for (number, agent) in mesh.agents.iter().enumerate() {
         let disk = mesh.machine(number).disk();
-        // The runtime lives on without its agent, and Linux containers without both.
+        // The runtime outlives the agent, and Linux containers outlive both.
         runtime.block_on(agent.kill());
-        let pid = std::fs::read_to_string(disk.join("agent/runtime/runtime.pid")).expect("the runtime's pid");
-        assert!(Command::new("kill").args(["-9", pid.trim()]).status().expect("kill runs").success());
-        Traces::of(disk, 64).expect("it had a runtime").clear();
+        let pid = std::fs::read_to_string(disk.join("agent/runtime/runtime.pid")).expect("read runtime PID file");
+        assert!(Command::new("kill").args(["-9", pid.trim()]).status().expect("run kill").success());
+        HostResources::new(disk, 64).expect("runtime has started").clear();
     }
 }
 
-fn guests_reach_one_another(mesh: &Mesh, near: &str, far: &str) {
+fn check_wasm_to_wasm(mesh: &Mesh, near: &str, far: &str) {
     assert_eq!(mesh.get(far, "/"), "probe\n", "from the node itself");
-    assert_eq!(mesh.get(near, &format!("/fetch/http/{far}/")), "probe\n", "there");
-    assert_eq!(mesh.get(near, &format!("/fetch/http/{far}/fetch/http/{near}/")), "probe\n", "and back");
+    assert_eq!(mesh.get(near, &format!("/fetch/http/{far}/")), "probe\n", "to the other node");
+    assert_eq!(mesh.get(near, &format!("/fetch/http/{far}/fetch/http/{near}/")), "probe\n", "round trip");
     assert_eq!(mesh.get(near, "/fetch/http/far/fetch/http/near/"), "probe\n", "by Services");
     let proxied = mesh.kubectl(&["get", "--raw", "/api/v1/namespaces/default/pods/far:80/proxy/"], "");
-    assert_eq!(proxied, "probe\n", "for a server, where no pods are");
-    let many = "x".repeat(3 << 20);
-    assert!(mesh.get(near, &format!("/fetch/http/{far}/bytes/{}", many.len())) == many, "much at once");
-    let begun = Instant::now();
-    assert_eq!(mesh.ask(near, &format!("/fetch/http/{far}1/")).code, 502, "where nobody listens");
-    assert!(begun.elapsed() < SOON, "it took {:?}", begun.elapsed());
+    assert_eq!(proxied, "probe\n", "from a server that runs no Pods");
+    let payload = "x".repeat(3 << 20);
+    assert!(mesh.get(near, &format!("/fetch/http/{far}/bytes/{}", payload.len())) == payload, "large response");
+    let started = Instant::now();
+    assert_eq!(mesh.request(near, &format!("/fetch/http/{far}1/")).code, 502, "closed port");
+    assert!(started.elapsed() < DETECTION_TIMEOUT, "it took {:?}", started.elapsed());
 }
 
-fn processes_and_guests_reach_one_another(mesh: &Mesh, near: &str, far: &str) {
+fn check_linux_to_wasm(mesh: &Mesh, near: &str, far: &str) {
     let wget = |from: &str| mesh.kubectl(&["exec", "linux", "--", "wget", "-q", "-O", "-", from], "");
-    assert_eq!(wget(&format!("http://{far}/")), "probe\n", "from a process");
+    assert_eq!(wget(&format!("http://{far}/")), "probe\n", "from a Linux container");
     assert_eq!(wget("http://far/"), "probe\n", "by a Service");
     let linux = format!("{}:8080", mesh.address("linux"));
     let client = far.trim_end_matches(":80");
-    let who = mesh.get(near, &format!("/fetch/http/{far}/fetch/http/{linux}/cgi-bin/who"));
-    assert!(who.contains(client), "the process sees the guest: {who}");
-    let who = mesh.get(near, &format!("/fetch/http/{far}/fetch/http/linux/cgi-bin/who"));
-    assert!(who.contains(client), "by a Service too: {who}");
+    let source = mesh.get(near, &format!("/fetch/http/{far}/fetch/http/{linux}/cgi-bin/who"));
+    assert!(source.contains(client), "the source IP must be the guest's: {source}");
+    let source = mesh.get(near, &format!("/fetch/http/{far}/fetch/http/linux/cgi-bin/who"));
+    assert!(source.contains(client), "a Service must preserve the source IP: {source}");
 }
 
-fn only_nodes_of_the_cluster_may_ask(mesh: &Mesh, far: &str) {
+fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
     let identity = mesh.machine(0).disk().join("agent/identity");
     let connect = |certificate: Option<PathBuf>| {
         let mut curl = Command::new("curl");
@@ -230,45 +231,46 @@ fn only_nodes_of_the_cluster_may_ask(mesh: &Mesh, far: &str) {
         run(curl.arg(format!("http://{far}/")), "")
     };
     let own = mesh.cluster.folder().join("node.crt");
-    std::fs::copy(identity.join("kubelet-client.pem"), &own).expect("its certificate");
-    std::fs::copy(&own, own.with_extension("key")).expect("its key");
-    let answer = connect(Some(own));
-    assert_eq!(String::from_utf8_lossy(&answer.stdout), "probe\n", "{answer:?}");
-    // Of the authority that etcd's clients have.
+    std::fs::copy(identity.join("kubelet-client.pem"), &own).expect("copy certificate");
+    std::fs::copy(&own, own.with_extension("key")).expect("copy key");
+    let response = connect(Some(own));
+    assert_eq!(String::from_utf8_lossy(&response.stdout), "probe\n", "{response:?}");
+    // A certificate signed by the etcd client CA, not the cluster CA.
     let foreign = mesh.cluster.data(0).join("etcd/client.crt");
     assert!(foreign.exists());
-    for stranger in [None, Some(foreign)] {
-        let answer = connect(stranger);
-        assert!(!answer.status.success() && answer.stdout.is_empty(), "{answer:?}");
+    for certificate in [None, Some(foreign)] {
+        let response = connect(certificate);
+        assert!(!response.status.success() && response.stdout.is_empty(), "{response:?}");
     }
 }
 
-fn who_is_gone_is_noticed(mesh: &Mesh, runtime: &Runtime, near: &str, far: &str) {
-    let noticed = || {
-        let begun = Instant::now();
-        assert_eq!(mesh.ask(near, &format!("/fetch/http/{far}/")).code, 502);
-        assert!(begun.elapsed() < SOON, "it took {:?}", begun.elapsed());
+fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: &str) {
+    let assert_fails_fast = || {
+        let started = Instant::now();
+        assert_eq!(mesh.request(near, &format!("/fetch/http/{far}/")).code, 502);
+        assert!(started.elapsed() < DETECTION_TIMEOUT, "it took {:?}", started.elapsed());
     };
     let others = [server_port(0), agent_port(0), CLIENTS];
     let cut = || mesh.cluster.machines().lines().impair_both(&[agent_port(1)], &others, Link::CUT);
-    // Who speaks with it, and who comes later.
-    let cut = on(mesh.machine(0), || {
-        let mut pod = TcpStream::connect(far).expect("connected");
-        pod.set_read_timeout(Some(SOON)).expect("a time");
-        write!(pod, "GET / HTTP/1.1\r\nHost: {far}\r\n\r\n").expect("asked");
-        let answered = pod.read(&mut [0; 9]).expect("an answer");
-        assert!(answered > 0, "it hung up");
+    // Check an established connection first, then a new one.
+    let cut = in_network_of(mesh.machine(0), || {
+        let mut pod = TcpStream::connect(far).expect("connect");
+        pod.set_read_timeout(Some(DETECTION_TIMEOUT)).expect("valid time");
+        write!(pod, "GET / HTTP/1.1\r\nHost: {far}\r\n\r\n").expect("send request");
+        let length = pod.read(&mut [0; 9]).expect("get response");
+        assert!(length > 0, "connection closed early");
         let cut = cut();
-        let broken = pod.read_to_end(&mut Vec::new()).expect_err("a connection that broke");
+        let broken = pod.read_to_end(&mut Vec::new()).expect_err("the connection must be reset");
         assert_eq!(broken.kind(), std::io::ErrorKind::ConnectionReset, "{broken}");
         cut
     });
-    noticed();
+    assert_fails_fast();
     drop(cut);
-    let begun = Instant::now();
-    while mesh.ask(near, &format!("/fetch/http/{far}/")).code != 200 {
-        assert!(begun.elapsed() < SOON, "it is not reached again");
-    }
+    poll(DETECTION_TIMEOUT, || match mesh.request(near, &format!("/fetch/http/{far}/")) {
+        response if response.code == 200 => Ok(()),
+        response => Err(response),
+    })
+    .expect("reach the Pod after the partition heals");
     runtime.block_on(mesh.agents[1].kill());
-    noticed();
+    assert_fails_fast();
 }

@@ -1,16 +1,16 @@
-//! What containers find in their files, whose it is, and what of a pod a node does not take.
+//! Files that containers see: volume ownership, `/etc/hosts` and storage limits. Also covers Pods that a node cannot
+//! run.
 
 use crate::{
     cluster::Cluster,
     http,
-    linux::{cluster, cluster_by, nothing_is_left, pod},
-    pods::until_told,
+    linux::{cluster, cluster_with, pod, wait_for_cleanup},
 };
 
 const WAITING: &str = "jsonpath={.status.containerStatuses[0].state.waiting";
 
 #[test]
-fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
+fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
     test_support::require_root!();
     let (cluster, image) = cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
@@ -20,7 +20,7 @@ fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
                   touch /data/own && stat -c 'own %u %g' /data/own; df -k /cache | awk 'END {print $2}'; \
                   grep remote /etc/hosts; cat /proc/1/comm; \
                   ls /image /part/stat; touch /image/x 2>&1; /part/true 2>&1; exit 0";
-    let more = format!(
+    let extra = format!(
         "    volumeMounts:\n    - {{name: data, mountPath: /data}}\n    - {{name: cache, mountPath: /cache}}\n    \
          - {{name: config, mountPath: /config}}\n    - {{name: image, mountPath: /image}}\n    \
          - {{name: image, mountPath: /part, subPath: bin}}\n  \
@@ -33,9 +33,9 @@ fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
          - {{name: config, configMap: {{name: words, defaultMode: 256}}}}\n  \
          - {{name: image, image: {{reference: '{image}', pullPolicy: IfNotPresent}}}}\n"
     );
-    cluster.apply(&pod("files", &image, "Never", script, &more));
+    cluster.apply(&pod("files", &image, "Never", script, &extra));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/files");
-    let said = cluster.kubectl(&["logs", "files", "-c", "c"]);
+    let logs = cluster.kubectl(&["logs", "files", "-c", "c"]);
     let expected = [
         "/data 2777 2000",
         "/cache 2777 2000",
@@ -53,7 +53,7 @@ fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
         "touch: /image/x: Read-only file system",
         "sh: /part/true: Permission denied",
     ];
-    assert_eq!(said.lines().collect::<Vec<_>>(), expected);
+    assert_eq!(logs.lines().collect::<Vec<_>>(), expected);
     assert_eq!(cluster.kubectl(&["logs", "files", "-c", "wasm"]), "bin\ntmp\n");
 
     let none = "    volumeMounts: [{name: image, mountPath: /image}]\n  \
@@ -68,19 +68,19 @@ fn volumes_belong_to_their_pods_group_and_the_pod_knows_its_names() {
     cluster.apply(&pod("users", &image, "Never", script, own));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/users");
     assert_eq!(cluster.kubectl(&["logs", "users"]), "0 65536\n0 0\n0 0\n0 0\n");
-    let known = "jsonpath={.items[0].status.runtimeHandlers[0].features.userNamespaces}";
-    assert_eq!(cluster.kubectl(&["get", "nodes", "-o", known]), "true");
+    let feature_path = "jsonpath={.items[0].status.runtimeHandlers[0].features.userNamespaces}";
+    assert_eq!(cluster.kubectl(&["get", "nodes", "-o", feature_path]), "true");
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
-    nothing_is_left(&cluster);
+    wait_for_cleanup(&cluster);
 }
 
 #[test]
-fn a_pod_that_outgrows_its_limits_of_the_disk_is_evicted() {
+fn pod_exceeding_ephemeral_storage_limit_is_evicted() {
     test_support::require_root!();
     let (cluster, image) = cluster();
-    let more = "    volumeMounts: [{name: data, mountPath: /data}]\n  \
+    let extra = "    volumeMounts: [{name: data, mountPath: /data}]\n  \
                 volumes: [{name: data, emptyDir: {sizeLimit: 1Mi}}]\n";
-    cluster.apply(&pod("p", &image, "Always", "head -c 3000000 /dev/zero > /data/file; exec sleep 100000", more));
+    cluster.apply(&pod("p", &image, "Always", "head -c 3000000 /dev/zero > /data/file; exec sleep 100000", extra));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/p");
     let status = ["reason", "message"].map(|field| cluster.field("pod/p", &format!(".status.{field}")));
     assert_eq!(status, ["Evicted", "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\". "]);
@@ -88,17 +88,17 @@ fn a_pod_that_outgrows_its_limits_of_the_disk_is_evicted() {
     cluster.apply(&pod("own", &image, "Always", "head -c 3000000 /dev/zero > /tmp/file; exec sleep 100000", limit));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/own");
     let status = ["reason", "message"].map(|field| cluster.field("pod/own", &format!(".status.{field}")));
-    let why = "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ";
-    assert_eq!(status, ["Evicted", why]);
+    let message = "Pod ephemeral local storage usage exceeds the total limit of containers 1Mi. ";
+    assert_eq!(status, ["Evicted", message]);
 }
 
 #[test]
-fn a_webassembly_pod_knows_its_aliases_and_one_with_unsafe_sysctls_is_not_taken() {
+fn wasm_pod_resolves_host_aliases_and_unsafe_sysctl_is_rejected() {
     let cluster = Cluster::up();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    let pod = |name: &str, more: &str| {
+    let pod = |name: &str, extra: &str| {
         format!(
-            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  {more}\n  containers:\n  \
+            "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  {extra}\n  containers:\n  \
              - {{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]}}\n"
         )
     };
@@ -106,27 +106,27 @@ fn a_webassembly_pod_knows_its_aliases_and_one_with_unsafe_sysctls_is_not_taken(
     cluster.apply(&pod("greedy", "securityContext: {sysctls: [{name: kernel.msgmax, value: '65536'}]}"));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/greedy");
     let status = ["reason", "message"].map(|field| cluster.field("pod/greedy", &format!(".status.{field}")));
-    let why = "forbidden sysctl: \"kernel.msgmax\" not allowlisted";
-    assert_eq!(status, ["SysctlForbidden".to_owned(), format!("Pod was rejected: {why}")]);
-    until_told(&cluster, &[&format!("greedy SysctlForbidden: {why}")]);
+    let message = "forbidden sysctl: \"kernel.msgmax\" not allowlisted";
+    assert_eq!(status, ["SysctlForbidden".to_owned(), format!("Pod was rejected: {message}")]);
+    cluster.wait_for_events(&[&format!("greedy SysctlForbidden: {message}")]);
 
     cluster.wait_for("condition=Ready", "pod/named");
-    let address = format!("{}:8080", cluster.field("pod/named", ".status.podIP")).parse().expect("an address");
+    let address = format!("{}:8080", cluster.field("pod/named", ".status.podIP")).parse().expect("valid address");
     assert_eq!(http::get_until_ok(address, "/resolve/foo.remote").0.body, "10.1.2.3\n");
     assert!(http::get_until_ok(address, "/cat/etc/hosts").0.body.starts_with("# Kubernetes-managed hosts file.\n"));
 }
 
 #[test]
-fn without_control_groups_only_linux_containers_are_missing() {
+fn missing_cgroups_disable_only_linux_containers() {
     test_support::require_root!();
-    for (script, why) in [
+    for (script, cause) in [
         ("umount -l /sys/fs/cgroup/* /sys/fs/cgroup 2>/dev/null", "no cgroups are mounted"),
         (
             "for place in /sys/fs/cgroup /sys/fs/cgroup/*; do mount -o remount,bind,ro $place 2>/dev/null; done",
             "Read-only",
         ),
     ] {
-        let (cluster, image) = cluster_by(|arguments| Cluster::up_after(script, arguments));
+        let (cluster, image) = cluster_with(|arguments| Cluster::up_after_script(script, arguments));
         cluster.import("probe.wasm", "coracle.local/probe:v1");
         cluster.apply(&pod("linux", &image, "Never", "true", ""));
         cluster.apply(
@@ -135,6 +135,6 @@ fn without_control_groups_only_linux_containers_are_missing() {
         cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/wasm");
         cluster.wait_for(&format!("{WAITING}.reason}}=CreateContainerError"), "pod/linux");
         let message = cluster.field("pod/linux", ".status.containerStatuses[0].state.waiting.message");
-        assert!(message.starts_with("this node cannot run Linux containers") && message.contains(why), "{message}");
+        assert!(message.starts_with("this node cannot run Linux containers") && message.contains(cause), "{message}");
     }
 }

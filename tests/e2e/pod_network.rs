@@ -1,11 +1,11 @@
-//! Pods of both kinds in one network, as a cluster has them.
+//! Linux and Wasm Pods on a shared Pod network.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use crate::{http, linux, sharing::free_port};
+use crate::{http, linux, ports::free_port};
 
 #[test]
-fn pods_of_both_kinds_are_behind_one_service_and_find_it_by_name() {
+fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
@@ -27,7 +27,7 @@ fn pods_of_both_kinds_are_behind_one_service_and_find_it_by_name() {
     ));
     cluster.wait_for("condition=Available", "deployment/linux");
     cluster.wait_for("condition=Available", "deployment/wasm");
-    // From a process, by the Service's name.
+    // From a Linux container, by Service name.
     cluster.apply(&linux::pod(
         "client",
         &image,
@@ -38,33 +38,34 @@ fn pods_of_both_kinds_are_behind_one_service_and_find_it_by_name() {
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/client");
     let seen = cluster.kubectl(&["logs", "client"]);
     assert_eq!(seen.lines().collect::<BTreeSet<_>>(), BTreeSet::from(["linux", "probe"]), "{seen}");
-    // From a guest, by the same name.
+    // From a Wasm guest, by Service name.
     let guest = cluster.kubectl(&["get", "pod", "-l", "kind=wasm", "-o", "jsonpath={.items[0].status.podIP}"]);
-    let guest: SocketAddr = format!("{guest}:8080").parse().expect("an address");
+    let guest: SocketAddr = format!("{guest}:8080").parse().expect("valid address");
     let seen: BTreeSet<String> =
-        (0..8).map(|_| http::get(guest, "/fetch/http/web/").expect("an answer").body).collect();
+        (0..8).map(|_| http::get(guest, "/fetch/http/web/").expect("get response").body).collect();
     assert_eq!(seen, BTreeSet::from(["linux\n".to_owned(), "probe\n".to_owned()]));
-    // From the node, at its own port.
-    let answer = http::get(SocketAddr::from(([127, 0, 0, 1], port)), "/").expect("an answer");
-    assert_eq!(answer.body, "linux\n");
+    // From the node, through the host port.
+    let response = http::get(SocketAddr::from(([127, 0, 0, 1], port)), "/").expect("get response");
+    assert_eq!(response.body, "linux\n");
     cluster.kubectl(&["delete", "deployment,pod", "--all", "--timeout=60s"]);
-    linux::nothing_is_left(&cluster);
+    linux::wait_for_cleanup(&cluster);
 }
 
 #[test]
-fn a_guest_and_its_sidecar_speak_over_localhost() {
+fn wasm_guest_and_linux_sidecar_share_localhost() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    // It is ready when it has reached the guest.
-    let more = "    readinessProbe: {exec: {command: [wget, -q, -O, '-', 'http://localhost:8080/']}, \
+    // The sidecar becomes ready once it reaches the guest.
+    let extra = "    readinessProbe: {exec: {command: [wget, -q, -O, '-', 'http://localhost:8080/']}, \
                 periodSeconds: 1, timeoutSeconds: 20}\n  \
                 - {name: wasm, image: 'coracle.local/probe-http:v1', ports: [{containerPort: 8080}]}\n";
     let script = "echo sidecar > /tmp/index.html; exec httpd -f -h /tmp -p 9090";
-    cluster.apply(&linux::pod("mixed", &image, "Always", script, more));
+    cluster.apply(&linux::pod("mixed", &image, "Always", script, extra));
     cluster.wait_for("condition=Ready", "pod/mixed");
-    let at: SocketAddr = format!("{}:8080", cluster.field("pod/mixed", ".status.podIP")).parse().expect("an address");
-    assert_eq!(http::get_until_ok(at, "/fetch/http/localhost:9090/").0.body, "sidecar\n");
+    let address: SocketAddr =
+        format!("{}:8080", cluster.field("pod/mixed", ".status.podIP")).parse().expect("valid address");
+    assert_eq!(http::get_until_ok(address, "/fetch/http/localhost:9090/").0.body, "sidecar\n");
     cluster.kubectl(&["delete", "pod", "mixed", "--timeout=60s"]);
-    linux::nothing_is_left(&cluster);
+    linux::wait_for_cleanup(&cluster);
 }

@@ -1,4 +1,4 @@
-//! What a Pod's fields do to a guest.
+//! Pod spec features for Wasm containers.
 
 use std::{
     io::{BufRead, BufReader},
@@ -7,12 +7,12 @@ use std::{
 
 use crate::cluster::Cluster;
 
-/// A Pod of one container that runs `probe` (see `wasm-examples/testing/probe`) with `arguments`.
-pub fn probe(name: &str, restart: &str, arguments: &[&str], more: &str) -> String {
-    let arguments = serde_json::to_string(arguments).expect("JSON");
+/// Returns a Pod whose container runs `probe` (see `wasm-examples/testing/probe`) with `arguments`.
+pub fn probe(name: &str, restart: &str, arguments: &[&str], extra: &str) -> String {
+    let arguments = serde_json::to_string(arguments).expect("valid JSON");
     format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: {restart}\n  \
-         containers:\n  - name: c\n    image: coracle.local/probe:v1\n    args: {arguments}\n{more}"
+         containers:\n  - name: c\n    image: coracle.local/probe:v1\n    args: {arguments}\n{extra}"
     )
 }
 
@@ -25,7 +25,7 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn a_command_runs_to_its_end_and_its_logs_are_kept() {
+fn logs_are_available_after_completion() {
     let cluster = cluster();
     cluster.apply(&probe("p", "Never", &["env"], "    env: [{name: GREETING, value: hello}]\n"));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
@@ -35,7 +35,7 @@ fn a_command_runs_to_its_end_and_its_logs_are_kept() {
 }
 
 #[test]
-fn exit_codes_are_told() {
+fn exit_code_is_reported() {
     let cluster = cluster();
     let p1 = probe("p", "Never", &["exit", "3"], "").replace("probe:v1", "probe-p1:v1");
     cluster.apply(&p1);
@@ -44,7 +44,7 @@ fn exit_codes_are_told() {
 }
 
 #[test]
-fn one_that_takes_too_much_memory_is_killed_alone() {
+fn oom_kill_affects_only_the_offending_container() {
     let cluster = cluster();
     let limit = "    resources: {limits: {memory: 32Mi}}\n";
     let http = "apiVersion: v1\nkind: Pod\nmetadata: {name: quiet}\nspec:\n  containers:\n  - name: c\n    \
@@ -60,35 +60,35 @@ fn one_that_takes_too_much_memory_is_killed_alone() {
 }
 
 #[test]
-fn logs_are_followed_while_they_are_written() {
+fn logs_can_be_followed() {
     let cluster = cluster();
     let pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: p}\nspec:\n  containers:\n  - name: c\n    \
                image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n";
     cluster.apply(pod);
     cluster.wait_for("condition=Ready", "pod/p");
     let mut following =
-        cluster.kubectl_command(&["logs", "-f", "p"]).stdout(Stdio::piped()).spawn().expect("kubectl runs");
-    let mut lines = BufReader::new(following.stdout.take().expect("piped")).lines();
-    let address = format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("an address");
+        cluster.kubectl_command(&["logs", "-f", "p"]).stdout(Stdio::piped()).spawn().expect("run kubectl");
+    let mut lines = BufReader::new(following.stdout.take().expect("stdio is piped")).lines();
+    let address = format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("valid address");
     for word in ["one", "two"] {
         crate::http::get_until_ok(address, &format!("/log/{word}"));
-        assert_eq!(lines.next().expect("a line").expect("text"), word);
+        assert_eq!(lines.next().expect("read line").expect("valid string"), word);
     }
-    following.kill().expect("killed");
-    following.wait().expect("reaped");
+    following.kill().expect("kill process");
+    following.wait().expect("wait for process");
 }
 
 #[test]
-fn config_maps_and_secrets_are_files_and_variables() {
+fn config_maps_and_secrets_work_as_volumes_and_env_vars() {
     let cluster = cluster();
     cluster.kubectl(&["create", "configmap", "settings", "--from-literal=color=green"]);
     cluster.kubectl(&["create", "secret", "generic", "keys", "--from-literal=key=hidden"]);
-    let more = "    env:\n    - {name: COLOR, valueFrom: {configMapKeyRef: {name: settings, key: color}}}\n    \
+    let extra = "    env:\n    - {name: COLOR, valueFrom: {configMapKeyRef: {name: settings, key: color}}}\n    \
                 - {name: KEY, valueFrom: {secretKeyRef: {name: keys, key: key}}}\n    \
                 volumeMounts: [{name: v, mountPath: /settings, readOnly: true}]\n  \
                 volumes: [{name: v, configMap: {name: settings}}]\n";
-    cluster.apply(&probe("file", "Never", &["cat", "/settings/color"], more));
-    cluster.apply(&probe("variable", "Never", &["env"], more));
+    cluster.apply(&probe("file", "Never", &["cat", "/settings/color"], extra));
+    cluster.apply(&probe("variable", "Never", &["env"], extra));
     for (pod, expected) in [("file", "green"), ("variable", "hidden")] {
         cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{pod}"));
         let logs = cluster.kubectl(&["logs", pod]);
@@ -97,30 +97,30 @@ fn config_maps_and_secrets_are_files_and_variables() {
 }
 
 #[test]
-fn what_is_claimed_outlives_its_pod() {
+fn persistent_volume_outlives_its_pod() {
     let cluster = cluster();
-    let folder = cluster.data().join("claimed");
-    std::fs::create_dir(&folder).expect("a folder");
-    let of = "accessModes: [ReadWriteOnce], storageClassName: ''";
+    let dir = cluster.data().join("claimed");
+    std::fs::create_dir(&dir).expect("create directory");
+    let access = "accessModes: [ReadWriteOnce], storageClassName: ''";
     cluster.apply(&format!(
         "apiVersion: v1\nkind: PersistentVolume\nmetadata: {{name: v}}\n\
-         spec: {{capacity: {{storage: 1Mi}}, hostPath: {{path: '{}'}}, {of}}}\n---\n\
+         spec: {{capacity: {{storage: 1Mi}}, hostPath: {{path: '{}'}}, {access}}}\n---\n\
          apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: c}}\n\
-         spec: {{resources: {{requests: {{storage: 1Mi}}}}, {of}}}\n",
-        folder.display()
+         spec: {{resources: {{requests: {{storage: 1Mi}}}}, {access}}}\n",
+        dir.display()
     ));
-    let more = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
+    let extra = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
                 volumes: [{name: d, persistentVolumeClaim: {claimName: c}}]\n";
-    cluster.apply(&probe("writes", "Never", &["write", "/data/x", "kept"], more));
+    cluster.apply(&probe("writes", "Never", &["write", "/data/x", "kept"], extra));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/writes");
     cluster.kubectl(&["delete", "pod", "writes", "--timeout=60s"]);
-    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], more));
+    cluster.apply(&probe("reads", "Never", &["cat", "/data/x"], extra));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/reads");
     assert!(cluster.kubectl(&["logs", "reads"]).contains("kept"));
 }
 
 #[test]
-fn what_cannot_be_honoured_is_said() {
+fn unsupported_security_context_is_reported() {
     let cluster = cluster();
     cluster.apply(&probe("p", "Never", &["env"], "    securityContext: {privileged: true}\n"));
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", "pod/p");
@@ -129,7 +129,7 @@ fn what_cannot_be_honoured_is_said() {
 }
 
 #[test]
-fn a_job_runs_to_completion() {
+fn job_runs_to_completion() {
     let cluster = cluster();
     cluster.apply(
         "apiVersion: batch/v1\nkind: Job\nmetadata: {name: j}\nspec:\n  completions: 3\n  parallelism: 2\n  \
@@ -140,15 +140,15 @@ fn a_job_runs_to_completion() {
     assert_eq!(cluster.field("job/j", ".status.succeeded"), "3");
 }
 
-/// Processor time of a process so far, in clock ticks (hundredths of a second on Linux).
-fn ticks(pid: u32) -> u64 {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("it runs");
-    let after_name = stat.rsplit_once(')').expect("a command's name").1;
-    after_name.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().expect("a number")).sum()
+/// Returns the CPU time of a process in clock ticks (10 ms on Linux).
+fn cpu_ticks(pid: u32) -> u64 {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).expect("read process stat");
+    let after_name = stat.rsplit_once(')').expect("stat has a command name").1;
+    after_name.split_whitespace().skip(11).take(2).map(|field| field.parse::<u64>().expect("valid number")).sum()
 }
 
 #[test]
-fn busy_loops_keep_to_their_processor_limits() {
+fn cpu_limits_throttle_busy_loops() {
     let cluster = cluster();
     let limit = "    resources: {limits: {cpu: 100m}}\n";
     for name in ["one", "two"] {
@@ -159,38 +159,19 @@ fn busy_loops_keep_to_their_processor_limits() {
     }
     let pid = cluster.runtime_pid();
     let measure = || {
-        let (before, started) = (ticks(pid), std::time::Instant::now());
-        // This is a measurement over a span of time, and not a wait for something.
+        let (before, started) = (cpu_ticks(pid), std::time::Instant::now());
+        // This sleep is the measurement window.
         std::thread::sleep(std::time::Duration::from_secs(3));
-        (ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64()
+        (cpu_ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64()
     };
-    // What a machine that stalls has not given is not made up for.
-    let cores = std::iter::repeat_with(measure).take(3).find(|cores| *cores >= 0.1).expect("the loops get their share");
+    // CPU time lost to a stalled host is not made up later, so allow three attempts.
+    let cores =
+        std::iter::repeat_with(measure).take(3).find(|cores| *cores >= 0.1).expect("the loops use at least 0.1 cores");
     assert!(cores < 0.3, "two loops of 0.1 cores each used {cores:.2} cores");
 }
 
-/// Waits until all these events have been told, each as `POD REASON: MESSAGE` or a part of that.
-pub fn until_told(cluster: &Cluster, events: &[&str]) {
-    let mut missing = events.to_vec();
-    let template = "jsonpath={.involvedObject.name} {.reason}: {.message}{\"\\n\"}";
-    // They are written behind what they tell of.
-    let mut watching = cluster
-        .kubectl_command(&["get", "events", "--watch", "--request-timeout=60s", "-o", template])
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("kubectl runs");
-    let mut lines = BufReader::new(watching.stdout.take().expect("piped")).lines().map_while(Result::ok);
-    while !missing.is_empty() {
-        let Some(line) = lines.next() else { break };
-        missing.retain(|event| !line.contains(event));
-    }
-    watching.kill().expect("killed");
-    watching.wait().expect("reaped");
-    assert!(missing.is_empty(), "never told: {missing:?}");
-}
-
 #[test]
-fn probes_decide_what_is_ready_and_what_is_restarted() {
+fn probes_control_readiness_and_restarts() {
     let cluster = cluster();
     let pod = |name: &str, probes: &str| {
         format!(
@@ -208,14 +189,11 @@ fn probes_decide_what_is_ready_and_what_is_restarted() {
     cluster.wait_for("condition=Ready", "pod/ready");
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/dead");
     assert_eq!(cluster.field("pod/unready", ".status.containerStatuses[0].ready"), "false");
-    until_told(
-        &cluster,
-        &[
-            "Unhealthy: Readiness probe failed: HTTP probe failed with statuscode: 503",
-            "Unhealthy: Liveness probe failed: HTTP probe failed with statuscode: 500",
-            "Killing: Container c failed liveness probe, will be restarted",
-        ],
-    );
+    cluster.wait_for_events(&[
+        "Unhealthy: Readiness probe failed: HTTP probe failed with statuscode: 503",
+        "Unhealthy: Liveness probe failed: HTTP probe failed with statuscode: 500",
+        "Killing: Container c failed liveness probe, will be restarted",
+    ]);
 }
 
 #[test]
@@ -233,9 +211,9 @@ fn init_containers_and_a_shared_volume_work() {
 }
 
 #[test]
-fn an_image_that_is_nowhere_is_backed_off_from() {
+fn missing_image_causes_pull_backoff() {
     let cluster = cluster();
     cluster.apply(&probe("p", "Never", &["env"], "").replace("coracle.local/probe:v1", "127.0.0.1:1/nothing:v1"));
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=ImagePullBackOff", "pod/p");
-    until_told(&cluster, &["Failed to pull image \"127.0.0.1:1/nothing:v1\""]);
+    cluster.wait_for_events(&["Failed to pull image \"127.0.0.1:1/nothing:v1\""]);
 }

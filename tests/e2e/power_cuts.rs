@@ -1,5 +1,5 @@
-//! The power of a server's disk goes, also while it starts for the first time: it starts again by itself, as who it was, with
-//! all that it acknowledged. `tests/power-cuts` does the same to the store alone, and more of both.
+//! Simulated power loss on a server's disk, including during its first start. The server must restart unattended, with
+//! its identity and all acknowledged writes. `tests/power-cuts` runs longer versions and also tests the store alone.
 
 use std::env;
 
@@ -7,25 +7,26 @@ use power_cuts::{process, server};
 
 use crate::cluster::{coracle, kubectl_path};
 
-const INSIDE: &str = "power_cuts::some_cuts";
+const CHILD_TEST: &str = "power_cuts::power_cuts_in_namespaces";
 
 #[test]
-fn a_server_starts_again_by_itself_after_every_power_cut() {
+fn server_recovers_from_every_power_cut() {
     if let Some(obstacle) = process::obstacle() {
         test_support::skip!("{obstacle}");
     }
-    // Where file systems can be mounted, in this test binary once more.
-    let arguments = ["--exact", INSIDE, "--ignored", "--nocapture", "--test-threads=1"];
-    let output = process::command(arguments.map(Into::into)).expect("it is found").output().expect("unshare runs");
+    // Re-execute this test binary in namespaces where it can mount file systems.
+    let arguments = ["--exact", CHILD_TEST, "--ignored", "--nocapture", "--test-threads=1"];
+    let output =
+        process::command(arguments.map(Into::into)).expect("locate test binary").output().expect("run unshare");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     assert!(output.status.success(), "{}{}", text(&output.stdout), text(&output.stderr));
 }
 
 #[test]
-#[ignore = "a part of the test above"]
-fn some_cuts() {
-    assert!(process::inside(), "the test above runs this");
-    let seed = env::var("POWER_CUTS_SEED").map_or(20_261_201, |seed| seed.parse().expect("a number"));
+#[ignore = "child process of the test above"]
+fn power_cuts_in_namespaces() {
+    assert!(process::inside(), "must be run by the test above");
+    let seed = env::var("POWER_CUTS_SEED").map_or(20_261_201, |seed| seed.parse().expect("valid number"));
     let coracle = coracle().get_program().into();
     let plan = server::Plan { seed, life: 0, cuts: 6, coracle, kubectl: kubectl_path() };
     let tally = server::live(&plan).unwrap_or_else(|failure| panic!("{failure}"));

@@ -1,41 +1,38 @@
-//! A node that has too little of something: what it says, whom it takes, and who has to go. Thresholds that no machine can
-//! satisfy stand for a machine that is full.
-
-use std::time::Instant;
+//! Node-pressure conditions, admission and eviction. Thresholds that no host can satisfy simulate exhausted resources.
 
 use serde_json::Value;
 
-use crate::cluster::{Cluster, DEADLINE, coracle};
+use crate::cluster::{Cluster, coracle};
 
-fn pod(name: &str, more: &str) -> String {
+fn pod(name: &str, extra: &str) -> String {
     format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  terminationGracePeriodSeconds: 1\n  containers:\n  \
-         - {{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]{more}\n"
+         - {{name: c, image: 'coracle.local/probe-http:v1', ports: [{{containerPort: 8080}}]{extra}\n"
     )
 }
 
-fn ended(cluster: &Cluster, name: &str) -> [String; 2] {
+fn wait_for_failure(cluster: &Cluster, name: &str) -> [String; 2] {
     cluster.wait_for("jsonpath={.status.phase}=Failed", &format!("pod/{name}"));
     ["reason", "message"].map(|field| cluster.field(&format!("pod/{name}"), &format!(".status.{field}")))
 }
 
 #[test]
-fn a_node_short_of_memory_says_so_and_takes_and_keeps_only_some_pods() {
+fn memory_pressure_taints_node_and_rejects_or_evicts_pods() {
     let grace = "--eviction-soft-grace-period=memory.available=1s";
     let cluster = Cluster::up_with(&["--eviction-soft=memory.available<1000Ti", grace]);
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.wait_for("condition=MemoryPressure", "node/node");
     cluster.wait_for("jsonpath={.spec.taints[0].key}=node.kubernetes.io/memory-pressure", "node/node");
-    let why = cluster.field("node/node", ".status.conditions[?(@.type==\"MemoryPressure\")].reason");
-    assert_eq!(why, "KubeletHasInsufficientMemory");
+    let reason = cluster.field("node/node", ".status.conditions[?(@.type==\"MemoryPressure\")].reason");
+    assert_eq!(reason, "KubeletHasInsufficientMemory");
 
-    // Past the scheduler, which would let it wait.
+    // Bypass the scheduler, which would leave the Pod pending.
     cluster.apply(&pod("plain", "}\n  nodeName: node"));
-    let why = "Pod was rejected: The node had condition: [MemoryPressure]. ";
-    assert_eq!(ended(&cluster, "plain"), ["Evicted", why]);
+    let message = "Pod was rejected: The node had condition: [MemoryPressure]. ";
+    assert_eq!(wait_for_failure(&cluster, "plain"), ["Evicted", message]);
 
     cluster.apply(&pod("promised", ", resources: {requests: {memory: 1Mi}}}\n  nodeName: node"));
-    let [reason, message] = ended(&cluster, "promised");
+    let [reason, message] = wait_for_failure(&cluster, "promised");
     let low = "The node was low on resource: memory. Threshold quantity: 1000Ti, available: ";
     assert!(reason == "Evicted" && message.starts_with(low), "{reason}: {message}");
     let condition = cluster.field("pod/promised", ".status.conditions[?(@.type==\"DisruptionTarget\")].reason");
@@ -43,24 +40,26 @@ fn a_node_short_of_memory_says_so_and_takes_and_keeps_only_some_pods() {
 }
 
 #[test]
-fn a_node_short_of_disk_takes_no_pods_and_removes_images_that_nobody_uses() {
+fn disk_pressure_rejects_pods_and_removes_unused_images() {
     let cluster = Cluster::up_with(&["--eviction-hard=imagefs.available<1000Ti", "--image-minimum-gc-age=0"]);
     cluster.import("probe.wasm", "coracle.local/probe-http:v1");
-    // The first one has no name any more; this one could not be fetched again, and stays.
+    // This untags the first image. The tagged one is kept because it could not be pulled again.
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    let begun = Instant::now();
-    let names = loop {
+    let names = cluster.poll(|| {
         let mut list = coracle();
         let list =
-            list.args(["image", "list", "-o", "json", "--data-dir"]).arg(cluster.data()).output().expect("it runs");
-        let images: Vec<Value> = serde_json::from_slice(&list.stdout).expect("a list");
-        if let [image] = images.as_slice() {
-            break image["names"].clone();
+            list.args(["image", "list", "-o", "json", "--data-dir"]).arg(cluster.data()).output().expect("run command");
+        let images: Vec<Value> = serde_json::from_slice(&list.stdout).expect("JSON array");
+        match images.as_slice() {
+            [image] => Ok(image["names"].clone()),
+            _ => Err(format!("expected one image, got {images:?}")),
         }
-        assert!(begun.elapsed() < DEADLINE, "{images:?}{}", cluster.last_logs());
-    };
+    });
     assert_eq!(names, serde_json::json!(["coracle.local/probe-http:v1"]));
     cluster.wait_for("condition=DiskPressure", "node/node");
     cluster.apply(&pod("p", ", resources: {requests: {memory: 1Mi}}}\n  nodeName: node"));
-    assert_eq!(ended(&cluster, "p"), ["Evicted", "Pod was rejected: The node had condition: [DiskPressure]. "]);
+    assert_eq!(
+        wait_for_failure(&cluster, "p"),
+        ["Evicted", "Pod was rejected: The node had condition: [DiskPressure]. "]
+    );
 }

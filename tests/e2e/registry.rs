@@ -1,4 +1,4 @@
-//! A registry on loopback that has one Linux image: Debian's busybox, under all its names.
+//! A test registry that serves one Linux image, built from the host's busybox, under several tags.
 
 use std::{net::Ipv4Addr, ops::Deref, os::unix::fs::symlink, path::Path, process::Command};
 
@@ -7,14 +7,14 @@ use test_support::FakeRegistry;
 
 const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const BUSYBOX: &str = "/bin/busybox";
-/// What the image runs, by its tag: entry point and command.
+/// Tag, entrypoint and command of each variant of the image.
 const TAGS: [(&str, &[&str], &[&str]); 3] = [
     ("v1", &[], &["/bin/sh"]),
     ("echo", &["echo", "entrypoint"], &["default", "arguments"]),
     ("pause", &["/bin/sleep", "infinity"], &[]),
 ];
 
-/// The registry; it serves until the test program ends.
+/// A [`FakeRegistry`] preloaded with the busybox image.
 pub struct Registry(FakeRegistry);
 
 impl Deref for Registry {
@@ -26,12 +26,12 @@ impl Deref for Registry {
 }
 
 impl Registry {
-    /// Starts it.
+    /// Starts the registry on loopback.
     pub fn start() -> Self {
         Self::start_at(Ipv4Addr::LOCALHOST)
     }
 
-    /// Starts it at an address that other machines reach.
+    /// Starts the registry on `address`, for access from simulated hosts.
     pub fn start_at(address: Ipv4Addr) -> Self {
         let registry = FakeRegistry::start_at(address);
         let add = |kind: &str, content: Vec<u8>| {
@@ -59,32 +59,32 @@ impl Registry {
         Self(registry)
     }
 
-    /// The image's name.
+    /// Returns the reference of the `v1` busybox image.
     pub fn image(&self) -> String {
         format!("{}/busybox:v1", self.host())
     }
 }
 
-/// How content is called by what it is.
+/// Returns the OCI digest of `content`.
 pub fn digest(content: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(content)))
 }
 
-/// A root file system with one program.
+/// Builds a root file system layer with busybox and a symlink for each applet.
 fn layer() -> Vec<u8> {
     assert!(Path::new(BUSYBOX).exists(), "{BUSYBOX} is missing: `scripts/setup.sh test` installs it");
-    let folder = tempfile::tempdir().expect("a folder");
-    let bin = folder.path().join("bin");
-    std::fs::create_dir(&bin).expect("a folder");
-    std::fs::create_dir(folder.path().join("tmp")).expect("a folder");
-    std::fs::copy(BUSYBOX, bin.join("busybox")).expect("a program");
-    let names = Command::new(BUSYBOX).arg("--list").output().expect("it runs").stdout;
-    let names = String::from_utf8(names).expect("text");
+    let dir = tempfile::tempdir().expect("create directory");
+    let bin = dir.path().join("bin");
+    std::fs::create_dir(&bin).expect("create directory");
+    std::fs::create_dir(dir.path().join("tmp")).expect("create directory");
+    std::fs::copy(BUSYBOX, bin.join("busybox")).expect("copy busybox");
+    let names = Command::new(BUSYBOX).arg("--list").output().expect("run command").stdout;
+    let names = String::from_utf8(names).expect("valid string");
     for name in names.lines().filter(|name| *name != "busybox") {
-        symlink("busybox", bin.join(name)).expect("a link");
+        symlink("busybox", bin.join(name)).expect("create symlink");
     }
     let mut layer = tar::Builder::new(Vec::new());
     layer.follow_symlinks(false);
-    layer.append_dir_all(".", folder.path()).expect("archived");
-    layer.into_inner().expect("an archive")
+    layer.append_dir_all(".", dir.path()).expect("append to archive");
+    layer.into_inner().expect("finish archive")
 }

@@ -6,10 +6,7 @@ use std::{
     thread,
 };
 
-use crate::{
-    cluster::{Cluster, DEADLINE},
-    http,
-};
+use crate::{cluster::Cluster, http, poll::TIMEOUT};
 
 const MANIFEST: &str = "
 apiVersion: v1
@@ -34,7 +31,7 @@ const BAD_REQUESTS: [(&str, u64); 4] = [
 
 fn send_bad_request(address: SocketAddr, (request, read_limit): (&str, u64)) {
     let mut stream = TcpStream::connect(address).expect("a connection");
-    stream.set_read_timeout(Some(DEADLINE)).expect("a timeout");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a timeout");
     stream.write_all(request.as_bytes()).expect("a request");
     // A reset is as good as a response.
     let _ = stream.take(read_limit).read_to_end(&mut Vec::new());

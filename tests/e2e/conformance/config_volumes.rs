@@ -1,15 +1,15 @@
-//! Volumes of ConfigMaps and Secrets, by themselves and projected.
+//! ConfigMap and Secret volumes, plain and projected.
 
 use super::{
-    asked::{Asked, ask},
-    list::Rows,
+    check_pod::{CheckPod, check},
+    checklist::Checklist,
 };
 use crate::{cluster::Cluster, linux};
 
-/// A volume's source, from which files it has where, and their mode.
+/// Renders a volume source from its `items` and `defaultMode` YAML fragments.
 type Volume = fn(&str, &str) -> String;
 
-/// What Kubernetes' tests call a source, the volumes here, what makes one, and how they spell "mode".
+/// Per source: upstream test name prefix, volume name prefix, renderer, and the upstream spelling of "mode".
 const SOURCES: [(&str, &str, Volume, &str); 4] = [
     ("ConfigMap", "map", |items, mode| format!("configMap: {{name: settings{items}{mode}}}"), "mode"),
     ("Secrets", "secret", |items, mode| format!("secret: {{secretName: settings{items}{mode}}}"), "Mode"),
@@ -27,7 +27,7 @@ const SOURCES: [(&str, &str, Volume, &str); 4] = [
     ),
 ];
 
-/// The volumes of each source: which of its files are where, and their mode; 256 is 0400.
+/// Volumes created for each source: name suffix, `items` and `defaultMode`. 256 is 0400.
 const VARIANTS: [(&str, &str, &str); 4] = [
     ("plain", "", ""),
     ("strict", "", ", defaultMode: 256"),
@@ -47,8 +47,8 @@ const OBJECTS: &str = "\
 {apiVersion: v1, kind: ConfigMap, metadata: {name: binary}, data: {text: words}, binaryData: {bytes: 3sr+utD+/w==}}
 ";
 
-/// A `volumes` field, and the `volumeMounts` of them all, each below `/` by its name.
-fn mounted(volumes: &[(String, String)]) -> (String, String) {
+/// Returns the `volumes` and `volumeMounts` fields that mount each volume at `/NAME`.
+fn volume_fields(volumes: &[(String, String)]) -> (String, String) {
     let list = |item: fn(&(String, String)) -> String| volumes.iter().map(item).collect::<Vec<_>>().join(", ");
     (
         format!("volumes: [{}]", list(|(name, source)| format!("{{name: {name}, {source}}}"))),
@@ -57,39 +57,39 @@ fn mounted(volumes: &[(String, String)]) -> (String, String) {
 }
 
 #[test]
-fn files_have_their_content_their_place_and_their_mode() {
+fn files_have_expected_content_path_and_mode() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("config_volumes::files_have_their_content_their_place_and_their_mode");
+    let mut checklist = Checklist::for_test("config_volumes::files_have_expected_content_path_and_mode");
     cluster.apply(OBJECTS);
-    let (mut volumes, mut asked, mut asked_others) = (Vec::new(), Vec::new(), Vec::new());
-    for (source, folder, volume, mode) in SOURCES {
+    let (mut volumes, mut checks, mut non_root_checks) = (Vec::new(), Vec::new(), Vec::new());
+    for (source, prefix, volume, mode) in SOURCES {
         for (variant, items, mode) in VARIANTS {
-            volumes.push((format!("{folder}-{variant}"), volume(items, mode)));
+            volumes.push((format!("{prefix}-{variant}"), volume(items, mode)));
         }
         let from = format!("{source} should be consumable from pods in volume");
         let pod = if mode == "mode" { "the same pod" } else { "a pod" };
-        asked.extend([
-            ask(&from, format!("file /{folder}-plain/data-1"), "value-1 644"),
-            ask(format!("{from} with defaultMode set"), format!("file /{folder}-strict/data-1"), "value-1 400"),
-            ask(format!("{from} with mappings"), format!("file /{folder}-mapped/path/to/data-2"), "value-2 644"),
-            ask(
+        checks.extend([
+            check(&from, format!("file /{prefix}-plain/data-1"), "value-1 644"),
+            check(format!("{from} with defaultMode set"), format!("file /{prefix}-strict/data-1"), "value-1 400"),
+            check(format!("{from} with mappings"), format!("file /{prefix}-mapped/path/to/data-2"), "value-2 644"),
+            check(
                 format!("{from} with mappings and Item {mode} set"),
-                format!("file /{folder}-item/path/to/data-2"),
+                format!("file /{prefix}-item/path/to/data-2"),
                 "value-2 400",
             ),
-            ask(
+            check(
                 format!("{source} should be consumable in multiple volumes in {pod}"),
-                format!("cat /{folder}-plain/data-1 /{folder}-strict/data-1"),
+                format!("cat /{prefix}-plain/data-1 /{prefix}-strict/data-1"),
                 "value-1value-1",
             ),
         ]);
         if mode == "mode" {
-            asked_others.extend([
-                ask(format!("{from} as non-root"), format!("id -u; file /{folder}-plain/data-1"), "1000 value-1 644"),
-                ask(
+            non_root_checks.extend([
+                check(format!("{from} as non-root"), format!("id -u; file /{prefix}-plain/data-1"), "1000 value-1 644"),
+                check(
                     format!("{from} with mappings as non-root"),
-                    format!("id -u; file /{folder}-mapped/path/to/data-2"),
+                    format!("id -u; file /{prefix}-mapped/path/to/data-2"),
                     "1000 value-2 644",
                 ),
             ]);
@@ -99,113 +99,116 @@ fn files_have_their_content_their_place_and_their_mode() {
     volumes.push(("image".to_owned(), format!("image: {{reference: '{image}', pullPolicy: Always}}")));
     let namespaces = "Secrets should be able to mount in a volume regardless of a different secret existing with same name \
                       in different namespace";
-    asked.extend([
-        ask(
+    checks.extend([
+        check(
             "ConfigMap binary data should be reflected in volume",
             "cat /binary/text; echo; xxd -p /binary/bytes",
             "words decafebad0feff",
         ),
-        ask(namespaces, "file /secret-plain/data-1", "value-1 644"),
-        ask(
+        check(namespaces, "file /secret-plain/data-1", "value-1 644"),
+        check(
             "ImageVolume should succeed with pod and pull policy of Always",
             "ls /image/bin/busybox",
             "/image/bin/busybox",
         ),
     ]);
-    let (volumes, mounts) = mounted(&volumes);
+    let (volumes, mounts) = volume_fields(&volumes);
     let user = format!("{mounts}, securityContext: {{runAsUser: 1000}}");
     let guest = "[cat, /map-plain/data-1, /secret-plain/data-1, /projected-map-mapped/path/to/data-2]";
-    let guest = ask("ConfigMap should be consumable from pods in volume", guest, "value-1value-1value-2");
-    let pod = Asked::new("files", volumes).guest(&mounts, guest).container(mounts, asked).container(user, asked_others);
+    let guest = check("ConfigMap should be consumable from pods in volume", guest, "value-1value-1value-2");
+    let pod = CheckPod::new("files", volumes)
+        .guest(&mounts, guest)
+        .container(mounts, checks)
+        .container(user, non_root_checks);
     pod.start(&cluster, &image);
 
-    // 288 is 0440: only the group lets this user in.
-    let group = SOURCES.map(|(source, folder, volume, _)| (source, folder, volume("", ", defaultMode: 288")));
+    // 288 is 0440, so this user can read the file only through `fsGroup`.
+    let group = SOURCES.map(|(source, prefix, volume, _)| (source, prefix, volume("", ", defaultMode: 288")));
     let group = group.into_iter().filter(|(source, ..)| source.to_lowercase().contains("secret"));
-    let (volumes, asked): (Vec<_>, Vec<_>) = group
-        .map(|(source, folder, volume)| {
-            let row = format!(
+    let (volumes, checks): (Vec<_>, Vec<_>) = group
+        .map(|(source, prefix, volume)| {
+            let case = format!(
                 "{source} should be consumable from pods in volume as non-root with defaultMode and fsGroup set"
             );
-            let asked =
-                ask(row, format!("file /{folder}/data-1; stat -Lc '%u %g' /{folder}/data-1"), "value-1 440 0 1001");
-            ((folder.to_owned(), volume), asked)
+            let checks =
+                check(case, format!("file /{prefix}/data-1; stat -Lc '%u %g' /{prefix}/data-1"), "value-1 440 0 1001");
+            ((prefix.to_owned(), volume), checks)
         })
         .unzip();
-    let (volumes, mounts) = mounted(&volumes);
+    let (volumes, mounts) = volume_fields(&volumes);
     let user = "securityContext: {runAsUser: 1000, fsGroup: 1001}";
-    let grouped = Asked::new("grouped", format!("{user}\n  {volumes}")).container(mounts, asked);
+    let grouped = CheckPod::new("grouped", format!("{user}\n  {volumes}")).container(mounts, checks);
     grouped.start(&cluster, &image);
-    grouped.hear(&cluster, &mut rows);
-    pod.hear(&cluster, &mut rows);
+    grouped.verify(&cluster, &mut checklist);
+    pod.verify(&cluster, &mut checklist);
 
-    for (kind, row) in [("configmap", "ConfigMap"), ("secret", "Secrets")] {
-        let row = format!("{row} should be immutable if `immutable` field is set");
-        rows.show(&row, what_can_be_changed(&cluster, kind), "data immutable labels");
+    for (kind, case) in [("configmap", "ConfigMap"), ("secret", "Secrets")] {
+        let case = format!("{case} should be immutable if `immutable` field is set");
+        checklist.record(&case, accepted_patches(&cluster, kind), "data immutable labels");
     }
-    rows.end();
+    checklist.finish();
 }
 
-/// Which of some changes to an object are taken, one after the other.
-fn what_can_be_changed(cluster: &Cluster, kind: &str) -> String {
-    let changes = [
+/// Applies a sequence of patches to the object and returns the names of those that were accepted.
+fn accepted_patches(cluster: &Cluster, kind: &str) -> String {
+    let pod_updates = [
         ("data", r#"{"data": {"data-1": "bW9yZQ=="}}"#),
         ("immutable", r#"{"immutable": true}"#),
         ("data again", r#"{"data": {"data-1": "bGVzcw=="}}"#),
         ("mutable", r#"{"immutable": false}"#),
         ("labels", r#"{"metadata": {"labels": {"a": "b"}}}"#),
     ];
-    let taken = changes
+    let accepted = pod_updates
         .into_iter()
         .filter(|(_, patch)| cluster.try_kubectl(&["patch", kind, "settings", "-p", patch]).status.success());
-    let taken: Vec<_> = taken.map(|(what, _)| what).collect();
+    let accepted: Vec<_> = accepted.map(|(what, _)| what).collect();
     cluster.kubectl(&["delete", kind, "settings"]);
-    taken.join(" ")
+    accepted.join(" ")
 }
 
 #[test]
-fn changes_arrive_in_a_pod_that_runs() {
+fn updates_propagate_to_running_pod() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("config_volumes::changes_arrive_in_a_pod_that_runs");
+    let mut checklist = Checklist::for_test("config_volumes::updates_propagate_to_running_pod");
     let objects = |value: &str, names: &[&str]| {
         let object = |(kind, name): (&str, &&str)| {
             format!("{{apiVersion: v1, kind: {kind}, metadata: {{name: {name}}}, data: {{word: {value}}}}}\n---\n")
         };
         names.iter().flat_map(|name| [("ConfigMap", name), ("Secret", name)]).map(object).collect::<String>()
     };
-    // Both kinds take it: it is base64 of something.
+    // Valid base64, so the same value works in a ConfigMap and a Secret.
     let (first, second) = ("b25l", "dHdv");
     cluster.apply(&objects(first, &["changes", "goes"]));
     let (mut volumes, mut pods) = (Vec::new(), Vec::new());
-    for (source, folder, volume, mode) in SOURCES {
+    for (source, prefix, volume, mode) in SOURCES {
         let (first, second) = if mode == "mode" { (first, second) } else { ("one", "two") };
         let volume = |name: &str| volume(", optional: true", "").replace("settings", name);
-        volumes.extend(["changes", "goes", "comes"].map(|name| (format!("{folder}-{name}"), volume(name))));
+        volumes.extend(["changes", "goes", "comes"].map(|name| (format!("{prefix}-{name}"), volume(name))));
         let optional = format!(
-            "cat /{folder}-changes/word /{folder}-goes/word; ls /{folder}-comes; touch /tmp/read; \
-             until grep -q {second} /{folder}-changes/word; do sleep 0.1; done; \
-             until [ -e /{folder}-comes/word ]; do sleep 0.1; done; cat /{folder}-comes/word; \
-             while [ -e /{folder}-goes/word ]; do sleep 0.1; done; echo; ls /{folder}-goes"
+            "cat /{prefix}-changes/word /{prefix}-goes/word; ls /{prefix}-comes; touch /tmp/read; \
+             until grep -q {second} /{prefix}-changes/word; do sleep 0.1; done; \
+             until [ -e /{prefix}-comes/word ]; do sleep 0.1; done; cat /{prefix}-comes/word; \
+             while [ -e /{prefix}-goes/word ]; do sleep 0.1; done; echo; ls /{prefix}-goes"
         );
-        let mut asked = vec![ask(
+        let mut checks = vec![check(
             format!("{source} optional updates should be reflected in volume"),
             optional,
             format!("{first}{first}{second}"),
         )];
         if mode == "mode" {
-            let row = format!("{source} updates should be reflected in volume");
-            asked.push(ask(row, format!("cat /{folder}-changes/word"), second));
+            let case = format!("{source} updates should be reflected in volume");
+            checks.push(check(case, format!("cat /{prefix}-changes/word"), second));
         }
-        pods.push(asked);
+        pods.push(checks);
     }
-    let (volumes, mounts) = mounted(&volumes);
+    let (volumes, mounts) = volume_fields(&volumes);
     let fields = format!("{mounts}, readinessProbe: {{exec: {{command: [test, -e, /tmp/read]}}, periodSeconds: 1}}");
-    let pod = pods.into_iter().fold(Asked::new("changes", volumes), |pod, asked| pod.container(&fields, asked));
+    let pod = pods.into_iter().fold(CheckPod::new("changes", volumes), |pod, checks| pod.container(&fields, checks));
     pod.start(&cluster, &image);
     cluster.wait_for("condition=Ready", "pod/changes");
     cluster.apply(&objects(second, &["changes", "comes"]));
     cluster.kubectl(&["delete", "configmap/goes", "secret/goes"]);
-    pod.hear(&cluster, &mut rows);
-    rows.end();
+    pod.verify(&cluster, &mut checklist);
+    checklist.finish();
 }

@@ -1,12 +1,12 @@
-//! Volumes of what a Pod knows about itself, by themselves and projected.
+//! Downward API volumes, plain and projected.
 
 use super::{
-    asked::{Asked, ask},
-    list::Rows,
+    check_pod::{CheckPod, check},
+    checklist::Checklist,
 };
 use crate::linux;
 
-/// What is in each volume. The first container has limits, the second has none.
+/// The items of every volume. Container `c0` has resource limits and `c1` has none.
 const ITEMS: &str = "items: [\
 {path: name, fieldRef: {fieldPath: metadata.name}}, {path: strict, mode: 256, fieldRef: {fieldPath: metadata.name}}, \
 {path: labels, fieldRef: {fieldPath: metadata.labels}}, {path: notes, fieldRef: {fieldPath: metadata.annotations}}, \
@@ -18,10 +18,10 @@ const ITEMS: &str = "items: [\
 {path: memory-default, resourceFieldRef: {containerName: c1, resource: limits.memory, divisor: 1Ki}}]";
 
 #[test]
-fn a_pods_own_fields_are_files_that_follow_them() {
+fn pod_fields_are_projected_and_updated() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("downward_volumes::a_pods_own_fields_are_files_that_follow_them");
+    let mut checklist = Checklist::for_test("downward_volumes::pod_fields_are_projected_and_updated");
     cluster.apply("{apiVersion: v1, kind: ConfigMap, metadata: {name: settings}, data: {word: from-map}}");
     cluster.kubectl(&["create", "secret", "generic", "keys", "--from-literal=key=from-secret"]);
     let [cpu, memory] =
@@ -38,66 +38,71 @@ fn a_pods_own_fields_are_files_that_follow_them() {
     let fields = format!(
         "volumeMounts: [{mounts}], resources: {{requests: {{cpu: 250m, memory: 32Mi}}, limits: {{cpu: 1250m, memory: 64Mi}}}}"
     );
-    let (mut known, mut changes) = (Vec::new(), Vec::new());
-    for (source, folder) in [("Downward API volume", "own"), ("Projected downwardAPI", "projected")] {
+    let (mut initial, mut updates) = (Vec::new(), Vec::new());
+    for (source, volume) in [("Downward API volume", "own"), ("Projected downwardAPI", "projected")] {
         let default = |kind: &str| {
             format!("{source} should provide node allocatable ({kind}) as default {kind} limit if the limit is not set")
         };
-        known.extend([
-            ask(
+        initial.extend([
+            check(
                 format!("{source} should provide podname only"),
-                format!("file /{folder}/name"),
+                format!("file /{volume}/name"),
                 "{.metadata.name} 644",
             ),
-            ask(
+            check(
                 format!("{source} should set DefaultMode on files"),
-                format!("file /{folder}-strict/name"),
+                format!("file /{volume}-strict/name"),
                 "{.metadata.name} 400",
             ),
-            ask(
+            check(
                 format!("{source} should set mode on item file"),
-                format!("file /{folder}/strict"),
+                format!("file /{volume}/strict"),
                 "{.metadata.name} 400",
             ),
-            ask(format!("{source} should provide container's cpu limit"), format!("cat /{folder}/cpu-limit"), "2"),
-            ask(format!("{source} should provide container's cpu request"), format!("cat /{folder}/cpu-request"), "1"),
-            ask(
+            check(format!("{source} should provide container's cpu limit"), format!("cat /{volume}/cpu-limit"), "2"),
+            check(
+                format!("{source} should provide container's cpu request"),
+                format!("cat /{volume}/cpu-request"),
+                "1",
+            ),
+            check(
                 format!("{source} should provide container's memory limit"),
-                format!("cat /{folder}/memory-limit"),
+                format!("cat /{volume}/memory-limit"),
                 "67108864",
             ),
-            ask(
+            check(
                 format!("{source} should provide container's memory request"),
-                format!("cat /{folder}/memory-request"),
+                format!("cat /{volume}/memory-request"),
                 "33554432",
             ),
-            ask(default("cpu"), format!("cat /{folder}/cpu-default"), &cpu),
-            ask(default("memory"), format!("cat /{folder}/memory-default"), memory.trim_end_matches("Ki")),
+            check(default("cpu"), format!("cat /{volume}/cpu-default"), &cpu),
+            check(default("memory"), format!("cat /{volume}/memory-default"), memory.trim_end_matches("Ki")),
         ]);
-        let change = |file: &str, text: &str| format!("until grep ^{text} /{folder}/{file}; do sleep 0.1; done");
-        changes.extend([
-            ask(
+        let change = |file: &str, text: &str| format!("until grep ^{text} /{volume}/{file}; do sleep 0.1; done");
+        updates.extend([
+            check(
                 format!("{source} should update labels on modification"),
                 change("labels", "color"),
                 r#"color="green""#,
             ),
-            ask(
+            check(
                 format!("{source} should update annotations on modification"),
                 change("notes", "builder"),
-                r#"builder="somebody""#,
+                r#"builder="alice""#,
             ),
         ]);
     }
-    known.push(ask(
+    initial.push(check(
         "Projected combined should project all components that make up the projection API",
         "cat /all/name; echo; cat /all/word; echo; cat /all/key",
         "{.metadata.name} from-map from-secret",
     ));
-    let pod = Asked::new("own", spec).container(fields, known).container(format!("volumeMounts: [{mounts}]"), changes);
+    let pod =
+        CheckPod::new("own", spec).container(fields, initial).container(format!("volumeMounts: [{mounts}]"), updates);
     pod.start(&cluster, &image);
     cluster.wait_for("jsonpath={.status.phase}=Running", "pod/own");
     cluster.kubectl(&["label", "pod/own", "color=green"]);
-    cluster.kubectl(&["annotate", "pod/own", "builder=somebody"]);
-    pod.hear(&cluster, &mut rows);
-    rows.end();
+    cluster.kubectl(&["annotate", "pod/own", "builder=alice"]);
+    pod.verify(&cluster, &mut checklist);
+    checklist.finish();
 }

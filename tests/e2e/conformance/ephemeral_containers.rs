@@ -1,33 +1,37 @@
-//! Containers that join a Pod which runs.
+//! Ephemeral containers.
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::{
-    changes::ephemeral_state,
     linux::{self, pod},
+    pod_updates::ephemeral_state,
 };
 
 #[test]
-fn containers_join_a_pod_that_runs() {
+fn ephemeral_containers_start_in_running_pod() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("ephemeral_containers::containers_join_a_pod_that_runs");
+    let mut checklist = Checklist::for_test("ephemeral_containers::ephemeral_containers_start_in_running_pod");
     cluster.apply(&pod("p", &image, "Always", "exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/p");
-    let row = |what: &str| format!("Ephemeral Containers {what}");
+    let case = |what: &str| format!("Ephemeral Containers {what}");
     let image = format!("--image={image}");
-    for (index, name, row) in [
-        (0, "first", row("will start an ephemeral container in an existing pod")),
-        (1, "second", row("should update the ephemeral containers in an existing pod")),
+    for (index, name, case) in [
+        (0, "first", case("will start an ephemeral container in an existing pod")),
+        (1, "second", case("should update the ephemeral containers in an existing pod")),
     ] {
         let script = format!("echo {name}; exec sleep 100000");
         cluster.kubectl(&["debug", "p", &image, "--container", name, "--", "sh", "-c", &script]);
         let started = format!("jsonpath={{{}.running.startedAt}}", ephemeral_state(name));
         cluster.wait_for(&started, "pod/p");
         let names = cluster.field("pod/p", ".spec.ephemeralContainers[*].name");
-        let said = cluster.kubectl(&["logs", "-f", "p", "-c", name, "--limit-bytes=5"]);
-        rows.show(&row, format!("{names}: {said}"), format!("{}: {}", ["first", "first second"][index], &name[..5]));
+        let logs = cluster.kubectl(&["logs", "-f", "p", "-c", name, "--limit-bytes=5"]);
+        checklist.record(
+            &case,
+            format!("{names}: {logs}"),
+            format!("{}: {}", ["first", "first second"][index], &name[..5]),
+        );
     }
     let restarts = cluster.field("pod/p", ".status.containerStatuses[0].restartCount");
-    rows.show(&row("will start an ephemeral container in an existing pod"), restarts, "0");
-    rows.end();
+    checklist.record(&case("will start an ephemeral container in an existing pod"), restarts, "0");
+    checklist.finish();
 }

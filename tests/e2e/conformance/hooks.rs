@@ -1,53 +1,54 @@
-//! Lifecycle hooks, which tell a server that they ran.
+//! Lifecycle hooks. Each hook sends a request to a server Pod, which records it.
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::linux::{self, pod};
 
-/// Writes down what it is asked for.
+/// An HTTP server that appends each query string to `/tmp/requests`.
 const SERVER: &str = r"mkdir /tmp/cgi-bin
-printf '#!/bin/sh\necho $QUERY_STRING >> /tmp/heard\nprintf \42Content-type: text/plain\\r\\n\\r\\n\42\n' > /tmp/cgi-bin/hear
-chmod +x /tmp/cgi-bin/hear
+printf '#!/bin/sh\necho $QUERY_STRING >> /tmp/requests\nprintf \42Content-type: text/plain\\r\\n\\r\\n\42\n' > /tmp/cgi-bin/record
+chmod +x /tmp/cgi-bin/record
 exec httpd -f -p 8080 -h /tmp";
-/// Does nothing, and ends as soon as it is told.
+/// Sleeps, and exits immediately on SIGTERM.
 const IDLE: &str = "trap exit TERM; sleep 100000 & wait";
 
 #[test]
-fn hooks_run_after_the_start_and_before_the_end() {
+fn post_start_and_pre_stop_hooks_run() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("hooks::hooks_run_after_the_start_and_before_the_end");
+    let mut checklist = Checklist::for_test("hooks::post_start_and_pre_stop_hooks_run");
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     let ready = "    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}\n";
     cluster.apply(&pod("server", &image, "Always", SERVER, ready));
     cluster.wait_for("condition=Ready", "pod/server");
     let server = cluster.field("pod/server", ".status.podIP");
-    let exec = |what: &str| format!("{{exec: {{command: [wget, -qO-, 'http://{server}:8080/cgi-bin/hear?{what}']}}}}");
-    let http = |what: &str| format!("{{httpGet: {{host: {server}, port: 8080, path: '/cgi-bin/hear?{what}'}}}}");
+    let exec =
+        |what: &str| format!("{{exec: {{command: [wget, -qO-, 'http://{server}:8080/cgi-bin/record?{what}']}}}}");
+    let http = |what: &str| format!("{{httpGet: {{host: {server}, port: 8080, path: '/cgi-bin/record?{what}'}}}}");
     let hooks = |start: String, stop: String| format!("lifecycle: {{postStart: {start}, preStop: {stop}}}");
-    let more = format!(
+    let extra = format!(
         "    {}\n  - {{name: http, image: '{image}', command: [sh, -c, '{IDLE}'], {}}}\n  \
          - {{name: wasm, image: 'coracle.local/probe-http:v1', {}}}\n",
         hooks(exec("start-exec"), exec("stop-exec")),
         hooks(http("start-http"), http("stop-http")),
         hooks(http("start-wasm"), http("stop-wasm")),
     );
-    // Hooks have no more time than their pod has to end.
-    let hooked = pod("hooked", &image, "Always", IDLE, &more);
+    // preStop hooks are limited by the termination grace period.
+    let hooked = pod("hooked", &image, "Always", IDLE, &extra);
     cluster.apply(&hooked.replace("terminationGracePeriodSeconds: 1", "terminationGracePeriodSeconds: 30"));
     cluster.wait_for("condition=Ready", "pod/hooked");
-    let heard = || cluster.kubectl(&["exec", "server", "--", "sort", "/tmp/heard"]);
-    let started = heard();
+    let requests = || cluster.kubectl(&["exec", "server", "--", "sort", "/tmp/requests"]);
+    let started = requests();
     cluster.kubectl(&["delete", "pod", "hooked", "--timeout=60s"]);
-    let stopped = heard();
+    let stopped = requests();
     for kind in ["exec", "http"] {
-        let row = |when: &str| {
+        let case = |when: &str| {
             format!(
                 "Container Lifecycle Hook when create a pod with lifecycle hook should execute {when} {kind} hook properly"
             )
         };
-        rows.show(&row("poststart"), &started, "start-exec\nstart-http\nstart-wasm\n");
+        checklist.record(&case("poststart"), &started, "start-exec\nstart-http\nstart-wasm\n");
         let all = "start-exec\nstart-http\nstart-wasm\nstop-exec\nstop-http\nstop-wasm\n";
-        rows.show(&row("prestop"), &stopped, all);
+        checklist.record(&case("prestop"), &stopped, all);
     }
-    rows.end();
+    checklist.finish();
 }

@@ -1,9 +1,9 @@
-//! Init containers: one after the other, and before all else.
+//! Init containers run in order, before the app containers.
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::{cluster::Cluster, linux};
 
-/// A Pod whose containers write down in which order they begin.
+/// Creates a Pod whose containers record their start order, and returns `pod/NAME`.
 fn apply(cluster: &Cluster, image: &str, policy: &str, first: &str, last: &str) -> String {
     let name = format!("{}-{first}", policy.to_lowercase());
     let container = |name: &str, then: &str| {
@@ -24,14 +24,14 @@ fn apply(cluster: &Cluster, image: &str, policy: &str, first: &str, last: &str) 
 }
 
 #[test]
-fn all_begins_after_the_init_containers_have_succeeded() {
+fn app_containers_start_after_init_containers_succeed() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("init_containers::all_begins_after_the_init_containers_have_succeeded");
-    let stays = apply(&cluster, &image, "Always", "true", "sleep 100000");
-    let ends = apply(&cluster, &image, "Never", "true", "cat /order/all");
-    let refused = apply(&cluster, &image, "Never", "false", "true");
-    let tries = apply(&cluster, &image, "Always", "false", "true");
+    let mut checklist = Checklist::for_test("init_containers::app_containers_start_after_init_containers_succeed");
+    let running = apply(&cluster, &image, "Always", "true", "sleep 100000");
+    let completed = apply(&cluster, &image, "Never", "true", "cat /order/all");
+    let failed = apply(&cluster, &image, "Never", "false", "true");
+    let retrying = apply(&cluster, &image, "Always", "false", "true");
     let initialized = |pod: &str| cluster.field(pod, r#".status.conditions[?(@.type=="Initialized")].status"#);
     let waiting = |pod: &str| {
         let reason = "state.waiting.reason";
@@ -40,31 +40,32 @@ fn all_begins_after_the_init_containers_have_succeeded() {
         fields.map(|field| cluster.field(pod, &field)).join(" ")
     };
 
-    cluster.wait_for("condition=Ready", &stays);
-    let row = |what: &str| format!("InitContainer should {what}");
-    let order = cluster.kubectl(&["exec", &stays, "-c", "three", "--", "cat", "/order/all"]);
-    rows.show(
-        &row("invoke init containers on a RestartAlways pod"),
-        order + &initialized(&stays),
+    cluster.wait_for("condition=Ready", &running);
+    let case = |what: &str| format!("InitContainer should {what}");
+    let order = cluster.kubectl(&["exec", &running, "-c", "three", "--", "cat", "/order/all"]);
+    checklist.record(
+        &case("invoke init containers on a RestartAlways pod"),
+        order + &initialized(&running),
         "one\ntwo\nthree\nTrue",
     );
 
-    cluster.wait_for("jsonpath={.status.phase}=Succeeded", &ends);
-    let order = cluster.kubectl(&["logs", &ends, "-c", "three"]);
-    rows.show(
-        &row("invoke init containers on a RestartNever pod"),
-        order + &initialized(&ends),
+    cluster.wait_for("jsonpath={.status.phase}=Succeeded", &completed);
+    let order = cluster.kubectl(&["logs", &completed, "-c", "three"]);
+    checklist.record(
+        &case("invoke init containers on a RestartNever pod"),
+        order + &initialized(&completed),
         "one\ntwo\nthree\nTrue",
     );
 
-    cluster.wait_for("jsonpath={.status.phase}=Failed", &refused);
-    let found = format!("{} {}", initialized(&refused), waiting(&refused));
-    let fails = row("not start app containers and fail the pod if init containers fail on a RestartNever pod");
-    rows.show(&fails, found, "False PodInitializing PodInitializing");
+    cluster.wait_for("jsonpath={.status.phase}=Failed", &failed);
+    let actual = format!("{} {}", initialized(&failed), waiting(&failed));
+    let fails = case("not start app containers and fail the pod if init containers fail on a RestartNever pod");
+    checklist.record(&fails, actual, "False PodInitializing PodInitializing");
 
-    cluster.wait_for("jsonpath={.status.initContainerStatuses[0].restartCount}=2", &tries);
-    let found = format!("{} {} {}", cluster.field(&tries, ".status.phase"), initialized(&tries), waiting(&tries));
-    let fails = row("not start app containers if init containers fail on a RestartAlways pod");
-    rows.show(&fails, found, "Pending False PodInitializing PodInitializing");
-    rows.end();
+    cluster.wait_for("jsonpath={.status.initContainerStatuses[0].restartCount}=2", &retrying);
+    let actual =
+        format!("{} {} {}", cluster.field(&retrying, ".status.phase"), initialized(&retrying), waiting(&retrying));
+    let fails = case("not start app containers if init containers fail on a RestartAlways pod");
+    checklist.record(&fails, actual, "Pending False PodInitializing PodInitializing");
+    checklist.finish();
 }

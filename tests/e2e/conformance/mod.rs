@@ -1,22 +1,21 @@
-//! Kubernetes' own conformance tests of nodes and volumes, as `docs/conformance.md` lists them.
+//! Equivalents of the upstream node and storage conformance tests listed in `docs/conformance.md`.
 //!
-//! One test of ours shows many of theirs: they share a cluster, and where they can a Pod, whose containers are asked a
-//! question for each (see [`asked`]). What a test shows and what the list says of it have to be the same (see [`list`]), so
-//! that the list says neither more nor less than is true.
+//! Each test here covers many upstream cases, which share a cluster and, where possible, a Pod (see [`check_pod`]). A
+//! test fails unless it covers exactly the cases listed for it (see [`checklist`]), which keeps the document accurate.
 
-mod asked;
+mod check_pod;
+mod checklist;
 mod config_volumes;
 mod downward_volumes;
 mod empty_dirs;
-mod endings;
 mod environment;
 mod ephemeral_containers;
 mod hooks;
 mod init_containers;
-mod list;
 mod pods;
 mod probes;
 mod resize;
 mod security;
 mod sub_paths;
+mod termination;
 mod websockets;

@@ -1,16 +1,16 @@
-//! Probes: who is restarted, who is ready.
+//! Liveness and readiness probes.
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::{
     cluster::{Cluster, root},
     linux::{self, pod},
 };
 
-fn row(what: &str) -> String {
+fn case(what: &str) -> String {
     format!("Probing container {what}")
 }
 
-/// Containers of a Pod, after its first: name, script, probes.
+/// Renders additional containers from `(name, script, probes)`.
 fn containers(image: &str, list: &[(&str, &str, &str)]) -> String {
     let container = |(name, script, probes): &(&str, &str, &str)| {
         let command = serde_json::json!(["sh", "-c", script]);
@@ -24,11 +24,11 @@ fn restarts(cluster: &Cluster, pod: &str, container: &str) -> String {
 }
 
 #[test]
-fn who_answers_goes_on_and_who_does_not_is_started_again() {
+fn only_failing_liveness_probe_restarts_container() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("probes::who_answers_goes_on_and_who_does_not_is_started_again");
-    // Each writes down that it was probed, and is ready after three times.
+    let mut checklist = Checklist::for_test("probes::only_failing_liveness_probe_restarts_container");
+    // Each container records its liveness probes and becomes ready after the third.
     let http = r"mkdir /tmp/cgi-bin
 printf '#!/bin/sh\necho x >> /tmp/probed\nprintf \42Content-type: text/plain\\r\\n\\r\\n\42\n' > /tmp/cgi-bin/healthz
 chmod +x /tmp/cgi-bin/healthz
@@ -44,7 +44,7 @@ exec httpd -f -p 8080 -h /tmp";
     let list = list.each_ref().map(|(name, script, probes)| (*name, *script, probes.as_str()));
     cluster.apply(&pod("healthy", &image, "Always", "exec sleep 100000", &containers(&image, &list)));
 
-    // These are healthy for a second, each time.
+    // These containers stay healthy for one second after each start.
     let http = "touch /tmp/healthz; httpd -p 8080 -h /tmp; sleep 1; rm /tmp/healthz; exec sleep 100000";
     let exec = "touch /tmp/health; sleep 1; rm /tmp/health; exec sleep 100000";
     let once = "periodSeconds: 1, failureThreshold: 1, initialDelaySeconds: 1}";
@@ -57,60 +57,68 @@ exec httpd -f -p 8080 -h /tmp";
 
     cluster.wait_for("condition=Ready", "pod/healthy");
     for (container, probe) in [("http", "/healthz http"), ("tcp", "tcp:8080"), ("exec", r#"exec "cat /tmp/health""#)] {
-        let row = row(&format!("should *not* be restarted with a {probe} liveness probe"));
-        rows.show(&row, restarts(&cluster, "pod/healthy", container), "0");
+        let case = case(&format!("should *not* be restarted with a {probe} liveness probe"));
+        checklist.record(&case, restarts(&cluster, "pod/healthy", container), "0");
     }
-    // The first restart is at once, the next ones after ten and after twenty seconds.
+    // The first restart is immediate. The next two follow backoffs of 10 s and 20 s.
     let counts = [1, 2, 3].map(|count| {
         let path = format!(r#"jsonpath={{.status.containerStatuses[?(@.name=="http")].restartCount}}={count}"#);
         cluster.wait_for(&path, "pod/sick");
         restarts(&cluster, "pod/sick", "http")
     });
-    rows.show(&row("should have monotonically increasing restart count"), counts.join(" "), "1 2 3");
-    rows.show(&row("should be restarted with a /healthz http liveness probe"), &counts[0], "1");
+    checklist.record(&case("should have monotonically increasing restart count"), counts.join(" "), "1 2 3");
+    checklist.record(&case("should be restarted with a /healthz http liveness probe"), &counts[0], "1");
     let exec = restarts(&cluster, "pod/sick", "exec").parse().is_ok_and(|count: u32| count > 0);
-    let name = row(r#"should be restarted with a exec "cat /tmp/health" liveness probe"#);
-    rows.show(&name, exec.to_string(), "true");
-    rows.end();
+    let name = case(r#"should be restarted with a exec "cat /tmp/health" liveness probe"#);
+    checklist.record(&name, exec.to_string(), "true");
+    checklist.finish();
 }
 
 #[test]
-fn a_readiness_probe_decides_who_is_ready_and_restarts_nobody() {
+fn readiness_probe_controls_readiness_without_restarts() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("probes::a_readiness_probe_decides_who_is_ready_and_restarts_nobody");
+    let mut checklist = Checklist::for_test("probes::readiness_probe_controls_readiness_without_restarts");
     let delayed = "    readinessProbe: {exec: {command: [\"true\"]}, initialDelaySeconds: 3, periodSeconds: 1}\n";
     cluster.apply(&pod("delayed", &image, "Always", "exec sleep 100000", delayed));
-    // The second is ready once the first has been asked three times.
+    // The second container becomes ready once the first has been probed three times.
     let shared = "volumeMounts: [{name: shared, mountPath: /shared}]";
     let fails = "readinessProbe: {exec: {command: [sh, -c, 'echo x >> /shared/probed; exit 1']}, periodSeconds: 1}";
     let counts = "readinessProbe: {exec: {command: [sh, -c, 'sed -n 3p /shared/probed | grep x']}, periodSeconds: 1}";
-    let more = format!(
+    let extra = format!(
         "    {shared}\n    {fails}\n{}  volumes: [{{name: shared, emptyDir: {{}}}}]\n",
         containers(&image, &[("counts", "exec sleep 100000", &format!("{shared}, {counts}"))])
     );
-    cluster.apply(&pod("never", &image, "Always", "exec sleep 100000", &more));
+    cluster.apply(&pod("never", &image, "Always", "exec sleep 100000", &extra));
 
     cluster.wait_for("condition=Ready", "pod/delayed");
     let started = cluster.field("pod/delayed", ".status.containerStatuses[0].state.running.startedAt");
     let ready = cluster.field("pod/delayed", r#".status.conditions[?(@.type=="Ready")].lastTransitionTime"#);
     let waited = (second_of_day(&ready) + 86400 - second_of_day(&started)) % 86400;
-    let found = format!("{} {}", (3..30).contains(&waited), restarts(&cluster, "pod/delayed", "c"));
-    rows.show(&row("with readiness probe should not be ready before initial delay and never restart"), found, "true 0");
+    let actual = format!("{} {}", (3..30).contains(&waited), restarts(&cluster, "pod/delayed", "c"));
+    checklist.record(
+        &case("with readiness probe should not be ready before initial delay and never restart"),
+        actual,
+        "true 0",
+    );
 
     cluster.wait_for(r#"jsonpath={.status.containerStatuses[?(@.name=="counts")].ready}=true"#, "pod/never");
     let condition = cluster.field("pod/never", r#".status.conditions[?(@.type=="Ready")].status"#);
-    let found = format!("{condition} {}", restarts(&cluster, "pod/never", "c"));
-    rows.show(&row("with readiness probe that fails should never be ready and never restart"), found, "False 0");
-    rows.end();
+    let actual = format!("{condition} {}", restarts(&cluster, "pod/never", "c"));
+    checklist.record(
+        &case("with readiness probe that fails should never be ready and never restart"),
+        actual,
+        "False 0",
+    );
+    checklist.finish();
 }
 
 #[test]
-fn a_grpc_server_is_asked_for_its_health() {
+fn grpc_liveness_probe_checks_health_service() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("probes::a_grpc_server_is_asked_for_its_health");
-    // etcd says how it is.
+    let mut checklist = Checklist::for_test("probes::grpc_liveness_probe_checks_health_service");
+    // etcd implements the gRPC health service.
     let etcd = root().join(".tools/bin/etcd");
     let server = "exec /etcd --data-dir /tmp/data --listen-client-urls http://0.0.0.0:2379 \
                   --advertise-client-urls http://localhost:2379";
@@ -120,21 +128,25 @@ fn a_grpc_server_is_asked_for_its_health() {
     let wrong = probe(2333);
     let list = [("well", server, fields.as_str()), ("wrong", "exec sleep 100000", wrong.as_str())];
     let volume = format!("  volumes: [{{name: etcd, hostPath: {{path: {}, type: File}}}}]\n", etcd.display());
-    let more = containers(&image, &list) + &volume;
-    cluster.apply(&pod("grpc", &image, "Always", "exec sleep 100000", &more));
-    // By then both have been asked as often.
+    let extra = containers(&image, &list) + &volume;
+    cluster.apply(&pod("grpc", &image, "Always", "exec sleep 100000", &extra));
+    // By the time of this restart, both containers have been probed equally often.
     cluster.wait_for(r#"jsonpath={.status.containerStatuses[?(@.name=="wrong")].restartCount}=1"#, "pod/grpc");
-    rows.show(&row("should be restarted with a GRPC liveness probe"), restarts(&cluster, "pod/grpc", "wrong"), "1");
-    rows.show(
-        &row("should *not* be restarted with a GRPC liveness probe"),
+    checklist.record(
+        &case("should be restarted with a GRPC liveness probe"),
+        restarts(&cluster, "pod/grpc", "wrong"),
+        "1",
+    );
+    checklist.record(
+        &case("should *not* be restarted with a GRPC liveness probe"),
         restarts(&cluster, "pod/grpc", "well"),
         "0",
     );
-    rows.end();
+    checklist.finish();
 }
 
-/// Of a time as `2026-12-22T18:25:59Z`.
+/// Returns the seconds since midnight of a timestamp such as `2026-12-22T18:25:59Z`.
 fn second_of_day(time: &str) -> u32 {
-    let parts = time.get(11..19).expect("a time").split(':');
-    parts.fold(0, |seconds, part| seconds * 60 + part.parse::<u32>().expect("a number"))
+    let parts = time.get(11..19).expect("valid time").split(':');
+    parts.fold(0, |seconds, part| seconds * 60 + part.parse::<u32>().expect("valid number"))
 }

@@ -1,4 +1,4 @@
-//! Pods whose resources change while they run.
+//! In-place Pod resize.
 
 use std::{
     io::{BufRead, BufReader},
@@ -7,13 +7,13 @@ use std::{
 
 use serde_json::{Value, json};
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::{cluster::Cluster, linux};
 
-/// Request and limit of CPU in thousandths, then those of memory in MiB; 0 is none.
-type Amounts = [u32; 4];
-/// A Pod, its row, and for each container what it has and what it is to have.
-type Resize = (&'static str, &'static str, &'static [(Amounts, Amounts)]);
+/// CPU request and limit in millicores, then memory request and limit in MiB. 0 means unset.
+type Quantities = [u32; 4];
+/// Pod name, upstream case, and each container's resources before and after the resize.
+type Resize = (&'static str, &'static str, &'static [(Quantities, Quantities)]);
 
 const RESIZES: [Resize; 5] = [
     (
@@ -57,7 +57,7 @@ const RESIZES: [Resize; 5] = [
             ([20, 30, 64, 80], [20, 30, 64, 80]),
         ],
     ),
-    // To the kernel each pair is the same.
+    // Both sets of values map to the same cgroup settings.
     (
         "same",
         "burstable pods - extended resize with equivalents",
@@ -65,52 +65,52 @@ const RESIZES: [Resize; 5] = [
     ),
 ];
 
-fn resources([cpu_request, cpu_limit, memory_request, memory_limit]: Amounts) -> Value {
+fn resources([cpu_request, cpu_limit, memory_request, memory_limit]: Quantities) -> Value {
     let mut resources = json!({});
     for (kind, cpu, memory) in [("limits", cpu_limit, memory_limit), ("requests", cpu_request, memory_request)] {
-        for (name, amount, unit) in [("cpu", cpu, "m"), ("memory", memory, "Mi")] {
-            if amount > 0 {
-                resources[kind][name] = format!("{amount}{unit}").into();
+        for (name, quantity, unit) in [("cpu", cpu, "m"), ("memory", memory, "Mi")] {
+            if quantity > 0 {
+                resources[kind][name] = format!("{quantity}{unit}").into();
             }
         }
     }
     resources
 }
 
-/// Containers of a Pod with their resources, as a patch has them.
-fn containers(resizes: &[(Amounts, Amounts)], choose: fn(&(Amounts, Amounts)) -> Amounts) -> Value {
+/// Renders the `containers` list of a patch, with the resources that `choose` selects.
+fn containers(resizes: &[(Quantities, Quantities)], choose: fn(&(Quantities, Quantities)) -> Quantities) -> Value {
     let list = resizes.iter().enumerate();
     list.map(|(index, resize)| json!({"name": format!("c{index}"), "resources": resources(choose(resize))})).collect()
 }
 
-/// Waits until the containers have what they are to have.
-fn wait(cluster: &Cluster, pod: &str, expected: &str) -> String {
+/// Watches the Pod until its containers report the `expected` resources or the watch times out. Returns the last value.
+fn wait_for_resources(cluster: &Cluster, pod: &str, expected: &str) -> String {
     let resources = "jsonpath={.status.containerStatuses[*].resources}{\"\\n\"}";
-    let mut watching = cluster
+    let mut watch = cluster
         .kubectl_command(&["get", pod, "--watch", "--request-timeout=60s", "-o", resources])
         .stdout(Stdio::piped())
         .spawn()
-        .expect("kubectl runs");
+        .expect("run kubectl");
     let mut last = String::new();
-    for line in BufReader::new(watching.stdout.take().expect("piped")).lines().map_while(Result::ok) {
+    for line in BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok) {
         last = line;
         if last == expected {
             break;
         }
     }
-    watching.kill().expect("killed");
-    watching.wait().expect("reaped");
+    watch.kill().expect("kill process");
+    watch.wait().expect("wait for process");
     last
 }
 
 #[test]
-fn a_pod_is_given_more_and_less_while_it_runs() {
+fn running_pod_is_resized_up_and_down() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("resize::a_pod_is_given_more_and_less_while_it_runs");
+    let mut checklist = Checklist::for_test("resize::running_pod_is_resized_up_and_down");
     for (name, _, resizes) in RESIZES {
         let mut containers = containers(resizes, |resize| resize.0);
-        for container in containers.as_array_mut().expect("a list") {
+        for container in containers.as_array_mut().expect("JSON array") {
             container["image"] = image.as_str().into();
             container["command"] = json!(["sleep", "100000"]);
         }
@@ -118,31 +118,32 @@ fn a_pod_is_given_more_and_less_while_it_runs() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
         cluster.apply(&pod.to_string());
     }
-    for (name, row, resizes) in RESIZES {
+    for (name, case, resizes) in RESIZES {
         let pod = format!("pod/{name}");
         cluster.wait_for("condition=Ready", &pod);
         let patch = json!({"spec": {"containers": containers(resizes, |resize| resize.1)}}).to_string();
         cluster.kubectl(&["patch", &pod, "--subresource=resize", "-p", &patch]);
         let expected: Vec<String> = resizes.iter().map(|resize| resources(resize.1).to_string()).collect();
         let expected = expected.join(" ");
-        let row = format!("Pod InPlace Resize Container {row}");
-        rows.show(&row, wait(&cluster, &pod, &expected), &expected);
+        let case = format!("Pod InPlace Resize Container {case}");
+        checklist.record(&case, wait_for_resources(&cluster, &pod, &expected), &expected);
         let restarts = cluster.field(&pod, ".status.containerStatuses[*].restartCount");
-        rows.show(&row, restarts, vec!["0"; resizes.len()].join(" "));
+        checklist.record(&case, restarts, vec!["0"; resizes.len()].join(" "));
     }
 
-    // The whole object through the subresource.
+    // Replace the whole object through the `resize` subresource.
     let path = "/api/v1/namespaces/default/pods/up/resize";
     let mut pod: Value = serde_json::from_str(&cluster.kubectl(&["get", "--raw", path])).expect("a Pod");
     let wanted = [35, 35, 90, 90];
     pod["spec"]["containers"][0]["resources"] = resources(wanted);
     cluster.kubectl_with(&["replace", "--raw", path, "-f", "-"], &pod.to_string());
     let expected =
-        [wanted, RESIZES[0].2[1].1, RESIZES[0].2[2].1].map(|amounts| resources(amounts).to_string()).join(" ");
-    let row = "Pod InPlace Resize Container resize pod via the replace endpoint";
-    rows.show(row, wait(&cluster, "pod/up", &expected), &expected);
-    let [whole, side] = ["", "/resize"]
-        .map(|side| cluster.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/up{side}")]));
-    rows.show(row, side, whole);
-    rows.end();
+        [wanted, RESIZES[0].2[1].1, RESIZES[0].2[2].1].map(|quantities| resources(quantities).to_string()).join(" ");
+    let case = "Pod InPlace Resize Container resize pod via the replace endpoint";
+    checklist.record(case, wait_for_resources(&cluster, "pod/up", &expected), &expected);
+    let [from_pod, subresource] = ["", "/resize"].map(|subresource| {
+        cluster.kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/up{subresource}")])
+    });
+    checklist.record(case, subresource, from_pod);
+    checklist.finish();
 }

@@ -1,37 +1,37 @@
-//! What a container may not do.
+//! Security contexts, sysctls and RuntimeClass overhead.
 
 use super::{
-    asked::{Asked, ask},
-    list::Rows,
+    check_pod::{CheckPod, check},
+    checklist::Checklist,
 };
 use crate::linux;
 
 #[test]
-fn a_container_has_the_rights_that_it_was_given() {
+fn security_context_is_enforced() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("security::a_container_has_the_rights_that_it_was_given");
-    let pod = Asked::new("rights", "securityContext: {sysctls: [{name: kernel.shm_rmid_forced, value: '1'}]}")
+    let mut checklist = Checklist::for_test("security::security_context_is_enforced");
+    let pod = CheckPod::new("rights", "securityContext: {sysctls: [{name: kernel.shm_rmid_forced, value: '1'}]}")
         .container(
             "securityContext: {privileged: false, readOnlyRootFilesystem: false}",
             [
-                ask(
+                check(
                     "Security Context When creating a pod with privileged should run the container as unprivileged when false",
                     "ip link add dummy0 type dummy",
                     "ip: RTNETLINK answers: Operation not permitted",
                 ),
-                ask(
+                check(
                     "Security Context When creating a pod with readOnlyRootFilesystem should run the container with writable \
                      rootfs when readOnlyRootFilesystem=false",
                     "echo written > /file; cat /file",
                     "written",
                 ),
-                ask("Sysctls should support sysctls", "cat /proc/sys/kernel/shm_rmid_forced", "1"),
+                check("Sysctls should support sysctls", "cat /proc/sys/kernel/shm_rmid_forced", "1"),
             ],
         )
         .container(
             "securityContext: {readOnlyRootFilesystem: true}",
-            [ask(
+            [check(
                 "Kubelet when scheduling a read only busybox container should not write to root filesystem",
                 "echo written > /file; ls /file",
                 "sh: can't create /file: Read-only file system ls: /file: No such file or directory",
@@ -39,7 +39,7 @@ fn a_container_has_the_rights_that_it_was_given() {
         )
         .container(
             "securityContext: {runAsUser: 65534}",
-            [ask(
+            [check(
                 "Security Context When creating a container with runAsUser should run the container with uid 65534",
                 "id -u",
                 "65534",
@@ -47,10 +47,10 @@ fn a_container_has_the_rights_that_it_was_given() {
         )
         .container(
             "securityContext: {runAsUser: 1000, allowPrivilegeEscalation: false}",
-            [ask(
+            [check(
                 "Security Context when creating containers with AllowPrivilegeEscalation should not allow privilege escalation \
                  when false",
-                // With it the kernel ignores what would make somebody else of a process.
+                // With `no_new_privs` the kernel ignores setuid bits and file capabilities.
                 "id -u; grep NoNewPrivs /proc/self/status | tr '\\t' ' '",
                 "1000 NoNewPrivs: 1",
             )],
@@ -66,20 +66,20 @@ fn a_container_has_the_rights_that_it_was_given() {
              securityContext: {{sysctls: [{list}]}}}}}}"
         ),
     );
-    let why = String::from_utf8_lossy(&output.stderr);
-    let named = names.into_iter().filter(|name| why.contains(&format!("Invalid value: \"{name}\"")));
-    rows.show("Sysctls should reject invalid sysctls", named.collect::<Vec<_>>().join(" "), "foo- bar..");
+    let message = String::from_utf8_lossy(&output.stderr);
+    let named = names.into_iter().filter(|name| message.contains(&format!("Invalid value: \"{name}\"")));
+    checklist.record("Sysctls should reject invalid sysctls", named.collect::<Vec<_>>().join(" "), "foo- bar..");
 
-    pod.hear(&cluster, &mut rows);
-    rows.end();
+    pod.verify(&cluster, &mut checklist);
+    checklist.finish();
 }
 
 #[test]
-fn a_runtime_class_says_what_a_pod_costs_besides_its_containers() {
+fn runtime_class_sets_pod_overhead() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("security::a_runtime_class_says_what_a_pod_costs_besides_its_containers");
-    for (name, overhead, row, expected) in [
+    let mut checklist = Checklist::for_test("security::runtime_class_sets_pod_overhead");
+    for (name, overhead, case, expected) in [
         (
             "heavy",
             ", overhead: {podFixed: {cpu: 10m, memory: 1Mi}}",
@@ -88,14 +88,14 @@ fn a_runtime_class_says_what_a_pod_costs_besides_its_containers() {
         ),
         ("light", "", "RuntimeClass should schedule a Pod requesting a RuntimeClass without PodOverhead", ""),
     ] {
-        // Whether a node has that handler is another question.
+        // Scheduling does not depend on whether a node has the handler.
         cluster.apply(&format!(
             "{{apiVersion: node.k8s.io/v1, kind: RuntimeClass, metadata: {{name: {name}}}, handler: any{overhead}}}\n---\n\
              {{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, \
              spec: {{runtimeClassName: {name}, containers: [{{name: c, image: '{image}'}}]}}}}"
         ));
         cluster.wait_for("condition=PodScheduled", &format!("pod/{name}"));
-        rows.show(row, cluster.field(&format!("pod/{name}"), ".spec.overhead"), expected);
+        checklist.record(case, cluster.field(&format!("pod/{name}"), ".spec.overhead"), expected);
     }
-    rows.end();
+    checklist.finish();
 }

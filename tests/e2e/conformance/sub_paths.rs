@@ -1,51 +1,51 @@
-//! Parts of volumes whose names come from variables.
+//! Volume mounts with `subPathExpr`.
 
 use super::{
-    asked::{Asked, ask},
-    list::Rows,
+    check_pod::{CheckPod, check},
+    checklist::Checklist,
 };
 use crate::linux::{self, pod};
 
 #[test]
-fn a_part_of_a_volume_is_named_by_variables() {
+fn sub_path_expr_expands_variables() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("sub_paths::a_part_of_a_volume_is_named_by_variables");
-    let row = |what: &str| format!("Variable Expansion should {what}");
+    let mut checklist = Checklist::for_test("sub_paths::sub_path_expr_expands_variables");
+    let case = |what: &str| format!("Variable Expansion should {what}");
     let mounts = |expression: &str| {
         format!(
             "volumeMounts: [{{name: work, mountPath: /part, subPathExpr: '{expression}'}}, {{name: work, mountPath: /whole}}]"
         )
     };
-    let named = Asked::new("named", "volumes: [{name: work, emptyDir: {}}]").container(
+    let named = CheckPod::new("named", "volumes: [{name: work, emptyDir: {}}]").container(
         format!("env: [{{name: NAME, value: foo}}], {}", mounts("$(NAME)")),
-        [ask(row("allow substituting values in a volume subpath"), "touch /part/here; ls /whole/foo", "here")],
+        [check(case("allow substituting values in a volume subpath"), "touch /part/here; ls /whole/foo", "here")],
     );
     named.start(&cluster, &image);
 
     let volume = "  volumes: [{name: work, emptyDir: {}}]\n";
-    let refused = [("backticks", ".."), ("absolute path", "/tmp")];
-    for (what, name) in refused {
-        let more = format!("    env: [{{name: NAME, value: {name}}}]\n    {}\n{volume}", mounts("$(NAME)"));
-        cluster.apply(&pod(&what.replace(' ', "-"), &image, "Never", "true", &more));
+    let invalid = [("backticks", ".."), ("absolute path", "/tmp")];
+    for (what, name) in invalid {
+        let extra = format!("    env: [{{name: NAME, value: {name}}}]\n    {}\n{volume}", mounts("$(NAME)"));
+        cluster.apply(&pod(&what.replace(' ', "-"), &image, "Never", "true", &extra));
     }
     let field = "valueFrom: {fieldRef: {fieldPath: \"metadata.annotations['part']\"}}";
-    let more = format!("    env: [{{name: PART, {field}}}]\n    {}\n{volume}", mounts("$(PART)/foo"));
-    cluster.apply(&pod("later", &image, "Never", "exec sleep 100000", &more));
-    let waits = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
-    for (what, _) in refused {
+    let extra = format!("    env: [{{name: PART, {field}}}]\n    {}\n{volume}", mounts("$(PART)/foo"));
+    cluster.apply(&pod("later", &image, "Never", "exec sleep 100000", &extra));
+    let config_error = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
+    for (what, _) in invalid {
         let object = format!("pod/{}", what.replace(' ', "-"));
-        cluster.wait_for(waits, &object);
+        cluster.wait_for(config_error, &object);
         let phase = cluster.field(&object, ".status.phase");
-        rows.show(&row(&format!("fail substituting values in a volume subpath with {what}")), phase, "Pending");
+        checklist.record(&case(&format!("fail substituting values in a volume subpath with {what}")), phase, "Pending");
     }
 
-    cluster.wait_for(waits, "pod/later");
+    cluster.wait_for(config_error, "pod/later");
     cluster.kubectl(&["annotate", "pod/later", "part=own"]);
     cluster.wait_for("condition=Ready", "pod/later");
     let restarts = cluster.field("pod/later", ".status.containerStatuses[0].restartCount");
-    rows.show(
-        &row("verify that a failing subpath expansion can be modified during the lifecycle of a container"),
+    checklist.record(
+        &case("verify that a failing subpath expansion can be modified during the lifecycle of a container"),
         restarts,
         "0",
     );
@@ -53,7 +53,7 @@ fn a_part_of_a_volume_is_named_by_variables() {
     let written = cluster.kubectl(&write);
     cluster.kubectl(&["annotate", "--overwrite", "pod/later", "part=other"]);
     cluster.kubectl(&["delete", "pod", "later", "--timeout=60s"]);
-    rows.show(&row("succeed in writing subpaths in container"), written, "written\n");
-    named.hear(&cluster, &mut rows);
-    rows.end();
+    checklist.record(&case("succeed in writing subpaths in container"), written, "written\n");
+    named.verify(&cluster, &mut checklist);
+    checklist.finish();
 }

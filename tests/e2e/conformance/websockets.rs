@@ -1,12 +1,12 @@
-//! Streams over WebSocket as Kubernetes' tests open them: with its first protocols.
+//! Exec and logs over the legacy WebSocket subprotocols that the upstream tests use.
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::{
     cluster::root,
     linux::{self, pod},
 };
 
-/// Asks for a path with a protocol, and prints what comes in the messages.
+/// Opens a Pod subresource with the given subprotocol and prints each message.
 const CLIENT: &str = r#"
 import sys, websocket
 from kubernetes import client, config
@@ -23,30 +23,31 @@ while connection.connected:
 "#;
 
 #[test]
-fn kubernetes_first_protocols_are_spoken() {
+fn legacy_subprotocols_are_supported() {
     let packages = root().join(".tools/python");
     assert!(packages.join("kubernetes").exists(), "`scripts/setup.sh test` fetches Python's client");
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("websockets::kubernetes_first_protocols_are_spoken");
+    let mut checklist = Checklist::for_test("websockets::legacy_subprotocols_are_supported");
     cluster.apply(&pod("p", &image, "Always", "echo container is alive; exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/p");
-    let talk = |path: &str, protocol: &str| {
+    let connect = |path: &str, protocol: &str| {
         let output = std::process::Command::new("python3")
             .args(["-c", CLIENT])
             .arg(cluster.data().join("admin.kubeconfig"))
             .args([path, protocol])
             .env("PYTHONPATH", &packages)
             .output()
-            .expect("python runs");
+            .expect("run python");
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr)
     };
-    let exec = talk("exec?stdout=1&stderr=1&container=c&command=echo&command=remote+execution+test", "channel.k8s.io");
-    let row = "Pods should support remote command execution over websockets";
-    // An empty message first, which says that all is well; nothing of how it ended, which is well too.
-    rows.show(row, exec, "b'\\x01'\nb'\\x01remote execution test\\n'\n");
-    let log = talk("log?container=c", "binary.k8s.io");
-    let row = "Pods should support retrieving logs from the container over websockets";
-    rows.show(row, log, "b'container is alive\\n'\n");
-    rows.end();
+    let exec =
+        connect("exec?stdout=1&stderr=1&container=c&command=echo&command=remote+execution+test", "channel.k8s.io");
+    let case = "Pods should support remote command execution over websockets";
+    // An empty message signals that the stream is open. This subprotocol sends no status on success.
+    checklist.record(case, exec, "b'\\x01'\nb'\\x01remote execution test\\n'\n");
+    let log = connect("log?container=c", "binary.k8s.io");
+    let case = "Pods should support retrieving logs from the container over websockets";
+    checklist.record(case, log, "b'container is alive\\n'\n");
+    checklist.finish();
 }

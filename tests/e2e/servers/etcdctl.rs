@@ -1,4 +1,4 @@
-//! A cluster of real servers as etcd's own client sees it.
+//! The etcd API of a real cluster, tested with `etcdctl`.
 
 use std::{process::Command, thread, time::Duration};
 
@@ -7,20 +7,20 @@ use serde_json::Value;
 use super::Servers;
 use crate::{
     cluster::{root, start_and_wait},
-    sharing::free_port,
+    ports::free_port,
 };
 
-/// Longer than Kubernetes waits between two renewals of any of its leases.
+/// Longer than the renewal interval of any Kubernetes Lease.
 const IDLE: Duration = Duration::from_secs(11);
 
-/// Servers that all serve etcd's API.
-struct WithEtcd {
+/// Servers with the etcd API enabled.
+struct EtcdCluster {
     servers: Servers,
     ports: Vec<u16>,
 }
 
-impl WithEtcd {
-    /// A cluster of `count` servers, of which the last only learns where that is even.
+impl EtcdCluster {
+    /// Starts `count` servers. If `count` is even, the last one remains a learner.
     fn form(count: usize) -> Self {
         let (mut servers, ports) = (Servers::form(0), (0..count).map(|_| free_port()).collect::<Vec<_>>());
         for (server, port) in ports.iter().enumerate() {
@@ -30,13 +30,15 @@ impl WithEtcd {
             command.args(["--etcd-listen", &format!("127.0.0.1:{port}")]);
             servers.processes.push(Some(start_and_wait(command, &servers.log(server), "Coracle serves")));
             if server.is_multiple_of(2) {
-                servers.until("all vote", |members| members.get(server).is_some_and(|last| last["voter"] == true));
+                servers.wait_for_members("all members are voters", |members| {
+                    members.get(server).is_some_and(|last| last["voter"] == true)
+                });
             }
         }
         Self { servers, ports }
     }
 
-    /// Asks all servers, with the certificate that the first one wrote.
+    /// Runs `etcdctl` against all servers with the first server's client certificate.
     fn etcdctl(&self, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(root().join(".tools/bin/etcdctl"));
         let endpoints: Vec<_> = self.ports.iter().map(|port| format!("https://127.0.0.1:{port}")).collect();
@@ -44,67 +46,73 @@ impl WithEtcd {
         for (flag, file) in [("--cacert", "ca.crt"), ("--cert", "client.crt"), ("--key", "client.key")] {
             command.arg(flag).arg(self.servers.data(0).join("etcd").join(file));
         }
-        let output = command.args(arguments).output().expect("etcdctl runs");
+        let output = command.args(arguments).output().expect("run etcdctl");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// The number at `pointer` in what each server answers to `etcdctl endpoint VERB`.
-    fn of_each(&self, verb: &str, pointer: &str) -> Result<Vec<u64>, String> {
-        let answers: Vec<Value> =
-            serde_json::from_str(&self.etcdctl(&["endpoint", verb, "-w", "json"])?).expect("JSON");
-        assert_eq!(answers.len(), self.ports.len());
-        Ok(answers.iter().map(|answer| answer.pointer(pointer).and_then(Value::as_u64).expect("a number")).collect())
+    /// Runs `etcdctl endpoint SUBCOMMAND` and returns the number at the JSON `pointer` in each server's response.
+    fn endpoint_values(&self, subcommand: &str, pointer: &str) -> Result<Vec<u64>, String> {
+        let responses: Vec<Value> =
+            serde_json::from_str(&self.etcdctl(&["endpoint", subcommand, "-w", "json"])?).expect("valid JSON");
+        assert_eq!(responses.len(), self.ports.len());
+        Ok(responses
+            .iter()
+            .map(|response| response.pointer(pointer).and_then(Value::as_u64).expect("valid number"))
+            .collect())
     }
 }
 
 #[test]
-fn it_reads_the_cluster_and_writes_beside_it() {
-    let cluster = WithEtcd::form(1);
-    let keys = cluster.etcdctl(&["get", "--prefix", "--keys-only", "/registry/core/namespaces/"]).expect("it reads");
+fn kubernetes_keys_are_read_only_and_other_keys_are_writable() {
+    let cluster = EtcdCluster::form(1);
+    let keys = cluster.etcdctl(&["get", "--prefix", "--keys-only", "/registry/core/namespaces/"]).expect("list keys");
     assert!(keys.contains("/registry/core/namespaces/default\n"), "{keys}");
-    let error = cluster.etcdctl(&["del", "/registry/core/namespaces/default"]).expect_err("the API server's");
+    let error =
+        cluster.etcdctl(&["del", "/registry/core/namespaces/default"]).expect_err("Kubernetes keys are read-only");
     assert!(error.contains("PermissionDenied"), "{error}");
-    cluster.etcdctl(&["put", "mine", "yours"]).expect("it writes");
-    assert_eq!(cluster.etcdctl(&["get", "--print-value-only", "mine"]).expect("it reads"), "yours\n");
-    let members = cluster.etcdctl(&["member", "list"]).expect("it tells");
+    cluster.etcdctl(&["put", "mine", "yours"]).expect("put key");
+    assert_eq!(cluster.etcdctl(&["get", "--print-value-only", "mine"]).expect("get key"), "yours\n");
+    let members = cluster.etcdctl(&["member", "list"]).expect("list members");
     assert!(members.contains("started, s0"), "{members}");
 }
 
 #[test]
-fn it_moves_the_lead_and_changes_the_members_by_the_rules_of_the_cluster() {
-    let mut cluster = WithEtcd::form(4);
-    // The one that learns is to be removed, and is not asked.
+fn leader_transfer_and_membership_changes_follow_cluster_rules() {
+    let mut cluster = EtcdCluster::form(4);
+    // Drop the learner from the endpoints, because it is removed below.
     cluster.ports.pop();
     let servers = &cluster.servers;
-    let refused = |arguments: &[&str], reason: &str| {
-        servers.wait(|| match cluster.etcdctl(arguments).expect_err("refused") {
-            why if why.contains(reason) => Ok(()),
-            why => Err(why),
+    let assert_rejected = |arguments: &[&str], reason: &str| {
+        servers.poll(|| match cluster.etcdctl(arguments).expect_err("the request must be rejected") {
+            message if message.contains(reason) => Ok(()),
+            message => Err(message),
         });
     };
-    refused(&["member", "promote", "4"], "an even number");
-    refused(&["member", "promote", "2"], "can only promote a learner");
-    refused(&["member", "remove", "9"], "member not found");
-    refused(&["move-leader", "4"], "is a learner");
+    assert_rejected(&["member", "promote", "4"], "an even number");
+    assert_rejected(&["member", "promote", "2"], "can only promote a learner");
+    assert_rejected(&["member", "remove", "9"], "member not found");
+    assert_rejected(&["move-leader", "4"], "is a learner");
 
-    servers.wait(|| cluster.etcdctl(&["move-leader", "3"]));
-    servers.until("the third leads", |members| members.get(2).is_some_and(|third| third["leader"] == true));
-    servers.wait(|| cluster.etcdctl(&["member", "remove", "4"]));
-    servers.until("three are left", |members| members.len() == 3);
+    servers.poll(|| cluster.etcdctl(&["move-leader", "3"]));
+    servers.wait_for_members("the third server is the leader", |members| {
+        members.get(2).is_some_and(|third| third["leader"] == true)
+    });
+    servers.poll(|| cluster.etcdctl(&["member", "remove", "4"]));
+    servers.wait_for_members("three members remain", |members| members.len() == 3);
 }
 
 #[test]
-fn an_idle_cluster_writes_nothing_and_all_its_copies_have_one_hash() {
-    let cluster = WithEtcd::form(3);
-    cluster.servers.eventually(0, &["get", "serviceaccount", "default"]);
-    cluster.servers.wait(|| {
-        let before = cluster.of_each("status", "/Status/raftIndex")?;
-        // There is no event for that nothing happens.
+fn idle_cluster_writes_nothing_and_replicas_have_equal_hashes() {
+    let cluster = EtcdCluster::form(3);
+    cluster.servers.retry_kubectl(0, &["get", "serviceaccount", "default"]);
+    cluster.servers.poll(|| {
+        let before = cluster.endpoint_values("status", "/Status/raftIndex")?;
+        // The absence of writes can only be observed over a period of time.
         thread::sleep(IDLE);
-        let after = cluster.of_each("status", "/Status/raftIndex")?;
+        let after = cluster.endpoint_values("status", "/Status/raftIndex")?;
         if before == after { Ok(()) } else { Err(format!("the logs grew from {before:?} to {after:?}")) }
     });
-    let hashes = cluster.of_each("hashkv", "/HashKV/hash").expect("all tell");
+    let hashes = cluster.endpoint_values("hashkv", "/HashKV/hash").expect("get hashes");
     assert_eq!(hashes, [hashes[0]; 3]);
 }

@@ -1,9 +1,9 @@
-//! Several servers, one cluster.
+//! Clusters with multiple servers.
 
-mod endings;
 mod etcdctl;
 mod formats;
 mod membership;
+mod shutdown;
 mod with_nodes;
 
 use std::{
@@ -23,43 +23,46 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::{
-    cluster::{DEADLINE, coracle, kubectl_path, start_and_wait},
-    sharing::free_port,
+    cluster::{coracle, kubectl_path, start_and_wait},
+    poll::{TIMEOUT, poll},
+    ports::free_port,
 };
 
-/// Servers of one cluster, each with a folder and a port of its own.
+/// The servers of one cluster, each with its own data directory and port.
 struct Servers {
-    folder: TempDir,
+    dir: TempDir,
     ports: Vec<u16>,
     processes: Vec<Option<Child>>,
 }
 
 impl Servers {
-    /// A cluster of `count` servers, formed as the README says.
+    /// Forms a cluster of `count` servers, following the steps in the README.
     fn form(count: usize) -> Self {
         let mut servers =
-            Self { folder: tempfile::tempdir().expect("a folder"), ports: Vec::new(), processes: Vec::new() };
+            Self { dir: tempfile::tempdir().expect("create directory"), ports: Vec::new(), processes: Vec::new() };
         if count > 0 {
             servers.grow_to(count);
         }
         servers
     }
 
-    /// Starts the first server, on whatever its folder holds, and lets others join until `count` vote.
+    /// Starts the first server on any existing data, then joins others until there are `count` voters.
     fn grow_to(&mut self, count: usize) {
         self.add(None);
         let token = self.token("server");
         for _ in 1..count {
             self.add(Some(&token));
         }
-        self.until("all vote", |members| members.iter().filter(|member| member["voter"] == true).count() == count);
+        self.wait_for_members("all members are voters", |members| {
+            members.iter().filter(|member| member["voter"] == true).count() == count
+        });
     }
 
     fn data(&self, server: usize) -> PathBuf {
-        self.folder.path().join(format!("server-{server}"))
+        self.dir.path().join(format!("server-{server}"))
     }
 
-    /// Starts one more; with a token it joins the first that runs.
+    /// Starts another server. With a token, it joins through the running servers.
     fn add(&mut self, token: Option<&str>) {
         self.ports.push(free_port());
         self.processes.push(None);
@@ -71,8 +74,8 @@ impl Servers {
         command.env("CORACLE_LOG", "info").args(["server", "--server-name", &format!("s{server}"), "--data-dir"]);
         command.arg(self.data(server)).args(["--listen", &format!("127.0.0.1:{}", self.ports[server])]);
         if let Some(token) = token {
-            let file = self.folder.path().join("token");
-            fs::write(&file, token).expect("written");
+            let file = self.dir.path().join("token");
+            fs::write(&file, token).expect("write data");
             let others = self.running().map(|other| format!("https://127.0.0.1:{}", self.ports[other]));
             command.arg("--token-file").arg(file).args(["--join", &others.collect::<Vec<_>>().join(",")]);
         }
@@ -80,7 +83,7 @@ impl Servers {
     }
 
     fn log(&self, server: usize) -> PathBuf {
-        self.folder.path().join(format!("server-{server}.log"))
+        self.dir.path().join(format!("server-{server}.log"))
     }
 
     fn start(&mut self, server: usize, token: Option<&str>) {
@@ -93,39 +96,39 @@ impl Servers {
     }
 
     fn signal(&self, server: usize, signal: &str) {
-        let pid = self.processes[server].as_ref().expect("it runs").id().to_string();
-        assert!(Command::new("kill").args([signal, &pid]).status().expect("kill runs").success());
+        let pid = self.processes[server].as_ref().expect("process is running").id().to_string();
+        assert!(Command::new("kill").args([signal, &pid]).status().expect("run kill").success());
     }
 
     fn kill(&mut self, server: usize) {
-        let mut process = self.processes[server].take().expect("it runs");
-        process.kill().expect("killed");
-        process.wait().expect("reaped");
+        let mut process = self.processes[server].take().expect("process is running");
+        process.kill().expect("kill process");
+        process.wait().expect("wait for process");
     }
 
-    fn verb(&self, server: usize, arguments: &[&str]) -> Output {
-        coracle().args(arguments).arg("--data-dir").arg(self.data(server)).output().expect("it runs")
+    fn subcommand(&self, server: usize, arguments: &[&str]) -> Output {
+        coracle().args(arguments).arg("--data-dir").arg(self.data(server)).output().expect("run command")
     }
 
     fn token(&self, role: &str) -> String {
-        let output = self.verb(0, &["token", "create", "--role", role]);
+        let output = self.subcommand(0, &["token", "create", "--role", role]);
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        String::from_utf8(output.stdout).expect("text")
+        String::from_utf8(output.stdout).expect("valid string")
     }
 
-    /// The members as `server` knows them.
+    /// Returns the member list that `server` reports; empty if the request fails.
     fn members(&self, server: usize) -> Vec<Value> {
-        let output = self.verb(server, &["member", "list", "-o", "json"]);
+        let output = self.subcommand(server, &["member", "list", "-o", "json"]);
         let list: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
         list["members"].as_array().cloned().unwrap_or_default()
     }
 
-    /// Waits until what a server that runs knows of the members satisfies `condition`.
-    fn until(&self, what: &str, condition: impl Fn(&[Value]) -> bool) {
-        let server = self.running().next().expect("one runs");
-        self.wait(|| {
+    /// Waits until the member list of the first running server satisfies `condition`.
+    fn wait_for_members(&self, what: &str, condition: impl Fn(&[Value]) -> bool) {
+        let server = self.running().next().expect("a server is running");
+        self.poll(|| {
             let members = self.members(server);
-            if condition(&members) { Ok(()) } else { Err(format!("not: {what}: {members:?}")) }
+            if condition(&members) { Ok(()) } else { Err(format!("expected that {what}: {members:?}")) }
         });
     }
 
@@ -137,52 +140,47 @@ impl Servers {
         })
     }
 
-    /// Which server leads, as one that runs knows.
+    /// Waits until a running server is reported as the leader, and returns its index.
     fn leader(&self) -> usize {
-        self.wait(|| {
+        self.poll(|| {
             let members = self.running().flat_map(|server| self.members(server)).collect::<Vec<_>>();
             let leader = members.iter().find(|member| member["leader"] == true);
             let name = leader.and_then(|leader| leader["server"]["name"].as_str());
             let server = name.and_then(|name| name.strip_prefix('s')?.parse::<usize>().ok());
-            server.filter(|server| self.processes[*server].is_some()).ok_or_else(|| "nobody leads".to_owned())
+            server.filter(|server| self.processes[*server].is_some()).ok_or_else(|| "no leader".to_owned())
         })
     }
 
     fn kubectl(&self, server: usize, arguments: &[&str]) -> Result<String, String> {
         let mut command = Command::new(kubectl_path());
         command.arg("--kubeconfig").arg(self.data(server).join("admin.kubeconfig")).args(arguments);
-        let output = command.env("HOME", self.folder.path()).stdin(Stdio::null()).output().expect("kubectl runs");
+        let output = command.env("HOME", self.dir.path()).stdin(Stdio::null()).output().expect("run kubectl");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
     }
 
-    /// Tries until it succeeds.
-    fn wait<T>(&self, attempt: impl Fn() -> Result<T, String>) -> T {
-        let started = Instant::now();
-        loop {
-            match attempt() {
-                Ok(done) => return done,
-                Err(why) => assert!(started.elapsed() < DEADLINE, "{why}\n{}", self.logs()),
-            }
-        }
+    /// Retries `attempt` until it succeeds. Panics with its last error and the logs after [`TIMEOUT`].
+    fn poll<T>(&self, attempt: impl Fn() -> Result<T, String>) -> T {
+        poll(TIMEOUT, attempt).unwrap_or_else(|error| panic!("timed out: {error}\n{}", self.logs()))
     }
 
-    /// Runs kubectl until it succeeds.
-    fn eventually(&self, server: usize, arguments: &[&str]) -> String {
-        self.wait(|| self.kubectl(server, arguments).map_err(|error| format!("{arguments:?}: {error}")))
+    /// Retries kubectl until it succeeds.
+    fn retry_kubectl(&self, server: usize, arguments: &[&str]) -> String {
+        self.poll(|| self.kubectl(server, arguments).map_err(|error| format!("{arguments:?}: {error}")))
     }
 
-    /// Creates something through `server`. A try whose outcome stayed unknown, as in an election, may have done it.
+    /// Retries `kubectl create` through `server`. "Already exists" counts as success, because an attempt that failed
+    /// during an election may have been committed.
     fn create(&self, server: usize, arguments: &[&str]) {
-        self.wait(|| match self.kubectl(server, &[&["create"], arguments].concat()) {
-            Err(why) if !why.contains("already exists") => Err(format!("{arguments:?}: {why}")),
+        self.poll(|| match self.kubectl(server, &[&["create"], arguments].concat()) {
+            Err(message) if !message.contains("already exists") => Err(format!("{arguments:?}: {message}")),
             _ => Ok(()),
         });
     }
 
-    /// Writes through `server` until told to stop; what was acknowledged.
+    /// Spawns a thread that creates ConfigMaps through `server` until `stop` is set. It returns the acknowledged names.
     fn writer(&self, server: usize, prefix: &str, stop: &Arc<AtomicBool>) -> JoinHandle<Vec<String>> {
-        let (kubeconfig, home) = (self.data(server).join("admin.kubeconfig"), self.folder.path().to_owned());
+        let (kubeconfig, home) = (self.data(server).join("admin.kubeconfig"), self.dir.path().to_owned());
         let (prefix, stop) = (prefix.to_owned(), stop.clone());
         std::thread::spawn(move || {
             let mut acknowledged = Vec::new();
@@ -190,7 +188,7 @@ impl Servers {
                 let name = format!("{prefix}-{number}");
                 let mut command = Command::new(kubectl_path());
                 command.arg("--kubeconfig").arg(&kubeconfig).args(["create", "configmap", &name]);
-                if command.env("HOME", &home).output().expect("kubectl runs").status.success() {
+                if command.env("HOME", &home).output().expect("run kubectl").status.success() {
                     acknowledged.push(name);
                 }
                 if stop.load(Ordering::Relaxed) {
@@ -201,13 +199,13 @@ impl Servers {
         })
     }
 
-    /// That everything which was acknowledged is there, on all servers that run.
-    fn has_all(&self, acknowledged: &[String]) {
+    /// Asserts that every running server has all the acknowledged ConfigMaps.
+    fn assert_all_exist(&self, acknowledged: &[String]) {
         assert!(!acknowledged.is_empty());
         for server in self.running() {
-            let there = self.eventually(server, &["get", "configmaps", "-o", "name"]);
+            let listed = self.retry_kubectl(server, &["get", "configmaps", "-o", "name"]);
             for name in acknowledged {
-                assert!(there.contains(&format!("configmap/{name}\n")), "server {server} has lost {name}");
+                assert!(listed.contains(&format!("configmap/{name}\n")), "server {server} has lost {name}");
             }
         }
     }
@@ -216,113 +214,113 @@ impl Servers {
 impl Drop for Servers {
     fn drop(&mut self) {
         for process in self.processes.iter_mut().flatten() {
-            // Errors mean that it has ended already.
+            // The process may already have exited.
             let _ = process.kill();
             let _ = process.wait();
         }
     }
 }
 
-/// How a process ends by itself.
-fn end_of(process: Child) -> Output {
-    let (id, (ended, end)) = (process.id(), mpsc::channel());
-    std::thread::spawn(move || ended.send(process.wait_with_output()));
-    let Ok(output) = end.recv_timeout(DEADLINE) else {
-        panic!("it runs on, and is killed: {:?}", Command::new("kill").args(["-9", &id.to_string()]).status())
+/// Waits for a process to exit on its own. Kills it and panics after [`TIMEOUT`].
+fn wait_for_exit(process: Child) -> Output {
+    let (id, (sender, receiver)) = (process.id(), mpsc::channel());
+    std::thread::spawn(move || sender.send(process.wait_with_output()));
+    let Ok(output) = receiver.recv_timeout(TIMEOUT) else {
+        panic!("process did not exit and was killed: {:?}", Command::new("kill").args(["-9", &id.to_string()]).status())
     };
-    output.expect("reaped")
+    output.expect("wait for process")
 }
 
-/// Why a server does not start.
-fn refusal(mut command: Command) -> String {
-    let output = end_of(command.stderr(Stdio::piped()).spawn().expect("it runs"));
+/// Runs a server that must fail to start, and returns its stderr.
+fn startup_error(mut command: Command) -> String {
+    let output = wait_for_exit(command.stderr(Stdio::piped()).spawn().expect("run command"));
     assert!(!output.status.success(), "{output:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
-fn three_servers_lose_nothing_when_one_is_killed_paused_or_wiped() {
+fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
     let mut servers = Servers::form(3);
     for round in 0..9 {
         let name = format!("through-{round}");
         servers.create(round % 3, &["configmap", &name]);
-        let there = servers.eventually((round + 1) % 3, &["get", "configmaps", "-o", "name"]);
-        assert!(there.contains(&name), "who reads elsewhere sees what was acknowledged: {there}");
+        let listed = servers.retry_kubectl((round + 1) % 3, &["get", "configmaps", "-o", "name"]);
+        assert!(listed.contains(&name), "another server must see the acknowledged write: {listed}");
     }
 
-    // The leader dies under load: the others go on, and so do the controllers.
+    // Kill the leader under load. The other servers and the controllers keep working.
     let leader = servers.leader();
     let other = (leader + 1) % 3;
     let stop = Arc::new(AtomicBool::new(false));
     let writer = servers.writer(other, "killed", &stop);
-    servers.eventually(other, &["get", "configmap", "killed-3"]);
+    servers.retry_kubectl(other, &["get", "configmap", "killed-3"]);
     servers.kill(leader);
     servers.create(other, &["deployment", "d", "--image=i", "--replicas=2"]);
-    servers.eventually(other, &["wait", "--for=jsonpath={.status.replicas}=2", "deployment/d", "--timeout=30s"]);
+    servers.retry_kubectl(other, &["wait", "--for=jsonpath={.status.replicas}=2", "deployment/d", "--timeout=30s"]);
     stop.store(true, Ordering::Relaxed);
-    let acknowledged = writer.join().expect("no panic");
-    servers.has_all(&acknowledged);
+    let acknowledged = writer.join().expect("join thread");
+    servers.assert_all_exist(&acknowledged);
     servers.start(leader, None);
-    servers.has_all(&acknowledged);
+    servers.assert_all_exist(&acknowledged);
 
-    // A leader that stands still is replaced, and answers nothing old when it wakes.
+    // A paused leader is replaced, and serves no stale reads after it resumes.
     let leader = servers.leader();
     let other = (leader + 1) % 3;
     servers.signal(leader, "-STOP");
     servers.create(other, &["configmap", "while-paused"]);
     servers.signal(leader, "-CONT");
-    servers.eventually(leader, &["get", "configmap", "while-paused"]);
+    servers.retry_kubectl(leader, &["get", "configmap", "while-paused"]);
 
-    // A server that has lost its disk is not let back in under its old number, and joins under a new one.
+    // A server that lost its disk cannot rejoin with its old member ID, but can join with a new one.
     let wiped = (servers.leader() + 1) % 3;
     servers.kill(wiped);
-    fs::remove_dir_all(servers.data(wiped).join("server/store")).expect("wiped");
-    let said = refusal(servers.command(wiped, None));
-    assert!(said.contains("lost"), "{said}");
-    fs::remove_dir_all(servers.data(wiped)).expect("wiped");
+    fs::remove_dir_all(servers.data(wiped).join("server/store")).expect("remove directory");
+    let stderr = startup_error(servers.command(wiped, None));
+    assert!(stderr.contains("lost"), "{stderr}");
+    fs::remove_dir_all(servers.data(wiped)).expect("remove directory");
     let member = servers.leader();
     let id = servers
         .members(member)
         .iter()
         .find(|member| member["server"]["name"] == format!("s{wiped}"))
         .map(|m| m["id"].clone());
-    let id = id.expect("it is a member still").to_string();
-    servers.change(member, &["remove", &id]);
+    let id = id.expect("the wiped server is still a member").to_string();
+    servers.change_membership(member, &["remove", &id]);
     let token = {
-        let output = servers.verb(member, &["token", "create", "--role", "server"]);
-        String::from_utf8(output.stdout).expect("text")
+        let output = servers.subcommand(member, &["token", "create", "--role", "server"]);
+        String::from_utf8(output.stdout).expect("valid string")
     };
     servers.start(wiped, Some(&token));
-    servers.until("three vote", |members| members.iter().filter(|member| member["voter"] == true).count() == 3);
-    servers.has_all(&acknowledged);
+    servers.wait_for_members("three members are voters", |members| {
+        members.iter().filter(|member| member["voter"] == true).count() == 3
+    });
+    servers.assert_all_exist(&acknowledged);
 }
 
 #[test]
-fn a_server_that_waits_for_the_others_ends_in_peace_when_it_is_told_to() {
+fn server_waiting_for_quorum_exits_cleanly_on_sigterm() {
     let mut servers = Servers::form(3);
     (0..3).for_each(|server| servers.kill(server));
     for round in 0..5 {
-        let log = servers.folder.path().join(format!("alone-{round}.log"));
+        let log = servers.dir.path().join(format!("alone-{round}.log"));
         let mut command = servers.command(0, None);
         command.args(["--log", "openraft=info"]);
-        let mut alone = command.stderr(fs::File::create(&log).expect("a log")).spawn().expect("it starts");
-        let started = Instant::now();
-        let said = || fs::read_to_string(&log).expect("readable");
-        while !said().contains("trigger pre-vote") {
-            assert!(started.elapsed() < DEADLINE, "it never asked for votes\n{}", said());
-        }
-        let told = Command::new("kill").arg(alone.id().to_string()).status().expect("kill runs");
-        assert!(told.success());
-        assert!(alone.wait().expect("it ends").success(), "{}", said());
+        let mut alone = command.stderr(fs::File::create(&log).expect("open log")).spawn().expect("spawn process");
+        let read_log = || fs::read_to_string(&log).expect("read log");
+        poll(TIMEOUT, || if read_log().contains("trigger pre-vote") { Ok(()) } else { Err(read_log()) })
+            .unwrap_or_else(|log| panic!("the server never started a pre-vote\n{log}"));
+        let status = Command::new("kill").arg(alone.id().to_string()).status().expect("run kill");
+        assert!(status.success());
+        assert!(alone.wait().expect("wait for process").success(), "{}", read_log());
     }
 }
 
 #[test]
-fn who_has_no_good_token_does_not_join() {
+fn server_with_invalid_token_cannot_join() {
     let mut servers = Servers::form(1);
     let (server, agent) = (servers.token("server"), servers.token("agent"));
     let mut other_cluster = server.trim().to_owned();
-    let last = other_cluster.pop().expect("long");
+    let last = other_cluster.pop().expect("token is not empty");
     other_cluster.push(if last == '0' { '1' } else { '0' });
     let mut unknown: Vec<&str> = server.trim().split('.').collect();
     let secret = unknown[2].chars().rev().collect::<String>();
@@ -335,54 +333,54 @@ fn who_has_no_good_token_does_not_join() {
         (&unknown.join("."), "the token is not known"),
         (&other_cluster, "authority"),
     ] {
-        let said = refusal(servers.command(1, Some(token)));
-        assert!(said.contains(expected), "{token}: {expected:?} is not in {said:?}");
+        let stderr = startup_error(servers.command(1, Some(token)));
+        assert!(stderr.contains(expected), "{token}: {expected:?} is not in {stderr:?}");
     }
     assert_eq!(servers.members(0).len(), 1);
 
-    // Who belongs to another cluster does not go on with that as if it had joined.
+    // A server with data from another cluster must fail instead of appearing to have joined.
     let mut other = Servers::form(1);
     other.kill(0);
-    let file = servers.folder.path().join("token");
-    fs::write(&file, &server).expect("written");
+    let file = servers.dir.path().join("token");
+    fs::write(&file, &server).expect("write data");
     let mut command = other.command(0, None);
     command.args(["--join", &format!("https://127.0.0.1:{}", servers.ports[0]), "--token-file"]).arg(&file);
-    let said = refusal(command);
-    assert!(said.contains("of another cluster than the token"), "{said}");
+    let stderr = startup_error(command);
+    assert!(stderr.contains("of another cluster than the token"), "{stderr}");
 }
 
 #[test]
-fn a_server_that_is_left_goes_on_alone_when_it_is_told_that_the_others_are_lost() {
+fn member_reset_recovers_the_last_server_after_quorum_loss() {
     let mut servers = Servers::form(3);
     servers.create(0, &["configmap", "kept"]);
-    servers.kubectl(2, &["get", "configmap", "kept"]).expect("it has come here");
+    servers.kubectl(2, &["get", "configmap", "kept"]).expect("the write has replicated");
     let reset = |servers: &Servers| {
-        let output = servers.verb(2, &["member", "reset"]);
+        let output = servers.subcommand(2, &["member", "reset"]);
         (output.status.success(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
-    let (done, why) = reset(&servers);
-    assert!(!done && why.contains("is in use by process"), "{why}");
+    let (succeeded, message) = reset(&servers);
+    assert!(!succeeded && message.contains("is in use by process"), "{message}");
     servers.kill(0);
     servers.kill(2);
-    let (done, why) = reset(&servers);
-    assert!(!done && why.contains("s1") && why.contains("answers"), "{why}");
+    let (succeeded, message) = reset(&servers);
+    assert!(!succeeded && message.contains("s1") && message.contains("answers"), "{message}");
     servers.kill(1);
-    let (done, said) = reset(&servers);
-    assert!(done && said.contains("removed s0, s1"), "{said}");
+    let (succeeded, stderr) = reset(&servers);
+    assert!(succeeded && stderr.contains("removed s0, s1"), "{stderr}");
 
     servers.start(2, None);
-    servers.kubectl(2, &["get", "configmap", "kept"]).expect("nothing is lost");
-    servers.kubectl(2, &["create", "configmap", "after"]).expect("it leads");
+    servers.kubectl(2, &["get", "configmap", "kept"]).expect("data survives the reset");
+    servers.kubectl(2, &["create", "configmap", "after"]).expect("write after the reset");
     assert_eq!(servers.members(2).len(), 1);
-    let (done, why) = {
+    let (succeeded, message) = {
         servers.kill(2);
         reset(&servers)
     };
-    assert!(!done && why.contains("only one already"), "{why}");
+    assert!(!succeeded && message.contains("only one already"), "{message}");
 }
 
 #[test]
-fn a_server_that_comes_back_at_another_address_is_found_there_by_the_leader_that_is() {
+fn current_leader_finds_server_restarted_at_new_address() {
     let mut servers = Servers::form(3);
     let is_found_by_the_same_leader = |_| {
         let leader = servers.leader();
@@ -391,7 +389,7 @@ fn a_server_that_comes_back_at_another_address_is_found_there_by_the_leader_that
         servers.ports[moved] = free_port();
         servers.start(moved, None);
         let address = format!("127.0.0.1:{}", servers.ports[moved]);
-        servers.wait(|| {
+        servers.poll(|| {
             let members = servers.members(leader);
             let found =
                 members.iter().any(|member| member["server"]["peer_address"] == address && member["silent"] == false);
@@ -399,70 +397,72 @@ fn a_server_that_comes_back_at_another_address_is_found_there_by_the_leader_that
         });
         servers.leader() == leader
     };
-    // A machine that stalls brings an election too, but not every time.
-    assert!((0..3).any(is_found_by_the_same_leader), "it took another leader to find it");
+    // A stalled host can also cause an election, so allow three attempts.
+    assert!((0..3).any(is_found_by_the_same_leader), "the new address was found only after a leader change");
 }
 
 #[test]
-fn a_server_that_was_added_by_name_joins_once_and_no_other_in_its_place() {
+fn member_add_token_is_single_use_and_bound_to_the_server_name() {
     let mut servers = Servers::form(1);
-    let added = servers.verb(0, &["member", "add", "s1"]);
-    let (token, said) = (String::from_utf8_lossy(&added.stdout), String::from_utf8_lossy(&added.stderr));
+    let added = servers.subcommand(0, &["member", "add", "s1"]);
+    let (token, stderr) = (String::from_utf8_lossy(&added.stdout), String::from_utf8_lossy(&added.stderr));
     assert!(added.status.success() && token.starts_with("coracle1.") && token.lines().count() == 1, "{added:?}");
     let join = format!("--join https://127.0.0.1:{}", servers.ports[0]);
-    assert!(said.contains("coracle server --server-name s1") && said.contains(&join), "{said}");
-    assert!(said.contains("vote together with one more"), "{said}");
-    assert_eq!(servers.members(0).len(), 1, "who belongs to the cluster is not told ahead");
+    assert!(stderr.contains("coracle server --server-name s1") && stderr.contains(&join), "{stderr}");
+    assert!(stderr.contains("vote together with one more"), "{stderr}");
+    assert_eq!(servers.members(0).len(), 1, "membership must not change before the join");
 
-    // Another server does not come in with it, whatever it has for an address.
-    let refused = |servers: &Servers, server: usize, why: &str| {
-        let said = refusal(servers.command(server, Some(&token)));
-        assert!(said.contains(why), "{why:?} is not in {said:?}");
+    // A server with a different name cannot use the token, regardless of its address.
+    let assert_rejected = |servers: &Servers, server: usize, message: &str| {
+        let stderr = startup_error(servers.command(server, Some(&token)));
+        assert!(stderr.contains(message), "{message:?} is not in {stderr:?}");
     };
     for _ in 0..2 {
         servers.ports.push(free_port());
         servers.processes.push(None);
     }
-    refused(&servers, 2, "start it with --server-name s1");
+    assert_rejected(&servers, 2, "start it with --server-name s1");
     servers.start(1, Some(&token));
-    servers.until("it is there", |members| members.len() == 2);
-    refused(&servers, 2, "was used");
-    let again = servers.verb(0, &["member", "add", "s1"]);
+    servers.wait_for_members("the server has joined", |members| members.len() == 2);
+    assert_rejected(&servers, 2, "was used");
+    let again = servers.subcommand(0, &["member", "add", "s1"]);
     assert!(String::from_utf8_lossy(&again.stderr).contains("there is a server \"s1\" already"), "{again:?}");
-    let third = servers.verb(1, &["member", "add", "s2", "--ttl", "1h", "-o", "json"]);
+    let third = servers.subcommand(1, &["member", "add", "s2", "--ttl", "1h", "-o", "json"]);
     assert!(String::from_utf8_lossy(&third.stderr).contains("3 servers do then"), "{third:?}");
-    let told: Value = serde_json::from_slice(&third.stdout).expect("JSON");
-    assert_eq!((&told["name"], told["servers"].as_array().map(Vec::len)), (&"s2".into(), Some(2)), "{told}");
-    servers.start(2, Some(told["token"].as_str().expect("a token")));
-    servers.until("all vote", |members| members.iter().filter(|member| member["voter"] == true).count() == 3);
+    let result: Value = serde_json::from_slice(&third.stdout).expect("valid JSON");
+    assert_eq!((&result["name"], result["servers"].as_array().map(Vec::len)), (&"s2".into(), Some(2)), "{result}");
+    servers.start(2, Some(result["token"].as_str().expect("get token")));
+    servers.wait_for_members("all members are voters", |members| {
+        members.iter().filter(|member| member["voter"] == true).count() == 3
+    });
 }
 
 #[test]
-fn verbs_turn_to_whichever_server_answers_and_people_to_the_one_they_choose() {
+fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
     let mut servers = Servers::form(3);
-    let kubeconfig = servers.folder.path().join("admin.kubeconfig");
-    let made =
+    let kubeconfig = servers.dir.path().join("admin.kubeconfig");
+    let output =
         coracle().args(["kubeconfig", "--data-dir"]).arg(servers.data(0)).arg("--output").arg(&kubeconfig).output();
-    let made = made.expect("it runs");
-    assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    let output = output.expect("run command");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let kubectl = |arguments: &[&str]| {
         let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(&kubeconfig).args(arguments).env("HOME", servers.folder.path());
-        let output = command.output().expect("kubectl runs");
+        command.arg("--kubeconfig").arg(&kubeconfig).args(arguments).env("HOME", servers.dir.path());
+        let output = command.output().expect("run kubectl");
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
-    let until = |servers: &Servers, look: &dyn Fn() -> String, good: &dyn Fn(&str) -> bool| {
-        servers.wait(|| {
-            let text = look();
-            if good(&text) { Ok(text) } else { Err(text) }
+    let wait_for_text = |servers: &Servers, read: &dyn Fn() -> String, is_expected: &dyn Fn(&str) -> bool| {
+        servers.poll(|| {
+            let text = read();
+            if is_expected(&text) { Ok(text) } else { Err(text) }
         })
     };
     for server in 0..3 {
         let url = format!("https://127.0.0.1:{}", servers.ports[server]);
-        // kubectl keeps what it does not know, and each server's own kubeconfig names all.
+        // Each server's kubeconfig lists all servers, in an extension that kubectl preserves.
         let path = servers.data(server).join("admin.kubeconfig");
-        let own = until(&servers, &|| fs::read_to_string(&path).expect("a kubeconfig"), &|own| {
+        let own = wait_for_text(&servers, &|| fs::read_to_string(&path).expect("read kubeconfig"), &|own| {
             own.matches("      - https://").count() == 3
         });
         assert!(own.contains(&format!("    server: {url}\n")), "{own}");
@@ -470,20 +470,22 @@ fn verbs_turn_to_whichever_server_answers_and_people_to_the_one_they_choose() {
         assert!(kubectl(&["cluster-info"]).contains(&url));
     }
     kubectl(&["config", "use-context", "coracle"]);
-    let facts = ["get", "configmap", "-n", "kube-public", "coracle-cluster", "-o", "jsonpath={.data.servers}"];
-    until(&servers, &|| kubectl(&facts), &|facts| facts.split(',').count() == 3);
+    let server_list = ["get", "configmap", "-n", "kube-public", "coracle-cluster", "-o", "jsonpath={.data.servers}"];
+    wait_for_text(&servers, &|| kubectl(&server_list), &|server_list| server_list.split(',').count() == 3);
 
     servers.kill(0);
     let started = Instant::now();
-    for verb in [&["member", "list"][..], &["token", "create", "--role", "agent"], &["token", "list"]] {
-        let output = coracle().args(verb).arg("--kubeconfig").arg(&kubeconfig).output().expect("it runs");
-        assert!(output.status.success(), "{verb:?}: {}", String::from_utf8_lossy(&output.stderr));
+    for subcommand in [&["member", "list"][..], &["token", "create", "--role", "agent"], &["token", "list"]] {
+        let output = coracle().args(subcommand).arg("--kubeconfig").arg(&kubeconfig).output().expect("run command");
+        assert!(output.status.success(), "{subcommand:?}: {}", String::from_utf8_lossy(&output.stderr));
     }
-    assert!(started.elapsed() < DEADLINE / 2, "{:?}", started.elapsed());
+    assert!(started.elapsed() < TIMEOUT / 2, "{:?}", started.elapsed());
 
-    // The last one tells what it knew, and that it may be different by now.
+    // Without quorum, the last server returns its last known member list with a warning.
     servers.kill(1);
-    until(&servers, &|| String::from_utf8_lossy(&servers.verb(2, &["member", "list"]).stderr).into_owned(), &|said| {
-        said.contains("knew last")
-    });
+    wait_for_text(
+        &servers,
+        &|| String::from_utf8_lossy(&servers.subcommand(2, &["member", "list"]).stderr).into_owned(),
+        &|stderr| stderr.contains("knew last"),
+    );
 }

@@ -1,4 +1,4 @@
-//! Machines that are server and node at once: `coracle up --join`.
+//! Hosts that are both a server and a node: `coracle up --join`.
 
 use std::{path::PathBuf, process::Command};
 
@@ -13,44 +13,44 @@ use crate::cluster::{guest, kubectl_path};
 const IMAGE: &str = "coracle.local/hello-http:v1";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn their_pods_are_reached_from_other_machines() {
+async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
     if !namespaces::inside() {
-        let test = "servers::with_nodes::their_pods_are_reached_from_other_machines";
-        let status = namespaces::run_inside(["--exact", test, "--nocapture"]).expect("unshare runs");
-        return assert!(status.success(), "it failed inside, see above: {status}");
+        let test = "servers::with_nodes::pods_on_joined_servers_are_reachable_from_other_hosts";
+        let status = namespaces::run_inside(["--exact", test, "--nocapture"]).expect("run unshare");
+        return assert!(status.success(), "the re-executed test failed, see its output above: {status}");
     }
-    let (folder, binary) = (tempfile::tempdir().expect("a folder"), PathBuf::from(env!("CARGO_BIN_EXE_coracle")));
-    let cluster = Cluster::new(folder.path(), vec![binary.clone()], 3, 0).expect("machines");
-    cluster.form(1).await.expect("a server");
-    let token = cluster.token(&[0], "server").await.expect("a token");
+    let (dir, binary) = (tempfile::tempdir().expect("create directory"), PathBuf::from(env!("CARGO_BIN_EXE_coracle")));
+    let cluster = Cluster::new(dir.path(), vec![binary.clone()], 3, 0).expect("create simulated hosts");
+    cluster.form(1).await.expect("start server");
+    let token = cluster.token(&[0], "server").await.expect("get token");
     let kubectl = |arguments: &[&str]| {
         let mut command = Command::new(kubectl_path());
-        command.arg("--kubeconfig").arg(folder.path().join("s1.kubeconfig")).env("HOME", folder.path());
-        let output = command.args(arguments).output().expect("kubectl runs");
+        command.arg("--kubeconfig").arg(dir.path().join("s1.kubeconfig")).env("HOME", dir.path());
+        let output = command.args(arguments).output().expect("run kubectl");
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
     let mut running = Vec::new();
     for (server, name) in [(1, "second"), (2, "third")] {
         let (data, guest) = (cluster.data(server), guest("hello-http.wasm"));
-        let [data, guest] = [&data, &guest].map(|path| path.to_str().expect("text"));
+        let [data, guest] = [&data, &guest].map(|path| path.to_str().expect("valid string"));
         let mut command = cluster.machines().at(server_port(server)).command(&binary);
         command
             .args(["up", "--node-name", name, "--data-dir", data, "--join", &cluster.url(0), "--token-file"])
             .arg(&token);
-        let up = Process::start(command, &folder.path().join(name), "Coracle is up").expect("it starts");
-        up.ready_within(PATIENCE).await.expect("it runs");
+        let up = Process::start(command, &dir.path().join(name), "Coracle is up").expect("spawn process");
+        up.ready_within(PATIENCE).await.expect("process becomes ready");
         running.push(up);
-        cluster.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", data]).await.expect("imported");
-        let there = format!(r#"{{"spec": {{"nodeName": "{name}"}}}}"#);
-        kubectl(&["run", name, "--image", IMAGE, "--port", "8080", "--overrides", &there]);
+        cluster.local(&["image", "import", guest, "--name", IMAGE, "--data-dir", data]).await.expect("import image");
+        let overrides = format!(r#"{{"spec": {{"nodeName": "{name}"}}}}"#);
+        kubectl(&["run", name, "--image", IMAGE, "--port", "8080", "--overrides", &overrides]);
         kubectl(&["wait", "--for", "condition=Ready", "pod", name, "--timeout=60s"]);
-        let answer = kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{name}:8080/proxy/")]);
-        assert!(answer.starts_with("Hello"), "{answer}");
+        let response = kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{name}:8080/proxy/")]);
+        assert!(response.starts_with("Hello"), "{response}");
     }
     let addresses = kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
     assert!(addresses.split_once(' ').is_some_and(|(one, other)| one != other), "{addresses}");
     for up in running {
-        up.end_within(PATIENCE).await.expect("it ends in peace");
+        up.end_within(PATIENCE).await.expect("shut down cleanly");
     }
 }

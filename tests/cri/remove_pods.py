@@ -1,4 +1,4 @@
-"""Removes all pods of the runtime that listens at a socket."""
+"""Removes all Pod sandboxes from the runtime at the given socket."""
 
 import sys
 

@@ -1,6 +1,6 @@
-"""Does what a kubelet does that dies in the middle of a start: makes container `c` of a pod, and does not start it.
+"""Creates container `c` of a Pod without starting it, like a kubelet that crashes between the two calls.
 
-    half_start.py SOCKET POD IMAGE
+    create_container.py SOCKET POD IMAGE
 """
 
 import sys

@@ -1,42 +1,42 @@
-//! Pods that change while they run: containers to look into them, other images, other amounts of processors and memory.
+//! Updates to running Pods: ephemeral containers, image changes and in-place resize.
 
 use crate::{
     cluster::Cluster,
-    linux::{self, nothing_is_left, pod},
-    pods::until_told,
+    linux::{self, pod, wait_for_cleanup},
 };
 
-/// What of a Pod's only container is told.
+/// JSONPath of the first container's status.
 const STATUS: &str = ".status.containerStatuses[0]";
 
-/// What is told of an ephemeral container. By its name: `kubectl wait` gives up on a place that a list does not have yet.
+/// Returns the JSONPath of an ephemeral container's state. It selects by name because `kubectl wait` fails on an index
+/// that does not exist yet.
 pub fn ephemeral_state(name: &str) -> String {
     format!(r#".status.ephemeralContainerStatuses[?(@.name=="{name}")].state"#)
 }
 
-/// Of the only container of Pod `p`, in bytes.
+/// Returns the cgroup memory limit, in bytes, of Pod `p`'s container.
 fn memory_limit(cluster: &Cluster) -> String {
     let limit = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes 2>/dev/null || true";
     cluster.kubectl(&["exec", "p", "--", "sh", "-c", limit]).trim().to_owned()
 }
 
 #[test]
-fn a_running_pod_is_looked_into_resized_and_given_another_image() {
+fn running_pod_supports_debug_resize_and_image_update() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let limits = "    resources: {requests: {cpu: 50m, memory: 32Mi}, limits: {cpu: 100m, memory: 64Mi}}\n";
     cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", limits));
     cluster.wait_for("condition=Ready", "pod/p");
 
-    let look = "tr '\\0' ' ' < /proc/1/cmdline";
+    let script = "tr '\\0' ' ' < /proc/1/cmdline";
     let options = ["--profile=general", "--image", &image, "--container"];
-    let debug = |name, more: &[&str]| {
-        cluster.kubectl(&[["debug", "p"].as_slice(), &options, &[name], more, &["--", "sh", "-c", look]].concat());
+    let debug = |name, extra: &[&str]| {
+        cluster.kubectl(&[["debug", "p"].as_slice(), &options, &[name], extra, &["--", "sh", "-c", script]].concat());
         cluster.wait_for(&format!("jsonpath={{{}.terminated.exitCode}}=0", ephemeral_state(name)), "pod/p");
         cluster.kubectl(&["logs", "p", "-c", name])
     };
-    assert_eq!(debug("beside", &["--target=c"]).trim(), "sleep 100000", "it sees the other's processes");
-    assert_ne!(debug("alone", &[]).trim(), "sleep 100000", "it sees its own");
+    assert_eq!(debug("beside", &["--target=c"]).trim(), "sleep 100000", "it must share the target's PID namespace");
+    assert_ne!(debug("alone", &[]).trim(), "sleep 100000", "it must have its own PID namespace");
 
     let resize = |cpu: &str, memory: &str| {
         let resources = format!(r#"{{"requests":{{"cpu":"{cpu}"}},"limits":{{"cpu":"{cpu}","memory":"{memory}"}}}}"#);
@@ -48,40 +48,41 @@ fn a_running_pod_is_looked_into_resized_and_given_another_image() {
     assert_eq!(memory_limit(&cluster), (96 << 20).to_string());
     resize("1000", "96Mi");
     cluster.wait_for("condition=PodResizePending", "pod/p");
-    assert_eq!(cluster.field("pod/p", &format!("{STATUS}.allocatedResources.cpu")), "200m", "it keeps what it has");
+    assert_eq!(cluster.field("pod/p", &format!("{STATUS}.allocatedResources.cpu")), "200m", "allocation is unchanged");
     resize("100m", "96Mi");
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.cpu}}=100m"), "pod/p");
-    until_told(&cluster, &["ResizeCompleted: Pod resize completed: {", "ResizeInfeasible: Pod resize Infeasible: {"]);
+    cluster
+        .wait_for_events(&["ResizeCompleted: Pod resize completed: {", "ResizeInfeasible: Pod resize Infeasible: {"]);
     assert_eq!(cluster.field("pod/p", &format!("{STATUS}.restartCount")), "0");
 
-    // Whatever its policy says of containers that end.
+    // An image change restarts the container despite `restartPolicy: Never`.
     let by_digest = cluster.field("pod/p", &format!("{STATUS}.imageID"));
     cluster.kubectl(&["set", "image", "pod/p", &format!("c={by_digest}")]);
     cluster.wait_for(&format!("jsonpath={{{STATUS}.restartCount}}=1"), "pod/p");
     cluster.wait_for("condition=Ready", "pod/p");
     cluster.kubectl(&["delete", "pod", "p", "--timeout=60s"]);
-    nothing_is_left(&cluster);
+    wait_for_cleanup(&cluster);
 }
 
 #[test]
-fn a_pod_is_limited_and_resized_as_a_whole() {
+fn pod_level_resources_are_enforced_and_resized() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let whole = "  resources: {requests: {cpu: 50m}, limits: {cpu: 100m, memory: 64Mi}}\n";
-    cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", whole));
+    let pod_resources = "  resources: {requests: {cpu: 50m}, limits: {cpu: 100m, memory: 64Mi}}\n";
+    cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", pod_resources));
     cluster.wait_for("condition=Ready", "pod/p");
     assert_eq!(cluster.field("pod/p", ".status.resources.limits.memory"), "64Mi");
     let patch = r#"{"spec":{"resources":{"limits":{"cpu":"200m","memory":"96Mi"}}}}"#;
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
     cluster.wait_for("jsonpath={.status.resources.limits.memory}=96Mi", "pod/p");
-    // Its container has no limit of its own.
+    // The container has no limit of its own and inherits the Pod's.
     assert_eq!(memory_limit(&cluster), (96 << 20).to_string());
-    until_told(&cluster, &["ResizeCompleted: Pod resize completed: {"]);
+    cluster.wait_for_events(&["ResizeCompleted: Pod resize completed: {"]);
     assert_eq!(cluster.field("pod/p", &format!("{STATUS}.restartCount")), "0");
 }
 
 #[test]
-fn a_wasm_pod_is_looked_into_by_its_like_and_resized() {
+fn wasm_pod_supports_wasm_ephemeral_containers_and_resize() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
@@ -101,27 +102,24 @@ fn a_wasm_pod_is_looked_into_by_its_like_and_resized() {
     let patch = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"80Mi"}, "requests":{"memory":"80Mi"}}}]}}"#;
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=80Mi"), "pod/p");
-    until_told(
-        &cluster,
-        &[
-            "Failed: Error: cannot add a Linux container to the Pod",
-            "Unhealthy: Readiness probe failed: timeout: failed to connect service",
-        ],
-    );
+    cluster.wait_for_events(&[
+        "Failed: Error: cannot add a Linux container to the Pod",
+        "Unhealthy: Readiness probe failed: timeout: failed to connect service",
+    ]);
 }
 
 #[test]
-fn how_a_start_went_is_told_however_soon_it_is_over() {
+fn short_lived_containers_still_emit_start_events() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let absent = pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]");
     cluster.apply(&[pod("quick", &image, "Never", "true", ""), absent].join("---\n"));
-    let of = |pod: &str, event: &str| format!("{pod} {event}");
+    let pod_event = |pod: &str, event: &str| format!("{pod} {event}");
     let expected = [
-        of("quick", "Pulled: "),
-        of("quick", "Created: Container created"),
-        of("quick", "Started: Container started"),
-        of("absent", "Failed: Error: exec: \"fly\": executable file not found in $PATH"),
+        pod_event("quick", "Pulled: "),
+        pod_event("quick", "Created: Container created"),
+        pod_event("quick", "Started: Container started"),
+        pod_event("absent", "Failed: Error: exec: \"fly\": executable file not found in $PATH"),
     ];
-    until_told(&cluster, &expected.each_ref().map(String::as_str));
+    cluster.wait_for_events(&expected.each_ref().map(String::as_str));
 }

@@ -1,13 +1,13 @@
-//! How containers end: what is told of it, and whether they are started again.
+//! Container termination: messages, reasons and restart policies.
 
-use super::list::Rows;
+use super::checklist::Checklist;
 use crate::linux::{self, pod};
 
 #[test]
-fn a_container_leaves_a_message_a_reason_and_its_output() {
+fn terminated_container_reports_message_reason_and_logs() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("endings::a_container_leaves_a_message_a_reason_and_its_output");
+    let mut checklist = Checklist::for_test("termination::terminated_container_reports_message_reason_and_logs");
     let message = "Container Runtime blackbox test on terminated container should report termination message";
     let to_logs = "terminationMessagePolicy: FallbackToLogsOnError";
     let containers = [
@@ -48,28 +48,28 @@ fn a_container_leaves_a_message_a_reason_and_its_output() {
     });
     cluster.apply(&pod("ends", &image, "Never", "echo out; echo err >&2", &list.collect::<String>()));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/ends");
-    for (index, (row, _, _, expected)) in containers.iter().enumerate() {
+    for (index, (case, _, _, expected)) in containers.iter().enumerate() {
         let state = format!(r#"{{.status.containerStatuses[?(@.name=="c{index}")].state.terminated"#);
-        let found =
+        let actual =
             cluster.kubectl(&["get", "pod/ends", "-o", &format!("jsonpath={state}.reason}} {state}.message}}")]);
-        rows.show(row, found, expected);
+        checklist.record(case, actual, expected);
     }
     let logs = cluster.kubectl(&["logs", "ends", "-c", "c"]);
-    let row = "Kubelet when scheduling a busybox command in a pod should print the output to logs";
-    rows.show(row, format!("{} {}", logs.contains("out\n"), logs.contains("err\n")), "true true");
+    let case = "Kubelet when scheduling a busybox command in a pod should print the output to logs";
+    checklist.record(case, format!("{} {}", logs.contains("out\n"), logs.contains("err\n")), "true true");
 
-    let row = "Kubelet when scheduling a busybox command that always fails in a pod should be possible to delete";
+    let case = "Kubelet when scheduling a busybox command that always fails in a pod should be possible to delete";
     cluster.kubectl(&["delete", "pod", "ends", "--timeout=60s"]);
-    rows.show(row, cluster.kubectl(&["get", "pods", "-o", "name"]), "");
-    rows.end();
+    checklist.record(case, cluster.kubectl(&["get", "pods", "-o", "name"]), "");
+    checklist.finish();
 }
 
 #[test]
-fn a_restart_policy_decides_who_is_started_again() {
+fn restart_policy_controls_restarts() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
-    let mut rows = Rows::of("endings::a_restart_policy_decides_who_is_started_again");
-    // It fails, then succeeds, then stays.
+    let mut checklist = Checklist::for_test("termination::restart_policy_controls_restarts");
+    // Fails on the first run, succeeds on the second and keeps running on the third.
     let script =
         "echo x >> /runs/count; case $(wc -l < /runs/count) in 1) exit 1;; 2) exit 0;; esac; exec sleep 100000";
     let volume = "    volumeMounts: [{name: runs, mountPath: /runs}]\n  volumes: [{name: runs, emptyDir: {}}]\n";
@@ -81,17 +81,17 @@ fn a_restart_policy_decides_who_is_started_again() {
     for (policy, phase, expected) in policies {
         let object = format!("pod/{}", policy.to_lowercase());
         if policy == "Always" {
-            // It is running before that, too.
+            // The phase is already Running before the final restart.
             cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=2", &object);
             cluster.wait_for("condition=Ready", &object);
         }
         cluster.wait_for(&format!("jsonpath={{.status.phase}}={phase}"), &object);
         let status = ".status.containerStatuses[0]";
-        let found =
+        let actual =
             ["restartCount", "ready"].map(|field| cluster.field(&object, &format!("{status}.{field}"))).join(" ");
-        let row =
+        let case =
             "Container Runtime blackbox test when starting a container that exits should run with the expected status";
-        rows.show(row, found, expected);
+        checklist.record(case, actual, expected);
     }
-    rows.end();
+    checklist.finish();
 }

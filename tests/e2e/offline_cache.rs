@@ -1,19 +1,20 @@
-//! A node that starts where no server can be reached runs what it ran before.
+//! The offline cache: a node that starts without a reachable API server runs the Pods that it ran before.
 
 use std::{fs, net::SocketAddr};
 
 use crate::{cluster::Cluster, http};
 
-/// A Deployment behind a Service that needs all that a node asks an API server for, and a Pod that leaves a trace when it runs.
-fn manifest(folder: &std::path::Path) -> String {
-    let (folder, of) = (folder.display(), "accessModes: [ReadWriteOnce], storageClassName: ''");
+/// Returns a Deployment and Service that use every kind of object the node caches, and a one-shot Pod that writes a
+/// marker file.
+fn manifest(dir: &std::path::Path) -> String {
+    let (dir, access) = (dir.display(), "accessModes: [ReadWriteOnce], storageClassName: ''");
     format!(
         "apiVersion: v1\nkind: ConfigMap\nmetadata: {{name: settings}}\ndata: {{color: green}}\n---\n\
          apiVersion: v1\nkind: Secret\nmetadata: {{name: keys}}\nstringData: {{key: hidden}}\n---\n\
          apiVersion: v1\nkind: PersistentVolume\nmetadata: {{name: disk}}\n\
-         spec: {{capacity: {{storage: 1Mi}}, hostPath: {{path: '{folder}'}}, {of}}}\n---\n\
+         spec: {{capacity: {{storage: 1Mi}}, hostPath: {{path: '{dir}'}}, {access}}}\n---\n\
          apiVersion: v1\nkind: PersistentVolumeClaim\nmetadata: {{name: data}}\n\
-         spec: {{resources: {{requests: {{storage: 1Mi}}}}, {of}}}\n---\n\
+         spec: {{resources: {{requests: {{storage: 1Mi}}}}, {access}}}\n---\n\
          apiVersion: v1\nkind: Pod\nmetadata: {{name: once}}\nspec:\n  restartPolicy: OnFailure\n  \
          containers:\n  - {{name: c, image: 'coracle.local/probe:v1', args: [write, /data/ran, x], \
          volumeMounts: [{{name: d, mountPath: /data}}]}}\n  \
@@ -31,58 +32,58 @@ fn manifest(folder: &std::path::Path) -> String {
 }
 
 #[test]
-fn a_node_that_starts_without_a_server_runs_the_pods_that_it_had() {
+fn node_restarts_its_pods_without_a_server() {
     let mut cluster = Cluster::split();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
-    let folder = cluster.data().join("disk");
-    fs::create_dir(&folder).expect("a folder");
-    cluster.apply(&manifest(&folder));
+    let dir = cluster.data().join("disk");
+    fs::create_dir(&dir).expect("create directory");
+    cluster.apply(&manifest(&dir));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/once");
     cluster.wait_for("condition=Available", "deployment/web");
     let address = cluster.field("service/web", ".spec.clusterIP");
-    let service = SocketAddr::new(address.parse().expect("an address"), 8080);
-    let all = ["/env/COLOR", "/cat/keys/key", "/cat/data/ran", "/resolve/web.default.svc.cluster.local"];
-    let ask = || all.map(|path| http::get_until_ok(service, path).0.body);
-    assert_eq!(ask(), ["green", "hidden", "x", &format!("{address}\n")]);
+    let service = SocketAddr::new(address.parse().expect("valid address"), 8080);
+    let paths = ["/env/COLOR", "/cat/keys/key", "/cat/data/ran", "/resolve/web.default.svc.cluster.local"];
+    let fetch_all = || paths.map(|path| http::get_until_ok(service, path).0.body);
+    assert_eq!(fetch_all(), ["green", "hidden", "x", &format!("{address}\n")]);
     let token = "/cat/var/run/secrets/kubernetes.io/serviceaccount/token";
     let before = http::get_until_ok(service, token).0.body;
 
     cluster.kill();
     cluster.shut_down_node();
-    fs::write(folder.join("ran"), "before").expect("written");
-    // A loss of power takes what the runtime knew: pods are made anew, with other addresses.
+    fs::write(dir.join("ran"), "before").expect("write data");
+    // Simulate a power loss: without the runtime's state, Pods are re-created with new IPs.
     let runtime = cluster.data().join("agent/runtime");
-    fs::remove_dir_all(runtime.join("sandboxes")).expect("it is there");
-    fs::remove_file(runtime.join("addresses")).expect("it is there");
+    fs::remove_dir_all(runtime.join("sandboxes")).expect("path exists");
+    fs::remove_file(runtime.join("addresses")).expect("path exists");
     cluster.start_agent();
-    assert_eq!(ask(), ["green", "hidden", "before", &format!("{address}\n")]);
+    assert_eq!(fetch_all(), ["green", "hidden", "before", &format!("{address}\n")]);
     assert_eq!(http::get_until_ok(service, token).0.body, before);
 
-    // What the cluster says counts as soon as it can be heard.
+    // The API server takes precedence over the cache as soon as it is reachable.
     cluster.start();
     let pod = cluster.kubectl(&["get", "pods", "-l", "app=web", "-o", "name"]).trim().to_owned();
     cluster.wait_for("condition=Ready", &pod);
     cluster.kubectl(&["scale", "deployment/web", "--replicas=0"]);
     cluster.wait_for("delete", &pod);
     assert_eq!(cluster.field("pod/once", ".status.phase"), "Succeeded");
-    let ran = fs::read_to_string(folder.join("ran")).expect("it is there");
-    assert_eq!(ran, "before", "what had ended does not run again");
-    assert!(http::get(service, "/").is_err(), "nobody is behind the Service");
+    let ran = fs::read_to_string(dir.join("ran")).expect("path exists");
+    assert_eq!(ran, "before", "a completed Pod must not run again");
+    assert!(http::get(service, "/").is_err(), "the Service must have no endpoints");
 }
 
 #[test]
-fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
+fn pods_missing_from_cache_keep_running_until_server_returns() {
     let mut cluster = Cluster::split();
     cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
-    let [known, forgotten, ends] = ["known", "forgotten", "forgotten-and-ends"].map(|name| {
+    let [cached, uncached, exiting] = ["known", "forgotten", "forgotten-and-ends"].map(|name| {
         cluster.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  \
              containers: [{{name: c, image: 'coracle.local/probe-server:v1', ports: [{{containerPort: 8080}}]}}]\n"
         ));
         cluster.wait_for("condition=Ready", &format!("pod/{name}"));
         let address = cluster.field(&format!("pod/{name}"), ".status.podIP");
-        let address = SocketAddr::new(address.parse().expect("an address"), 8080);
+        let address = SocketAddr::new(address.parse().expect("valid address"), 8080);
         http::get_until_ok(address, "/");
         address
     });
@@ -92,16 +93,16 @@ fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
     cluster.kill();
     cluster.stop_agent();
     let path = cluster.data().join("agent/memory/answers");
-    let text = fs::read_to_string(&path).expect("what is remembered");
+    let text = fs::read_to_string(&path).expect("read offline cache");
     assert!(text.contains("\"default/forgotten\""));
-    fs::write(&path, text.replace("\"default/forgotten", "\"default/forgottem")).expect("damaged");
+    fs::write(&path, text.replace("\"default/forgotten", "\"default/forgottem")).expect("corrupt offline cache");
     cluster.start_agent();
-    // Whoever starts it again knows its pods, as far as they are remembered.
-    assert!(http::get(known, "/exit").is_err());
-    http::get_until_ok(known, "/");
-    assert_eq!(http::get(forgotten, "/").expect("an answer").code, 200);
-    // The runtime has listed it as running, and nobody looks after it yet.
-    assert!(http::get(ends, "/exit").is_err());
+    // The restarted agent manages the Pods that are still in its cache.
+    assert!(http::get(cached, "/exit").is_err());
+    http::get_until_ok(cached, "/");
+    assert_eq!(http::get(uncached, "/").expect("get response").code, 200);
+    // This Pod exits after the runtime listed it as running, while no Pod worker manages it.
+    assert!(http::get(exiting, "/exit").is_err());
     cluster.start();
     cluster.wait_for("condition=Ready", "pod/forgotten");
     for pod in ["pod/known", "pod/forgotten-and-ends"] {
@@ -111,7 +112,7 @@ fn what_a_node_has_forgotten_runs_on_until_a_server_says_otherwise() {
 }
 
 #[test]
-fn pods_that_outlive_agent_and_server_find_services_and_are_found_at_once() {
+fn dns_and_services_work_immediately_after_offline_agent_restart() {
     let mut cluster = Cluster::split();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
     cluster.apply(
@@ -121,16 +122,16 @@ fn pods_that_outlive_agent_and_server_find_services_and_are_found_at_once() {
          readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 86400}\n",
     );
     cluster.wait_for("condition=Ready", "pod/web");
-    let at = |object, path| SocketAddr::new(cluster.field(object, path).parse().expect("an address"), 8080);
-    let (pod, service) = (at("pod/web", ".status.podIP"), at("service/web", ".spec.clusterIP"));
+    let address_of = |object, path| SocketAddr::new(cluster.field(object, path).parse().expect("valid address"), 8080);
+    let (pod, service) = (address_of("pod/web", ".status.podIP"), address_of("service/web", ".spec.clusterIP"));
     http::get_until_ok(service, "/");
 
     cluster.kill();
     cluster.stop_agent();
     cluster.start_agent();
-    // Whoever hears that there is no such name does not ask again.
-    let resolved = http::get(pod, "/resolve/web.default.svc.cluster.local").expect("an answer");
+    // Clients do not retry after NXDOMAIN, so the first lookup must succeed.
+    let resolved = http::get(pod, "/resolve/web.default.svc.cluster.local").expect("get response");
     assert_eq!(resolved.body, format!("{}\n", service.ip()));
-    // That it was ready is not remembered, and its probe's turn is far.
+    // Readiness is not cached, and the next periodic probe is a day away.
     http::get_until_ok(service, "/");
 }
