@@ -8,7 +8,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use component_base::Gather;
 use etcd::pb::{
     Compare, MemberListRequest, PutRequest, RangeRequest, RequestOp, StatusRequest, TxnRequest, WatchCreateRequest,
     WatchRequest,
@@ -22,6 +21,7 @@ use etcd::pb::{
 };
 use futures::future::{join_all, try_join_all};
 use hyper_util::rt::TokioIo;
+use net_utils::Gather;
 use rustls::{ClientConfig, pki_types::ServerName};
 use sha2::{Digest, Sha256};
 use tokio::{net::TcpStream, sync::mpsc};

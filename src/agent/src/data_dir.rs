@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::pid_file::{Holder, PidFile, PidFileError};
+use fs_utils::pid_file::{Holder, PidFile, PidFileError};
 
 /// Errors from opening the data directory.
 #[derive(Debug, thiserror::Error)]

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::files;
+use fs_utils::files;
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Errors from reading or writing a state file.

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use component_base::pid_file::PidFile;
+use fs_utils::pid_file::PidFile;
 use nix::{fcntl::OFlag, unistd::pipe2};
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use tokio::io::{Interest, unix::AsyncFd};

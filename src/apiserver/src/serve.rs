@@ -3,7 +3,6 @@
 use std::{io, pin::Pin, sync::Arc, time::Duration};
 
 use axum::body::Body;
-use component_base::tls::{self, ServingError, Strangers};
 use http::Request;
 use hyper::{
     body::Incoming,
@@ -11,6 +10,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
+use net_utils::tls::{self, ServingError, Strangers};
 use rustls::{ServerConfig, server::ResolvesServerCert};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;

@@ -3,10 +3,8 @@
 use std::sync::Arc;
 
 use apimachinery::typed;
-use component_base::{
-    SharedClock,
-    join_token::{self, JoinToken, NotAToken, RecordError, Refusal, TokenRecord, same_secret},
-};
+use component_base::SharedClock;
+use bootstrap_token::{JoinToken, NotAToken, RecordError, Refusal, TokenRecord, same_secret};
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use x509_parser::{certificate::X509Certificate, oid_registry, prelude::FromDer};
 
@@ -227,8 +225,8 @@ impl Authenticator {
         if !token.is_of(&self.ca_der) {
             return Err(reject(JoinError::OtherCluster));
         }
-        let name = format!("{}{}", join_token::SECRET_PREFIX, token.id());
-        let object = self.secret(join_token::NAMESPACE, &name, join_token::SECRET_TYPE);
+        let name = format!("{}{}", bootstrap_token::SECRET_PREFIX, token.id());
+        let object = self.secret(bootstrap_token::NAMESPACE, &name, bootstrap_token::SECRET_TYPE);
         let object = object.ok_or_else(|| reject(JoinError::Unknown))?;
         let record = TokenRecord::read(|field| secret_field(&object, field)).map_err(|error| reject(error.into()))?;
         record.admits(token, self.clock.now()).map_err(|error| reject(error.into()))?;
@@ -309,7 +307,8 @@ pub fn service_account_user(namespace: &str, name: &str, uid: &str) -> UserInfo 
 
 #[cfg(test)]
 mod tests {
-    use component_base::{Clock, OsEntropy, SystemClock, clock::ManualClock, join_token::JoinRole};
+    use bootstrap_token::JoinRole;
+    use component_base::{Clock, OsEntropy, SystemClock, clock::ManualClock};
     use serde_json::{Value, json};
 
     use super::*;

@@ -9,7 +9,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::{Clock, files};
+use component_base::Clock;
+use fs_utils::files;
 use jiff::{SignedDuration, Timestamp};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateSigningRequestParams, DistinguishedName, DnType,

@@ -7,8 +7,9 @@ use std::{
 };
 
 use ::agent::{AgentError, Credentials, DataDir, Identity, JoinConfig, pool::Address};
+use bootstrap_token::JoinToken;
 use clap::{ArgAction, Args};
-use component_base::{JoinToken, OsEntropy, SystemClock};
+use component_base::{OsEntropy, SystemClock};
 
 use crate::{
     CliError,
@@ -179,7 +180,7 @@ fn credentials(signed: &::server::NodeCredentials) -> Result<Credentials, CliErr
 fn read_token(path: &Path) -> Result<JoinToken, CliError> {
     let failed = |why: String| CliError::Usage(format!("--token-file {}: {why}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
-    text.parse().map_err(|error: component_base::join_token::NotAToken| failed(error.to_string()))
+    text.parse().map_err(|error: bootstrap_token::NotAToken| failed(error.to_string()))
 }
 
 /// The socket of an endpoint, which Kubernetes' own kubelet is told as a URL.

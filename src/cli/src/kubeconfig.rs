@@ -7,7 +7,7 @@ use std::{
 
 use ::server::Member;
 use clap::Args;
-use component_base::files;
+use fs_utils::files;
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::{

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use ::server::Members;
+use bootstrap_token::JoinRole;
 use clap::{Args, Subcommand, ValueEnum};
-use component_base::join_token::JoinRole;
 use http::{Method, Request};
 use jiff::SignedDuration;
 use serde_json::json;

@@ -2,11 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use bootstrap_token::{JoinRole, JoinToken, TokenRecord};
 use clap::{Subcommand, ValueEnum};
-use component_base::{
-    Clock, JoinToken, OsEntropy, SystemClock,
-    join_token::{self, JoinRole, TokenRecord},
-};
+use component_base::{Clock, OsEntropy, SystemClock};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{ConfigMap, Secret};
 use kube::{
@@ -84,7 +82,7 @@ impl Token {
 }
 
 fn secrets(client: kube::Client) -> Api<Secret> {
-    Api::namespaced(client, join_token::NAMESPACE)
+    Api::namespaced(client, bootstrap_token::NAMESPACE)
 }
 
 /// Makes a token; with `member` it is for the server of that name, and good once.
@@ -104,11 +102,11 @@ pub async fn create(
     record.member = member;
     let secret = Secret {
         metadata: ObjectMeta {
-            name: Some(format!("{}{}", join_token::SECRET_PREFIX, token.id())),
-            namespace: Some(join_token::NAMESPACE.to_owned()),
+            name: Some(format!("{}{}", bootstrap_token::SECRET_PREFIX, token.id())),
+            namespace: Some(bootstrap_token::NAMESPACE.to_owned()),
             ..ObjectMeta::default()
         },
-        type_: Some(join_token::SECRET_TYPE.to_owned()),
+        type_: Some(bootstrap_token::SECRET_TYPE.to_owned()),
         string_data: Some(record.data()),
         ..Secret::default()
     };
@@ -128,7 +126,7 @@ async fn authority(client: kube::Client) -> Result<Vec<u8>, CliError> {
 }
 
 async fn list(output: Output, cluster: &ClusterOptions) -> Result<(), CliError> {
-    let ours = ListParams::default().fields(&format!("type={}", join_token::SECRET_TYPE));
+    let ours = ListParams::default().fields(&format!("type={}", bootstrap_token::SECRET_TYPE));
     let found = secrets(cluster.client()?).list(&ours).await?;
     let now = SystemClock.now();
     let rows: Vec<Row> = found.iter().map(|secret| Row::of(secret, now)).collect();
@@ -142,7 +140,7 @@ async fn list(output: Output, cluster: &ClusterOptions) -> Result<(), CliError> 
 async fn delete(id: &str, cluster: &ClusterOptions) -> Result<(), CliError> {
     // Whoever has the whole token at hand may give that.
     let id = id.parse::<JoinToken>().map_or_else(|_| id.to_owned(), |token| token.id().to_owned());
-    let name = format!("{}{id}", join_token::SECRET_PREFIX);
+    let name = format!("{}{id}", bootstrap_token::SECRET_PREFIX);
     match secrets(cluster.client()?).delete(&name, &DeleteParams::default()).await {
         Ok(_) => {
             say(&format!("deleted {id}"));
@@ -170,7 +168,7 @@ impl Row {
         let data = secret.data.as_ref().unwrap_or(&empty);
         let record = TokenRecord::read(|key| data.get(key).and_then(|value| String::from_utf8(value.0.clone()).ok()));
         let name = secret.name_any();
-        let id = name.strip_prefix(join_token::SECRET_PREFIX).unwrap_or(&name).to_owned();
+        let id = name.strip_prefix(bootstrap_token::SECRET_PREFIX).unwrap_or(&name).to_owned();
         match record {
             Ok(record) => Self {
                 id,

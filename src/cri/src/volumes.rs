@@ -12,7 +12,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use component_base::inside::{Folder, Links, name_of};
+use fs_utils::inside::{Folder, Links, name_of};
 use rustix::{
     fs::{FileType, OFlags, fstat},
     io::Errno,
@@ -37,7 +37,7 @@ pub fn is_part(name: &Path) -> bool {
     parted(name).is_some()
 }
 
-/// Opens the part of a volume that has that name, for its [name](component_base::inside::name_of); `None` for whatever is no
+/// Opens the part of a volume that has that name, for its [name](fs_utils::inside::name_of); `None` for whatever is no
 /// part of a volume.
 ///
 /// # Errors

@@ -2,14 +2,15 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use component_base::{
-    Gather, Tasks, accept,
-    tls::{self, ServingError, Strangers},
-};
+use component_base::Tasks;
 use hyper_util::{
     rt::{TokioExecutor, TokioIo},
     server::conn::auto,
     service::TowerToHyperService,
+};
+use net_utils::{
+    Gather, accept,
+    tls::{self, ServingError, Strangers},
 };
 use rustls::{ServerConfig, server::ResolvesServerCert};
 use tokio::net::{TcpListener, TcpStream};

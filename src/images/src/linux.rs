@@ -5,7 +5,7 @@
 
 use std::path::PathBuf;
 
-use component_base::DiskUsage;
+use fs_utils::DiskUsage;
 use serde::{Deserialize, Serialize};
 
 use crate::{

@@ -32,7 +32,8 @@ use std::{
     time::Duration,
 };
 
-use component_base::{DiskUsage, SharedClock};
+use component_base::SharedClock;
+use fs_utils::DiskUsage;
 use parking_lot::Mutex;
 
 use self::index::Index;

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use component_base::{accept, relay_datagrams};
+use net_utils::{accept, relay_datagrams};
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream, UdpSocket},
     sync::watch,

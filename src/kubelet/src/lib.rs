@@ -45,7 +45,8 @@ mod wasm_image;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use component_base::{CannotListen, Tasks, listen};
+use component_base::Tasks;
+use net_utils::{CannotListen, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 

@@ -43,7 +43,6 @@ mod tests;
 mod validation;
 
 pub use cgroup::Usage;
-use component_base::mounts;
 pub use container::{Container, Exit};
 pub use exec::Output;
 pub use pod::{ContainerSpec, Pod, SHARED_DIR};

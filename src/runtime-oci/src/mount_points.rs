@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use component_base::inside::{Folder, Links};
+use fs_utils::inside::{Folder, Links};
 use rustix::{
     fs::{AtFlags, Gid, OFlags, Uid, chownat, fstat},
     io::Errno,

@@ -7,11 +7,11 @@ use std::{
     sync::Arc,
 };
 
-use component_base::inside::{Folder, Links, name_of};
 use cri::{
     log::{CriLog, Stream},
     volumes::open_part,
 };
+use fs_utils::inside::{Folder, Links, name_of};
 use wasmtime::{Engine, Store, component::ResourceTable};
 use wasmtime_wasi::{FsPerms, WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx, sockets::SocketAddrUse};
 use wasmtime_wasi_http::{

@@ -10,8 +10,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use component_base::inside::name_of;
 use cri::volumes::open_part;
+use fs_utils::inside::name_of;
 use rustix::fs::{AtFlags, CWD};
 
 /// Every container is given this file. Names are looked up in it also where the guest has a volume in its folder's place.

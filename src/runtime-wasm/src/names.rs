@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use component_base::{SharedEntropy, inside};
+use component_base::SharedEntropy;
+use fs_utils::inside;
 use hickory_proto::{
     op::{Message, MessageType, OpCode, Query, ResponseCode},
     rr::{Name, RData, RecordType},

@@ -11,7 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::inside;
+use fs_utils::inside;
 use http::{Request, Response, Uri, uri::Scheme};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt;

@@ -3,11 +3,11 @@
 use std::{collections::HashMap, path::Path, sync::Arc};
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use component_base::DiskUsage;
 use cri::{
     labels,
     v1::{self, image_service_server::ImageService},
 };
+use fs_utils::DiskUsage;
 use images::{Credentials, ImageRecord, Layout, Registries};
 use tonic::{Request, Response, Status};
 

@@ -4,8 +4,9 @@ use std::{
     ffi::OsString, future::Future, io, net::SocketAddr, os::fd::OwnedFd, path::PathBuf, sync::Arc, time::Duration,
 };
 
-use component_base::{SharedClock, SharedEntropy, pid_file::PidFile};
+use component_base::{SharedClock, SharedEntropy};
 use cri::{SocketError, handoff::HandoffListener, server::ServeError, streaming::StreamingServer};
+use fs_utils::pid_file::PidFile;
 use images::{Compiler, ImageError, Registries, Store};
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;

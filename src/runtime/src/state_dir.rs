@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::pid_file::{Holder, PidFile, PidFileError};
+use fs_utils::pid_file::{Holder, PidFile, PidFileError};
 
 /// The layout version that this code reads and writes.
 const FORMAT: u32 = 1;

@@ -3,7 +3,8 @@
 use std::{io, sync::Arc, time::Duration};
 
 use apiserver::ApiServer;
-use component_base::{Tasks, accept};
+use component_base::Tasks;
+use net_utils::accept;
 use raft::RaftStore;
 use rustls::{ServerConfig, server::Acceptor};
 use tokio::{

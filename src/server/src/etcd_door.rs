@@ -6,9 +6,10 @@
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
 use auth::ClusterCa;
-use component_base::{Tasks, listen};
+use component_base::Tasks;
 use etcd::{EtcdServer, MemberError, MemberStatus, Members};
 use futures::FutureExt;
+use net_utils::listen;
 use raft::RaftStore;
 use storage::StoreError;
 

@@ -6,7 +6,6 @@
 //! may ask again, as long as it is a member that does not vote yet.
 
 use auth::UserInfo;
-use component_base::join_token;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::{ByteString, api::core::v1::Secret};
 use kube::{Api, Client, api::PostParams};
@@ -70,8 +69,8 @@ impl Invitation {
         members: impl Fn() -> Vec<Member>,
     ) -> Result<Option<Self>, InvitationError> {
         let Some(id) = user.name.strip_prefix(USER_PREFIX) else { return Ok(None) };
-        let secrets = Api::<Secret>::namespaced(client, join_token::NAMESPACE);
-        let secret_name = format!("{}{id}", join_token::SECRET_PREFIX);
+        let secrets = Api::<Secret>::namespaced(client, bootstrap_token::NAMESPACE);
+        let secret_name = format!("{}{id}", bootstrap_token::SECRET_PREFIX);
         let mut tries = 0;
         loop {
             // It was there when it was asked who comes.

@@ -15,15 +15,13 @@ use std::{
 };
 
 use auth::pki;
+use bootstrap_token::{JoinToken, NotAToken};
 use bytes::Bytes;
-use component_base::{
-    Entropy,
-    join_token::{JoinToken, NotAToken},
-    tls::{self, WrongAuthority},
-};
+use component_base::Entropy;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
+use net_utils::tls::{self, WrongAuthority};
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;

@@ -41,11 +41,13 @@ use std::{
 
 use apiserver::{ApiServer, Parts};
 use auth::{ClusterCa, TokenSigner, UserInfo};
-use component_base::{CannotListen, SharedClock, SharedEntropy, Tasks, files, listen, metrics::Metrics};
+use component_base::{SharedClock, SharedEntropy, Tasks, metrics::Metrics};
+use fs_utils::files;
 use futures::{
     FutureExt,
     future::{BoxFuture, pending},
 };
+use net_utils::{CannotListen, listen};
 use raft::RaftStore;
 use storage::DataDir;
 use tokio::sync::watch;
@@ -139,7 +141,7 @@ pub enum ServerError {
     },
     /// Keys of etcd's API.
     #[error("etcd's API: {0}")]
-    Etcd(#[from] component_base::tls::ServingError),
+    Etcd(#[from] net_utils::tls::ServingError),
     /// The store is gone.
     #[error(
         "server {id} has lost its store: there is none in {}. It must not come back as who it was: `coracle member remove \

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::files;
+use fs_utils::files;
 use serde::{Deserialize, Serialize};
 
 /// The network that a server first ran with, beside its identity.

@@ -19,10 +19,8 @@ use std::{
 
 use async_trait::async_trait;
 use auth::ClusterCa;
-use component_base::{
-    SharedClock,
-    tls::{Strangers, serving},
-};
+use component_base::SharedClock;
+use net_utils::tls::{Strangers, serving};
 use raft::{Connect, Member, PeerStream, Server};
 use rustls::{CertificateError, ServerConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, sync::watch};

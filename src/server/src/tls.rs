@@ -25,7 +25,7 @@ pub enum TlsError {
     Unreadable(String),
     /// What a door serves with.
     #[error(transparent)]
-    Serving(#[from] component_base::tls::ServingError),
+    Serving(#[from] net_utils::tls::ServingError),
 }
 
 /// The first certificate of a PEM text, DER.

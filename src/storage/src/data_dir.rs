@@ -11,7 +11,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::{
+use fs_utils::{
     files,
     pid_file::{Holder, PidFile, PidFileError},
 };

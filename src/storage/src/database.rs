@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use component_base::files;
+use fs_utils::files;
 use parking_lot::RwLock;
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode,

@@ -22,11 +22,10 @@ use std::{
     time::Duration,
 };
 
-use component_base::{
-    JoinToken, SharedClock, SharedEntropy, Tasks,
-    tls::{WrongAuthority, pinned},
-};
+use bootstrap_token::JoinToken;
+use component_base::{SharedClock, SharedEntropy, Tasks};
 use kubelet::ServingCertificate;
+use net_utils::tls::{WrongAuthority, pinned};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 pub use cluster_info::ClusterInfo;

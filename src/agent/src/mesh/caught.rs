@@ -7,7 +7,8 @@ use std::{
 };
 
 use cni::{Range, network::Redirect};
-use component_base::{Tasks, accept};
+use component_base::Tasks;
+use net_utils::accept;
 use rustix::net::sockopt::ip_original_dst;
 use tokio::net::TcpListener;
 

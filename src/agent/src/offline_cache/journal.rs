@@ -15,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::files;
+use fs_utils::files;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 

@@ -30,7 +30,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::{SharedClock, Tasks, files};
+use component_base::{SharedClock, Tasks};
+use fs_utils::files;
 use futures::StreamExt;
 use http::{Request, Response};
 use http_body::Frame;

@@ -22,7 +22,8 @@ use std::{
     time::Duration,
 };
 
-use component_base::{JoinToken, SharedEntropy};
+use bootstrap_token::JoinToken;
+use component_base::SharedEntropy;
 use http::{HeaderValue, Request, Response, StatusCode, header};
 use kube::{
     Client,

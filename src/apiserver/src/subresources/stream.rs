@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use auth::Attributes;
 use axum::body::Body;
-use component_base::relay;
 use http::{HeaderMap, HeaderName, Request, Response, header};
 use hyper::upgrade::OnUpgrade;
 use hyper_util::rt::TokioIo;
+use net_utils::relay;
 use serde_json::Value;
 
 use super::{kubelet, log};

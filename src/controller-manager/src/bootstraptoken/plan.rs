@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Secret;
 
 /// Secret types that can expire: Kubernetes bootstrap tokens and Coracle join tokens.
-pub const TYPES: [&str; 2] = ["bootstrap.kubernetes.io/token", component_base::join_token::SECRET_TYPE];
+pub const TYPES: [&str; 2] = ["bootstrap.kubernetes.io/token", bootstrap_token::SECRET_TYPE];
 
 /// Returns the token's expiration, or `None` if it is absent or malformed.
 pub fn expiry(secret: &Secret) -> Option<Timestamp> {

@@ -5,9 +5,9 @@
 
 use std::io;
 
-use component_base::relay;
 use http::{HeaderMap, Method, Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
+use net_utils::relay;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy};
 
 use super::{

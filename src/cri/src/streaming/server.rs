@@ -9,12 +9,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use component_base::{SharedEntropy, accept};
+use component_base::SharedEntropy;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::Full;
 use hyper::{body::Incoming, server::conn::http1, service::service_fn, upgrade::OnUpgrade};
 use hyper_util::rt::TokioIo;
+use net_utils::accept;
 use parking_lot::Mutex;
 use tokio::{
     io::AsyncWriteExt,

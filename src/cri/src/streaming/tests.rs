@@ -3,12 +3,13 @@
 use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use component_base::{accept, entropy::SeededEntropy};
+use component_base::entropy::SeededEntropy;
 use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::Full;
 use hyper::{server::conn::http1, service::service_fn, upgrade::Upgraded};
 use hyper_util::rt::TokioIo;
+use net_utils::accept;
 use serde_json::{Value, json};
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt, copy},

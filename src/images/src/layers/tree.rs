@@ -13,7 +13,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use component_base::inside::{Folder, Links};
+use fs_utils::inside::{Folder, Links};
 use rustix::{
     fs::{AtFlags, FileType, Mode, OFlags},
     io::Errno,

@@ -14,7 +14,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use component_base::DiskUsage;
+use fs_utils::DiskUsage;
 use rustix::{
     fs::{AtFlags, FileType, Mode, OFlags, Timespec},
     io::Errno,

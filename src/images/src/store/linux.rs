@@ -7,7 +7,7 @@ use std::{
     iter,
 };
 
-use component_base::DiskUsage;
+use fs_utils::DiskUsage;
 use futures::future::{BoxFuture, join_all};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedMutexGuard, Semaphore};

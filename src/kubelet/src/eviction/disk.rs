@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use component_base::DiskUsage;
 use cri::v1;
+use fs_utils::DiskUsage;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::{

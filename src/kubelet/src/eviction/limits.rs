@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use component_base::DiskUsage;
+use fs_utils::DiskUsage;
 use k8s_openapi::{api::core::v1::Pod, apimachinery::pkg::api::resource::Quantity};
 
 use super::disk::PodDisk;

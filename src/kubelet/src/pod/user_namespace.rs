@@ -6,8 +6,8 @@
 
 use std::{fs, io, ops::Range, path::Path};
 
-use component_base::files::write_private;
 use cri::{namespaces::user_namespace, v1};
+use fs_utils::files::write_private;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};

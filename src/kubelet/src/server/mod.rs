@@ -15,7 +15,6 @@ mod tls;
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::Router;
-use component_base::accept;
 use futures::future::Either;
 use hyper::{
     Method, Request,
@@ -27,6 +26,7 @@ use hyper_util::{
     server::conn::auto,
     service::TowerToHyperService,
 };
+use net_utils::accept;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 

@@ -15,7 +15,9 @@ use std::{
     sync::Arc,
 };
 
-use component_base::{Entropy, files, mounts};
+use component_base::Entropy;
+use fs_utils::files;
+use mount_utils::mounts;
 
 use super::ownership;
 

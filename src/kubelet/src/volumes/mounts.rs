@@ -7,11 +7,11 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use component_base::inside::{Folder, Links};
 use cri::{
     v1,
     volumes::{leads_out, name_of_part, name_of_volume},
 };
+use fs_utils::inside::{Folder, Links};
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
 use rustix::{fs::OFlags, io::Errno};
 

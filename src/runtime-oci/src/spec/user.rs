@@ -8,8 +8,8 @@ use std::{
     path::Path,
 };
 
-use component_base::inside::{Folder, Links};
 use cri::v1::{LinuxContainerSecurityContext, SupplementalGroupsPolicy};
+use fs_utils::inside::{Folder, Links};
 use rustix::fs::OFlags;
 
 /// Maximum bytes read from each file. The rest is ignored.

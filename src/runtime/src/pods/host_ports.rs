@@ -9,8 +9,8 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-use component_base::{accept, relay, relay_datagrams};
 use cri::v1;
+use net_utils::{accept, relay, relay_datagrams};
 use nix::ifaddrs::getifaddrs;
 use tokio::net::{TcpSocket, TcpStream, UdpSocket};
 use tokio_util::task::AbortOnDropHandle;

@@ -2,11 +2,9 @@
 
 use std::{convert::Infallible, sync::Arc};
 
-use component_base::{
-    DiskUsage,
-    rate::{COUNT_EVERY, Counts},
-};
+use component_base::rate::{COUNT_EVERY, Counts};
 use cri::v1;
+use fs_utils::DiskUsage;
 use tonic::Status;
 
 use super::{Container, Pods, Sandbox, containers::running, filter};

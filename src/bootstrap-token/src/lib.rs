@@ -6,10 +6,9 @@
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
+use component_base::Entropy;
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
-
-use crate::Entropy;
 
 /// The namespace of the Secrets.
 pub const NAMESPACE: &str = "kube-system";
@@ -256,8 +255,9 @@ fn word(entropy: &dyn Entropy, length: usize) -> String {
 
 #[cfg(test)]
 mod tests {
+    use component_base::entropy::SeededEntropy;
+
     use super::*;
-    use crate::entropy::SeededEntropy;
 
     fn at(second: i64) -> Timestamp {
         Timestamp::from_second(second).expect("a time")

@@ -1,0 +1,3 @@
+//! Linux mount helpers shared by the kubelet, the image store and the runtimes.
+
+pub mod mounts;
