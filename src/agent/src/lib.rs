@@ -139,7 +139,7 @@ impl Agent {
         let mesh = Mesh::new(node_name.clone(), config.identity.tls()?);
         config.identity.spawn_maintenance(tasks);
         let runtime_root = config.data_dir.path().join("runtime");
-        mesh.run(client.clone(), runtime_root.join(cri::mesh::SOCKET), tasks);
+        mesh.run(client.clone(), runtime_root.join(runtime_ipc::mesh::SOCKET), tasks);
         let (cri_socket, handoff_socket) = match config.runtime_endpoint.clone() {
             Some(endpoint) => (endpoint, None),
             None => {

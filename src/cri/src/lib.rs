@@ -16,21 +16,14 @@
 //! other machines.
 
 pub mod client;
-pub mod handoff;
 pub mod labels;
 pub mod log;
-pub mod mesh;
 pub mod namespaces;
 pub mod server;
-mod socket;
-pub mod streaming;
-pub mod trees;
-pub mod volumes;
 
 pub use client::{Clients, connect};
 pub use k8s_cri::v1;
 pub use server::serve;
-pub use socket::SocketError;
 
 /// What Coracle's own runtime is called, in `containerID` and in the node's `containerRuntimeVersion`.
 pub const RUNTIME_NAME: &str = "coracle";

@@ -2,17 +2,15 @@
 
 use std::{future::Future, os::unix::net::UnixListener as StdListener, path::Path};
 
+use net_utils::unix::{self, SocketError};
 use rustix::net::SocketType;
 use tokio::net::UnixListener;
 use tokio_stream::wrappers::UnixListenerStream;
 use tonic::transport::Server;
 
-use crate::{
-    SocketError, socket,
-    v1::{
-        image_service_server::{ImageService, ImageServiceServer},
-        runtime_service_server::{RuntimeService, RuntimeServiceServer},
-    },
+use crate::v1::{
+    image_service_server::{ImageService, ImageServiceServer},
+    runtime_service_server::{RuntimeService, RuntimeServiceServer},
 };
 
 /// As on the client's side: lists of ten thousand containers fit.
@@ -36,7 +34,7 @@ pub enum ServeError {
 /// # Errors
 /// When another process answers there, or the operating system refuses.
 pub fn bind(path: &Path) -> Result<UnixListener, ServeError> {
-    let listener = StdListener::from(socket::listen(path, SocketType::STREAM)?);
+    let listener = StdListener::from(unix::listen(path, SocketType::STREAM)?);
     let register = |source| SocketError::Io { action: "register", path: path.to_owned(), source };
     Ok(UnixListener::from_std(listener).map_err(register)?)
 }

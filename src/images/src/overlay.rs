@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use cri::trees::Tree;
+use mount_utils::trees::Tree;
 use nix::{
     errno::Errno,
     mount::{MsFlags, mount},

@@ -8,8 +8,8 @@ use std::{
     sync::Arc,
 };
 
-use cri::handoff::HandoffClient;
 use futures::future::BoxFuture;
+use runtime_ipc::handoff::HandoffClient;
 use tokio::{io::copy_bidirectional, net::TcpStream};
 
 use crate::rules::Endpoint;

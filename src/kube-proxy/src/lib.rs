@@ -27,13 +27,13 @@ use std::{
 
 use apimachinery::load_balancer::Offer;
 use component_base::Tasks;
-use cri::handoff::HandoffClient;
 use futures::{Stream, StreamExt, stream};
 use k8s_openapi::api::{core::v1::Service, discovery::v1::EndpointSlice};
 use kube::{
     Api, Client,
     runtime::{WatchStreamExt, watcher},
 };
+use runtime_ipc::handoff::HandoffClient;
 use tokio::{sync::watch, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 

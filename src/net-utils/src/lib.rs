@@ -6,6 +6,7 @@ mod gather;
 mod listen;
 mod relay;
 pub mod tls;
+pub mod unix;
 
 pub use accept::accept;
 pub use datagrams::relay_datagrams;

@@ -10,10 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cri::{
-    trees::Tree,
-    v1::{self, MountPropagation},
-};
+use mount_utils::trees::Tree;
+use cri::v1::{self, MountPropagation};
 use nix::sched::{CloneFlags, setns};
 use rustix::mount::MountPropagationFlags;
 use serde::{Deserialize, Serialize};

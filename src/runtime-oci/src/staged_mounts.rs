@@ -19,8 +19,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cri::{trees::Tree, volumes::open_part};
 use fs_utils::inside::name_of;
+use mount_utils::{trees::Tree, volumes::open_part};
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@ use std::{
     sync::Arc,
 };
 
-use cri::streaming::{Output, Streams};
+use cri_streaming::{Output, Streams};
 use nix::fcntl::OFlag;
 use rustix::{
     fs::{OFlags, fcntl_setfl},

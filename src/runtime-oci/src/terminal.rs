@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 
-use cri::streaming::Size;
+use cri_streaming::Size;
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
 use rustix::{
     io::Errno,

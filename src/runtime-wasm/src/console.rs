@@ -3,10 +3,8 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
-use cri::{
-    log::Stream,
-    streaming::{Output, Streams},
-};
+use cri::log::Stream;
+use cri_streaming::{Output, Streams};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncWriteExt, DuplexStream, copy, duplex},

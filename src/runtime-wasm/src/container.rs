@@ -8,7 +8,7 @@ use std::{
 };
 
 use cni::Namespace;
-use cri::streaming::Streams;
+use cri_streaming::Streams;
 use images::Program;
 use jiff::Timestamp;
 use parking_lot::Mutex;

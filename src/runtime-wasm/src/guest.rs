@@ -7,11 +7,9 @@ use std::{
     sync::Arc,
 };
 
-use cri::{
-    log::{CriLog, Stream},
-    volumes::open_part,
-};
+use cri::log::{CriLog, Stream};
 use fs_utils::inside::{Folder, Links, name_of};
+use mount_utils::volumes::open_part;
 use wasmtime::{Engine, Store, component::ResourceTable};
 use wasmtime_wasi::{FsPerms, WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx, sockets::SocketAddrUse};
 use wasmtime_wasi_http::{

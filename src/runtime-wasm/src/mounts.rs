@@ -10,8 +10,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use cri::volumes::open_part;
 use fs_utils::inside::name_of;
+use mount_utils::volumes::open_part;
 use rustix::fs::{AtFlags, CWD};
 
 /// Every container is given this file. Names are looked up in it also where the guest has a volume in its folder's place.
@@ -315,7 +315,7 @@ mod tests {
         fs::write(&secret, "the node's").expect("written");
         std::os::unix::fs::symlink("../secret", volume.join("part")).expect("a link");
         let prepare = |host: &Path| prepare(&temporary.path().join("own"), None, false, &[mount(host, "/part")]);
-        assert!(prepare(&cri::volumes::name_of_part(&volume, Path::new("part"))).is_err());
+        assert!(prepare(&mount_utils::volumes::name_of_part(&volume, Path::new("part"))).is_err());
         // By its name alone it is.
         prepare(&volume.join("part")).expect("prepared");
         assert_eq!(fs::read_to_string(temporary.path().join("own/root/part")).expect("readable"), "the node's");

@@ -3,7 +3,7 @@
 //! A socket is made in the network of the thread that makes it, and stays there whatever thread uses it. So only that one
 //! step is done elsewhere, by a thread that [`Namespace::enter`] has for it.
 //!
-//! From the node's network the way to a pod of another machine may have to be asked for ([`cri::mesh`]).
+//! From the node's network the way to a pod of another machine may have to be asked for ([`runtime_ipc::mesh`]).
 
 use std::{
     future::poll_fn,
@@ -36,7 +36,7 @@ impl Network {
         // What leaves a pod's own network is the kernel's to lead.
         let address = SocketAddr::new(address.ip().to_canonical(), address.port());
         if self.own.is_none() && cni::is_cluster_address(address.ip()) {
-            cri::mesh::prepare(&self.mesh, address).await;
+            runtime_ipc::mesh::prepare(&self.mesh, address).await;
         }
     }
 

@@ -43,7 +43,7 @@ pub struct Config {
     pub entropy: SharedEntropy,
     /// How many guests at once; `None` is as many as the host's settings allow.
     pub guests_max: Option<u32>,
-    /// Where the agent is asked for the way to pods of other machines ([`cri::mesh`]).
+    /// Where the agent is asked for the way to pods of other machines ([`runtime_ipc::mesh`]).
     pub mesh_socket: Arc<Path>,
 }
 

@@ -2,10 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cri::{
-    streaming::StreamingServer,
-    v1::{self, runtime_service_server::RuntimeService},
-};
+use cri::v1::{self, runtime_service_server::RuntimeService};
+use cri_streaming::StreamingServer;
 use tonic::{Request, Response, Status};
 
 use crate::{

@@ -5,9 +5,12 @@ use std::{
 };
 
 use component_base::{SharedClock, SharedEntropy};
-use cri::{SocketError, handoff::HandoffListener, server::ServeError, streaming::StreamingServer};
+use cri::server::ServeError;
+use cri_streaming::StreamingServer;
 use fs_utils::pid_file::PidFile;
 use images::{Compiler, ImageError, Registries, Store};
+use net_utils::unix::SocketError;
+use runtime_ipc::handoff::HandoffListener;
 use runtime_oci::LinuxRuntime;
 use runtime_wasm::WasmRuntime;
 use tokio::net::{TcpListener, UnixListener};
@@ -106,7 +109,7 @@ impl Runtime {
             clock: config.clock.clone(),
             entropy: config.entropy.clone(),
             guests_max: config.guests_max,
-            mesh_socket: config.root.join(cri::mesh::SOCKET).into(),
+            mesh_socket: config.root.join(runtime_ipc::mesh::SOCKET).into(),
         })?;
         let (shim, arguments) = config.shim_command;
         let clock = config.clock.clone();

@@ -2,7 +2,8 @@
 
 use std::{net::SocketAddr, time::Duration};
 
-use cri::{streaming::Streams, v1};
+use cri::v1;
+use cri_streaming::Streams;
 use futures::{FutureExt, future::BoxFuture};
 use runtime_oci::LinuxError;
 use runtime_wasm::RuntimeError;

@@ -1,4 +1,4 @@
-//! Connections of guests where the kernel may not be told: a guest's runtime asks for the way first ([`cri::mesh`]), and
+//! Connections of guests where the kernel may not be told: a guest's runtime asks for the way first ([`runtime_ipc::mesh`]), and
 //! finds the pod's own address listened at, as any of 127.0.0.0/8 can be.
 
 use std::{collections::HashMap, io, net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
@@ -22,7 +22,7 @@ pub async fn serve(mesh: Arc<Mesh>, socket: PathBuf) {
             tracing::warn!(%pod, %error, "there is no way to a pod of another machine");
         }
     };
-    if let Err(error) = cri::mesh::serve(&socket, open).await {
+    if let Err(error) = runtime_ipc::mesh::serve(&socket, open).await {
         tracing::error!(%error, "guests do not reach pods of other machines");
     }
 }

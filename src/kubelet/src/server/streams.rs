@@ -8,10 +8,8 @@ use axum::{
     http::StatusCode,
     response::{IntoResponse, Response},
 };
-use cri::{
-    streaming::{Wanted, pass_command, pass_port_forward},
-    v1,
-};
+use cri::v1;
+use cri_streaming::{Wanted, pass_command, pass_port_forward};
 
 use super::Api;
 use crate::{

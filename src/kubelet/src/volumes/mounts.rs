@@ -7,12 +7,10 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use cri::{
-    v1,
-    volumes::{leads_out, name_of_part, name_of_volume},
-};
+use cri::v1;
 use fs_utils::inside::{Folder, Links};
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
+use mount_utils::volumes::{leads_out, name_of_part, name_of_volume};
 use rustix::{fs::OFlags, io::Errno};
 
 use super::PodVolumes;

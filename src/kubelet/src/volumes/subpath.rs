@@ -2,7 +2,7 @@
 //!
 //! A container could replace another container's subPath with a symlink to host files after the kubelet has checked it.
 //! As upstream does, the kubelet therefore bind-mounts the opened subPath to a location that no container can write to,
-//! and passes that to the runtime. Coracle's runtime resolves subPaths safely itself ([`cri::volumes`]), even without
+//! and passes that to the runtime. Coracle's runtime resolves subPaths safely itself ([`mount_utils::volumes`]), even without
 //! mount privileges.
 
 use std::{
@@ -10,10 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use cri::{
-    v1,
-    volumes::{bind_part, is_part, open_part},
-};
+use cri::v1;
+use mount_utils::volumes::{bind_part, is_part, open_part};
 use rustix::mount::{UnmountFlags, unmount};
 
 /// The directory for the bind mounts, inside the Pod directory.
@@ -70,7 +68,7 @@ fn release(mount_point: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use cri::volumes::name_of_part;
+    use mount_utils::volumes::name_of_part;
 
     use super::*;
 

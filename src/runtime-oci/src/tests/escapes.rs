@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use cri::volumes::name_of_part;
+use mount_utils::volumes::name_of_part;
 
 use super::*;
 
@@ -191,7 +191,7 @@ async fn masked_paths_are_hidden_and_readonly_paths_unwritable() {
 /// CVE-2022-23471, CVE-2025-64329: exec and attach clients leak memory.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_output_and_disconnecting_clients_leak_no_memory() {
-    use cri::streaming::Streams;
+    use cri_streaming::Streams;
     use tokio::io::AsyncReadExt;
 
     test_support::require_root!();
@@ -223,7 +223,7 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
     let attach = || {
         let container = container.clone();
         tokio::spawn(async move {
-            let stdout: Option<cri::streaming::Output> = Some(Box::new(tokio::io::sink()));
+            let stdout: Option<cri_streaming::Output> = Some(Box::new(tokio::io::sink()));
             container.attach(Streams { stdin: None, stdout, stderr: None, sizes: None }).await
         })
     };

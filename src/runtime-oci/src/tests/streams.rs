@@ -1,6 +1,6 @@
 //! Interactive exec and attach.
 
-use cri::streaming::{Sizes, Streams};
+use cri_streaming::{Sizes, Streams};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 
 use super::*;

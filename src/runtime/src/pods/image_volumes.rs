@@ -3,8 +3,9 @@
 
 use std::path::Path;
 
-use cri::{labels, v1, volumes::name_of_part};
+use cri::{labels, v1};
 use images::IdMapping;
+use mount_utils::volumes::name_of_part;
 use tonic::Status;
 
 use super::{Pods, image_status_error};

@@ -6,10 +6,8 @@ use std::{
     sync::Arc,
 };
 
-use cri::{
-    streaming::{Host, Streams},
-    v1,
-};
+use cri::v1;
+use cri_streaming::{Host, Streams};
 use futures::{FutureExt, future::BoxFuture};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::Status;

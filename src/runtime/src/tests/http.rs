@@ -138,7 +138,7 @@ async fn handed_off_connections_are_served() {
     let ports = r#"[{"containerPort":9000},{"containerPort":80,"name":"http"}]"#;
     config.annotations.insert(labels::CONTAINER_PORTS.to_owned(), ports.to_owned());
     let id = node.run(&sandbox, config).await;
-    let client = cri::handoff::HandoffClient::new(node.path("runtime/handoff.sock"));
+    let client = runtime_ipc::handoff::HandoffClient::new(node.path("runtime/handoff.sock"));
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
     let connect = || {
         let ours = TcpStream::connect(proxy.local_addr().expect("an address")).expect("connected");

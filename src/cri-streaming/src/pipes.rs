@@ -23,29 +23,29 @@ use tokio_util::{
     sync::{CancellationToken, DropGuard, PollSender},
 };
 
-use super::command::Input;
+use crate::command::Input;
 
 /// Pieces that wait in a queue.
 const PIECES_MAX: usize = 8;
 /// The most bytes in a piece.
-pub(super) const PIECE_BYTES_MAX: usize = 32 * 1024;
+pub(crate) const PIECE_BYTES_MAX: usize = 32 * 1024;
 /// How long the other side has to take what was said last and to hang up. Whoever hangs up first may lose it.
 const FAREWELL_MAX: Duration = Duration::from_secs(5);
 
 /// What the other side says in one stream.
-pub(super) type Incoming = StreamReader<ReceiverStream<io::Result<Bytes>>, Bytes>;
+pub(crate) type Incoming = StreamReader<ReceiverStream<io::Result<Bytes>>, Bytes>;
 /// Where the connection puts it.
-pub(super) type Feed = mpsc::Sender<io::Result<Bytes>>;
+pub(crate) type Feed = mpsc::Sender<io::Result<Bytes>>;
 
 /// A stream for reading, and where to put what it reads.
-pub(super) fn incoming() -> (Feed, Incoming) {
+pub(crate) fn incoming() -> (Feed, Incoming) {
     let (feed, pieces) = mpsc::channel(PIECES_MAX);
     (feed, StreamReader::new(ReceiverStream::new(pieces)))
 }
 
 /// A piece on its way out.
 #[derive(Debug)]
-pub(super) struct Parcel {
+pub(crate) struct Parcel {
     /// Of which stream.
     pub stream: u32,
     /// What is said.
@@ -55,20 +55,20 @@ pub(super) struct Parcel {
 }
 
 /// The queue out of a connection. Once all its senders are gone the connection ends.
-pub(super) fn outgoing() -> (mpsc::Sender<Parcel>, mpsc::Receiver<Parcel>) {
+pub(crate) fn outgoing() -> (mpsc::Sender<Parcel>, mpsc::Receiver<Parcel>) {
     mpsc::channel(PIECES_MAX)
 }
 
 /// What is said to the other side in one stream. Only shutting it down ends the stream; dropping it leaves that to the end
 /// of the connection.
 #[derive(Debug)]
-pub(super) struct Outgoing {
+pub(crate) struct Outgoing {
     stream: u32,
     queue: PollSender<Parcel>,
 }
 
 impl Outgoing {
-    pub(super) fn new(stream: u32, queue: mpsc::Sender<Parcel>) -> Self {
+    pub(crate) fn new(stream: u32, queue: mpsc::Sender<Parcel>) -> Self {
         Self { stream, queue: PollSender::new(queue) }
     }
 
@@ -102,7 +102,7 @@ impl AsyncWrite for Outgoing {
 
 /// A connection that carries streams.
 #[derive(Debug)]
-pub(super) struct Link {
+pub(crate) struct Link {
     lost: CancellationToken,
     /// Cancelled once nobody reads the stream any more that is [listened to](Self::listen_to).
     heard: CancellationToken,
@@ -111,7 +111,7 @@ pub(super) struct Link {
 
 impl Link {
     /// Runs a connection: `reading` until the other side is gone, of which `lost` tells, `writing` until all is said.
-    pub(super) fn new<R, W>(lost: CancellationToken, reading: R, writing: W) -> Self
+    pub(crate) fn new<R, W>(lost: CancellationToken, reading: R, writing: W) -> Self
     where
         R: Future<Output = ()> + Send + 'static,
         W: Future<Output = ()> + Send + 'static,
@@ -131,7 +131,7 @@ impl Link {
     }
 
     /// What is said in that stream is to be heard to its end: before that the other side is not lost, even if it is gone.
-    pub(super) fn listen_to(&mut self, said: Input) -> Input {
+    pub(crate) fn listen_to(&mut self, said: Input) -> Input {
         self.heard = CancellationToken::new();
         Box::new(Heard { said, _told_at_the_end: self.heard.clone().drop_guard() })
     }

@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use net_utils::unix::{self, SocketError};
 use rustix::{
     io::Errno,
     net::{SocketFlags, SocketType, accept_with},
@@ -16,7 +17,6 @@ use rustix::{
 use tokio::io::unix::AsyncFd;
 
 use super::message;
-use crate::{SocketError, socket};
 
 /// Receives connections from the service proxy.
 #[derive(Debug)]
@@ -30,7 +30,7 @@ impl HandoffListener {
     /// # Errors
     /// When another process answers there, or the operating system refuses.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
-        let socket = socket::listen(path, SocketType::SEQPACKET)?;
+        let socket = unix::listen(path, SocketType::SEQPACKET)?;
         let register = |source| SocketError::Io { action: "register", path: path.to_owned(), source };
         Ok(Self { socket: message::watch(socket).map_err(register)? })
     }

@@ -9,12 +9,12 @@ use std::{
     sync::Arc,
 };
 
+use net_utils::unix;
 use parking_lot::Mutex;
 use rustix::net::SocketType;
 use tokio::{io::unix::AsyncFd, sync::oneshot};
 
 use super::message;
-use crate::socket;
 
 /// Why a connection was not handed over. It is still the caller's, untouched.
 #[derive(Debug, thiserror::Error)]
@@ -85,7 +85,7 @@ impl HandoffClient {
             return Ok(line.clone());
         }
         let failed = |source| HandoffError::Connect { path: self.path.to_path_buf(), source };
-        let socket = socket::connect(&self.path, SocketType::SEQPACKET).map_err(failed)?;
+        let socket = unix::connect(&self.path, SocketType::SEQPACKET).map_err(failed)?;
         let line = Arc::new(Line { socket: message::watch(socket).map_err(failed)?, waiting: Mutex::default() });
         tokio::spawn(deliver_answers(line.clone()));
         Ok(slot.insert(line).clone())

@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use component_base::SharedEntropy;
+use cri::v1;
 use futures::future::BoxFuture;
 use http::{HeaderMap, Request, Response, StatusCode};
 use http_body_util::Full;
@@ -24,12 +25,11 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{
+use crate::{
     command::{self, Client, Streams, Wanted},
     forward,
     upgrade::refusal,
 };
-use crate::v1;
 
 /// How long an address is good.
 const TICKET_AGE_MAX: Duration = Duration::from_secs(60);

@@ -5,13 +5,12 @@
 
 use std::{io, net::SocketAddr, os::unix::net::UnixListener as StdListener, path::Path};
 
+use net_utils::unix::{self, SocketError};
 use rustix::net::SocketType;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::{UnixListener, UnixStream},
 };
-
-use crate::{SocketError, socket};
 
 /// Where an agent is asked, in its runtime's folder. While every pod is on this machine, or the kernel knows the way, there
 /// is no such socket.
@@ -40,7 +39,7 @@ pub async fn prepare(socket: &Path, pod: SocketAddr) {
 /// When another process answers there, or the operating system refuses.
 pub async fn serve(path: &Path, open: impl Fn(SocketAddr)) -> Result<(), SocketError> {
     let failed = |source: io::Error| SocketError::Io { action: "accept at", path: path.to_owned(), source };
-    let listener = StdListener::from(socket::listen(path, SocketType::STREAM)?);
+    let listener = StdListener::from(unix::listen(path, SocketType::STREAM)?);
     let listener = UnixListener::from_std(listener).map_err(failed)?;
     loop {
         let (mut guest, _) = listener.accept().await.map_err(failed)?;

@@ -13,7 +13,7 @@ use tokio_util::{
     sync::CancellationToken,
 };
 
-use super::{
+use crate::{
     frames::{Frame, FrameError, Frames},
     headers::Headers,
     pipes::{self, Feed, Incoming, Link, Outgoing, Parcel},

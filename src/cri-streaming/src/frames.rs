@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio_util::codec::{Decoder, Encoder};
 
-use super::{
+use crate::{
     headers::{self, HeaderError, Headers},
     pipes::PIECE_BYTES_MAX,
 };

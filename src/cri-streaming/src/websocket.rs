@@ -26,7 +26,7 @@ use tokio_tungstenite::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{
+use crate::{
     command::V5,
     pipes::{self, Feed, Incoming, Link, Outgoing, PIECE_BYTES_MAX, Parcel},
     upgrade::{agreed, refusal},

@@ -20,7 +20,7 @@ use tokio::{
     task::JoinSet,
 };
 
-use super::{
+use crate::{
     command::{V4, V4_TEXT, unknown},
     pipes::{Incoming, Outgoing},
     spdy::{Session, Stream},

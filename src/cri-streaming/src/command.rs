@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 
-use super::{
+use crate::{
     headers::Headers,
     pipes::{Incoming, Link, Outgoing},
     spdy::Session,
@@ -77,7 +77,7 @@ pub struct Streams {
 }
 
 /// A client whose streams are open.
-pub(super) struct Client {
+pub(crate) struct Client {
     pub streams: Streams,
     /// For how it ended, in the words of the protocol.
     pub outcome: Outgoing,
@@ -86,7 +86,7 @@ pub(super) struct Client {
 }
 
 /// Sizes that a terminal is to have, one after the other.
-pub struct Sizes(pub(super) BufReader<Input>);
+pub struct Sizes(pub(crate) BufReader<Input>);
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
@@ -115,7 +115,7 @@ impl Sizes {
 
 /// Agrees to speak with a client about a command, or refuses. The streams are there once the answer is sent and the client has
 /// opened them; if it does not, there are none.
-pub(super) fn accept(
+pub(crate) fn accept(
     headers: &HeaderMap,
     upgrade: OnUpgrade,
     wanted: Wanted,
@@ -152,7 +152,7 @@ pub(super) fn accept(
 }
 
 /// A client that speaks none of ours.
-pub(super) fn unknown(offered: &[&str], known: &[&str]) -> Response<String> {
+pub(crate) fn unknown(offered: &[&str], known: &[&str]) -> Response<String> {
     let why = format!("unable to negotiate protocol: client supports {offered:?}, server accepts {known:?}");
     refusal(StatusCode::FORBIDDEN, why)
 }
@@ -201,7 +201,7 @@ async fn opened(mut session: Session, wanted: Wanted) -> Option<(Streams, Outgoi
 }
 
 /// Opens the streams of a command that somebody else runs; also what it says of how it ended, and of each output.
-pub(super) async fn open(mut session: Session, wanted: Wanted) -> Option<Far> {
+pub(crate) async fn open(mut session: Session, wanted: Wanted) -> Option<Far> {
     let mut stream = async |kind: &str, wanted: bool| {
         if !wanted {
             return Some(None);
@@ -219,7 +219,7 @@ pub(super) async fn open(mut session: Session, wanted: Wanted) -> Option<Far> {
 
 /// The same streams from the client's side.
 #[derive(Debug)]
-pub(super) struct Far {
+pub(crate) struct Far {
     pub stdin: Option<Outgoing>,
     pub stdout: Option<Incoming>,
     pub stderr: Option<Incoming>,
@@ -230,7 +230,7 @@ pub(super) struct Far {
 }
 
 /// How a command ended, in the words of a protocol.
-pub(super) fn told(outcome: &Result<i32, String>, protocol: &str) -> String {
+pub(crate) fn told(outcome: &Result<i32, String>, protocol: &str) -> String {
     let status = status(outcome);
     if [V5, V4, V4_TEXT].contains(&protocol) {
         return status.to_string();
@@ -260,7 +260,7 @@ fn status(outcome: &Result<i32, String>) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::streaming::pipes;
+    use crate::pipes;
 
     #[tokio::test]
     async fn sizes_are_read_however_they_are_parted() {

@@ -4,6 +4,7 @@ use std::{io, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use component_base::entropy::SeededEntropy;
+use cri::v1;
 use futures::{FutureExt, SinkExt, StreamExt, future::BoxFuture};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode, header};
 use http_body_util::Full;
@@ -21,7 +22,7 @@ use tokio_tungstenite::{
     tungstenite::{Message, protocol::Role},
 };
 
-use super::{
+use crate::{
     Host, StreamingServer, Streams, Wanted,
     command::{self, V1, V4, V5},
     forward::{PROTOCOL, TUNNELLED},
@@ -30,7 +31,6 @@ use super::{
     spdy::Session,
     upgrade::{ask, ask_for_spdy},
 };
-use crate::v1;
 
 /// A runtime whose only command says back what it hears, and whose pods are this machine.
 struct Echo {

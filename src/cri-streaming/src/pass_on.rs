@@ -10,7 +10,7 @@ use hyper_util::rt::TokioIo;
 use net_utils::relay;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, copy};
 
-use super::{
+use crate::{
     command::{self, Client, Far, Streams, V4, V5, Wanted},
     forward,
     pipes::Link,

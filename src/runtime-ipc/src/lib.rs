@@ -1,0 +1,12 @@
+//! Coracle's own Unix socket protocols between the agent and the runtime, for the two things that CRI does not cover.
+//!
+//! ```text
+//!   kube-proxy ── HandoffClient ─► unix socket ──► HandoffListener ── runtime
+//!   agent ── mesh::serve ────────► unix socket ◄── mesh::prepare ───── runtime
+//! ```
+//!
+//! [`handoff`] passes an accepted connection to the runtime as a file descriptor. [`mesh`] lets the runtime request a
+//! route to a Pod on another node before a Wasm guest connects to it.
+
+pub mod handoff;
+pub mod mesh;
