@@ -78,7 +78,7 @@ fn startup_errors_are_one_actionable_line() {
         (&["server", "--listen", "127.0.0.1:0", "--data-dir", below_file][..], "--data-dir"),
         (
             &["server", "--listen", "192.0.2.1:6443", "--data-dir", data],
-            "give an address of this machine with --listen",
+            "pass an address of this host with --listen",
         ),
         (&["token", "list", "--data-dir", data], "there is no cluster in"),
         (&["token", "list", "--kubeconfig", data], "say which cluster is meant"),
@@ -103,7 +103,7 @@ fn up_fails_and_stops_the_runtime_when_the_kubelet_port_is_in_use() {
     let output = up.output().expect("run command");
     assert!(!String::from_utf8_lossy(&output.stdout).contains("Coracle is up"));
     let error = stderr(&output);
-    assert!(error.contains(&address) && error.contains("choose another with --kubelet-listen"), "{error}");
+    assert!(error.contains(&address) && error.contains("choose another address with --kubelet-listen"), "{error}");
     let socket = dir.path().join("agent/runtime/cri.sock");
     assert!(std::os::unix::net::UnixStream::connect(socket).is_err(), "the runtime must have exited");
 }

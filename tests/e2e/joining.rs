@@ -109,7 +109,7 @@ fn rejected_join_reports_the_cause() {
         (&wrong, "does not take the token"),
         (&foreign, "is no server of the token's cluster"),
         (&server, "is none for agents"),
-        (&garbage, "this is no token"),
+        (&garbage, "invalid join token"),
         (&short, "does not take the token"),
     ] {
         let error = join_error_with(file);
@@ -123,7 +123,7 @@ fn rejected_join_reports_the_cause() {
     assert!(String::from_utf8_lossy(&again.expect("run command").stderr).contains("there is no token"));
     // The server logs the cause that it withholds from the client.
     let log = fs::read_to_string(cluster.data().join("coracle.log")).expect("open log");
-    for expected in ["its secret is wrong", "it was deleted"] {
+    for expected in ["incorrect token secret", "it was deleted"] {
         assert!(log.contains(expected), "{expected:?} is not in the log");
     }
     assert!(join_error(&cluster, &["--join", &url]).contains("--token-file"));

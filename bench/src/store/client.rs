@@ -21,7 +21,7 @@ use etcd::pb::{
 };
 use futures::future::{join_all, try_join_all};
 use hyper_util::rt::TokioIo;
-use net_utils::Gather;
+use net_utils::CoalescingStream;
 use rustls::{ClientConfig, pki_types::ServerName};
 use sha2::{Digest, Sha256};
 use tokio::{net::TcpStream, sync::mpsc};
@@ -81,7 +81,7 @@ async fn connect(client: &ClientConfig, port: u16) -> Channel {
             stream.set_nodelay(true)?;
             let name = ServerName::try_from("localhost").map_err(std::io::Error::other)?;
             // Coalesce writes, as etcd's own client does.
-            connector.connect(name, stream).await.map(Gather::new).map(TokioIo::new)
+            connector.connect(name, stream).await.map(CoalescingStream::new).map(TokioIo::new)
         }
     });
     loop {

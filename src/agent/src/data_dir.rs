@@ -62,9 +62,9 @@ impl DataDir {
             return Err(DataDirError::PathTooLong { path: dir });
         }
         fs::create_dir_all(&dir).map_err(failed)?;
-        match PidFile::take(&path) {
+        match PidFile::acquire(&path) {
             Ok(lock) => Ok(Self { path: dir, _lock: lock }),
-            Err(PidFileError::Held(holder)) => Err(DataDirError::InUse { path: dir, holder }),
+            Err(PidFileError::Locked(holder)) => Err(DataDirError::InUse { path: dir, holder }),
             Err(PidFileError::Io(source)) => Err(failed(source)),
         }
     }

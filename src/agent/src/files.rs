@@ -38,7 +38,7 @@ fn io_error(path: &Path) -> impl FnOnce(io::Error) -> FileError {
 /// # Errors
 /// If I/O fails.
 pub fn create_private_dir(path: &Path) -> Result<(), FileError> {
-    files::make_private_folder(path).map_err(io_error(path))
+    files::create_private_dir(path).map_err(io_error(path))
 }
 
 /// Reads a file. Returns `None` if it does not exist.

@@ -187,7 +187,7 @@ fn adopt(command: &RuntimeCommand) -> Option<(AsyncFd<OwnedFd>, i32)> {
 
 /// Whether a runtime holds the directory's lock, ready or not.
 fn has_runtime(root: &Path) -> bool {
-    PidFile::is_held(&root.join("runtime.pid"))
+    PidFile::is_locked(&root.join("runtime.pid"))
 }
 
 fn open_pidfd(pid: i32) -> io::Result<AsyncFd<OwnedFd>> {

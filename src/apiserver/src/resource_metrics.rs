@@ -10,7 +10,7 @@ use std::{
 };
 
 use apimachinery::quantity::{Format, Quantity};
-use component_base::rate::COUNT_EVERY;
+use component_base::rate::SAMPLE_INTERVAL;
 use futures::{StreamExt, stream};
 use http::{Method, StatusCode};
 use http_body_util::BodyExt;
@@ -214,7 +214,7 @@ fn usage(stats: &Value) -> Option<Value> {
 
 /// Returns the longest window over which a kubelet computes CPU rates.
 fn window() -> String {
-    format!("{}s", 2 * COUNT_EVERY.as_secs())
+    format!("{}s", 2 * SAMPLE_INTERVAL.as_secs())
 }
 
 #[cfg(test)]

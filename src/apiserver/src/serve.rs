@@ -10,7 +10,7 @@ use hyper::{
     service::service_fn,
 };
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use net_utils::tls::{self, ServingError, Strangers};
+use net_utils::tls::{self, ClientAuth, ServingError};
 use rustls::{ServerConfig, server::ResolvesServerCert};
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
@@ -34,7 +34,7 @@ const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 /// # Errors
 /// Fails if any of the three is invalid.
 pub fn server_config(certificates: &str, key: &str, client_ca: &str) -> Result<Arc<ServerConfig>, ServingError> {
-    tls::server_config(certificates, key, client_ca, Strangers::Enter, &PROTOCOLS)
+    tls::server_config(certificates, key, client_ca, ClientAuth::Optional, &PROTOCOLS)
 }
 
 /// Like [`server_config`], for a serving certificate that is rotated at runtime.
@@ -45,7 +45,7 @@ pub fn rotating_server_config(
     resolver: Arc<dyn ResolvesServerCert>,
     client_ca: &str,
 ) -> Result<ServerConfig, ServingError> {
-    tls::serving(resolver, client_ca, Strangers::Enter, &PROTOCOLS)
+    tls::server_config_with_resolver(resolver, client_ca, ClientAuth::Optional, &PROTOCOLS)
 }
 
 /// Serves one connection until it closes or the server shuts down.

@@ -49,7 +49,7 @@ pub enum AuthError {
     },
     /// The bearer token has the join token prefix but is malformed.
     #[error(transparent)]
-    NotAToken(#[from] NotAToken),
+    NotAToken(#[from] ParseTokenError),
 }
 
 /// The reason that a join token was rejected.
@@ -66,7 +66,7 @@ pub enum JoinError {
     Record(#[from] RecordError),
     /// The secret part is wrong, or the token has expired.
     #[error(transparent)]
-    Rejected(#[from] Refusal),
+    Rejected(#[from] VerifyError),
 }
 
 /// Maps the credentials of a request to a user.
@@ -98,7 +98,7 @@ impl Authenticator {
             return self.authenticate_certificate(certificate).map(Some);
         }
         let Some(token) = bearer else { return Ok(None) };
-        if JoinToken::is_meant(token) {
+        if JoinToken::has_prefix(token) {
             return self.authenticate_join_token(&token.parse()?).map(Some);
         }
         if let Some(user) = self.authenticate_bootstrap_token(token) {
@@ -222,14 +222,15 @@ impl Authenticator {
     /// Authenticates a token from `coracle token create`.
     fn authenticate_join_token(&self, token: &JoinToken) -> Result<UserInfo, AuthError> {
         let reject = |reason: JoinError| AuthError::Join { id: token.id().to_owned(), reason };
-        if !token.is_of(&self.ca_der) {
+        if !token.matches_ca(&self.ca_der) {
             return Err(reject(JoinError::OtherCluster));
         }
         let name = format!("{}{}", bootstrap_token::SECRET_PREFIX, token.id());
         let object = self.secret(bootstrap_token::NAMESPACE, &name, bootstrap_token::SECRET_TYPE);
         let object = object.ok_or_else(|| reject(JoinError::Unknown))?;
-        let record = TokenRecord::read(|field| secret_field(&object, field)).map_err(|error| reject(error.into()))?;
-        record.admits(token, self.clock.now()).map_err(|error| reject(error.into()))?;
+        let record =
+            TokenRecord::from_fields(|field| secret_field(&object, field)).map_err(|error| reject(error.into()))?;
+        record.verify(token, self.clock.now()).map_err(|error| reject(error.into()))?;
         Ok(UserInfo {
             name: format!("system:bootstrap:{}", token.id()),
             groups: vec![
@@ -463,7 +464,7 @@ mod tests {
         };
         let foreign = JoinToken::generate(&OsEntropy, b"another CA").to_string();
         for (objects, token, reason) in [
-            (stored(), format!("coracle1.{id}.{}.{hash}", "a".repeat(32)), "secret is wrong"),
+            (stored(), format!("coracle1.{id}.{}.{hash}", "a".repeat(32)), "incorrect token secret"),
             (Vec::new(), token.to_string(), "deleted"),
             (vec![secret("Opaque")], token.to_string(), "deleted"),
             (stored(), foreign, "different CA"),

@@ -259,7 +259,7 @@ fn read(path: &Path) -> Result<String, PkiError> {
 /// # Errors
 /// Fails on I/O errors.
 pub fn create_private_dir(dir: &Path) -> Result<(), PkiError> {
-    files::make_private_folder(dir).map_err(|source| PkiError::File { path: dir.to_owned(), source })
+    files::create_private_dir(dir).map_err(|source| PkiError::File { path: dir.to_owned(), source })
 }
 
 /// Atomically writes a file that only its owner can read.

@@ -1,6 +1,8 @@
-//! Tokens with which machines join a cluster: `coracle1.ID.SECRET.CAHASH`.
+//! Join tokens, with which servers and agents join a cluster: `coracle1.ID.SECRET.CAHASH`.
 //!
-//! `CAHASH` is the SHA-256 of the cluster authority's certificate (DER, in hex), so that the machine that joins knows on
+//! `CAHASH` is the hex SHA-256 of the cluster CA certificate (DER). The joining host pins it, so it authenticates the
+//! server on first contact and never sends its secret to anyone else. The cluster stores a [`TokenRecord`] in a Secret
+//! in `kube-system`. The record holds only a salted hash of `SECRET`, so the token cannot be recovered from it.
 //! its first contact whom it speaks to, and gives its secret to nobody else. The cluster keeps a [`TokenRecord`] in a
 //! Secret of `kube-system`, of which the token cannot be made: only a salted hash of `SECRET` stands in it.
 
@@ -10,11 +12,11 @@ use component_base::Entropy;
 use jiff::Timestamp;
 use sha2::{Digest, Sha256};
 
-/// The namespace of the Secrets.
+/// The namespace of token Secrets.
 pub const NAMESPACE: &str = "kube-system";
-/// The type of the Secrets.
+/// The `type` of token Secrets.
 pub const SECRET_TYPE: &str = "coracle.dev/token";
-/// What the names of the Secrets begin with; the token's ID follows.
+/// The name prefix of token Secrets, followed by the token ID.
 pub const SECRET_PREFIX: &str = "coracle-token-";
 
 const VERSION: &str = "coracle1";
@@ -23,50 +25,50 @@ const SECRET_LENGTH: usize = 32;
 const SECRET_LENGTH_MAX: usize = 256;
 const ALPHABET: &[u8; 36] = b"abcdefghijklmnopqrstuvwxyz0123456789";
 
-/// A text that is no token.
+/// A string is not a well-formed join token.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("this is no token: {0}; a token reads coracle1.ID.SECRET.CAHASH, as `coracle token create` printed it")]
-pub struct NotAToken(&'static str);
+#[error("invalid join token: {0}; expected coracle1.ID.SECRET.CAHASH, as printed by `coracle token create`")]
+pub struct ParseTokenError(&'static str);
 
-/// A token.
+/// A parsed join token. `Display` prints the secret; `Debug` does not.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     id: String,
     secret: String,
-    authority: [u8; 32],
+    ca_hash: [u8; 32],
 }
 
 impl JoinToken {
-    /// A new one, for the cluster whose authority has this certificate (DER).
-    pub fn generate(entropy: &dyn Entropy, authority: &[u8]) -> Self {
+    /// Generates a token for the cluster with this CA certificate (DER).
+    pub fn generate(entropy: &dyn Entropy, ca_der: &[u8]) -> Self {
         Self {
-            id: word(entropy, ID_LENGTH),
-            secret: word(entropy, SECRET_LENGTH),
-            authority: Sha256::digest(authority).into(),
+            id: random_string(entropy, ID_LENGTH),
+            secret: random_string(entropy, SECRET_LENGTH),
+            ca_hash: Sha256::digest(ca_der).into(),
         }
     }
 
-    /// Whether a text is meant to be such a token.
-    pub fn is_meant(text: &str) -> bool {
+    /// Whether `text` starts like a join token. It may still fail to parse.
+    pub fn has_prefix(text: &str) -> bool {
         text.strip_prefix(VERSION).is_some_and(|rest| rest.starts_with('.'))
     }
 
-    /// What it is called by; no secret.
+    /// The public identifier of the token.
     pub fn id(&self) -> &str {
         &self.id
     }
 
-    /// SHA-256 of the certificate of the cluster's authority.
-    pub fn authority(&self) -> [u8; 32] {
-        self.authority
+    /// The SHA-256 of the cluster CA certificate.
+    pub fn ca_hash(&self) -> [u8; 32] {
+        self.ca_hash
     }
 
-    /// Whether it is a token of the cluster whose authority has this certificate (DER).
-    pub fn is_of(&self, authority: &[u8]) -> bool {
-        self.authority == <[u8; 32]>::from(Sha256::digest(authority))
+    /// Whether the token was issued for the cluster with this CA certificate (DER).
+    pub fn matches_ca(&self, ca_der: &[u8]) -> bool {
+        self.ca_hash == <[u8; 32]>::from(Sha256::digest(ca_der))
     }
 
-    fn hashed(&self, salt: &str) -> String {
+    fn salted_hash(&self, salt: &str) -> String {
         let mut hash = Sha256::new();
         hash.update(salt);
         hash.update(&self.secret);
@@ -75,55 +77,55 @@ impl JoinToken {
 }
 
 impl FromStr for JoinToken {
-    type Err = NotAToken;
+    type Err = ParseTokenError;
 
-    fn from_str(text: &str) -> Result<Self, NotAToken> {
+    fn from_str(text: &str) -> Result<Self, ParseTokenError> {
         let parts: Vec<&str> = text.trim().split('.').collect();
-        let [version, id, secret, authority] = parts[..] else {
-            return Err(NotAToken("it does not have four parts"));
+        let [version, id, secret, hex_hash] = parts[..] else {
+            return Err(ParseTokenError("must have four parts"));
         };
-        let spelled = |text: &str| text.bytes().all(|byte| ALPHABET.contains(&byte));
+        let in_alphabet = |text: &str| text.bytes().all(|byte| ALPHABET.contains(&byte));
         if version != VERSION {
-            return Err(NotAToken("it does not begin with coracle1"));
+            return Err(ParseTokenError("must start with coracle1"));
         }
-        if id.len() != ID_LENGTH || !spelled(id) {
-            return Err(NotAToken("its ID is not six of a-z and 0-9"));
+        if id.len() != ID_LENGTH || !in_alphabet(id) {
+            return Err(ParseTokenError("ID must be 6 characters from a-z and 0-9"));
         }
-        if !(SECRET_LENGTH..=SECRET_LENGTH_MAX).contains(&secret.len()) || !spelled(secret) {
-            return Err(NotAToken("its secret is not 32 or more of a-z and 0-9"));
+        if !(SECRET_LENGTH..=SECRET_LENGTH_MAX).contains(&secret.len()) || !in_alphabet(secret) {
+            return Err(ParseTokenError("secret must be 32 to 256 characters from a-z and 0-9"));
         }
         let mut hash = [0; 32];
-        if !spelled(authority) || hex::decode_to_slice(authority, &mut hash).is_err() {
-            return Err(NotAToken("its last part is not a SHA-256 in hex"));
+        if !in_alphabet(hex_hash) || hex::decode_to_slice(hex_hash, &mut hash).is_err() {
+            return Err(ParseTokenError("CA hash must be a SHA-256 in lowercase hex"));
         }
-        Ok(Self { id: id.to_owned(), secret: secret.to_owned(), authority: hash })
+        Ok(Self { id: id.to_owned(), secret: secret.to_owned(), ca_hash: hash })
     }
 }
 
 impl fmt::Display for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{VERSION}.{}.{}.{}", self.id, self.secret, hex::encode(self.authority))
+        write!(f, "{VERSION}.{}.{}.{}", self.id, self.secret, hex::encode(self.ca_hash))
     }
 }
 
-// Logs must not hold the secret.
+// Keeps the secret out of logs.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken({})", self.id)
     }
 }
 
-/// As what a machine joins.
+/// The role that a token grants to the joining host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JoinRole {
-    /// A server: a member of the store.
+    /// A control-plane server, which becomes a Raft member.
     Server,
-    /// A node.
+    /// A worker node.
     Agent,
 }
 
 impl JoinRole {
-    /// Its name.
+    /// The value stored under the Secret's `role` key.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -144,41 +146,41 @@ impl FromStr for JoinRole {
     }
 }
 
-/// A Secret that does not hold what a token's should.
+/// A token Secret has a missing or malformed key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the token's Secret has no usable {0:?}")]
+#[error("token Secret has a missing or invalid {0:?} key")]
 pub struct RecordError(&'static str);
 
-/// Why a token is not let in.
+/// The reason a token failed verification against its record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
-    /// It has the ID of one, and another secret.
-    #[error("its secret is wrong")]
-    Secret,
-    /// Its time is over.
-    #[error("it expired at {0}")]
+pub enum VerifyError {
+    /// The ID matches but the secret does not.
+    #[error("incorrect token secret")]
+    WrongSecret,
+    /// The token expired at this time.
+    #[error("token expired at {0}")]
     Expired(Timestamp),
 }
 
-/// What the cluster knows of a token.
+/// The server-side record of a token, stored in a Secret.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRecord {
-    /// What it lets in.
+    /// The role that the token grants.
     pub role: JoinRole,
-    /// Until when; `None` for ever.
+    /// The expiry time, or `None` if the token never expires.
     pub expiration: Option<Timestamp>,
-    /// What it is for, in the words of who made it.
+    /// Free-form text from the token's creator.
     pub description: String,
-    /// The one server that it is for, which uses it once; any number of any names where there is none.
+    /// The server name that a single-use token is restricted to. `None` means any number of hosts may use it.
     pub member: Option<String>,
-    /// Where that server is, once it came with it.
+    /// The address of the server that used the single-use token.
     pub used_by: Option<String>,
     salt: String,
     hash: String,
 }
 
 impl TokenRecord {
-    /// The record of a new token.
+    /// Creates the record for `token`, with a fresh salt.
     pub fn new(
         token: &JoinToken,
         role: JoinRole,
@@ -186,11 +188,11 @@ impl TokenRecord {
         description: String,
         entropy: &dyn Entropy,
     ) -> Self {
-        let salt = word(entropy, SECRET_LENGTH);
-        Self { role, expiration, description, member: None, used_by: None, hash: token.hashed(&salt), salt }
+        let salt = random_string(entropy, SECRET_LENGTH);
+        Self { role, expiration, description, member: None, used_by: None, hash: token.salted_hash(&salt), salt }
     }
 
-    /// What its Secret holds.
+    /// Encodes the record as the data of its Secret.
     pub fn data(&self) -> BTreeMap<String, String> {
         let mut data = vec![("role", self.role.as_str().to_owned())];
         data.extend([("salt", self.salt.clone()), ("token-hash", self.hash.clone())]);
@@ -201,56 +203,57 @@ impl TokenRecord {
         data.into_iter().map(|(key, value)| (key.to_owned(), value)).collect()
     }
 
-    /// Reads the data of a Secret, whose values `field` gives.
+    /// Decodes a record from a Secret. `field` looks up a key in the Secret's data.
     ///
     /// # Errors
-    /// When one is missing or malformed.
-    pub fn read(field: impl Fn(&str) -> Option<String>) -> Result<Self, RecordError> {
-        let must = |name: &'static str| field(name).ok_or(RecordError(name));
+    /// Fails if a required key is missing or a value is malformed.
+    pub fn from_fields(field: impl Fn(&str) -> Option<String>) -> Result<Self, RecordError> {
+        let required = |name: &'static str| field(name).ok_or(RecordError(name));
         let expiration = field("expiration").map(|at| at.parse().map_err(|_| RecordError("expiration")));
         Ok(Self {
-            role: must("role")?.parse()?,
+            role: required("role")?.parse()?,
             expiration: expiration.transpose()?,
             description: field("description").unwrap_or_default(),
             member: field("member"),
             used_by: field("used-by"),
-            salt: must("salt")?,
-            hash: must("token-hash")?,
+            salt: required("salt")?,
+            hash: required("token-hash")?,
         })
     }
 
-    /// Whether it is this token's, and good at `now`.
+    /// Checks that `token` matches this record and has not expired at `now`.
     ///
     /// # Errors
-    /// Why not.
-    pub fn admits(&self, token: &JoinToken, now: Timestamp) -> Result<(), Refusal> {
-        // The secret first: what is known of a token is not for those who do not have it.
-        if !same_secret(self.hash.as_bytes(), token.hashed(&self.salt).as_bytes()) {
-            return Err(Refusal::Secret);
+    /// Fails if the secret is wrong or the token has expired.
+    pub fn verify(&self, token: &JoinToken, now: Timestamp) -> Result<(), VerifyError> {
+        // Check the secret first, so that only its holder learns about the expiry.
+        if !constant_time_eq(self.hash.as_bytes(), token.salted_hash(&self.salt).as_bytes()) {
+            return Err(VerifyError::WrongSecret);
         }
         match self.expiration.filter(|at| now >= *at) {
-            Some(at) => Err(Refusal::Expired(at)),
+            Some(at) => Err(VerifyError::Expired(at)),
             None => Ok(()),
         }
     }
 }
 
-/// Compares in a time that does not tell where they differ.
-pub fn same_secret(one: &[u8], other: &[u8]) -> bool {
+/// Compares two byte strings in time that does not depend on where they differ.
+pub fn constant_time_eq(one: &[u8], other: &[u8]) -> bool {
     one.len() == other.len() && one.iter().zip(other).fold(0, |differ, (one, other)| differ | (one ^ other)) == 0
 }
 
-/// So many characters, each as likely as any other.
-fn word(entropy: &dyn Entropy, length: usize) -> String {
-    let mut word = String::with_capacity(length);
+/// Generates `length` uniformly distributed characters of `ALPHABET`.
+fn random_string(entropy: &dyn Entropy, length: usize) -> String {
+    let mut output = String::with_capacity(length);
     let mut bytes = [0; 64];
-    while word.len() < length {
+    while output.len() < length {
         entropy.fill(&mut bytes);
-        // 252 is the largest multiple of 36 that a byte holds: what is above would favour some letters.
-        let fair = bytes.iter().filter(|byte| **byte < 252).map(|byte| char::from(ALPHABET[usize::from(*byte) % 36]));
-        word.extend(fair.take(length - word.len()));
+        // Rejection sampling: 252 is the largest multiple of 36 in a byte, and higher values would bias the result.
+        let unbiased =
+            bytes.iter().filter(|byte| **byte < 252).map(|byte| char::from(ALPHABET[usize::from(*byte) % 36]));
+        output.extend(unbiased.take(length - output.len()));
     }
-    word
+    output
 }
 
 #[cfg(test)]
@@ -260,23 +263,23 @@ mod tests {
     use super::*;
 
     fn at(second: i64) -> Timestamp {
-        Timestamp::from_second(second).expect("a time")
+        Timestamp::from_second(second).expect("valid timestamp")
     }
 
     #[test]
-    fn a_token_reads_as_it_was_written_and_knows_its_cluster() {
+    fn token_round_trips_and_matches_its_ca() {
         let token = JoinToken::generate(&SeededEntropy::new(1), b"authority");
         let text = token.to_string();
         assert_eq!(text.parse::<JoinToken>().as_ref(), Ok(&token));
-        assert_eq!(format!("\n{text}\n").parse::<JoinToken>(), Ok(token.clone()), "as a file holds it");
-        assert!(token.is_of(b"authority") && !token.is_of(b"another"));
-        assert!(!format!("{token:?}").contains(&token.secret), "logs do not tell");
+        assert_eq!(format!("\n{text}\n").parse::<JoinToken>(), Ok(token.clone()), "surrounding whitespace is ignored");
+        assert!(token.matches_ca(b"authority") && !token.matches_ca(b"another"));
+        assert!(!format!("{token:?}").contains(&token.secret), "Debug omits the secret");
     }
 
     #[test]
-    fn what_is_no_token_is_told_why() {
+    fn parse_error_names_the_invalid_part() {
         let (secret, hash) = ("s".repeat(32), "0".repeat(64));
-        for (text, why) in [
+        for (text, expected) in [
             (String::new(), "four parts"),
             (format!("coracle2.abcdef.{secret}.{hash}"), "coracle1"),
             (format!("coracle1.abcde.{secret}.{hash}"), "ID"),
@@ -286,13 +289,13 @@ mod tests {
             (format!("coracle1.abcdef.{secret}.{}", &hash[1..]), "SHA-256"),
             (format!("coracle1.abcdef.{secret}.{}", "F".repeat(64)), "SHA-256"),
         ] {
-            let error = text.parse::<JoinToken>().expect_err("no token").to_string();
-            assert!(error.contains(why), "{text}: {error}");
+            let error = text.parse::<JoinToken>().expect_err("invalid token").to_string();
+            assert!(error.contains(expected), "{text}: {error}");
         }
     }
 
     #[test]
-    fn a_record_admits_its_own_token_for_its_time_and_does_not_hold_it() {
+    fn record_verifies_token_until_expiry_without_storing_secret() {
         let entropy = SeededEntropy::new(2);
         let (token, other) = (JoinToken::generate(&entropy, b"a"), JoinToken::generate(&entropy, b"a"));
         let mut record = TokenRecord::new(&token, JoinRole::Agent, Some(at(100)), "rack 7".into(), &entropy);
@@ -300,16 +303,16 @@ mod tests {
         record.used_by = Some("10.0.0.2:6443".to_owned());
         let data = record.data();
         assert!(data.values().all(|value| !value.contains(&token.secret)));
-        let read = TokenRecord::read(|field| data.get(field).cloned()).expect("as it was written");
+        let read = TokenRecord::from_fields(|field| data.get(field).cloned()).expect("record round-trips");
         assert_eq!(read, record);
-        assert_eq!(read.admits(&token, at(99)), Ok(()));
-        assert_eq!(read.admits(&token, at(100)), Err(Refusal::Expired(at(100))));
-        assert_eq!(read.admits(&other, at(99)), Err(Refusal::Secret));
-        let eternal = TokenRecord::new(&token, JoinRole::Server, None, String::new(), &entropy);
-        assert_eq!(eternal.admits(&token, Timestamp::MAX), Ok(()));
+        assert_eq!(read.verify(&token, at(99)), Ok(()));
+        assert_eq!(read.verify(&token, at(100)), Err(VerifyError::Expired(at(100))));
+        assert_eq!(read.verify(&other, at(99)), Err(VerifyError::WrongSecret));
+        let non_expiring = TokenRecord::new(&token, JoinRole::Server, None, String::new(), &entropy);
+        assert_eq!(non_expiring.verify(&token, Timestamp::MAX), Ok(()));
         for field in ["role", "salt", "token-hash"] {
-            let lacking = TokenRecord::read(|asked| data.get(asked).filter(|_| asked != field).cloned());
-            assert_eq!(lacking, Err(RecordError(field)));
+            let incomplete = TokenRecord::from_fields(|key| data.get(key).filter(|_| key != field).cloned());
+            assert_eq!(incomplete, Err(RecordError(field)));
         }
     }
 }

@@ -180,7 +180,7 @@ fn credentials(signed: &::server::NodeCredentials) -> Result<Credentials, CliErr
 fn read_token(path: &Path) -> Result<JoinToken, CliError> {
     let failed = |why: String| CliError::Usage(format!("--token-file {}: {why}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|error| failed(error.to_string()))?;
-    text.parse().map_err(|error: bootstrap_token::NotAToken| failed(error.to_string()))
+    text.parse().map_err(|error: bootstrap_token::ParseTokenError| failed(error.to_string()))
 }
 
 /// The socket of an endpoint, which Kubernetes' own kubelet is told as a URL.

@@ -166,7 +166,8 @@ impl Row {
     fn of(secret: &Secret, now: Timestamp) -> Self {
         let empty = BTreeMap::new();
         let data = secret.data.as_ref().unwrap_or(&empty);
-        let record = TokenRecord::read(|key| data.get(key).and_then(|value| String::from_utf8(value.0.clone()).ok()));
+        let record =
+            TokenRecord::from_fields(|key| data.get(key).and_then(|value| String::from_utf8(value.0.clone()).ok()));
         let name = secret.name_any();
         let id = name.strip_prefix(bootstrap_token::SECRET_PREFIX).unwrap_or(&name).to_owned();
         match record {

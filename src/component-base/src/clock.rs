@@ -1,4 +1,4 @@
-//! The wall clock as a dependency.
+//! An injectable wall clock.
 
 use std::{fmt::Debug, future::Future, io, os::fd::OwnedFd, pin::Pin, sync::Arc};
 
@@ -13,23 +13,25 @@ use tokio::{
     sync::watch,
 };
 
-/// Tells the time of day.
+/// A source of wall-clock time.
 pub trait Clock: Debug + Send + Sync + 'static {
-    /// The present moment.
+    /// Returns the current time.
     fn now(&self) -> Timestamp;
 
-    /// Ends with the first jump after this call: somebody set the clock, or the machine had slept. Whoever sleeps until a time
-    /// of day has to look at it again then; a machine without a clock of its own begins at 1970 and is told the time later.
+    /// Resolves at the first clock jump after this call: the clock was set, or the host resumed from suspend.
+    ///
+    /// Code that sleeps until a wall-clock time must recompute its deadline then. For example, a host without an RTC
+    /// boots in 1970 and gets the time from NTP later.
     fn jump(&self) -> Jump;
 }
 
-/// What [`Clock::jump`] returns.
+/// The future returned by [`Clock::jump`].
 pub type Jump = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A clock that many components share.
+/// A [`Clock`] shared between components.
 pub type SharedClock = Arc<dyn Clock>;
 
-/// The operating system's wall clock. Only roles construct it.
+/// The operating system's wall clock. Only the roles (server, agent, runtime) construct it.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct SystemClock;
 
@@ -39,31 +41,31 @@ impl Clock for SystemClock {
     }
 
     fn jump(&self) -> Jump {
-        let timer = ended_by_a_jump();
+        let timer = cancel_on_set_timer();
         Box::pin(async move {
             let jumped = match timer {
-                Ok(timer) => cancelled(timer).await,
+                Ok(timer) => wait_for_cancel(timer).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = jumped {
-                tracing::debug!(%error, "nobody tells when the clock is set");
+                tracing::debug!(%error, "failed to watch for clock jumps");
                 std::future::pending::<()>().await;
             }
         })
     }
 }
 
-/// A timer that never comes, but is cancelled when the clock is set.
-fn ended_by_a_jump() -> io::Result<OwnedFd> {
+/// Creates a timerfd that never expires but is cancelled when the clock is set (`TFD_TIMER_CANCEL_ON_SET`).
+fn cancel_on_set_timer() -> io::Result<OwnedFd> {
     let timer = timerfd_create(TimerfdClockId::Realtime, TimerfdFlags::NONBLOCK | TimerfdFlags::CLOEXEC)?;
-    let nothing = Timespec { tv_sec: 0, tv_nsec: 0 };
-    let never = Itimerspec { it_interval: nothing, it_value: Timespec { tv_sec: i64::MAX, ..nothing } };
+    let zero = Timespec { tv_sec: 0, tv_nsec: 0 };
+    let never = Itimerspec { it_interval: zero, it_value: Timespec { tv_sec: i64::MAX, ..zero } };
     timerfd_settime(&timer, TimerfdTimerFlags::ABSTIME | TimerfdTimerFlags::CANCEL_ON_SET, &never)?;
     Ok(timer)
 }
 
-async fn cancelled(timer: OwnedFd) -> io::Result<()> {
-    // SAFETY: an `OwnedFd` keeps its descriptor open until it is dropped, and nobody can replace it in here.
+async fn wait_for_cancel(timer: OwnedFd) -> io::Result<()> {
+    // SAFETY: an `OwnedFd` keeps its descriptor open until it is dropped, and nothing here can replace it.
     let timer = unsafe { AsyncFd::register_with_interest(timer, Interest::READABLE) }?;
     loop {
         let mut ready = timer.readable().await?;
@@ -75,7 +77,7 @@ async fn cancelled(timer: OwnedFd) -> io::Result<()> {
     }
 }
 
-/// A clock that stands still until it is moved; for tests.
+/// A test clock that only moves when it is set.
 #[derive(Debug)]
 pub struct ManualClock {
     now: Mutex<Timestamp>,
@@ -83,12 +85,12 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// A clock that shows `start`.
+    /// Creates a clock stopped at `start`.
     pub fn new(start: Timestamp) -> Self {
         Self { now: Mutex::new(start), jumps: watch::Sender::default() }
     }
 
-    /// Sets the time it shows.
+    /// Sets the time, which counts as a [jump](Clock::jump).
     pub fn set(&self, now: Timestamp) {
         *self.now.lock() = now;
         self.jumps.send_replace(());

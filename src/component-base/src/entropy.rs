@@ -1,11 +1,12 @@
-//! Randomness as a dependency.
+//! An injectable source of randomness.
 
 use std::{fmt::Debug, sync::Arc};
 
 use parking_lot::Mutex;
 use rand::{RngCore, SeedableRng, rngs::StdRng};
 
-/// What Kubernetes draws generated name suffixes from: no vowels, so no words; no 0, 1 or 3, which are misread.
+/// The alphabet of Kubernetes' generated name suffixes. It omits vowels, to avoid forming words, and the easily misread
+/// digits 0, 1 and 3.
 const SUFFIX_ALPHABET: &[u8] = b"bcdfghjklmnpqrstvwxz2456789";
 
 /// A source of random bytes.
@@ -13,30 +14,30 @@ pub trait Entropy: Debug + Send + Sync + 'static {
     /// Fills `buffer` with random bytes.
     fn fill(&self, buffer: &mut [u8]);
 
-    /// A random (version 4) UUID in its usual text form.
+    /// Generates a random (version 4) UUID in hyphenated form.
     fn uuid(&self) -> String {
         let mut bytes = [0; 16];
         self.fill(&mut bytes);
         uuid::Builder::from_random_bytes(bytes).into_uuid().to_string()
     }
 
-    /// A suffix of `length` characters for a generated name.
+    /// Generates a `generateName` suffix of `length` characters.
     fn suffix(&self, length: usize) -> String {
         let mut bytes = vec![0; length];
         self.fill(&mut bytes);
-        safe_letters(&bytes)
+        safe_encode(&bytes)
     }
 }
 
-/// A letter of generated names for each byte (Kubernetes' `SafeEncodeString`).
-pub fn safe_letters(bytes: &[u8]) -> String {
+/// Maps each byte to a character of the name-suffix alphabet, like Kubernetes' `SafeEncodeString`.
+pub fn safe_encode(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| char::from(SUFFIX_ALPHABET[usize::from(*byte) % SUFFIX_ALPHABET.len()])).collect()
 }
 
-/// Entropy that many components share.
+/// An [`Entropy`] source shared between components.
 pub type SharedEntropy = Arc<dyn Entropy>;
 
-/// The operating system's random source. Only roles construct it.
+/// A CSPRNG seeded by the operating system. Only the roles (server, agent, runtime) construct it.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct OsEntropy;
 
@@ -46,12 +47,12 @@ impl Entropy for OsEntropy {
     }
 }
 
-/// Reproducible entropy, for tests and simulation; never for keys.
+/// Reproducible randomness for tests and simulation. Never use it for keys.
 #[derive(Debug)]
 pub struct SeededEntropy(Mutex<StdRng>);
 
 impl SeededEntropy {
-    /// Entropy that is the same for the same `seed`.
+    /// Creates a source whose output depends only on `seed`.
     pub fn new(seed: u64) -> Self {
         Self(Mutex::new(StdRng::seed_from_u64(seed)))
     }
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_gives_the_same_names_again() {
+    fn same_seed_generates_same_names() {
         let draw = || {
             let entropy = SeededEntropy::new(7);
             (entropy.uuid(), entropy.suffix(5))

@@ -1,8 +1,7 @@
-//! What every component stands on.
+//! Process-wide basics for every component: clock, randomness, logging, metrics and task management.
 //!
-//! Nothing below the roles (`server`, `agent`) reads the wall clock or randomness by itself: both are handed down
-//! as [`SharedClock`] and [`SharedEntropy`], so that a test or a simulation decides what time it is and which
-//! identifiers are drawn.
+//! Code below the roles (`server`, `agent`) never reads the wall clock or a random source directly. Both are injected
+//! as [`SharedClock`] and [`SharedEntropy`], so tests and simulations control time and generated identifiers.
 
 pub mod clock;
 pub mod entropy;

@@ -1,4 +1,4 @@
-//! Logs: levels by `RUST_LOG` syntax, for people or as JSON, on standard error.
+//! Logging to stderr as text, JSON or systemd journal lines, filtered with `RUST_LOG` syntax.
 
 use std::io::{self, IsTerminal, Write};
 
@@ -9,68 +9,69 @@ use tracing_subscriber::{
     prelude::*,
 };
 
-/// How a line of log looks.
+/// The log output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Format {
-    /// For people.
+    /// Human-readable text, coloured on a terminal.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
-    /// For systemd's journal, which knows the time, and takes a line's priority from its beginning.
+    /// Text for the systemd journal: no timestamp, and a syslog priority prefix on each line.
     Journal,
 }
 
-/// A log filter that does not parse.
+/// A log filter failed to parse.
 #[derive(Debug, thiserror::Error)]
-#[error("log filter {filter:?} is not valid: {source}")]
+#[error("invalid log filter {filter:?}: {source}")]
 pub struct InvalidFilter {
     filter: String,
     source: tracing_subscriber::filter::ParseError,
 }
 
-/// Sends logs that pass `filter` (for example `info` or `info,kubelet=debug`) to standard error.
+/// Installs the global subscriber, which writes events matching `filter` (such as `info,kubelet=debug`) to stderr.
+/// Later calls in the same process have no effect.
 ///
 /// # Errors
-/// When `filter` does not parse. A second call in one process changes nothing.
+/// Fails if `filter` does not parse.
 pub fn init(format: Format, filter: &str) -> Result<(), InvalidFilter> {
     let registry = tracing_subscriber::registry().with(parse(filter)?);
-    // A process that was already given a subscriber (a test) keeps it.
+    // A process that already has a subscriber (a test) keeps it.
     let layer = fmt::layer().with_writer(io::stderr);
     let _ = match format {
         Format::Json => registry.with(layer.json()).try_init(),
         Format::Journal => registry.with(layer.without_time().with_ansi(false).with_writer(Journal)).try_init(),
         Format::Text if io::stderr().is_terminal() => registry.with(layer).try_init(),
-        // Colours are for eyes: in a file or a journal they are in the way.
+        // Colour codes would clutter a file or a journal.
         Format::Text => registry.with(layer.with_ansi(false)).try_init(),
     };
     Ok(())
 }
 
-/// openraft warns of every heartbeat that a lost server misses, fifty lines a second: it says more than errors only to whoever
-/// names it.
+/// Parses `filter`, limiting openraft to errors unless the filter names it. openraft warns about every missed
+/// heartbeat, which is fifty lines per second for one lost server.
 fn parse(filter: &str) -> Result<EnvFilter, InvalidFilter> {
-    // Of two directives for one target the later counts.
+    // If two directives name the same target, the later one wins.
     let directives = if filter == "off" { filter.to_owned() } else { format!("openraft=error,{filter}") };
     EnvFilter::try_new(directives).map_err(|source| InvalidFilter { filter: filter.to_owned(), source })
 }
 
-/// Standard error, as the journal reads it.
+/// Creates stderr writers that prefix each line with its syslog priority.
 struct Journal;
 
-/// Writes lines of one priority.
-struct Prioritized(u8);
+/// A stderr writer for one syslog priority.
+struct PriorityWriter(u8);
 
 impl MakeWriter<'_> for Journal {
-    type Writer = Prioritized;
+    type Writer = PriorityWriter;
 
-    fn make_writer(&self) -> Prioritized {
-        Prioritized(6)
+    fn make_writer(&self) -> PriorityWriter {
+        PriorityWriter(6)
     }
 
-    fn make_writer_for(&self, event: &Metadata<'_>) -> Prioritized {
-        // As syslog counts: an error, a warning, information, and what only developers read.
-        Prioritized(match *event.level() {
+    fn make_writer_for(&self, event: &Metadata<'_>) -> PriorityWriter {
+        // Syslog priorities: err, warning, info, debug.
+        PriorityWriter(match *event.level() {
             Level::ERROR => 3,
             Level::WARN => 4,
             Level::INFO => 6,
@@ -79,15 +80,15 @@ impl MakeWriter<'_> for Journal {
     }
 }
 
-impl Prioritized {
+impl PriorityWriter {
     fn line(&self, text: &[u8]) -> Vec<u8> {
         [format!("<{}>", self.0).as_bytes(), text].concat()
     }
 }
 
-impl Write for Prioritized {
+impl Write for PriorityWriter {
     fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-        // At once, so that nobody writes in between. A whole event comes in one call.
+        // Each event arrives in one call. A single write keeps other output from interleaving.
         io::stderr().write_all(&self.line(text))?;
         Ok(text.len())
     }
@@ -102,43 +103,43 @@ mod tests {
     use super::*;
 
     #[test]
-    fn openraft_says_more_than_errors_only_where_it_is_named() {
+    fn openraft_is_limited_to_errors_unless_named() {
         let parsed = ["info", "info,openraft=debug", "off"].map(|filter| parse(filter).unwrap().to_string());
         assert_eq!(parsed, ["openraft=error,info", "openraft=debug,info", "off"]);
     }
 
     #[test]
-    fn the_journal_is_told_how_bad_it_is() {
-        let layer = fmt::layer().without_time().with_ansi(false).with_writer(Heard);
+    fn journal_lines_have_priority_prefix() {
+        let layer = fmt::layer().without_time().with_ansi(false).with_writer(Capture);
         tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), || {
             tracing::warn!(target: "x", "careful");
             tracing::error!(target: "x", "too late");
         });
-        assert_eq!(HEARD.lock().as_slice(), ["<4> WARN x: careful\n", "<3>ERROR x: too late\n"]);
+        assert_eq!(CAPTURED.lock().as_slice(), ["<4> WARN x: careful\n", "<3>ERROR x: too late\n"]);
     }
 
-    static HEARD: parking_lot::Mutex<Vec<String>> = parking_lot::Mutex::new(Vec::new());
+    static CAPTURED: parking_lot::Mutex<Vec<String>> = parking_lot::Mutex::new(Vec::new());
 
-    /// [`Journal`], but for where it goes.
-    struct Heard;
+    /// Like [`Journal`], but captures the lines in `CAPTURED`.
+    struct Capture;
 
-    struct Hearing(Prioritized);
+    struct CaptureWriter(PriorityWriter);
 
-    impl MakeWriter<'_> for Heard {
-        type Writer = Hearing;
+    impl MakeWriter<'_> for Capture {
+        type Writer = CaptureWriter;
 
-        fn make_writer(&self) -> Hearing {
-            Hearing(Journal.make_writer())
+        fn make_writer(&self) -> CaptureWriter {
+            CaptureWriter(Journal.make_writer())
         }
 
-        fn make_writer_for(&self, event: &Metadata<'_>) -> Hearing {
-            Hearing(Journal.make_writer_for(event))
+        fn make_writer_for(&self, event: &Metadata<'_>) -> CaptureWriter {
+            CaptureWriter(Journal.make_writer_for(event))
         }
     }
 
-    impl Write for Hearing {
+    impl Write for CaptureWriter {
         fn write(&mut self, text: &[u8]) -> io::Result<usize> {
-            HEARD.lock().push(String::from_utf8(self.0.line(text)).expect("text"));
+            CAPTURED.lock().push(String::from_utf8(self.0.line(text)).expect("valid UTF-8"));
             Ok(text.len())
         }
 

@@ -1,11 +1,11 @@
-//! Named tasks that end together.
+//! Named tasks that shut down together.
 
 use std::future::Future;
 
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::Instrument;
 
-/// The tasks of one role: each has a name in the logs, all are told to stop at once, and the role waits for them.
+/// The tasks of one role. Each runs in a tracing span with its name, and [`Tasks::drain`] stops and awaits them all.
 #[derive(Debug, Clone, Default)]
 pub struct Tasks {
     tracker: TaskTracker,
@@ -13,17 +13,17 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// An empty set.
+    /// Creates an empty set.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Cancelled when the set is told to stop; tasks that hold state select on it.
+    /// Returns a token that is cancelled when shutdown begins. Tasks that need to clean up select on it.
     pub fn stopping(&self) -> CancellationToken {
         self.stop.clone()
     }
 
-    /// Runs `future` until it ends or the set stops, whichever comes first.
+    /// Spawns `future`, and drops it if shutdown begins before it completes.
     pub fn spawn<F>(&self, name: &'static str, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -38,7 +38,7 @@ impl Tasks {
         self.tracker.spawn(task.instrument(tracing::info_span!("task", name)));
     }
 
-    /// Runs `future` to its own end; it must watch [`Tasks::stopping`] by itself.
+    /// Spawns `future` and lets it run to completion. It must watch [`Tasks::stopping`] itself.
     pub fn spawn_graceful<F>(&self, name: &'static str, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -46,7 +46,7 @@ impl Tasks {
         self.tracker.spawn(future.instrument(tracing::info_span!("task", name)));
     }
 
-    /// Tells every task to stop and waits until all have ended.
+    /// Begins shutdown and waits for every task to finish.
     pub async fn drain(&self) {
         self.stop.cancel();
         self.tracker.close();

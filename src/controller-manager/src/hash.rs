@@ -1,6 +1,6 @@
 //! Template hashes, as used in ReplicaSet and ControllerRevision names.
 
-use component_base::entropy::safe_letters;
+use component_base::entropy::safe_encode;
 use serde::Serialize;
 
 /// Returns the 32-bit FNV-1a hash of `value` as JSON and the collision count, encoded like `rand.SafeEncodeString`.
@@ -10,13 +10,13 @@ pub fn of<T: Serialize>(value: &T, collision_count: Option<i32>) -> String {
     let collisions = collision_count.map(|count| i64::from(count).to_le_bytes());
     let bytes = bytes.iter().chain(collisions.iter().flatten());
     let hash = bytes.fold(0x811c_9dc5_u32, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193));
-    safe_letters(hash.to_string().as_bytes())
+    safe_encode(hash.to_string().as_bytes())
 }
 
 /// Returns the 32-bit FNV-1 hash of a string, encoded like `rand.SafeEncodeString`.
 pub fn of_str(text: &str) -> String {
     let hash = text.bytes().fold(0x811c_9dc5_u32, |hash, byte| hash.wrapping_mul(0x0100_0193) ^ u32::from(byte));
-    safe_letters(hash.to_string().as_bytes())
+    safe_encode(hash.to_string().as_bytes())
 }
 
 #[cfg(test)]
@@ -25,7 +25,7 @@ mod tests {
 
     #[test]
     fn hash_uses_safe_alphabet_and_depends_on_collision_count() {
-        assert_eq!(safe_letters(b"0123456789"), "456789bcdf");
+        assert_eq!(safe_encode(b"0123456789"), "456789bcdf");
         let names: Vec<_> = [None, Some(1), Some(2)].map(|count| of(&"template", count)).to_vec();
         assert!(names.iter().all(|name| name.bytes().all(|byte| b"456789bcdf".contains(&byte))));
         assert!(names[0] != names[1] && names[1] != names[2]);

@@ -1,11 +1,11 @@
-//! What a client and a command say to each other: input, output, errors, the terminal's size, and how it ended.
+//! The remote command protocol behind exec and attach: stdin, stdout, stderr, terminal resizes and the exit status.
 //!
 //! | | WebSocket | SPDY |
 //! |---|---|---|
 //! | protocol | `v5.channel.k8s.io`, `v4` and older ones, also in base64 | `v4.channel.k8s.io` |
-//! | streams | channels 0 to 4 | opened by the client, `streamType` says which |
-//! | the client's input ends | a message in channel 255, in `v5` only | as streams do |
-//! | how the command ended | a `Status`, before `v4` only a failure's text | a `Status` |
+//! | streams | channels 0 to 4 | opened by the client, identified by `streamType` |
+//! | end of stdin | a message on channel 255, in `v5` only | half-close of the stream |
+//! | exit status | a `Status`; before `v4`, only the error message | a `Status` |
 
 use std::time::Duration;
 
@@ -18,22 +18,22 @@ use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWrite
 
 use crate::{
     headers::Headers,
-    pipes::{Incoming, Link, Outgoing},
+    mux::{ConnectionTask, Incoming, Outgoing},
     spdy::Session,
-    upgrade::{self, SPDY, STREAM_PROTOCOL, refusal},
+    upgrade::{self, SPDY, STREAM_PROTOCOL, error_response},
     websocket::{self, Channels},
 };
 
-/// What `kubectl` speaks over WebSocket.
+/// The WebSocket subprotocol of current `kubectl` versions.
 pub const V5: &str = "v5.channel.k8s.io";
-/// What everybody speaks.
+/// The protocol that all clients and runtimes support, over WebSocket or SPDY.
 pub const V4: &str = "v4.channel.k8s.io";
-/// The same for clients that take nothing but text.
-pub const V4_TEXT: &str = "v4.base64.channel.k8s.io";
-/// What was spoken first.
+/// [`V4`] for text-only clients.
+pub const V4_BASE64: &str = "v4.base64.channel.k8s.io";
+/// The original protocol.
 pub const V1: &str = "channel.k8s.io";
-/// The protocols over WebSocket. The last three are alike; who names none speaks the last.
-const CHANNELS: [&str; 6] = [V5, V4, V4_TEXT, V1, "base64.channel.k8s.io", ""];
+/// Supported WebSocket subprotocols. The last three are all v1, and a client that offers none gets the last.
+const WEBSOCKET_PROTOCOLS: [&str; 6] = [V5, V4, V4_BASE64, V1, "base64.channel.k8s.io", ""];
 
 const STDIN: u8 = 0;
 const STDOUT: u8 = 1;
@@ -41,30 +41,30 @@ const STDERR: u8 = 2;
 const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 
-/// How long a client has to open its streams.
-const OPENING_MAX: Duration = Duration::from_secs(30);
-/// The size of a terminal is two small numbers.
+/// Time limit for a client to open its streams.
+const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a resize message, which holds two small numbers.
 const SIZE_BYTES_MAX: u64 = 256;
 
-/// Which streams a client asked for.
+/// The streams that a client requested.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Wanted {
+pub struct StreamOptions {
     /// Standard input.
     pub stdin: bool,
     /// Standard output.
     pub stdout: bool,
-    /// Standard error; a terminal has none of its own.
+    /// Standard error. Not available with a TTY, which merges it into stdout.
     pub stderr: bool,
-    /// A terminal, whose size may change.
+    /// Whether to allocate a TTY, which adds the resize stream.
     pub tty: bool,
 }
 
-/// What a client says.
+/// A stream from the client.
 pub type Input = Box<dyn AsyncRead + Send + Unpin>;
-/// What is said to a client. Shutting it down tells that nothing more comes.
+/// A stream to the client. Shutting it down signals EOF.
 pub type Output = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// The streams, as far as they were asked for.
+/// The streams of an exec or attach session. Those that were not requested are `None`.
 pub struct Streams {
     /// Standard input.
     pub stdin: Option<Input>,
@@ -72,187 +72,190 @@ pub struct Streams {
     pub stdout: Option<Output>,
     /// Standard error.
     pub stderr: Option<Output>,
-    /// Sizes of the terminal.
-    pub sizes: Option<Sizes>,
+    /// Terminal resize events.
+    pub sizes: Option<TerminalSizes>,
 }
 
 /// A client whose streams are open.
 pub(crate) struct Client {
     pub streams: Streams,
-    /// For how it ended, in the words of the protocol.
-    pub outcome: Outgoing,
+    /// The error stream, which carries the exit status.
+    pub error_stream: Outgoing,
     pub protocol: &'static str,
-    pub link: Link,
+    pub connection_task: ConnectionTask,
 }
 
-/// Sizes that a terminal is to have, one after the other.
-pub struct Sizes(pub(crate) BufReader<Input>);
+/// A stream of terminal resize events.
+pub struct TerminalSizes(pub(crate) BufReader<Input>);
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
-pub struct Size {
+pub struct TerminalSize {
     /// Columns.
     pub width: u16,
-    /// Lines.
+    /// Rows.
     pub height: u16,
 }
 
-impl Sizes {
-    /// As a client says them: objects with a `Width` and a `Height`.
-    pub fn new(said: impl AsyncRead + Send + Unpin + 'static) -> Self {
-        Self(BufReader::new(Box::new(said)))
+impl TerminalSizes {
+    /// Decodes a sequence of JSON objects with `Width` and `Height` from `input`.
+    pub fn new(input: impl AsyncRead + Send + Unpin + 'static) -> Self {
+        Self(BufReader::new(Box::new(input)))
     }
 
-    /// The next size; `None` when there will be no other.
-    pub async fn next(&mut self) -> Option<Size> {
+    /// Returns the next size, or `None` at EOF or on malformed input.
+    pub async fn next(&mut self) -> Option<TerminalSize> {
         let mut text = Vec::new();
-        // Each is an object without others in it.
+        // The objects are flat, so the first `}` ends one.
         (&mut self.0).take(SIZE_BYTES_MAX).read_until(b'}', &mut text).await.ok()?;
         serde_json::from_slice(&text).ok()
     }
 }
 
-/// Agrees to speak with a client about a command, or refuses. The streams are there once the answer is sent and the client has
-/// opened them; if it does not, there are none.
+/// Negotiates the protocol. Returns the HTTP response, and a future that yields the client once the response has been
+/// sent and its streams are open. The future yields `None` if the upgrade was rejected or the client never opens them.
 pub(crate) fn accept(
     headers: &HeaderMap,
     upgrade: OnUpgrade,
-    wanted: Wanted,
+    options: StreamOptions,
 ) -> (Response<String>, impl Future<Output = Option<Client>> + Send + use<>) {
-    let (answer, over) = if upgrade::is_websocket(headers) {
-        match upgrade::websocket_protocol(headers, &CHANNELS) {
+    let (response, transport) = if upgrade::is_websocket(headers) {
+        match upgrade::websocket_protocol(headers, &WEBSOCKET_PROTOCOLS) {
             Some(protocol) => (websocket::handshake(headers, protocol), Some(protocol)),
-            None => (unknown(&upgrade::listed(headers, &SEC_WEBSOCKET_PROTOCOL), &CHANNELS), None),
+            None => (
+                unsupported_protocol(&upgrade::header_values(headers, &SEC_WEBSOCKET_PROTOCOL), &WEBSOCKET_PROTOCOLS),
+                None,
+            ),
         }
     } else if upgrade::is_spdy(headers) {
-        let offered = upgrade::listed(headers, &STREAM_PROTOCOL);
+        let offered = upgrade::header_values(headers, &STREAM_PROTOCOL);
         if offered.contains(&V4) {
-            (upgrade::agreed(SPDY, &[(STREAM_PROTOCOL, V4)]), Some(SPDY))
+            (upgrade::switching_protocols(SPDY, &[(STREAM_PROTOCOL, V4)]), Some(SPDY))
         } else {
-            (unknown(&offered, &[V4]), None)
+            (unsupported_protocol(&offered, &[V4]), None)
         }
     } else {
-        (refusal(StatusCode::BAD_REQUEST, "Upgrade request required"), None)
+        (error_response(StatusCode::BAD_REQUEST, "Upgrade request required"), None)
     };
-    let over = over.filter(|_| answer.status() == StatusCode::SWITCHING_PROTOCOLS);
+    let transport = transport.filter(|_| response.status() == StatusCode::SWITCHING_PROTOCOLS);
     let streams = async move {
-        let over = over?;
+        let transport = transport?;
         let connection = TokioIo::new(upgrade.await.ok()?);
-        if over == SPDY {
-            let (session, mut link) = Session::new(connection);
-            let opened = tokio::time::timeout(OPENING_MAX, opened(session, wanted));
-            let (mut streams, outcome) = opened.await.ok()??;
-            streams.stdin = streams.stdin.map(|said| link.listen_to(said));
-            return Some(Client { streams, outcome, protocol: V4, link });
+        if transport == SPDY {
+            let (session, mut connection_task) = Session::new(connection);
+            let opening = tokio::time::timeout(STREAM_CREATION_TIMEOUT, accept_spdy_streams(session, options));
+            let (mut streams, error_stream) = opening.await.ok()??;
+            streams.stdin = streams.stdin.map(|input| connection_task.track_input(input));
+            return Some(Client { streams, error_stream, protocol: V4, connection_task });
         }
-        Some(channels(connection, wanted, over).await)
+        Some(open_channels(connection, options, transport).await)
     };
-    (answer, streams)
+    (response, streams)
 }
 
-/// A client that speaks none of ours.
-pub(crate) fn unknown(offered: &[&str], known: &[&str]) -> Response<String> {
-    let why = format!("unable to negotiate protocol: client supports {offered:?}, server accepts {known:?}");
-    refusal(StatusCode::FORBIDDEN, why)
+/// The response to a client that offers no supported protocol.
+pub(crate) fn unsupported_protocol(offered: &[&str], supported: &[&str]) -> Response<String> {
+    let message = format!("unable to negotiate protocol: client supports {offered:?}, server accepts {supported:?}");
+    error_response(StatusCode::FORBIDDEN, message)
 }
 
-async fn channels<S>(connection: S, wanted: Wanted, protocol: &'static str) -> Client
+async fn open_channels<S>(connection: S, options: StreamOptions, protocol: &'static str) -> Client
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let readable: Vec<u8> = [(STDIN, wanted.stdin), (RESIZE, wanted.tty)]
+    let readable: Vec<u8> = [(STDIN, options.stdin), (RESIZE, options.tty)]
         .into_iter()
-        .filter_map(|(channel, is)| is.then_some(channel))
+        .filter_map(|(channel, enabled)| enabled.then_some(channel))
         .collect();
-    let (mut channels, mut link) = Channels::new(connection, &readable, protocol).await;
+    let (mut channels, mut connection_task) = Channels::new(connection, &readable, protocol).await;
     let streams = Streams {
-        stdin: channels.take(STDIN).map(|said| link.listen_to(Box::new(said))),
-        stdout: wanted.stdout.then(|| Box::new(channels.outgoing(STDOUT)) as Output),
-        stderr: wanted.stderr.then(|| Box::new(channels.outgoing(STDERR)) as Output),
-        sizes: channels.take(RESIZE).map(Sizes::new),
+        stdin: channels.take(STDIN).map(|input| connection_task.track_input(Box::new(input))),
+        stdout: options.stdout.then(|| Box::new(channels.outgoing(STDOUT)) as Output),
+        stderr: options.stderr.then(|| Box::new(channels.outgoing(STDERR)) as Output),
+        sizes: channels.take(RESIZE).map(TerminalSizes::new),
     };
-    let mut first = channels.outgoing(if wanted.stdout { STDOUT } else { ERROR });
-    // Some clients wait for a first message, though it says nothing. One who is gone does not.
+    let mut first = channels.outgoing(if options.stdout { STDOUT } else { ERROR });
+    // Some clients wait for an initial empty message. A write error only means that the client has disconnected.
     let _ = first.write(&[]).await;
-    Client { streams, outcome: channels.outgoing(ERROR), protocol, link }
+    Client { streams, error_stream: channels.outgoing(ERROR), protocol, connection_task }
 }
 
-/// The streams that a client opens, all of them, and the one for the outcome.
-async fn opened(mut session: Session, wanted: Wanted) -> Option<(Streams, Outgoing)> {
-    let (mut stdin, mut stdout, mut stderr, mut sizes, mut outcome) = (None, None, None, None, None);
-    while outcome.is_none()
-        || (wanted.stdin && stdin.is_none())
-        || (wanted.stdout && stdout.is_none())
-        || (wanted.stderr && stderr.is_none())
-        || (wanted.tty && sizes.is_none())
+/// Waits until the client has opened every requested stream and the error stream.
+async fn accept_spdy_streams(mut session: Session, options: StreamOptions) -> Option<(Streams, Outgoing)> {
+    let (mut stdin, mut stdout, mut stderr, mut sizes, mut error_stream) = (None, None, None, None, None);
+    while error_stream.is_none()
+        || (options.stdin && stdin.is_none())
+        || (options.stdout && stdout.is_none())
+        || (options.stderr && stderr.is_none())
+        || (options.tty && sizes.is_none())
     {
         let stream = session.accept().await?;
         match stream.headers.get("streamtype") {
             "stdin" => stdin = Some(Box::new(stream.incoming) as Input),
             "stdout" => stdout = Some(Box::new(stream.outgoing) as Output),
             "stderr" => stderr = Some(Box::new(stream.outgoing) as Output),
-            "resize" => sizes = Some(Sizes::new(stream.incoming)),
-            "error" => outcome = Some(stream.outgoing),
-            other => tracing::debug!(other, "a stream of no known type"),
+            "resize" => sizes = Some(TerminalSizes::new(stream.incoming)),
+            "error" => error_stream = Some(stream.outgoing),
+            other => tracing::debug!(other, "ignoring stream of unknown type"),
         }
     }
-    Some((Streams { stdin, stdout, stderr, sizes }, outcome?))
+    Some((Streams { stdin, stdout, stderr, sizes }, error_stream?))
 }
 
-/// Opens the streams of a command that somebody else runs; also what it says of how it ended, and of each output.
-pub(crate) async fn open(mut session: Session, wanted: Wanted) -> Option<Far> {
-    let mut stream = async |kind: &str, wanted: bool| {
-        if !wanted {
+/// Acts as a SPDY client: opens the requested streams and the error stream to a runtime.
+pub(crate) async fn open(mut session: Session, options: StreamOptions) -> Option<RemoteStreams> {
+    let mut stream = async |kind: &str, options: bool| {
+        if !options {
             return Some(None);
         }
         session.open(Headers(vec![("streamtype".to_owned(), kind.to_owned())])).await.map(Some)
     };
-    // In the order in which Kubernetes' own clients do it.
-    let outcome = stream("error", true).await??.incoming;
-    let stdin = stream("stdin", wanted.stdin).await?.map(|stream| stream.outgoing);
-    let stdout = stream("stdout", wanted.stdout).await?.map(|stream| stream.incoming);
-    let stderr = stream("stderr", wanted.stderr).await?.map(|stream| stream.incoming);
-    let sizes = stream("resize", wanted.tty).await?.map(|stream| stream.outgoing);
-    Some(Far { stdin, stdout, stderr, sizes, outcome, session })
+    // The same order as client-go.
+    let error_stream = stream("error", true).await??.incoming;
+    let stdin = stream("stdin", options.stdin).await?.map(|stream| stream.outgoing);
+    let stdout = stream("stdout", options.stdout).await?.map(|stream| stream.incoming);
+    let stderr = stream("stderr", options.stderr).await?.map(|stream| stream.incoming);
+    let sizes = stream("resize", options.tty).await?.map(|stream| stream.outgoing);
+    Some(RemoteStreams { stdin, stdout, stderr, sizes, error_stream, session })
 }
 
-/// The same streams from the client's side.
+/// The client's ends of the streams of a remote command.
 #[derive(Debug)]
-pub(crate) struct Far {
+pub(crate) struct RemoteStreams {
     pub stdin: Option<Outgoing>,
     pub stdout: Option<Incoming>,
     pub stderr: Option<Incoming>,
     pub sizes: Option<Outgoing>,
-    pub outcome: Incoming,
-    /// Held until the end: who has nothing more to say would be taken for gone.
+    pub error_stream: Incoming,
+    /// Must be held until the end. Otherwise the connection could close once stdin ends, which looks like a disconnect.
     pub session: Session,
 }
 
-/// How a command ended, in the words of a protocol.
-pub(crate) fn told(outcome: &Result<i32, String>, protocol: &str) -> String {
-    let status = status(outcome);
-    if [V5, V4, V4_TEXT].contains(&protocol) {
+/// Encodes the result of a command for the error stream of `protocol`.
+pub(crate) fn encode_status(result: &Result<i32, String>, protocol: &str) -> String {
+    let status = status(result);
+    if [V5, V4, V4_BASE64].contains(&protocol) {
         return status.to_string();
     }
     status["message"].as_str().unwrap_or_default().to_owned()
 }
 
-/// How a command ended, in the words by which clients know it.
+/// Builds the `Status` that Kubernetes clients expect for an exit code.
 ///
-/// An error is why it did not run, or why nobody knows how it ended.
-fn status(outcome: &Result<i32, String>) -> Value {
-    match outcome {
+/// `Err` holds the reason the command did not run or its exit code is unknown.
+fn status(result: &Result<i32, String>) -> Value {
+    match error_stream {
         Ok(0) => json!({"metadata": {}, "status": "Success"}),
         Ok(code) => json!({
             "metadata": {}, "status": "Failure", "reason": "NonZeroExitCode",
             "message": format!("command terminated with non-zero exit code: exit status {code}"),
             "details": {"causes": [{"reason": "ExitCode", "message": code.to_string()}]},
         }),
-        Err(why) => json!({
+        Err(message) => json!({
             "metadata": {}, "status": "Failure", "reason": "InternalError", "code": 500,
-            "message": format!("Internal error occurred: {why}"),
-            "details": {"causes": [{"message": why}]},
+            "message": format!("Internal error occurred: {message}"),
+            "details": {"causes": [{"message": message}]},
         }),
     }
 }
@@ -260,23 +263,23 @@ fn status(outcome: &Result<i32, String>) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::pipes;
+    use crate::mux;
 
     #[tokio::test]
-    async fn sizes_are_read_however_they_are_parted() {
-        let (feed, incoming) = pipes::incoming();
-        let mut sizes = Sizes::new(incoming);
+    async fn resize_events_are_decoded_across_chunk_boundaries() {
+        let (sender, incoming) = mux::incoming();
+        let mut sizes = TerminalSizes::new(incoming);
         for text in ["{\"Width\":80,\"Hei", "ght\":24}\n{\"Width\":1,\"Height\":2}", "\n", "nonsense"] {
-            feed.send(Ok(text.into())).await.expect("taken");
+            sender.send(Ok(text.into())).await.expect("sent");
         }
-        drop(feed);
-        assert_eq!(sizes.next().await, Some(Size { width: 80, height: 24 }));
-        assert_eq!(sizes.next().await, Some(Size { width: 1, height: 2 }));
+        drop(sender);
+        assert_eq!(sizes.next().await, Some(TerminalSize { width: 80, height: 24 }));
+        assert_eq!(sizes.next().await, Some(TerminalSize { width: 1, height: 2 }));
         assert_eq!(sizes.next().await, None);
     }
 
     #[test]
-    fn clients_learn_the_exit_code() {
+    fn status_carries_exit_code() {
         assert_eq!(status(&Ok(0))["status"], "Success");
         let failed = status(&Ok(3));
         assert_eq!(
@@ -284,8 +287,8 @@ mod tests {
             (&json!("NonZeroExitCode"), &json!("3"))
         );
         assert_eq!(status(&Err("no such program".to_owned()))["message"], "Internal error occurred: no such program");
-        assert!(told(&Ok(0), V4_TEXT).contains("Success"));
-        assert_eq!(told(&Ok(0), V1), "", "those of old hear of failures alone");
-        assert_eq!(told(&Ok(3), ""), "command terminated with non-zero exit code: exit status 3");
+        assert!(encode_status(&Ok(0), V4_BASE64).contains("Success"));
+        assert_eq!(encode_status(&Ok(0), V1), "", "v1 only reports failures");
+        assert_eq!(encode_status(&Ok(3), ""), "command terminated with non-zero exit code: exit status 3");
     }
 }

@@ -1,130 +1,130 @@
-//! SPDY/3.1 as Kubernetes uses it: frames of streams that one side opens and both write to.
+//! A codec for the subset of SPDY/3.1 frames that Kubernetes uses.
 //!
-//! There is no flow control: Kubernetes' own side neither keeps windows nor asks for them. Frames that say nothing about a
-//! stream's bytes are read and dropped.
+//! There is no flow control, because Kubernetes' implementation neither tracks nor requires windows. Frames that do not
+//! affect stream data, such as SETTINGS and WINDOW_UPDATE, are skipped.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use tokio_util::codec::{Decoder, Encoder};
 
 use crate::{
     headers::{self, HeaderError, Headers},
-    pipes::PIECE_BYTES_MAX,
+    mux::CHUNK_BYTES_MAX,
 };
 
-const OPEN: u16 = 1;
-const REPLY: u16 = 2;
-const RESET: u16 = 3;
+const SYN_STREAM: u16 = 1;
+const SYN_REPLY: u16 = 2;
+const RST_STREAM: u16 = 3;
 const PING: u16 = 6;
-const GO_AWAY: u16 = 7;
+const GOAWAY: u16 = 7;
 const HEADERS: u16 = 8;
 
 const CONTROL: u8 = 0x80;
 const VERSION: u8 = 3;
-const LAST: u8 = 1;
-const HEAD_BYTES: usize = 8;
-/// No control frame that is meant here has more.
+const FLAG_FIN: u8 = 1;
+const HEADER_BYTES: usize = 8;
+/// Maximum control frame size, well above anything that Kubernetes sends.
 const CONTROL_BYTES_MAX: usize = 16 * 1024;
-/// Numbers have one bit less than their room.
-const NUMBER: u32 = 0x7fff_ffff;
+/// Stream IDs are 31 bits.
+const STREAM_ID_MASK: u32 = 0x7fff_ffff;
 
-/// What is said about a stream, or the connection.
+/// A SPDY frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// A stream is opened.
+    /// SYN_STREAM: opens a stream.
     Open {
-        /// Its number: odd ones are the client's.
+        /// The stream ID. Clients use odd IDs.
         stream: u32,
-        /// What it is for.
+        /// The headers, which identify the stream's purpose.
         headers: Headers,
-        /// Whether who opens it says nothing in it.
+        /// FLAG_FIN: the opener will send no data.
         last: bool,
     },
-    /// An opened stream is taken.
+    /// SYN_REPLY: accepts a stream.
     Reply {
-        /// Its number.
+        /// The stream ID.
         stream: u32,
     },
-    /// Bytes in a stream. A frame that is long comes in several of these.
+    /// Stream data. The decoder may split a long frame into several of these.
     Data {
-        /// Its number.
+        /// The stream ID.
         stream: u32,
-        /// The bytes.
+        /// The payload.
         bytes: Bytes,
-        /// Whether no more come.
+        /// FLAG_FIN: the sender half-closes the stream.
         last: bool,
     },
-    /// A stream ends at once, in both directions.
+    /// RST_STREAM: aborts a stream in both directions.
     Reset {
-        /// Its number.
+        /// The stream ID.
         stream: u32,
     },
-    /// To be sent back as it is by who did not begin it.
+    /// PING, which the receiver echoes.
     Ping(u32),
-    /// No more streams are taken.
+    /// GOAWAY: the sender accepts no more streams.
     GoAway,
 }
 
-/// Bytes that are no frames.
+/// A framing or transport error.
 #[derive(Debug, thiserror::Error)]
 pub enum FrameError {
-    /// Another protocol, or another version of it.
-    #[error("this is not SPDY/3")]
+    /// The peer uses another protocol or SPDY version.
+    #[error("not a SPDY/3 frame")]
     Version,
-    /// A frame that is larger than any that is meant here.
-    #[error("a frame of {0} bytes is too large")]
+    /// A frame exceeds the size limit.
+    #[error("frame of {0} bytes is too large")]
     TooLarge(usize),
-    /// A frame that ends before its fields do.
-    #[error("a frame is too short")]
+    /// A frame ends before its required fields.
+    #[error("truncated frame")]
     TooShort,
-    /// The headers of a stream.
+    /// A header block could not be decoded.
     #[error(transparent)]
     Headers(#[from] HeaderError),
-    /// The connection broke.
+    /// The connection failed.
     #[error(transparent)]
     Io(#[from] std::io::Error),
 }
 
-/// Reads and writes the frames of one connection.
+/// Encodes and decodes the frames of one connection.
 #[derive(Debug, Default)]
-pub struct Frames {
+pub struct FrameCodec {
     reader: headers::Reader,
     writer: headers::Writer,
-    /// The data frame that is being read.
-    data: Option<Data>,
+    /// The data frame that is partly decoded.
+    data: Option<PartialData>,
 }
 
 #[derive(Debug)]
-struct Data {
+struct PartialData {
     stream: u32,
-    left: usize,
+    remaining: usize,
     last: bool,
 }
 
-impl Decoder for Frames {
+impl Decoder for FrameCodec {
     type Item = Frame;
     type Error = FrameError;
 
     fn decode(&mut self, source: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         loop {
             if let Some(data) = &mut self.data {
-                if source.is_empty() && data.left > 0 {
+                if source.is_empty() && data.remaining > 0 {
                     return Ok(None);
                 }
-                let bytes = source.split_to(source.len().min(data.left).min(PIECE_BYTES_MAX)).freeze();
-                data.left -= bytes.len();
-                let (stream, last) = (data.stream, data.last && data.left == 0);
-                if data.left == 0 {
+                let bytes = source.split_to(source.len().min(data.remaining).min(CHUNK_BYTES_MAX)).freeze();
+                data.remaining -= bytes.len();
+                let (stream, last) = (data.stream, data.last && data.remaining == 0);
+                if data.remaining == 0 {
                     self.data = None;
                 }
                 return Ok(Some(Frame::Data { stream, bytes, last }));
             }
-            let Some(head) = source.get(..HEAD_BYTES) else { return Ok(None) };
+            let Some(head) = source.get(..HEADER_BYTES) else { return Ok(None) };
             let length = usize::from(head[5]) << 16 | usize::from(head[6]) << 8 | usize::from(head[7]);
-            let last = head[4] & LAST != 0;
+            let last = head[4] & FLAG_FIN != 0;
             if head[0] & CONTROL == 0 {
                 let stream = source.get_u32();
-                source.advance(HEAD_BYTES - 4);
-                self.data = Some(Data { stream, left: length, last });
+                source.advance(HEADER_BYTES - 4);
+                self.data = Some(PartialData { stream, remaining: length, last });
                 continue;
             }
             let (version, kind) = ([head[0] & !CONTROL, head[1]], u16::from_be_bytes([head[2], head[3]]));
@@ -134,51 +134,51 @@ impl Decoder for Frames {
             if length > CONTROL_BYTES_MAX {
                 return Err(FrameError::TooLarge(length));
             }
-            if source.len() < HEAD_BYTES + length {
+            if source.len() < HEADER_BYTES + length {
                 return Ok(None);
             }
-            source.advance(HEAD_BYTES);
-            if let Some(frame) = self.control(kind, last, source.split_to(length))? {
+            source.advance(HEADER_BYTES);
+            if let Some(frame) = self.decode_control(kind, last, source.split_to(length))? {
                 return Ok(Some(frame));
             }
         }
     }
 }
 
-impl Frames {
-    fn control(&mut self, kind: u16, last: bool, mut body: BytesMut) -> Result<Option<Frame>, FrameError> {
-        let mut number = || body.try_get_u32().map(|number| number & NUMBER).map_err(|_| FrameError::TooShort);
+impl FrameCodec {
+    fn decode_control(&mut self, kind: u16, last: bool, mut body: BytesMut) -> Result<Option<Frame>, FrameError> {
+        let mut number = || body.try_get_u32().map(|number| number & STREAM_ID_MASK).map_err(|_| FrameError::TooShort);
         Ok(match kind {
-            OPEN => {
+            SYN_STREAM => {
                 let stream = number()?;
-                // A stream that it belongs to, its priority and a certificate's place: none is of use.
+                // Skip the associated stream ID, priority and credential slot.
                 let block = body.get(6..).ok_or(FrameError::TooShort)?;
                 Some(Frame::Open { stream, headers: self.reader.read(block)?, last })
             }
-            REPLY | HEADERS => {
+            SYN_REPLY | HEADERS => {
                 let stream = number()?;
-                // Later headers can only be read by who has read these.
+                // The headers are unused, but later blocks depend on the zlib state.
                 self.reader.read(&body)?;
-                (kind == REPLY).then_some(Frame::Reply { stream })
+                (kind == SYN_REPLY).then_some(Frame::Reply { stream })
             }
-            RESET => Some(Frame::Reset { stream: number()? }),
+            RST_STREAM => Some(Frame::Reset { stream: number()? }),
             PING => Some(Frame::Ping(number()?)),
-            GO_AWAY => Some(Frame::GoAway),
-            _of_no_use => None,
+            GOAWAY => Some(Frame::GoAway),
+            _unused => None,
         })
     }
 }
 
-impl Encoder<Frame> for Frames {
+impl Encoder<Frame> for FrameCodec {
     type Error = FrameError;
 
     fn encode(&mut self, frame: Frame, out: &mut BytesMut) -> Result<(), FrameError> {
-        /// As clients say it who do not care.
+        /// The RST_STREAM status code for a stream that is no longer needed.
         const CANCEL: u32 = 5;
         let mut body = BytesMut::new();
         let (kind, last) = match frame {
             Frame::Data { stream, bytes, last } => {
-                out.reserve(HEAD_BYTES + bytes.len());
+                out.reserve(HEADER_BYTES + bytes.len());
                 out.put_u32(stream);
                 put_length(out, last, bytes.len())?;
                 out.put_slice(&bytes);
@@ -188,17 +188,17 @@ impl Encoder<Frame> for Frames {
                 body.put_u32(stream);
                 body.put_slice(&[0; 6]);
                 self.writer.write(&headers, &mut body);
-                (OPEN, last)
+                (SYN_STREAM, last)
             }
             Frame::Reply { stream } => {
                 body.put_u32(stream);
                 self.writer.write(&Headers::default(), &mut body);
-                (REPLY, false)
+                (SYN_REPLY, false)
             }
             Frame::Reset { stream } => {
                 body.put_u32(stream);
                 body.put_u32(CANCEL);
-                (RESET, false)
+                (RST_STREAM, false)
             }
             Frame::Ping(number) => {
                 body.put_u32(number);
@@ -206,7 +206,7 @@ impl Encoder<Frame> for Frames {
             }
             Frame::GoAway => {
                 body.put_u64(0);
-                (GO_AWAY, false)
+                (GOAWAY, false)
             }
         };
         out.put_slice(&[CONTROL, VERSION]);
@@ -219,7 +219,7 @@ impl Encoder<Frame> for Frames {
 
 fn put_length(out: &mut BytesMut, last: bool, length: usize) -> Result<(), FrameError> {
     let number = u32::try_from(length).ok().filter(|number| *number < 1 << 24).ok_or(FrameError::TooLarge(length))?;
-    out.put_u32(number | u32::from(if last { LAST } else { 0 }) << 24);
+    out.put_u32(number | u32::from(if last { FLAG_FIN } else { 0 }) << 24);
     Ok(())
 }
 
@@ -230,7 +230,7 @@ mod tests {
     use super::*;
 
     fn frame() -> impl Strategy<Value = Frame> {
-        let stream = 1..NUMBER;
+        let stream = 1..STREAM_ID_MASK;
         let headers = proptest::collection::vec(("[a-z]{1,12}", "[ -~]{0,40}"), 0..5).prop_map(Headers);
         prop_oneof![
             (stream.clone(), headers, any::<bool>()).prop_map(|(stream, headers, last)| Frame::Open {
@@ -242,13 +242,13 @@ mod tests {
             (stream.clone(), proptest::collection::vec(any::<u8>(), 0..200), any::<bool>())
                 .prop_map(|(stream, bytes, last)| Frame::Data { stream, bytes: bytes.into(), last }),
             stream.prop_map(|stream| Frame::Reset { stream }),
-            (0..NUMBER).prop_map(Frame::Ping),
+            (0..STREAM_ID_MASK).prop_map(Frame::Ping),
             Just(Frame::GoAway),
         ]
     }
 
-    /// Frames of data that came in pieces as they were sent.
-    fn joined(frames: Vec<Frame>, sent: &[Frame]) -> Vec<Frame> {
+    /// Reassembles data frames that the decoder split, using the lengths in `sent`.
+    fn reassemble(frames: Vec<Frame>, sent: &[Frame]) -> Vec<Frame> {
         let mut whole: Vec<Frame> = Vec::new();
         let mut lengths = sent.iter();
         let mut missing = 0;
@@ -273,45 +273,45 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_survive_the_line_however_it_cuts_them(
+        fn frames_round_trip_across_arbitrary_read_boundaries(
             sent in proptest::collection::vec(frame(), 1..8),
             cuts in proptest::collection::vec(1..64_usize, 1..16),
         ) {
-            let (mut writer, mut line) = (Frames::default(), BytesMut::new());
+            let (mut writer, mut wire) = (FrameCodec::default(), BytesMut::new());
             for frame in &sent {
-                writer.encode(frame.clone(), &mut line).expect("encoded");
+                writer.encode(frame.clone(), &mut wire).expect("encoded");
             }
-            let (mut reader, mut arrived, mut frames) = (Frames::default(), BytesMut::new(), Vec::new());
+            let (mut reader, mut arrived, mut frames) = (FrameCodec::default(), BytesMut::new(), Vec::new());
             let mut cuts = cuts.iter().cycle();
-            while !line.is_empty() {
-                let cut = (*cuts.next().expect("a cycle has no end")).min(line.len());
-                arrived.extend_from_slice(&line.split_to(cut));
+            while !wire.is_empty() {
+                let cut = (*cuts.next().expect("cycle is infinite")).min(wire.len());
+                arrived.extend_from_slice(&wire.split_to(cut));
                 while let Some(frame) = reader.decode(&mut arrived).expect("frames") {
                     frames.push(frame);
                 }
             }
             prop_assert!(arrived.is_empty());
-            prop_assert_eq!(joined(frames, &sent), sent);
+            prop_assert_eq!(reassemble(frames, &sent), sent);
         }
 
         #[test]
-        fn no_bytes_are_worse_than_refused(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let (mut reader, mut line) = (Frames::default(), BytesMut::from(bytes.as_slice()));
-            while let Ok(Some(_)) = reader.decode(&mut line) {}
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..300)) {
+            let (mut reader, mut wire) = (FrameCodec::default(), BytesMut::from(bytes.as_slice()));
+            while let Ok(Some(_)) = reader.decode(&mut wire) {}
         }
     }
 
     #[test]
-    fn frames_of_no_use_are_passed_over_and_wrong_ones_refused() {
-        let decode = |bytes: &[u8]| Frames::default().decode(&mut BytesMut::from(bytes));
-        // Settings, then a window, then a ping.
-        let line = [
+    fn unused_frames_are_skipped_and_invalid_frames_rejected() {
+        let decode = |bytes: &[u8]| FrameCodec::default().decode(&mut BytesMut::from(bytes));
+        // SETTINGS, WINDOW_UPDATE, PING.
+        let wire = [
             [0x80, 3, 0, 4, 0, 0, 0, 4, 0, 0, 0, 0].as_slice(),
             &[0x80, 3, 0, 9, 0, 0, 0, 8, 0, 0, 0, 1, 0, 0, 0, 9],
             &[0x80, 3, 0, 6, 0, 0, 0, 4, 0, 0, 0, 7],
         ]
         .concat();
-        assert_eq!(decode(&line).expect("a frame"), Some(Frame::Ping(7)));
+        assert_eq!(decode(&wire).expect("a frame"), Some(Frame::Ping(7)));
         assert!(matches!(decode(&[0x80, 2, 0, 6, 0, 0, 0, 4]), Err(FrameError::Version)));
         assert!(matches!(decode(&[0x80, 3, 0, 1, 0, 0xff, 0, 0]), Err(FrameError::TooLarge(_))));
         assert!(matches!(decode(&[0x80, 3, 0, 6, 0, 0, 0, 2, 0, 0]), Err(FrameError::TooShort)));

@@ -1,14 +1,14 @@
-//! The headers of SPDY's streams: lists of names and values, compressed with all that came before as context.
+//! SPDY header blocks: name/value lists, compressed in one zlib stream per connection and direction.
 
 use std::sync::LazyLock;
 
 use bytes::{Buf, BufMut, BytesMut};
 use flate2::{Decompress, FlushDecompress, Status};
 
-/// No stream that is meant here has more.
+/// Maximum decompressed block size, well above anything that Kubernetes sends.
 const BLOCK_BYTES_MAX: usize = 16 * 1024;
 
-/// What both sides know from the beginning: words with their lengths, and a tail without.
+/// The SPDY/3 zlib dictionary consists of these words, each prefixed with its length, followed by `TAIL`.
 const WORDS: &str = "options head post put delete trace accept accept-charset accept-encoding accept-language accept-ranges \
     age allow authorization cache-control connection content-base content-encoding content-language content-length \
     content-location content-md5 content-range content-type date etag expect expires from host if-match if-modified-since \
@@ -32,76 +32,76 @@ static DICTIONARY: LazyLock<Vec<u8>> = LazyLock::new(|| {
     dictionary
 });
 
-/// The headers of a stream: names in lower case, each once.
+/// The headers of a stream. Names are lower case and unique.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Headers(pub Vec<(String, String)>);
 
 impl Headers {
-    /// The value of that name; empty when there is none.
+    /// Returns the value of `name`, or an empty string if it is absent.
     pub fn get(&self, name: &str) -> &str {
-        self.0.iter().find(|(known, _)| known == name).map_or("", |(_, value)| value)
+        self.0.iter().find(|(key, _)| key == name).map_or("", |(_, value)| value)
     }
 }
 
-/// Headers that cannot be read. No later ones of the connection can, then.
+/// A header block could not be decoded. This is fatal for the connection, because later blocks share the zlib state.
 #[derive(Debug, thiserror::Error)]
-#[error("the headers of a stream cannot be read: {0}")]
+#[error("failed to decode SPDY headers: {0}")]
 pub struct HeaderError(&'static str);
 
-/// Reads the headers of one direction of a connection, in their order.
+/// Decodes the header blocks of one direction of a connection. Blocks must be read in order.
 #[derive(Debug)]
 pub struct Reader {
     inflate: Decompress,
-    begun: bool,
+    started: bool,
 }
 
 impl Default for Reader {
     fn default() -> Self {
-        Self { inflate: Decompress::new(false), begun: false }
+        Self { inflate: Decompress::new(false), started: false }
     }
 }
 
 impl Reader {
-    /// Reads a block.
+    /// Decodes the next block.
     ///
     /// # Errors
-    /// When it is too large or damaged.
+    /// Fails if the block is corrupt or too large.
     pub fn read(&mut self, mut block: &[u8]) -> Result<Headers, HeaderError> {
-        if !self.begun {
-            block = self.begin(block)?;
+        if !self.started {
+            block = self.read_zlib_header(block)?;
         }
         let mut text = Vec::with_capacity(1024);
         self.inflate(block, &mut text, BLOCK_BYTES_MAX)?;
-        parse(&text).ok_or(HeaderError("they end too early"))
+        parse(&text).ok_or(HeaderError("block is truncated"))
     }
 
-    /// The first block begins with two bytes about the compression, and four about what is known from the beginning.
-    fn begin<'b>(&mut self, block: &'b [u8]) -> Result<&'b [u8], HeaderError> {
-        let [method, flags, rest @ ..] = block else { return Err(HeaderError("they are empty")) };
+    /// Consumes the start of the first block: the two-byte zlib header and, if present, the four-byte dictionary ID.
+    fn read_zlib_header<'b>(&mut self, block: &'b [u8]) -> Result<&'b [u8], HeaderError> {
+        let [method, flags, rest @ ..] = block else { return Err(HeaderError("block is empty")) };
         if method & 0x0f != 8 || (u16::from(*method) << 8 | u16::from(*flags)) % 31 != 0 {
-            return Err(HeaderError("they are not compressed as they have to be"));
+            return Err(HeaderError("block is not compressed with zlib"));
         }
-        self.begun = true;
+        self.started = true;
         if flags & 0x20 == 0 {
             return Ok(rest);
         }
-        // What is known is read as if it had come over the line, uncompressed.
-        let mut known = stored(&DICTIONARY);
-        known.truncate(known.len() - MARK.len());
-        self.inflate(&known, &mut Vec::with_capacity(DICTIONARY.len() + 1), DICTIONARY.len() + 1)?;
-        rest.get(4..).ok_or(HeaderError("they end too early"))
+        // Preload the dictionary by inflating it as a stored block.
+        let mut dictionary = stored_blocks(&DICTIONARY);
+        dictionary.truncate(dictionary.len() - SYNC_FLUSH.len());
+        self.inflate(&dictionary, &mut Vec::with_capacity(DICTIONARY.len() + 1), DICTIONARY.len() + 1)?;
+        rest.get(4..).ok_or(HeaderError("block is truncated"))
     }
 
-    fn inflate(&mut self, mut block: &[u8], text: &mut Vec<u8>, most: usize) -> Result<(), HeaderError> {
+    fn inflate(&mut self, mut block: &[u8], text: &mut Vec<u8>, limit: usize) -> Result<(), HeaderError> {
         loop {
             let (read, written) = (self.inflate.total_in(), text.len());
             let status = self.inflate.decompress_vec(block, text, FlushDecompress::Sync);
-            let status = status.map_err(|_| HeaderError("they are damaged"))?;
-            // No more than `block` is read.
+            let status = status.map_err(|_| HeaderError("block is corrupt"))?;
+            // At most `block.len()` bytes are consumed.
             let read = usize::try_from(self.inflate.total_in() - read).unwrap_or(block.len());
             block = &block[read..];
-            if text.len() > most {
-                return Err(HeaderError("they are too long"));
+            if text.len() > limit {
+                return Err(HeaderError("block is too long"));
             }
             let stuck = read == 0 && text.len() == written;
             if status == Status::StreamEnd || (block.is_empty() && text.len() < text.capacity()) {
@@ -110,7 +110,7 @@ impl Reader {
             if text.len() == text.capacity() {
                 text.reserve(1024);
             } else if stuck {
-                return Err(HeaderError("they are damaged"));
+                return Err(HeaderError("block is corrupt"));
             }
         }
     }
@@ -131,17 +131,17 @@ fn parse(mut text: &[u8]) -> Option<Headers> {
     Some(Headers(headers))
 }
 
-/// Writes the headers of one direction of a connection. They are short, so they are written as they are, which every reader
-/// of the compressed form understands.
+/// Encodes the header blocks of one direction of a connection. Headers are short, so they are written as stored
+/// (uncompressed) deflate blocks, which every zlib decoder accepts.
 #[derive(Debug, Default)]
 pub struct Writer {
-    begun: bool,
+    started: bool,
 }
 
 impl Writer {
-    /// Writes a block.
+    /// Appends the next block to `out`.
     pub fn write(&mut self, headers: &Headers, out: &mut BytesMut) {
-        if !std::mem::replace(&mut self.begun, true) {
+        if !std::mem::replace(&mut self.started, true) {
             out.put_slice(&[0x78, 0x01]);
         }
         let mut text = Vec::new();
@@ -150,29 +150,29 @@ impl Writer {
             text.put_u32(length(word.len()));
             text.extend_from_slice(word.as_bytes());
         }
-        out.put_slice(&stored(&text));
+        out.put_slice(&stored_blocks(&text));
     }
 }
 
-/// An empty block, by which a reader knows that it has everything.
-const MARK: [u8; 5] = [0, 0, 0, 0xff, 0xff];
+/// The empty stored block that ends a zlib sync flush.
+const SYNC_FLUSH: [u8; 5] = [0, 0, 0, 0xff, 0xff];
 
-/// A text in uncompressed blocks.
-fn stored(text: &[u8]) -> Vec<u8> {
-    let mut out = Vec::with_capacity(text.len() + 2 * MARK.len());
+/// Wraps `text` in stored deflate blocks, followed by a sync flush.
+fn stored_blocks(text: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(text.len() + 2 * SYNC_FLUSH.len());
     for part in text.chunks(usize::from(u16::MAX)) {
-        let length = u16::try_from(part.len()).expect("a chunk is no longer than that");
+        let length = u16::try_from(part.len()).expect("chunk length fits in u16");
         out.put_u8(0);
         out.put_u16_le(length);
         out.put_u16_le(!length);
         out.extend_from_slice(part);
     }
-    out.extend_from_slice(&MARK);
+    out.extend_from_slice(&SYNC_FLUSH);
     out
 }
 
 fn length(length: usize) -> u32 {
-    u32::try_from(length).expect("headers are written by this program, and short")
+    u32::try_from(length).expect("our own headers are short")
 }
 
 #[cfg(test)]
@@ -187,8 +187,8 @@ mod tests {
     }
 
     #[test]
-    fn the_known_words_are_those_of_the_protocol() {
-        // Adler-32 over them is what every other side sends as their name.
+    fn dictionary_matches_spdy_spec() {
+        // Peers send this Adler-32 checksum as the dictionary ID.
         let (low, high) = DICTIONARY.iter().fold((1_u32, 0_u32), |(low, high), byte| {
             let low = (low + u32::from(*byte)) % 65521;
             (low, (high + low) % 65521)
@@ -196,8 +196,8 @@ mod tests {
         assert_eq!((DICTIONARY.len(), high << 16 | low), (1423, 0xe3c6_a7c2));
     }
 
-    /// Written by zlib, as other programs do it: the second refers back to the first, and both to the known words.
-    const OF_ZLIB: [&str; 2] = [
+    /// Two blocks compressed by zlib. The second refers back to the first, and both use the dictionary.
+    const ZLIB_BLOCKS: [&str; 2] = [
         "78f9e3c6a7c202253a703a2b294a4dcc851625aca9a0808614cb45a024cc64610024398b209198094adc8c0600000000ffff",
         "c2aa15540a2512d209000000ffff",
     ];
@@ -205,7 +205,7 @@ mod tests {
     #[test]
     fn compressed_blocks_are_read() {
         let mut reader = Reader::default();
-        for (block, kind) in OF_ZLIB.iter().zip(["error", "data"]) {
+        for (block, kind) in ZLIB_BLOCKS.iter().zip(["error", "data"]) {
             let read = reader.read(&unhex(block)).expect("headers");
             assert_eq!((read.get("streamtype"), read.get("port"), read.get("requestid")), (kind, "80", "0"));
         }
@@ -217,27 +217,27 @@ mod tests {
     }
 
     #[test]
-    fn what_is_damaged_or_too_long_is_refused() {
-        let refused = |block: &[u8]| Reader::default().read(block).expect_err("it cannot be read").to_string();
-        assert!(refused(&[]).contains("empty"));
-        assert!(refused(b"GET / HTTP/1.1").contains("not compressed"));
-        assert!(refused(&[0x78, 0xbb, 1]).contains("too early"));
-        assert!(refused(&[0x78, 0x01, 0xff, 0xff]).contains("damaged"));
-        // A thousand times smaller than what it says.
+    fn corrupt_or_oversized_blocks_are_rejected() {
+        let error = |block: &[u8]| Reader::default().read(block).expect_err("invalid block").to_string();
+        assert!(error(&[]).contains("empty"));
+        assert!(error(b"GET / HTTP/1.1").contains("not compressed"));
+        assert!(error(&[0x78, 0xbb, 1]).contains("truncated"));
+        assert!(error(&[0x78, 0x01, 0xff, 0xff]).contains("corrupt"));
+        // A decompression bomb, with a ratio of about 1000:1.
         let mut bomb = vec![0x78, 0x01];
         let mut deflate = Compress::new(Compression::best(), false);
         let mut packed = Vec::with_capacity(64 * 1024);
         deflate.compress_vec(&vec![0; 8 << 20], &mut packed, FlushCompress::Sync).expect("compressed");
         bomb.extend(packed);
-        assert!(refused(&bomb).contains("too long"));
+        assert!(error(&bomb).contains("too long"));
         let mut long = BytesMut::new();
         Writer::default().write(&headers(&[("a", &"x".repeat(BLOCK_BYTES_MAX))]), &mut long);
-        assert!(refused(&long).contains("too long"));
+        assert!(error(&long).contains("too long"));
     }
 
     proptest! {
         #[test]
-        fn headers_survive_the_line(blocks in proptest::collection::vec(
+        fn headers_round_trip(blocks in proptest::collection::vec(
             proptest::collection::vec(("[a-z-]{1,20}", "[ -~äß]{0,300}"), 0..6), 1..6,
         )) {
             let (mut writer, mut reader) = (Writer::default(), Reader::default());
@@ -250,7 +250,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_are_worse_than_refused(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let block = [&[0x78, 0xbb, 0, 0, 0, 0], bytes.as_slice()].concat();
             let _ = Reader::default().read(&block);
         }

@@ -1,21 +1,21 @@
-//! Streams between clients and containers: exec, attach and port-forward.
+//! Exec, attach and port-forward between clients and containers, over SPDY and WebSocket.
 //!
 //! ```text
 //!   client ──► API server ──► kubelet ── Exec, Attach, PortForward ──► runtime
-//!                               │   ◄────────── a URL, good once ────────┘ │
-//!                               └──── pass_on ──── SPDY, WebSocket ──► StreamingServer ──► Host
+//!                               │   ◄────────── a single-use URL ────────┘ │
+//!                               └───── proxy ───── SPDY, WebSocket ──► StreamingServer ──► StreamingRuntime
 //! ```
 //!
-//! The kubelet asks by CRI for an address and [passes](pass_command) its client's connection on to it, so that any runtime
-//! will do, and any kubelet. A [`StreamingServer`] gives out the addresses of this runtime, and lets a [`Host`] do what was
-//! asked for.
+//! The kubelet requests a URL over CRI and [proxies](proxy_command) the client's connection to it, so both sides
+//! interoperate with other runtimes and kubelets. [`StreamingServer`] issues and serves those URLs for Coracle's
+//! runtime, and delegates the work to a [`StreamingRuntime`].
 
 mod command;
-mod forward;
 mod frames;
 mod headers;
-mod pass_on;
-mod pipes;
+mod mux;
+mod port_forward;
+mod proxy;
 mod server;
 mod spdy;
 #[cfg(test)]
@@ -23,6 +23,6 @@ mod tests;
 mod upgrade;
 mod websocket;
 
-pub use command::{Input, Output, Size, Sizes, Streams, Wanted};
-pub use pass_on::{command as pass_command, port_forward as pass_port_forward};
-pub use server::{Host, StreamingServer};
+pub use command::{Input, Output, StreamOptions, Streams, TerminalSize, TerminalSizes};
+pub use proxy::{proxy_command, proxy_port_forward};
+pub use server::{StreamingRuntime, StreamingServer};

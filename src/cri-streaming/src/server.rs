@@ -1,4 +1,4 @@
-//! The runtime's part: addresses that are good for one connection, and what happens at them.
+//! The runtime's side: issuing single-use streaming URLs and serving them.
 
 use std::{
     collections::HashMap,
@@ -26,34 +26,35 @@ use tokio::{
 use tonic::Status;
 
 use crate::{
-    command::{self, Client, Streams, Wanted},
-    forward,
-    upgrade::refusal,
+    command::{self, Client, StreamOptions, Streams},
+    port_forward,
+    upgrade::error_response,
 };
 
-/// How long an address is good.
-const TICKET_AGE_MAX: Duration = Duration::from_secs(60);
-/// Addresses that were given out and not used.
+/// How long an issued URL stays valid.
+const TICKET_TTL: Duration = Duration::from_secs(60);
+/// Maximum URLs that are issued but not yet used.
 const TICKETS_MAX: usize = 1000;
 
-/// Who runs what the streams belong to.
-pub trait Host: Send + Sync + 'static {
-    /// Runs a command in a container; resolves with its exit code. Dropped when the client is gone, which does not end the
-    /// command.
+/// The container operations that a [`StreamingServer`] delegates to the runtime.
+pub trait StreamingRuntime: Send + Sync + 'static {
+    /// Runs a command in a container and resolves with its exit code. The future is dropped if the client disconnects,
+    /// which does not terminate the command.
     ///
-    /// An error says why it did not run.
-    fn exec(self: Arc<Self>, asked: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>>;
+    /// `Err` holds the message for the client if the command could not be run.
+    fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>>;
 
-    /// Connects a client with a container's own program, until that ends. Dropped when the client is gone.
+    /// Attaches the streams to a container's main process until it exits. The future is dropped if the client
+    /// disconnects.
     ///
-    /// An error says why it cannot be.
-    fn attach(self: Arc<Self>, asked: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), String>>;
+    /// `Err` holds the message for the client if attaching failed.
+    fn attach(self: Arc<Self>, request: v1::AttachRequest, streams: Streams) -> BoxFuture<'static, Result<(), String>>;
 
-    /// Connects to a port of a pod, as its own containers would at `localhost`.
+    /// Connects to a Pod's port, as its containers would through `localhost`.
     fn dial(self: Arc<Self>, sandbox_id: String, port: u16) -> BoxFuture<'static, io::Result<TcpStream>>;
 }
 
-/// Gives out addresses, and serves them.
+/// Issues single-use URLs for the CRI `Exec`, `Attach` and `PortForward` calls, and serves them.
 #[derive(Debug)]
 pub struct StreamingServer {
     address: SocketAddr,
@@ -69,10 +70,10 @@ enum Ticket {
 }
 
 impl StreamingServer {
-    /// Opens a port of this machine's own. Connections queue until it is [served](Self::serve).
+    /// Binds a free loopback port. Connections queue until [`Self::serve`] runs.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if no port can be bound.
     pub fn bind(entropy: SharedEntropy) -> io::Result<(Arc<Self>, TcpListener)> {
         let listener = std::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
         listener.set_nonblocking(true)?;
@@ -81,36 +82,36 @@ impl StreamingServer {
         Ok((Arc::new(Self { address, entropy, tickets: Mutex::default() }), listener))
     }
 
-    /// Where a command is run, once.
+    /// Issues the URL for an `Exec` call.
     ///
     /// # Errors
-    /// When nothing is to be run, or no stream is wanted.
-    pub fn exec(&self, asked: v1::ExecRequest) -> Result<v1::ExecResponse, Status> {
-        if asked.cmd.is_empty() {
+    /// Fails if the command, container ID or stream options are invalid, or too many URLs are outstanding.
+    pub fn exec(&self, request: v1::ExecRequest) -> Result<v1::ExecResponse, Status> {
+        if request.cmd.is_empty() {
             return Err(Status::invalid_argument("the command is empty"));
         }
-        check(&asked.container_id, &Wanted::from(&asked))?;
-        self.ticket("exec", Ticket::Exec(asked)).map(|url| v1::ExecResponse { url })
+        validate(&request.container_id, &StreamOptions::from(&request))?;
+        self.ticket("exec", Ticket::Exec(request)).map(|url| v1::ExecResponse { url })
     }
 
-    /// Where a container's own program is spoken to, once.
+    /// Issues the URL for an `Attach` call.
     ///
     /// # Errors
-    /// When no stream is wanted.
-    pub fn attach(&self, asked: v1::AttachRequest) -> Result<v1::AttachResponse, Status> {
-        check(&asked.container_id, &Wanted::from(&asked))?;
-        self.ticket("attach", Ticket::Attach(asked)).map(|url| v1::AttachResponse { url })
+    /// Fails if the container ID or stream options are invalid, or too many URLs are outstanding.
+    pub fn attach(&self, request: v1::AttachRequest) -> Result<v1::AttachResponse, Status> {
+        validate(&request.container_id, &StreamOptions::from(&request))?;
+        self.ticket("attach", Ticket::Attach(request)).map(|url| v1::AttachResponse { url })
     }
 
-    /// Where ports of a pod are reached, by one client.
+    /// Issues the URL for a `PortForward` call.
     ///
     /// # Errors
-    /// When no pod is named.
-    pub fn port_forward(&self, asked: v1::PortForwardRequest) -> Result<v1::PortForwardResponse, Status> {
-        if asked.pod_sandbox_id.is_empty() {
+    /// Fails if the sandbox ID is empty or too many URLs are outstanding.
+    pub fn port_forward(&self, request: v1::PortForwardRequest) -> Result<v1::PortForwardResponse, Status> {
+        if request.pod_sandbox_id.is_empty() {
             return Err(Status::invalid_argument("missing required pod_sandbox_id"));
         }
-        self.ticket("portforward", Ticket::PortForward(asked)).map(|url| v1::PortForwardResponse { url })
+        self.ticket("portforward", Ticket::PortForward(request)).map(|url| v1::PortForwardResponse { url })
     }
 
     fn ticket(&self, kind: &str, ticket: Ticket) -> Result<String, Status> {
@@ -119,7 +120,7 @@ impl StreamingServer {
         let secret: String = secret.iter().map(|byte| format!("{byte:02x}")).collect();
         let url = format!("http://{}/{kind}/{secret}", self.address);
         let mut tickets = self.tickets.lock();
-        tickets.retain(|_, (since, _)| since.elapsed() < TICKET_AGE_MAX);
+        tickets.retain(|_, (issued_at, _)| issued_at.elapsed() < TICKET_TTL);
         if tickets.len() >= TICKETS_MAX {
             return Err(Status::resource_exhausted("maximum number of in-flight requests exceeded"));
         }
@@ -128,103 +129,106 @@ impl StreamingServer {
     }
 
     fn redeem(&self, path: &str) -> Option<Ticket> {
-        let (since, ticket) = self.tickets.lock().remove(path)?;
-        (since.elapsed() < TICKET_AGE_MAX).then_some(ticket)
+        let (issued_at, ticket) = self.tickets.lock().remove(path)?;
+        (issued_at.elapsed() < TICKET_TTL).then_some(ticket)
     }
 
-    /// Serves the addresses that were given out, for ever.
-    pub async fn serve(self: Arc<Self>, listener: TcpListener, host: Arc<impl Host>) {
+    /// Serves the issued URLs until the future is dropped.
+    pub async fn serve(self: Arc<Self>, listener: TcpListener, runtime: Arc<impl StreamingRuntime>) {
         accept(listener, |connection, _| {
-            let (server, host) = (self.clone(), host.clone());
+            let (server, runtime) = (self.clone(), runtime.clone());
             tokio::spawn(async move {
                 let service = service_fn(|request| {
-                    let answer = server.answer(request, host.clone()).map(|text| Full::new(Bytes::from(text)));
-                    async { Ok::<_, std::convert::Infallible>(answer) }
+                    let response = server.handle(request, runtime.clone()).map(|text| Full::new(Bytes::from(text)));
+                    async { Ok::<_, std::convert::Infallible>(response) }
                 });
-                // What is typed shall be seen.
+                // Interactive sessions need keystrokes sent immediately.
                 let _ = connection.set_nodelay(true);
                 let served = http1::Builder::new().serve_connection(TokioIo::new(connection), service);
                 if let Err(error) = served.with_upgrades().await {
-                    tracing::debug!(%error, "a connection for streams ended");
+                    tracing::debug!(%error, "streaming connection failed");
                 }
             });
         })
         .await;
     }
 
-    fn answer(&self, mut request: Request<Incoming>, host: Arc<impl Host>) -> Response<String> {
+    fn handle(&self, mut request: Request<Incoming>, runtime: Arc<impl StreamingRuntime>) -> Response<String> {
         let upgrade = hyper::upgrade::on(&mut request);
         let headers = request.headers();
         match self.redeem(request.uri().path()) {
-            Some(Ticket::Exec(asked)) => {
-                let wanted = Wanted::from(&asked);
-                converse(headers, upgrade, wanted, move |streams| host.exec(asked, streams))
+            Some(Ticket::Exec(call)) => {
+                let options = StreamOptions::from(&call);
+                serve_command(headers, upgrade, options, move |streams| runtime.exec(call, streams))
             }
-            Some(Ticket::Attach(asked)) => {
-                let wanted = Wanted::from(&asked);
-                converse(headers, upgrade, wanted, move |streams| {
-                    let attached = host.attach(asked, streams);
+            Some(Ticket::Attach(call)) => {
+                let options = StreamOptions::from(&call);
+                serve_command(headers, upgrade, options, move |streams| {
+                    let attached = runtime.attach(call, streams);
                     Box::pin(async move { attached.await.map(|()| 0) })
                 })
             }
             Some(Ticket::PortForward(v1::PortForwardRequest { pod_sandbox_id, port })) => {
                 let ports = port.into_iter().filter_map(|port| u16::try_from(port).ok()).collect();
-                let dial = Arc::new(move |port| host.clone().dial(pod_sandbox_id.clone(), port));
-                let (answer, forwarding) = forward::accept(headers, upgrade, ports, dial);
+                let dial = Arc::new(move |port| runtime.clone().dial(pod_sandbox_id.clone(), port));
+                let (response, forwarding) = port_forward::accept(headers, upgrade, ports, dial);
                 tokio::spawn(forwarding);
-                answer
+                response
             }
-            None => refusal(StatusCode::NOT_FOUND, "there is nothing here (any more): each address is good once"),
+            None => error_response(
+                StatusCode::NOT_FOUND,
+                "unknown or expired streaming URL: each URL can be used only once",
+            ),
         }
     }
 }
 
-/// Lets a client speak with what `run` runs, and tells it how that ended.
-fn converse(
+/// Upgrades the connection, passes the streams to `run`, and sends its exit status to the client.
+fn serve_command(
     headers: &HeaderMap,
     upgrade: OnUpgrade,
-    wanted: Wanted,
+    options: StreamOptions,
     run: impl FnOnce(Streams) -> BoxFuture<'static, Result<i32, String>> + Send + 'static,
 ) -> Response<String> {
-    let (answer, client) = command::accept(headers, upgrade, wanted);
+    let (response, client) = command::accept(headers, upgrade, options);
     tokio::spawn(async move {
-        let Some(Client { streams, mut outcome, protocol, link }) = client.await else { return };
-        let told = tokio::select! {
-            ended = run(streams) => command::told(&ended, protocol),
-            () = link.lost() => return,
+        let Some(Client { streams, mut error_stream, protocol, connection_task }) = client.await else { return };
+        let status = tokio::select! {
+            result = run(streams) => command::encode_status(&result, protocol),
+            () = connection_task.disconnected() => return,
         };
-        // Whoever is gone does not hear it.
-        let _ = outcome.write_all(told.as_bytes()).await;
-        let _ = outcome.shutdown().await;
-        drop(outcome);
-        link.ended().await;
+        // Errors only mean that the client has disconnected.
+        let _ = error_stream.write_all(status.as_bytes()).await;
+        let _ = error_stream.shutdown().await;
+        drop(error_stream);
+        connection_task.closed().await;
     });
-    answer
+    response
 }
 
-fn check(container_id: &str, wanted: &Wanted) -> Result<(), Status> {
-    let wrong = if container_id.is_empty() {
+fn validate(container_id: &str, options: &StreamOptions) -> Result<(), Status> {
+    let message = if container_id.is_empty() {
         "missing required container_id"
-    } else if wanted.tty && wanted.stderr {
+    } else if options.tty && options.stderr {
         "tty and stderr cannot both be true"
-    } else if !wanted.stdin && !wanted.stdout && !wanted.stderr {
+    } else if !options.stdin && !options.stdout && !options.stderr {
         "one of stdin, stdout, or stderr must be set"
     } else {
         return Ok(());
     };
-    Err(Status::invalid_argument(wrong))
+    Err(Status::invalid_argument(message))
 }
 
-impl From<&v1::ExecRequest> for Wanted {
-    fn from(asked: &v1::ExecRequest) -> Self {
-        let v1::ExecRequest { stdin, stdout, stderr, tty, .. } = *asked;
+impl From<&v1::ExecRequest> for StreamOptions {
+    fn from(request: &v1::ExecRequest) -> Self {
+        let v1::ExecRequest { stdin, stdout, stderr, tty, .. } = *request;
         Self { stdin, stdout, stderr, tty }
     }
 }
 
-impl From<&v1::AttachRequest> for Wanted {
-    fn from(asked: &v1::AttachRequest) -> Self {
-        let v1::AttachRequest { stdin, stdout, stderr, tty, .. } = *asked;
+impl From<&v1::AttachRequest> for StreamOptions {
+    fn from(request: &v1::AttachRequest) -> Self {
+        let v1::AttachRequest { stdin, stdout, stderr, tty, .. } = *request;
         Self { stdin, stdout, stderr, tty }
     }
 }

@@ -1,4 +1,4 @@
-//! A connection of SPDY: streams that the client opens and both sides write to.
+//! A SPDY session: bidirectional streams, opened by the client.
 
 use std::{collections::HashMap, convert::Infallible, sync::Arc};
 
@@ -14,201 +14,201 @@ use tokio_util::{
 };
 
 use crate::{
-    frames::{Frame, FrameError, Frames},
+    frames::{Frame, FrameCodec, FrameError},
     headers::Headers,
-    pipes::{self, Feed, Incoming, Link, Outgoing, Parcel},
+    mux::{self, Chunk, ConnectionTask, Incoming, Outgoing, StreamSender},
 };
 
-/// Answers and openings that wait to be sent.
-const ASIDE_MAX: usize = 16;
+/// Capacity of the queue for outgoing control frames.
+const CONTROL_QUEUE_CAPACITY: usize = 16;
 
-/// A stream that is open.
+/// An open stream.
 #[derive(Debug)]
 pub struct Stream {
-    /// What it is for.
+    /// The headers that it was opened with.
     pub headers: Headers,
-    /// What the other side says.
+    /// The read half.
     pub incoming: Incoming,
-    /// What is said to it.
+    /// The write half.
     pub outgoing: Outgoing,
-    /// Tells when the other side wants no more of it.
+    /// Signals that the peer aborted the stream.
     pub reset: Reset,
 }
 
-/// Tells the end of a stream that the other side did not let end by itself.
+/// Signals that a stream was aborted instead of closed normally.
 #[derive(Debug)]
 pub struct Reset(oneshot::Receiver<Infallible>);
 
 impl Reset {
-    /// Resolves when the other side wants no more of the stream, or is gone.
-    pub async fn heard(self) {
-        // Nothing is ever sent: what is heard is that nobody could any more.
+    /// Resolves when the peer resets the stream or disconnects.
+    pub async fn wait(self) {
+        // Nothing is ever sent; the signal is that the sender is dropped.
         let _ = self.0.await;
     }
 }
 
-/// One side of a connection, which ends when this and all its streams are gone.
+/// One end of a SPDY connection. The connection closes once the session and all its streams are dropped.
 #[derive(Debug)]
 pub struct Session {
     routes: Arc<Routes>,
-    queue: mpsc::Sender<Parcel>,
-    aside: mpsc::Sender<Frame>,
+    queue: mpsc::Sender<Chunk>,
+    control: mpsc::Sender<Frame>,
     opened: mpsc::Receiver<Stream>,
-    /// The number of the next stream that is opened here.
+    /// The ID of the next stream that this end opens.
     next: u32,
 }
 
 impl Session {
-    /// Speaks over a connection that both sides agreed to use for it.
-    pub fn new(connection: impl AsyncRead + AsyncWrite + Send + 'static) -> (Self, Link) {
+    /// Starts a session on an upgraded connection.
+    pub fn new(connection: impl AsyncRead + AsyncWrite + Send + 'static) -> (Self, ConnectionTask) {
         let (input, output) = tokio::io::split(connection);
-        let (queue, parcels) = pipes::outgoing();
-        let (aside, said_aside) = mpsc::channel(ASIDE_MAX);
+        let (queue, chunks) = mux::outgoing();
+        let (control, control_frames) = mpsc::channel(CONTROL_QUEUE_CAPACITY);
         let (opening, opened) = mpsc::channel(1);
         let routes = Arc::new(Routes::default());
-        // What reads must not keep the connection from ending.
-        let reader = Reader { routes: routes.clone(), queue: queue.downgrade(), aside: aside.clone(), opening };
+        // The reader holds a weak sender, so it does not keep the connection open.
+        let reader = Reader { routes: routes.clone(), queue: queue.downgrade(), control: control.clone(), opening };
         let writing = async move {
-            if let Err(error) = write(output, parcels, said_aside).await {
-                tracing::debug!(%error, "a connection of streams cannot be written to");
+            if let Err(error) = write(output, chunks, control_frames).await {
+                tracing::debug!(%error, "failed to write to SPDY connection");
             }
         };
-        let link = Link::new(CancellationToken::new(), reader.read(input), writing);
-        (Self { routes, queue, aside, opened, next: 1 }, link)
+        let connection_task = ConnectionTask::new(CancellationToken::new(), reader.read(input), writing);
+        (Self { routes, queue, control, opened, next: 1 }, connection_task)
     }
 
-    /// The next stream that the other side opens; `None` when it is gone.
+    /// Returns the next stream that the peer opens, or `None` once it has disconnected.
     pub async fn accept(&mut self) -> Option<Stream> {
         self.opened.recv().await
     }
 
-    /// Opens a stream, as only clients do. `None` when the other side is gone.
+    /// Opens a stream; only clients do this. Returns `None` if the peer has disconnected.
     pub async fn open(&mut self, headers: Headers) -> Option<Stream> {
-        let number = self.next;
+        let id = self.next;
         self.next += 2;
-        let stream = self.routes.add(number, headers.clone(), &self.queue);
-        self.aside.send(Frame::Open { stream: number, headers, last: false }).await.ok()?;
+        let stream = self.routes.add(id, headers.clone(), &self.queue);
+        self.control.send(Frame::Open { stream: id, headers, last: false }).await.ok()?;
         Some(stream)
     }
 }
 
-/// Where what comes goes to.
+/// Maps stream IDs to the receivers of their data.
 #[derive(Debug, Default)]
 struct Routes(Mutex<HashMap<u32, Route>>);
 
 #[derive(Debug)]
 struct Route {
-    /// `None` once the other side has said all.
-    feed: Option<Feed>,
-    /// For [`Reset`], by being dropped.
+    /// `None` once the peer has half-closed the stream.
+    sender: Option<StreamSender>,
+    /// Dropping this triggers the stream's [`Reset`].
     open: oneshot::Sender<Infallible>,
 }
 
 impl Route {
-    /// Whether somebody here has a part of the stream that listens.
-    fn is_heard(&self) -> bool {
-        !self.open.is_closed() || self.feed.as_ref().is_some_and(|feed| !feed.is_closed())
+    /// Whether the stream's read half or its [`Reset`] is still alive.
+    fn is_in_use(&self) -> bool {
+        !self.open.is_closed() || self.sender.as_ref().is_some_and(|sender| !sender.is_closed())
     }
 }
 
 impl Routes {
-    fn add(&self, number: u32, headers: Headers, queue: &mpsc::Sender<Parcel>) -> Stream {
-        let (feed, incoming) = pipes::incoming();
+    fn add(&self, id: u32, headers: Headers, queue: &mpsc::Sender<Chunk>) -> Stream {
+        let (sender, incoming) = mux::incoming();
         let (open, reset) = oneshot::channel();
         let mut routes = self.0.lock();
-        routes.retain(|_, route| route.is_heard());
-        routes.insert(number, Route { feed: Some(feed), open });
-        Stream { headers, incoming, outgoing: Outgoing::new(number, queue.clone()), reset: Reset(reset) }
+        routes.retain(|_, route| route.is_in_use());
+        routes.insert(id, Route { sender: Some(sender), open });
+        Stream { headers, incoming, outgoing: Outgoing::new(id, queue.clone()), reset: Reset(reset) }
     }
 
-    fn feed(&self, number: u32) -> Option<Feed> {
-        self.0.lock().get(&number)?.feed.clone()
+    fn sender(&self, id: u32) -> Option<StreamSender> {
+        self.0.lock().get(&id)?.sender.clone()
     }
 
-    /// The other side has said all.
-    fn finish(&self, number: u32) {
-        if let Some(route) = self.0.lock().get_mut(&number) {
-            route.feed = None;
+    /// Records that the peer has half-closed the stream.
+    fn finish(&self, id: u32) {
+        if let Some(route) = self.0.lock().get_mut(&id) {
+            route.sender = None;
         }
     }
 }
 
-/// What takes in frames.
+/// Dispatches incoming frames.
 struct Reader {
     routes: Arc<Routes>,
-    queue: mpsc::WeakSender<Parcel>,
-    aside: mpsc::Sender<Frame>,
+    queue: mpsc::WeakSender<Chunk>,
+    control: mpsc::Sender<Frame>,
     opening: mpsc::Sender<Stream>,
 }
 
 impl Reader {
     async fn read(self, input: impl AsyncRead + Unpin) {
-        let mut frames = FramedRead::new(input, Frames::default());
+        let mut frames = FramedRead::new(input, FrameCodec::default());
         while let Some(frame) = frames.next().await {
             match frame {
-                Ok(frame) => self.take(frame).await,
+                Ok(frame) => self.dispatch(frame).await,
                 Err(error) => {
-                    tracing::debug!(%error, "a connection of streams broke");
+                    tracing::debug!(%error, "failed to read from SPDY connection");
                     break;
                 }
             }
         }
-        // Whoever reads from a stream hears its end.
+        // Readers of all streams see EOF.
         self.routes.0.lock().clear();
     }
 
-    async fn take(&self, frame: Frame) {
+    async fn dispatch(&self, frame: Frame) {
         match frame {
-            Frame::Open { stream: number, headers, last } => {
-                // Without a queue everything was said already.
+            Frame::Open { stream: id, headers, last } => {
+                // If the queue is closed, the connection is already shutting down.
                 let Some(queue) = self.queue.upgrade() else { return };
-                if self.routes.0.lock().contains_key(&number) {
-                    return drop(self.aside.send(Frame::Reset { stream: number }).await);
+                if self.routes.0.lock().contains_key(&id) {
+                    return drop(self.control.send(Frame::Reset { stream: id }).await);
                 }
-                let stream = self.routes.add(number, headers, &queue);
+                let stream = self.routes.add(id, headers, &queue);
                 drop(queue);
                 if last {
-                    self.routes.finish(number);
+                    self.routes.finish(id);
                 }
-                // Where nobody takes it, it is gone with what is dropped here.
-                let _ = self.aside.send(Frame::Reply { stream: number }).await;
+                // If nothing accepts the stream, it is dropped here.
+                let _ = self.control.send(Frame::Reply { stream: id }).await;
                 let _ = self.opening.send(stream).await;
             }
             Frame::Data { stream, bytes, last } => {
-                if let Some(feed) = self.routes.feed(stream).filter(|_| !bytes.is_empty()) {
-                    // Who does not listen any more misses nothing.
-                    let _ = feed.send(Ok(bytes)).await;
+                if let Some(sender) = self.routes.sender(stream).filter(|_| !bytes.is_empty()) {
+                    // Data for a dropped read half is discarded.
+                    let _ = sender.send(Ok(bytes)).await;
                 }
                 if last {
                     self.routes.finish(stream);
                 }
             }
             Frame::Reset { stream } => drop(self.routes.0.lock().remove(&stream)),
-            Frame::Ping(number) => drop(self.aside.send(Frame::Ping(number)).await),
+            Frame::Ping(id) => drop(self.control.send(Frame::Ping(id)).await),
             Frame::Reply { .. } | Frame::GoAway => {}
         }
     }
 }
 
-/// Sends until all is said.
+/// Writes frames until all senders of the data queue are dropped.
 async fn write(
     output: impl AsyncWrite + Unpin,
-    mut parcels: mpsc::Receiver<Parcel>,
-    mut aside: mpsc::Receiver<Frame>,
+    mut chunks: mpsc::Receiver<Chunk>,
+    mut control: mpsc::Receiver<Frame>,
 ) -> Result<(), FrameError> {
-    let mut frames = FramedWrite::new(output, Frames::default());
+    let mut frames = FramedWrite::new(output, FrameCodec::default());
     loop {
-        // A stream is opened and taken before anything is said in it.
+        // Control frames go first, so that a stream is opened or accepted before its data is sent.
         let frame = tokio::select! {
             biased;
-            Some(frame) = aside.recv() => frame,
-            parcel = parcels.recv() => match parcel {
-                Some(Parcel { stream, bytes, last }) => Frame::Data { stream, bytes, last },
+            Some(frame) = control.recv() => frame,
+            chunk = chunks.recv() => match chunk {
+                Some(Chunk { stream, bytes, last }) => Frame::Data { stream, bytes, last },
                 None => return frames.close().await,
             },
         };
         frames.feed(frame).await?;
-        if aside.is_empty() && parcels.is_empty() {
+        if control.is_empty() && chunks.is_empty() {
             frames.flush().await?;
         }
     }
@@ -225,56 +225,56 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn streams_are_opened_written_to_and_ended_each_on_its_own() {
+    async fn streams_are_independent_and_half_close() {
         let (near, far) = tokio::io::duplex(1000);
-        let ((mut client, client_link), (mut server, server_link)) = (Session::new(near), Session::new(far));
+        let ((mut client, client_task), (mut server, server_task)) = (Session::new(near), Session::new(far));
         let mut one = client.open(named("one")).await.expect("a stream");
         let mut two = client.open(named("two")).await.expect("a stream");
-        let mut there = [server.accept().await.expect("a stream"), server.accept().await.expect("a stream")];
-        assert_eq!(there.each_ref().map(|stream| stream.headers.get("streamtype").to_owned()), ["one", "two"]);
+        let mut accepted = [server.accept().await.expect("a stream"), server.accept().await.expect("a stream")];
+        assert_eq!(accepted.each_ref().map(|stream| stream.headers.get("streamtype").to_owned()), ["one", "two"]);
 
         let long = vec![7; 100_000];
-        let mut heard = Vec::new();
+        let mut received = Vec::new();
         let (written, read) = tokio::join!(
             async {
                 one.outgoing.write_all(&long).await?;
                 one.outgoing.shutdown().await
             },
-            there[0].incoming.read_to_end(&mut heard),
+            accepted[0].incoming.read_to_end(&mut received),
         );
         written.expect("written");
         assert_eq!(read.expect("read"), long.len());
-        // The first is half closed, and still answers.
-        there[0].outgoing.write_all(b"thanks").await.expect("written");
-        there[0].outgoing.shutdown().await.expect("ended");
-        let mut answer = String::new();
-        one.incoming.read_to_string(&mut answer).await.expect("an answer");
-        assert_eq!(answer, "thanks");
+        // The first stream is half-closed and can still respond.
+        accepted[0].outgoing.write_all(b"thanks").await.expect("written");
+        accepted[0].outgoing.shutdown().await.expect("ended");
+        let mut response = String::new();
+        one.incoming.read_to_string(&mut response).await.expect("read");
+        assert_eq!(response, "thanks");
 
         two.outgoing.write_all(b"x").await.expect("written");
-        assert_eq!(there[1].incoming.read_u8().await.expect("a byte"), b'x');
+        assert_eq!(accepted[1].incoming.read_u8().await.expect("a byte"), b'x');
         drop((client, one, two));
-        let [first, last] = there;
+        let [first, last] = accepted;
         drop(first);
-        last.reset.heard().await;
-        server_link.lost().await;
+        last.reset.wait().await;
+        server_task.disconnected().await;
         drop((server, last.incoming, last.outgoing));
-        tokio::join!(client_link.ended(), server_link.ended());
+        tokio::join!(client_task.closed(), server_task.closed());
     }
 
     #[tokio::test]
-    async fn a_stream_that_is_reset_ends_and_pings_are_answered() {
+    async fn reset_ends_stream_and_ping_is_echoed() {
         let (mut near, far) = tokio::io::duplex(1000);
-        let (mut server, _link) = Session::new(far);
-        let mut client = FramedWrite::new(&mut near, Frames::default());
+        let (mut server, _task) = Session::new(far);
+        let mut client = FramedWrite::new(&mut near, FrameCodec::default());
         client.send(Frame::Open { stream: 1, headers: named("one"), last: false }).await.expect("sent");
         let mut stream = server.accept().await.expect("a stream");
         client.send(Frame::Reset { stream: 1 }).await.expect("sent");
         client.send(Frame::Ping(9)).await.expect("sent");
-        stream.reset.heard().await;
-        assert_eq!(stream.incoming.read(&mut [0]).await.expect("the end"), 0);
-        let mut answers = FramedRead::new(&mut near, Frames::default());
-        assert_eq!(answers.next().await.expect("an answer").expect("a frame"), Frame::Reply { stream: 1 });
-        assert_eq!(answers.next().await.expect("an answer").expect("a frame"), Frame::Ping(9));
+        stream.reset.wait().await;
+        assert_eq!(stream.incoming.read(&mut [0]).await.expect("EOF"), 0);
+        let mut responses = FramedRead::new(&mut near, FrameCodec::default());
+        assert_eq!(responses.next().await.expect("a response").expect("a frame"), Frame::Reply { stream: 1 });
+        assert_eq!(responses.next().await.expect("a response").expect("a frame"), Frame::Ping(9));
     }
 }

@@ -1,4 +1,4 @@
-//! WebSocket connections: several streams as numbered channels, or another connection's bytes.
+//! WebSocket transports: streams multiplexed as numbered channels, or a tunnel for another connection.
 
 use std::{collections::HashMap, pin::pin, time::Duration};
 
@@ -28,26 +28,26 @@ use tokio_util::sync::CancellationToken;
 
 use crate::{
     command::V5,
-    pipes::{self, Feed, Incoming, Link, Outgoing, PIECE_BYTES_MAX, Parcel},
-    upgrade::{agreed, refusal},
+    mux::{self, CHUNK_BYTES_MAX, Chunk, ConnectionTask, Incoming, Outgoing, StreamSender},
+    upgrade::{error_response, switching_protocols},
 };
 
-/// The largest message; clients may write a whole file in one.
+/// Maximum message size. Clients may send a whole file in one message.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
-/// The channel in which a client says that another has ended, where the protocol has that.
+/// The channel on which a v5 client signals that it has closed another channel.
 const CLOSE: u8 = 255;
-/// A client that waits because its input is not read yet must not take this side for dead. They ask every five seconds and
-/// give up after three unanswered questions, which may be stuck behind that input.
-const LIFE_SIGN_EVERY: Duration = Duration::from_secs(5);
+/// Interval of unsolicited pongs while the client's input is backed up. Clients ping every five seconds and give up
+/// after three unanswered pings, which may be stuck behind that input.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Agrees to speak WebSocket and `protocol` in it, which has no name where the client has named none.
+/// Builds the handshake response that selects `protocol`, which is empty if the client offered none.
 pub fn handshake(headers: &HeaderMap, protocol: &str) -> Response<String> {
     let Some(key) = headers.get(SEC_WEBSOCKET_KEY) else {
-        return refusal(StatusCode::BAD_REQUEST, "the request has no Sec-WebSocket-Key");
+        return error_response(StatusCode::BAD_REQUEST, "the request has no Sec-WebSocket-Key");
     };
     let accept = derive_accept_key(key.as_bytes());
     let all = [(SEC_WEBSOCKET_ACCEPT, accept.as_str()), (SEC_WEBSOCKET_PROTOCOL, protocol)];
-    agreed("websocket", if protocol.is_empty() { &all[..1] } else { &all })
+    switching_protocols("websocket", if protocol.is_empty() { &all[..1] } else { &all })
 }
 
 type Socket<S> = WebSocketStream<S>;
@@ -58,98 +58,98 @@ async fn open<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> Socket<S> {
     WebSocketStream::from_raw_socket(connection, Role::Server, Some(config)).await
 }
 
-/// How channels are put into messages: the first byte is the channel's number. For clients that take nothing but text it is a
-/// digit, and what is said follows in base64.
+/// The channel framing: the first byte of a message is the channel number. In the base64 subprotocols it is an ASCII
+/// digit and the payload is base64-encoded.
 #[derive(Debug, Clone, Copy)]
 struct Framing {
     is_text: bool,
 }
 
 impl Framing {
-    fn write(self, channel: u8, said: &[u8]) -> Message {
+    fn write(self, channel: u8, payload: &[u8]) -> Message {
         if self.is_text {
-            return Message::text(format!("{}{}", char::from(b'0'.wrapping_add(channel)), STANDARD.encode(said)));
+            return Message::text(format!("{}{}", char::from(b'0'.wrapping_add(channel)), STANDARD.encode(payload)));
         }
-        let mut message = BytesMut::with_capacity(1 + said.len());
+        let mut message = BytesMut::with_capacity(1 + payload.len());
         message.extend_from_slice(&[channel]);
-        message.extend_from_slice(said);
+        message.extend_from_slice(payload);
         Message::Binary(message.freeze())
     }
 
-    /// `None` when it is no such message.
+    /// Returns the channel and payload, or `None` if the message is malformed.
     fn read(self, mut message: Bytes) -> Option<(u8, Bytes)> {
         let channel = *message.first()?;
-        let said = message.split_off(1);
+        let payload = message.split_off(1);
         if self.is_text {
-            return Some((channel.wrapping_sub(b'0'), STANDARD.decode(&said).ok()?.into()));
+            return Some((channel.wrapping_sub(b'0'), STANDARD.decode(&payload).ok()?.into()));
         }
-        Some((channel, said))
+        Some((channel, payload))
     }
 }
 
-/// The channels of a connection, of which this is the server. It ends when this and all that it gave out are gone.
+/// The server side of a channel connection. The connection closes once this and all its write halves are dropped.
 #[derive(Debug)]
 pub struct Channels {
-    queue: mpsc::Sender<Parcel>,
+    queue: mpsc::Sender<Chunk>,
     readable: HashMap<u8, Incoming>,
 }
 
 impl Channels {
-    /// Speaks `protocol` over an upgraded connection. Clients write to the channels in `readable`.
-    pub async fn new<S>(connection: S, readable: &[u8], protocol: &str) -> (Self, Link)
+    /// Starts `protocol` on an upgraded connection. `readable` lists the channels that the client writes to.
+    pub async fn new<S>(connection: S, readable: &[u8], protocol: &str) -> (Self, ConnectionTask)
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (output, input) = open(connection).await.split();
-        let (queue, parcels) = pipes::outgoing();
-        let (alive, life_signs) = mpsc::channel(1);
-        let (feeds, readable) = readable
+        let (queue, chunks) = mux::outgoing();
+        let (keepalive, keepalives) = mpsc::channel(1);
+        let (senders, readable) = readable
             .iter()
             .map(|channel| {
-                let (feed, incoming) = pipes::incoming();
-                ((*channel, feed), (*channel, incoming))
+                let (sender, incoming) = mux::incoming();
+                ((*channel, sender), (*channel, incoming))
             })
             .unzip();
         let framing = Framing { is_text: protocol.contains("base64") };
-        let reader = Reader { feeds, framing, can_close: protocol == V5, alive };
-        let writing = write(output, framing, parcels, life_signs);
-        let link = Link::new(CancellationToken::new(), reader.read(input), writing);
-        (Self { queue, readable }, link)
+        let reader = Reader { senders, framing, can_close: protocol == V5, keepalive };
+        let writing = write(output, framing, chunks, keepalives);
+        let connection_task = ConnectionTask::new(CancellationToken::new(), reader.read(input), writing);
+        (Self { queue, readable }, connection_task)
     }
 
-    /// What the client writes to a channel; `None` for one that is not readable or was taken.
+    /// Takes the read half of a channel. Returns `None` if the channel is not readable or was already taken.
     pub fn take(&mut self, channel: u8) -> Option<Incoming> {
         self.readable.remove(&channel)
     }
 
-    /// For writing to a channel.
+    /// Returns a write half for a channel.
     pub fn outgoing(&self, channel: u8) -> Outgoing {
         Outgoing::new(channel.into(), self.queue.clone())
     }
 }
 
 struct Reader {
-    feeds: HashMap<u8, Feed>,
+    senders: HashMap<u8, StreamSender>,
     framing: Framing,
-    /// Whether clients can end each channel by itself.
+    /// Whether the protocol lets clients close individual channels.
     can_close: bool,
-    alive: mpsc::Sender<()>,
+    keepalive: mpsc::Sender<()>,
 }
 
 impl Reader {
     async fn read(mut self, mut input: impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin) {
         while let Some(message) = next(&mut input).await {
-            let Some((channel, mut said)) = self.framing.read(message) else { continue };
+            let Some((channel, mut payload)) = self.framing.read(message) else { continue };
             if channel == CLOSE && self.can_close {
-                said.first().and_then(|ended| self.feeds.remove(ended));
-            } else if let Some(feed) = self.feeds.get(&channel) {
-                // In pieces, so that a full queue does not hold as many large messages.
-                while !said.is_empty() {
-                    let piece = said.split_to(said.len().min(PIECE_BYTES_MAX));
-                    let mut taking = pin!(feed.send(Ok(piece)));
-                    while tokio::time::timeout(LIFE_SIGN_EVERY, &mut taking).await.is_err() {
-                        // One that waits to be sent will do.
-                        let _ = self.alive.try_send(());
+                payload.first().and_then(|channel| self.senders.remove(channel));
+            } else if let Some(sender) = self.senders.get(&channel) {
+                // Split into chunks, so that the queue's capacity bounds its memory.
+                while !payload.is_empty() {
+                    let chunk = payload.split_to(payload.len().min(CHUNK_BYTES_MAX));
+                    let mut sending = pin!(sender.send(Ok(chunk)));
+                    while tokio::time::timeout(KEEPALIVE_INTERVAL, &mut sending).await.is_err() {
+                        // One queued pong is enough.
+                        let _ = self.keepalive.try_send(());
                     }
                 }
             }
@@ -157,17 +157,17 @@ impl Reader {
     }
 }
 
-/// The bytes of the next message; `None` when the other side is gone.
+/// Returns the payload of the next message, or `None` once the peer has disconnected.
 async fn next(input: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin)) -> Option<Bytes> {
     loop {
         match input.next().await? {
             Ok(Message::Binary(bytes)) => return Some(bytes),
             Ok(Message::Text(text)) => return Some(text.into()),
             Ok(Message::Close(_)) => return None,
-            // Pings are answered by the library.
+            // tungstenite responds to pings itself.
             Ok(_) => {}
             Err(error) => {
-                tracing::debug!(%error, "a WebSocket connection broke");
+                tracing::debug!(%error, "failed to read from WebSocket connection");
                 return None;
             }
         }
@@ -177,18 +177,18 @@ async fn next(input: &mut (impl Stream<Item = Result<Message, tungstenite::Error
 async fn write<S: AsyncRead + AsyncWrite + Unpin>(
     mut output: SplitSink<Socket<S>, Message>,
     framing: Framing,
-    mut parcels: mpsc::Receiver<Parcel>,
-    mut life_signs: mpsc::Receiver<()>,
+    mut chunks: mpsc::Receiver<Chunk>,
+    mut keepalives: mpsc::Receiver<()>,
 ) {
     loop {
         let message = tokio::select! {
             biased;
-            Some(()) = life_signs.recv() => Message::Pong(Bytes::new()),
-            parcel = parcels.recv() => match parcel {
-                // Only clients say that a channel has ended; this side ends them all at once.
-                Some(Parcel { last: true, .. }) => continue,
-                Some(Parcel { stream, bytes, .. }) => {
-                    framing.write(u8::try_from(stream).expect("channels are numbered by a byte"), &bytes)
+            Some(()) = keepalives.recv() => Message::Pong(Bytes::new()),
+            chunk = chunks.recv() => match chunk {
+                // Only clients close individual channels; the server closes them all with the connection.
+                Some(Chunk { last: true, .. }) => continue,
+                Some(Chunk { stream, bytes, .. }) => {
+                    framing.write(u8::try_from(stream).expect("channel numbers fit in a byte"), &bytes)
                 }
                 None => break,
             },
@@ -197,50 +197,50 @@ async fn write<S: AsyncRead + AsyncWrite + Unpin>(
             return;
         }
     }
-    say_goodbye(&mut output).await;
+    send_close(&mut output).await;
 }
 
-async fn say_goodbye(output: &mut (impl Sink<Message> + Unpin)) {
-    let done = CloseFrame { code: CloseCode::Normal, reason: "".into() };
-    // Whoever is gone does not hear it.
-    let _ = output.send(Message::Close(Some(done))).await;
+async fn send_close(output: &mut (impl Sink<Message> + Unpin)) {
+    let frame = CloseFrame { code: CloseCode::Normal, reason: "".into() };
+    // An error only means that the peer has disconnected.
+    let _ = output.send(Message::Close(Some(frame))).await;
 }
 
-/// Carries the bytes of `inner` in messages over a WebSocket connection, until one of them ends.
-pub async fn tunnel<S, I>(connection: S, inner: I) -> Link
+/// Tunnels the bytes of `inner` through binary WebSocket messages until either connection closes.
+pub async fn tunnel<S, I>(connection: S, inner: I) -> ConnectionTask
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     I: AsyncRead + AsyncWrite + Send + 'static,
 {
     let (mut output, mut input): (SplitSink<_, _>, SplitStream<_>) = open(connection).await.split();
     let (mut from, mut to) = tokio::io::split(inner);
-    let inwards = async move {
+    let upstream = async move {
         while let Some(bytes) = next(&mut input).await
             && to.write_all(&bytes).await.is_ok()
         {}
     };
-    let outwards = async move {
+    let downstream = async move {
         let mut buffer = BytesMut::new();
         loop {
-            buffer.reserve(PIECE_BYTES_MAX);
+            buffer.reserve(CHUNK_BYTES_MAX);
             match from.read_buf(&mut buffer).await {
                 Ok(length) if length > 0 => {}
-                _ended => break,
+                _closed => break,
             }
             if output.send(Message::Binary(buffer.split().freeze())).await.is_err() {
                 return;
             }
         }
-        say_goodbye(&mut output).await;
+        send_close(&mut output).await;
     };
-    Link::new(CancellationToken::new(), inwards, outwards)
+    ConnectionTask::new(CancellationToken::new(), upstream, downstream)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// A client at the other end of `connection`.
+    /// Wraps `connection` as a WebSocket client.
     async fn client<S: AsyncRead + AsyncWrite + Unpin>(connection: S) -> Socket<S> {
         WebSocketStream::from_raw_socket(connection, Role::Client, None).await
     }
@@ -250,78 +250,78 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn channels_are_told_apart_and_ended_one_by_one() {
+    async fn channels_are_demultiplexed_and_closed_individually() {
         let (near, far) = tokio::io::duplex(1000);
-        let (mut channels, link) = Channels::new(far, &[0, 4], V5).await;
+        let (mut channels, connection_task) = Channels::new(far, &[0, 4], V5).await;
         let mut client = client(near).await;
-        let mut stdin = channels.take(0).expect("it is readable");
+        let mut stdin = channels.take(0).expect("readable channel");
         assert!(channels.take(0).is_none() && channels.take(1).is_none());
         for message in [b"\0one".as_slice(), b"\x09nobody's", b"", b"\0", b"\x04size", b"\0 two", b"\xff\0", b"\0late"]
         {
             client.send(binary(message)).await.expect("sent");
         }
-        let mut said = String::new();
-        stdin.read_to_string(&mut said).await.expect("said");
-        assert_eq!(said, "one two");
+        let mut payload = String::new();
+        stdin.read_to_string(&mut payload).await.expect("read");
+        assert_eq!(payload, "one two");
         let mut size = [0; 4];
-        channels.take(4).expect("it is readable").read_exact(&mut size).await.expect("said");
+        channels.take(4).expect("readable channel").read_exact(&mut size).await.expect("read");
         assert_eq!(&size, b"size");
 
         let mut stdout = channels.outgoing(1);
         drop(channels);
-        stdout.write_all(b"answer").await.expect("written");
+        stdout.write_all(b"reply").await.expect("written");
         stdout.shutdown().await.expect("ended");
         drop(stdout);
-        assert_eq!(client.next().await.expect("a message").expect("whole"), binary(b"\x01answer"));
-        let goodbye = client.next().await.expect("a message").expect("whole");
-        assert!(matches!(goodbye, Message::Close(Some(CloseFrame { code: CloseCode::Normal, .. }))), "{goodbye:?}");
+        assert_eq!(client.next().await.expect("a message").expect("valid message"), binary(b"\x01reply"));
+        let close = client.next().await.expect("a message").expect("valid message");
+        assert!(matches!(close, Message::Close(Some(CloseFrame { code: CloseCode::Normal, .. }))), "{close:?}");
         drop(client);
-        link.ended().await;
+        connection_task.closed().await;
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_client_whose_input_is_not_read_hears_that_this_side_lives() {
+    async fn server_sends_pongs_while_input_is_backed_up() {
         let (near, far) = tokio::io::duplex(1 << 20);
-        let (_channels, _link) = Channels::new(far, &[0], V5).await;
+        let (_channels, _task) = Channels::new(far, &[0], V5).await;
         let mut client = client(near).await;
         for _ in 0..20 {
             client.send(binary(b"\0x")).await.expect("sent");
         }
         for _ in 0..3 {
-            let sign = tokio::time::timeout(2 * LIFE_SIGN_EVERY, client.next()).await.expect("in time");
-            assert!(matches!(sign, Some(Ok(Message::Pong(_)))), "{sign:?}");
+            let message = tokio::time::timeout(2 * KEEPALIVE_INTERVAL, client.next()).await.expect("in time");
+            assert!(matches!(message, Some(Ok(Message::Pong(_)))), "{message:?}");
         }
     }
 
     #[tokio::test]
-    async fn who_takes_nothing_but_text_is_spoken_to_in_base64() {
+    async fn base64_subprotocol_uses_text_messages() {
         let (near, far) = tokio::io::duplex(1000);
-        let (mut channels, _link) = Channels::new(far, &[0], "base64.channel.k8s.io").await;
+        let (mut channels, _task) = Channels::new(far, &[0], "base64.channel.k8s.io").await;
         let mut client = client(near).await;
         for message in ["0not base64", "0aGVsbG8="] {
             client.send(Message::text(message)).await.expect("sent");
         }
-        let mut said = [0; 5];
-        channels.take(0).expect("it is readable").read_exact(&mut said).await.expect("said");
-        assert_eq!(&said, b"hello");
+        let mut payload = [0; 5];
+        channels.take(0).expect("readable channel").read_exact(&mut payload).await.expect("read");
+        assert_eq!(&payload, b"hello");
         channels.outgoing(1).write_all(b"hello").await.expect("written");
-        assert_eq!(client.next().await.expect("a message").expect("whole"), Message::text("1aGVsbG8="));
+        assert_eq!(client.next().await.expect("a message").expect("valid message"), Message::text("1aGVsbG8="));
     }
 
     #[tokio::test]
-    async fn a_tunnel_carries_bytes_both_ways_until_one_side_ends() {
+    async fn tunnel_relays_both_directions_until_one_side_closes() {
         let ((near, far), (mut inner, end)) = (tokio::io::duplex(1000), tokio::io::duplex(1000));
-        let link = tunnel(far, end).await;
+        let connection_task = tunnel(far, end).await;
         let mut client = client(near).await;
-        client.send(binary(b"question")).await.expect("sent");
-        let mut question = [0; 8];
-        inner.read_exact(&mut question).await.expect("read");
-        assert_eq!(&question, b"question");
-        inner.write_all(b"answer").await.expect("written");
-        assert_eq!(client.next().await.expect("a message").expect("whole"), binary(b"answer"));
+        client.send(binary(b"incoming")).await.expect("sent");
+        let mut received = [0; 8];
+        inner.read_exact(&mut received).await.expect("read");
+        assert_eq!(&received, b"incoming");
+        inner.write_all(b"reply").await.expect("written");
+        assert_eq!(client.next().await.expect("a message").expect("valid message"), binary(b"reply"));
         drop(inner);
         assert!(matches!(client.next().await, Some(Ok(Message::Close(_)))));
         drop(client);
-        link.ended().await;
+        connection_task.closed().await;
     }
 }

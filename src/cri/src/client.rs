@@ -1,4 +1,4 @@
-//! The kubelet's side of the CRI socket.
+//! The CRI client, used by the kubelet.
 
 use std::{
     io,
@@ -11,22 +11,22 @@ use tonic::transport::{Channel, Endpoint, Uri};
 
 use crate::v1::{image_service_client::ImageServiceClient, runtime_service_client::RuntimeServiceClient};
 
-/// A list of ten thousand containers with their annotations is tens of megabytes.
+/// Listing ten thousand containers with their annotations takes tens of megabytes.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
 
-/// Both CRI services of one runtime. Cloning is cheap, and all clones share one connection.
+/// Clients for both CRI services of one runtime. Cloning is cheap, and all clones share one connection.
 #[derive(Debug, Clone)]
 pub struct Clients {
-    /// Sandboxes and containers.
+    /// The `RuntimeService`: sandboxes and containers.
     pub runtime: RuntimeServiceClient<Channel>,
-    /// Images.
+    /// The `ImageService`.
     pub images: ImageServiceClient<Channel>,
 }
 
-/// Clients of the runtime that listens at `path`.
+/// Creates clients for the runtime socket at `path`.
 ///
-/// The connection is made with the first call and made again when it breaks, so that a restarted runtime is found
-/// without anyone noticing but the calls that were under way.
+/// The channel connects on the first call and reconnects after a failure, so a runtime restart only fails the calls in
+/// flight.
 pub fn connect(path: impl Into<PathBuf>) -> Clients {
     let path = path.into();
     // The address is never resolved: the connector below ignores it.
@@ -43,7 +43,7 @@ pub fn connect(path: impl Into<PathBuf>) -> Clients {
     Clients { runtime, images }
 }
 
-/// Whether something accepts connections at `path`.
+/// Whether a process accepts connections at `path`.
 pub async fn is_listening(path: &Path) -> bool {
     UnixStream::connect(path).await.is_ok()
 }

@@ -1,14 +1,13 @@
-//! Standard output and error as a CRI log.
+//! Writes a container's stdout and stderr in the CRI log format.
 //!
 //! ```text
-//! 2026-11-24T02:00:00.000000000Z stdout F a whole line
-//! 2026-11-24T02:00:00.000000000Z stderr P a part of a line that is long, or that never ended
+//! 2026-11-24T02:00:00.000000000Z stdout F a full line
+//! 2026-11-24T02:00:00.000000000Z stderr P a partial line: too long, or unterminated
 //! ```
 //!
-//! What a container writes in one go becomes one write to the file, which the kernel keeps: no thread or channel stands
-//! between them. The file may be moved away at any time; [`CriLog::reopen`] then makes a new one at the old path, and a
-//! line begun before goes on in it. A log that cannot be written (a full disk) loses lines, counts them, and never stops
-//! the container.
+//! Each write by the container becomes one write to the file, with no thread or channel in between. The file may be
+//! rotated at any time: [`CriLog::reopen`] creates a new file at the same path, and a line in progress continues there.
+//! If the log cannot be written (a full disk), lines are dropped and counted, and the container keeps running.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -20,12 +19,12 @@ use std::{
 use component_base::SharedClock;
 use parking_lot::Mutex;
 
-/// Longer lines are written in parts, as containerd does it.
+/// Longer lines are split into partial (`P`) entries, as in containerd.
 const LINE_BYTES_MAX: usize = 16 * 1024;
-/// What is usually written in one go at most.
+/// The usual upper bound on the size of one write.
 pub const WRITE_BYTES_MAX: usize = 64 * 1024;
 
-/// Which of the two.
+/// The output stream that a log entry came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stream {
     /// Standard output.
@@ -49,31 +48,31 @@ pub struct CriLog {
     clock: SharedClock,
     path: Option<PathBuf>,
     inner: Mutex<Inner>,
-    lost: AtomicU64,
+    dropped_writes: AtomicU64,
 }
 
 #[derive(Debug, Default)]
 struct Inner {
     file: Option<File>,
-    begun: [Vec<u8>; 2],
+    partial: [Vec<u8>; 2],
     out: Vec<u8>,
 }
 
 impl CriLog {
-    /// Opens the log at `path`, after what is there; without a path everything written is dropped.
+    /// Opens the log at `path` for appending. With no path, all output is discarded.
     ///
     /// # Errors
-    /// When the file or its folder cannot be made.
+    /// Fails if the file or its directory cannot be created.
     pub fn open(path: Option<&Path>, clock: SharedClock) -> io::Result<Self> {
         let file = path.map(open_append).transpose()?;
         let inner = Mutex::new(Inner { file, ..Inner::default() });
-        Ok(Self { clock, path: path.map(Path::to_owned), inner, lost: AtomicU64::new(0) })
+        Ok(Self { clock, path: path.map(Path::to_owned), inner, dropped_writes: AtomicU64::new(0) })
     }
 
-    /// Goes on in a new file at the same path.
+    /// Reopens the path after a log rotation.
     ///
     /// # Errors
-    /// When it cannot be made; the old file is then kept.
+    /// Fails if the new file cannot be created, in which case the old one stays in use.
     pub fn reopen(&self) -> io::Result<()> {
         if let Some(path) = &self.path {
             let file = open_append(path)?;
@@ -82,56 +81,56 @@ impl CriLog {
         Ok(())
     }
 
-    /// Writes what a container wrote.
+    /// Appends container output. An unterminated line is buffered until its newline arrives.
     pub fn write(&self, stream: Stream, bytes: &[u8]) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
         if inner.file.is_none() {
             return;
         }
-        let stamp = self.clock.now().strftime("%Y-%m-%dT%H:%M:%S%.9fZ").to_string();
+        let timestamp = self.clock.now().strftime("%Y-%m-%dT%H:%M:%S%.9fZ").to_string();
         inner.out.clear();
-        let begun = &mut inner.begun[stream as usize];
-        for piece in bytes.split_inclusive(|byte| *byte == b'\n') {
-            let (text, ended) = match piece.strip_suffix(b"\n") {
+        let partial = &mut inner.partial[stream as usize];
+        for line in bytes.split_inclusive(|byte| *byte == b'\n') {
+            let (text, terminated) = match line.strip_suffix(b"\n") {
                 Some(text) => (text, true),
-                None => (piece, false),
+                None => (line, false),
             };
             let mut text = text;
-            while begun.len() + text.len() > LINE_BYTES_MAX {
-                let (part, rest) = text.split_at(LINE_BYTES_MAX - begun.len());
-                begun.extend_from_slice(part);
-                push_line(&mut inner.out, &stamp, stream, 'P', begun);
-                begun.clear();
+            while partial.len() + text.len() > LINE_BYTES_MAX {
+                let (part, rest) = text.split_at(LINE_BYTES_MAX - partial.len());
+                partial.extend_from_slice(part);
+                push_line(&mut inner.out, &timestamp, stream, 'P', partial);
+                partial.clear();
                 text = rest;
             }
-            begun.extend_from_slice(text);
-            if ended {
-                push_line(&mut inner.out, &stamp, stream, 'F', begun);
-                begun.clear();
+            partial.extend_from_slice(text);
+            if terminated {
+                push_line(&mut inner.out, &timestamp, stream, 'F', partial);
+                partial.clear();
             }
         }
         self.flush(inner);
     }
 
-    /// Writes lines that were begun and never ended, as parts: who wrote them is gone.
+    /// Flushes unterminated lines as partial entries. Call it after the container has exited.
     pub fn finish(&self) {
         let mut inner = self.inner.lock();
         let inner = &mut *inner;
-        let stamp = self.clock.now().strftime("%Y-%m-%dT%H:%M:%S%.9fZ").to_string();
+        let timestamp = self.clock.now().strftime("%Y-%m-%dT%H:%M:%S%.9fZ").to_string();
         inner.out.clear();
         for stream in [Stream::Stdout, Stream::Stderr] {
-            let begun = std::mem::take(&mut inner.begun[stream as usize]);
-            if !begun.is_empty() {
-                push_line(&mut inner.out, &stamp, stream, 'P', &begun);
+            let partial = std::mem::take(&mut inner.partial[stream as usize]);
+            if !partial.is_empty() {
+                push_line(&mut inner.out, &timestamp, stream, 'P', &partial);
             }
         }
         self.flush(inner);
     }
 
-    /// How many writes were lost.
-    pub fn lost(&self) -> u64 {
-        self.lost.load(Ordering::Relaxed)
+    /// Returns the number of writes dropped because of I/O errors.
+    pub fn dropped_writes(&self) -> u64 {
+        self.dropped_writes.load(Ordering::Relaxed)
     }
 
     fn flush(&self, inner: &mut Inner) {
@@ -140,19 +139,19 @@ impl CriLog {
         }
         if let Some(file) = &mut inner.file
             && let Err(error) = file.write_all(&inner.out)
-            && self.lost.fetch_add(1, Ordering::Relaxed) == 0
+            && self.dropped_writes.fetch_add(1, Ordering::Relaxed) == 0
         {
-            tracing::warn!(path = ?self.path, %error, "a container's log cannot be written; its lines are lost");
+            tracing::warn!(path = ?self.path, %error, "failed to write container log; dropping lines");
         }
-        // A burst must not be kept for ever.
+        // Do not hold on to the memory of a burst.
         if inner.out.capacity() > 4 * WRITE_BYTES_MAX {
             inner.out = Vec::new();
         }
     }
 }
 
-fn push_line(out: &mut Vec<u8>, stamp: &str, stream: Stream, tag: char, text: &[u8]) {
-    out.extend_from_slice(stamp.as_bytes());
+fn push_line(out: &mut Vec<u8>, timestamp: &str, stream: Stream, tag: char, text: &[u8]) {
+    out.extend_from_slice(timestamp.as_bytes());
     out.push(b' ');
     out.extend_from_slice(stream.name().as_bytes());
     out.extend_from_slice(&[b' ', tag as u8, b' ']);
@@ -161,8 +160,8 @@ fn push_line(out: &mut Vec<u8>, stamp: &str, stream: Stream, tag: char, text: &[
 }
 
 fn open_append(path: &Path) -> io::Result<File> {
-    if let Some(folder) = path.parent() {
-        fs::create_dir_all(folder)?;
+    if let Some(dir) = path.parent() {
+        fs::create_dir_all(dir)?;
     }
     OpenOptions::new().create(true).append(true).open(path)
 }
@@ -175,22 +174,22 @@ mod tests {
 
     use super::*;
 
-    const STAMP: &str = "2026-11-24T02:00:00.120000000Z";
+    const TIMESTAMP: &str = "2026-11-24T02:00:00.120000000Z";
 
-    fn log(folder: &Path) -> (CriLog, PathBuf) {
-        let path = folder.join("pod/container/0.log");
-        let clock = ManualClock::new(STAMP.parse().expect("a timestamp"));
+    fn log(dir: &Path) -> (CriLog, PathBuf) {
+        let path = dir.join("pod/container/0.log");
+        let clock = ManualClock::new(TIMESTAMP.parse().expect("a timestamp"));
         (CriLog::open(Some(&path), Arc::new(clock)).expect("a log"), path)
     }
 
     fn read(path: &Path) -> String {
-        fs::read_to_string(path).expect("a log").replace(STAMP, "T")
+        fs::read_to_string(path).expect("a log").replace(TIMESTAMP, "T")
     }
 
     #[test]
     fn lines_are_tagged_and_streams_do_not_mix() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (log, path) = log(folder.path());
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, path) = log(dir.path());
         log.write(Stream::Stdout, b"one\ntw");
         log.write(Stream::Stderr, b"oops\n");
         log.write(Stream::Stdout, b"o\n\n");
@@ -198,9 +197,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_never_ended_is_a_part() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (log, path) = log(folder.path());
+    fn unterminated_line_is_flushed_as_partial() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, path) = log(dir.path());
         log.write(Stream::Stdout, b"no end");
         assert_eq!(read(&path), "");
         log.finish();
@@ -208,9 +207,9 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_is_written_in_parts_and_no_byte_is_lost() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (log, path) = log(folder.path());
+    fn long_line_is_split_without_losing_bytes() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, path) = log(dir.path());
         log.write(Stream::Stdout, &[b'a'; 10]);
         log.write(Stream::Stdout, &[b'x'; 2 * LINE_BYTES_MAX]);
         log.write(Stream::Stdout, b"\n");
@@ -222,9 +221,9 @@ mod tests {
     }
 
     #[test]
-    fn a_line_begun_before_a_rotation_ends_in_the_new_file() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (log, path) = log(folder.path());
+    fn line_in_progress_continues_after_rotation() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, path) = log(dir.path());
         log.write(Stream::Stdout, b"old\nbeg");
         fs::rename(&path, path.with_extension("1")).expect("rotated");
         log.reopen().expect("reopened");
@@ -234,20 +233,20 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_are_kept() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let (log, path) = log(folder.path());
+    fn non_utf8_bytes_are_preserved() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let (log, path) = log(dir.path());
         log.write(Stream::Stdout, &[0xff, 0, 0xfe, b'\n']);
         let bytes = fs::read(&path).expect("a log");
         assert!(bytes.ends_with(&[b'F', b' ', 0xff, 0, 0xfe, b'\n']));
     }
 
     #[test]
-    fn a_full_disk_loses_lines_and_not_the_container() {
+    fn full_disk_drops_and_counts_writes() {
         test_support::skip_unless!(Path::new("/dev/full").exists(), "requires /dev/full");
-        let clock = ManualClock::new(STAMP.parse().expect("a timestamp"));
+        let clock = ManualClock::new(TIMESTAMP.parse().expect("a timestamp"));
         let log = CriLog::open(Some(Path::new("/dev/full")), Arc::new(clock)).expect("a log");
         log.write(Stream::Stdout, b"lost\n");
-        assert_eq!(log.lost(), 1);
+        assert_eq!(log.dropped_writes(), 1);
     }
 }

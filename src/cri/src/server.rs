@@ -1,4 +1,4 @@
-//! The runtime's side of the CRI socket.
+//! The CRI server, used by the runtime.
 
 use std::{future::Future, os::unix::net::UnixListener as StdListener, path::Path};
 
@@ -13,36 +13,36 @@ use crate::v1::{
     runtime_service_server::{RuntimeService, RuntimeServiceServer},
 };
 
-/// As on the client's side: lists of ten thousand containers fit.
+/// Matches the client's limit, which fits a list of ten thousand containers.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
-/// A kubelet has a worker a pod, and all of them share one connection.
-const CALLS_AT_ONCE_MAX: u32 = 16_384;
+/// The kubelet runs one worker per Pod, and all of them share one connection.
+const CONCURRENT_CALLS_MAX: u32 = 16_384;
 
-/// Why the CRI socket is not served (any more).
+/// The reason the CRI server failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// The socket could not be opened.
     #[error(transparent)]
     Socket(#[from] SocketError),
-    /// The server ended.
-    #[error("serve CRI: {0}")]
+    /// The gRPC server failed.
+    #[error("failed to serve CRI: {0}")]
     Transport(#[from] tonic::transport::Error),
 }
 
-/// Opens the CRI socket at `path`, for its owner only. From now on connections queue.
+/// Creates an owner-only CRI socket at `path`. Connections queue until it is served.
 ///
 /// # Errors
-/// When another process answers there, or the operating system refuses.
+/// Fails if another process is listening on `path`, or the socket cannot be created.
 pub fn bind(path: &Path) -> Result<UnixListener, ServeError> {
     let listener = StdListener::from(unix::listen(path, SocketType::STREAM)?);
     let register = |source| SocketError::Io { action: "register", path: path.to_owned(), source };
     Ok(UnixListener::from_std(listener).map_err(register)?)
 }
 
-/// Serves both services at `path` until `stop` resolves and the calls under way have ended.
+/// Serves both services at `path` until `stop` resolves and the calls in flight have finished.
 ///
 /// # Errors
-/// When the socket cannot be opened or the server fails.
+/// Fails if the socket cannot be created or the server fails.
 pub async fn serve<R: RuntimeService, I: ImageService>(
     path: &Path,
     runtime: R,
@@ -52,10 +52,10 @@ pub async fn serve<R: RuntimeService, I: ImageService>(
     serve_on(bind(path)?, runtime, images, stop).await
 }
 
-/// As [`serve`], on a socket that is open already.
+/// Like [`serve`], on a socket from [`bind`].
 ///
 /// # Errors
-/// When the server fails.
+/// Fails if the gRPC server fails.
 pub async fn serve_on<R: RuntimeService, I: ImageService>(
     listener: UnixListener,
     runtime: R,
@@ -69,7 +69,7 @@ pub async fn serve_on<R: RuntimeService, I: ImageService>(
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     Server::builder()
-        .max_concurrent_streams(CALLS_AT_ONCE_MAX)
+        .max_concurrent_streams(CONCURRENT_CALLS_MAX)
         .initial_stream_window_size(1 << 20)
         .initial_connection_window_size(8 << 20)
         .add_service(runtime)

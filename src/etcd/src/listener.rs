@@ -9,8 +9,8 @@ use hyper_util::{
     service::TowerToHyperService,
 };
 use net_utils::{
-    Gather, accept,
-    tls::{self, ServingError, Strangers},
+    CoalescingStream, accept,
+    tls::{self, ClientAuth, ServingError},
 };
 use rustls::{ServerConfig, server::ResolvesServerCert};
 use tokio::net::{TcpListener, TcpStream};
@@ -41,7 +41,7 @@ const PROTOCOLS: [&[u8]; 1] = [b"h2"];
 /// # Errors
 /// Fails if a certificate or the key is invalid.
 pub fn server_config(certificates: &str, key: &str, client_ca: &str) -> Result<Arc<ServerConfig>, ServingError> {
-    tls::server_config(certificates, key, client_ca, Strangers::StayOut, &PROTOCOLS)
+    tls::server_config(certificates, key, client_ca, ClientAuth::Required, &PROTOCOLS)
 }
 
 /// Like [`server_config`], but with a resolver for a serving certificate that is rotated at run time.
@@ -52,7 +52,7 @@ pub fn dynamic_server_config(
     resolver: Arc<dyn ResolvesServerCert>,
     client_ca: &str,
 ) -> Result<ServerConfig, ServingError> {
-    tls::serving(resolver, client_ca, Strangers::StayOut, &PROTOCOLS)
+    tls::server_config_with_resolver(resolver, client_ca, ClientAuth::Required, &PROTOCOLS)
 }
 
 /// Serves etcd's API on `listener` until `tasks` stop.
@@ -91,7 +91,8 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, routes: Routes, ta
     };
     let mut builder = auto::Builder::new(TokioExecutor::new()).http2_only();
     builder.http2().max_concurrent_streams(MAX_STREAMS);
-    let connection = builder.serve_connection(TokioIo::new(Gather::new(stream)), TowerToHyperService::new(routes));
+    let connection =
+        builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), TowerToHyperService::new(routes));
     tokio::pin!(connection);
     let result = tokio::select! {
         result = connection.as_mut() => result,

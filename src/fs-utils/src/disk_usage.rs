@@ -1,18 +1,18 @@
-//! What folders take of their disk.
+//! Recursive disk usage of a directory, like `du -x`.
 
 use std::{collections::HashSet, fs, ops::AddAssign, os::unix::fs::MetadataExt, path::Path};
 
 use serde::{Deserialize, Serialize};
 
-/// As a disk counts what it has given away.
+/// The unit of `st_blocks`.
 const BLOCK_BYTES: u64 = 512;
 
-/// A part of a disk.
+/// Space and inodes used on a filesystem.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskUsage {
-    /// In whole blocks.
+    /// Allocated bytes, in whole blocks.
     pub bytes: u64,
-    /// Files and folders.
+    /// Number of files and directories.
     pub inodes: u64,
 }
 
@@ -24,23 +24,26 @@ impl AddAssign for DiskUsage {
 }
 
 impl DiskUsage {
-    /// What is below `folder` on its disk; a file of many names counts once. What goes meanwhile does not count. Waits for the disk.
-    pub fn below(folder: &Path) -> Self {
-        let device = fs::metadata(folder).map(|data| data.dev()).ok();
-        let (mut usage, mut shared, mut folders) = (Self::default(), HashSet::new(), vec![folder.to_owned()]);
-        while let Some(folder) = folders.pop() {
-            // Links are not followed.
-            let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-            for (entry, data) in entries.filter_map(|entry| entry.metadata().ok().map(|data| (entry, data))) {
-                if Some(data.dev()) != device {
+    /// Measures everything under `dir` that is on the same filesystem, excluding `dir` itself.
+    ///
+    /// Hard-linked files count once, and entries that disappear during the walk are skipped. Blocks on disk I/O.
+    pub fn measure(dir: &Path) -> Self {
+        let device = fs::metadata(dir).map(|metadata| metadata.dev()).ok();
+        let (mut usage, mut hard_links, mut pending) = (Self::default(), HashSet::new(), vec![dir.to_owned()]);
+        while let Some(dir) = pending.pop() {
+            // Symlinks are not followed.
+            let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+            for (entry, metadata) in entries.filter_map(|entry| entry.metadata().ok().map(|metadata| (entry, metadata)))
+            {
+                if Some(metadata.dev()) != device {
                     continue;
                 }
-                if data.is_dir() {
-                    folders.push(entry.path());
-                } else if data.nlink() > 1 && !shared.insert(data.ino()) {
+                if metadata.is_dir() {
+                    pending.push(entry.path());
+                } else if metadata.nlink() > 1 && !hard_links.insert(metadata.ino()) {
                     continue;
                 }
-                usage += Self { bytes: data.blocks().saturating_mul(BLOCK_BYTES), inodes: 1 };
+                usage += Self { bytes: metadata.blocks().saturating_mul(BLOCK_BYTES), inodes: 1 };
             }
         }
         usage
@@ -54,16 +57,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_counts_once_and_only_where_it_is() {
-        let folder = tempfile::tempdir().unwrap();
-        let counted = folder.path().join("counted");
+    fn hard_links_count_once_and_symlinks_are_not_followed() {
+        let dir = tempfile::tempdir().unwrap();
+        let counted = dir.path().join("counted");
         fs::create_dir_all(counted.join("inner")).unwrap();
-        fs::write(folder.path().join("elsewhere"), vec![1; 2 << 20]).unwrap();
-        symlink(folder.path(), counted.join("link")).unwrap();
+        fs::write(dir.path().join("elsewhere"), vec![1; 2 << 20]).unwrap();
+        symlink(dir.path(), counted.join("link")).unwrap();
         fs::write(counted.join("inner/file"), vec![1; 600 << 10]).unwrap();
         fs::hard_link(counted.join("inner/file"), counted.join("again")).unwrap();
-        let usage = DiskUsage::below(&counted);
-        assert_eq!(usage.inodes, 3, "the folder, the link and the file");
+        let usage = DiskUsage::measure(&counted);
+        assert_eq!(usage.inodes, 3, "the directory, the symlink and the file");
         assert!((600 << 10..1 << 20).contains(&usage.bytes), "{usage:?}");
     }
 }

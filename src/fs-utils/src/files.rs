@@ -1,4 +1,4 @@
-//! Files and folders that are their owner's alone, and whole or not there.
+//! Owner-only files and directories, created atomically and durably.
 
 use std::{
     fs, io,
@@ -6,56 +6,57 @@ use std::{
     path::Path,
 };
 
-/// Makes a folder, and those above it, that only its owner may enter; one that is there stays as it is. Its name outlives a
-/// loss of power, and with it what is written into it.
+/// Creates a directory and its missing parents with mode 0700. Existing directories keep their mode.
+///
+/// The directory entry is fsynced, so files written into the directory can survive a power loss.
 ///
 /// # Errors
-/// When the disk refuses.
-pub fn make_private_folder(path: &Path) -> io::Result<()> {
+/// Fails if the directory cannot be created or its parent cannot be synced.
+pub fn create_private_dir(path: &Path) -> io::Result<()> {
     if !path.is_dir() {
         if let Some(parent) = path.parent().filter(|parent| *parent != Path::new("")) {
-            make_private_folder(parent)?;
+            create_private_dir(parent)?;
         }
         match fs::DirBuilder::new().mode(0o700).create(path) {
-            // Somebody else may make it at the same time.
+            // Another process may have created it concurrently.
             Err(error) if !path.is_dir() => return Err(error),
             _ => {}
         }
     }
-    // Also of one that is there: whoever made it may have been killed before this.
-    match sync_folder_of(path) {
-        // A folder that may not be read is not ours, and has been there for long.
+    // Sync even if it already existed: its creator may have been killed before syncing.
+    match sync_parent(path) {
+        // An unreadable parent belongs to another user, so the entry is not a recent one of ours.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         synced => synced,
     }
 }
 
-/// Makes the name of a file or folder durable.
-fn sync_folder_of(path: &Path) -> io::Result<()> {
+/// Fsyncs the parent directory, which makes the directory entry of `path` durable.
+fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
-        Some(folder) if folder != Path::new("") => fs::File::open(folder)?.sync_all(),
+        Some(dir) if dir != Path::new("") => fs::File::open(dir)?.sync_all(),
         Some(_) => fs::File::open(".")?.sync_all(),
-        // The root has no name.
+        // The root has no parent.
         None => Ok(()),
     }
 }
 
-/// Writes a file of mode 0600: whole or not at all, also when the machine loses power.
+/// Atomically replaces `path` with a file of mode 0600. A power loss leaves either the old or the new content.
 ///
 /// # Errors
-/// When the disk refuses.
+/// Fails if the file cannot be written, synced or renamed.
 pub fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let staged = path.with_extension("coracle-new");
-    // A staged file that an earlier crash left may have any mode.
-    match fs::remove_file(&staged) {
+    let temp = path.with_extension("coracle-new");
+    // A temporary file left by an earlier crash may have any mode.
+    match fs::remove_file(&temp) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&staged)?;
+    let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp)?;
     io::Write::write_all(&mut file, bytes)?;
     file.sync_all()?;
-    fs::rename(&staged, path)?;
-    sync_folder_of(path)
+    fs::rename(&temp, path)?;
+    sync_parent(path)
 }
 
 #[cfg(test)]
@@ -65,19 +66,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_its_owners_alone_whatever_was_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let private = folder.path().join("a/b");
-        make_private_folder(&private).unwrap();
-        make_private_folder(&private).unwrap();
-        let (file, staged) = (private.join("key.pem"), private.join("key.coracle-new"));
-        for (path, text) in [(&file, "old"), (&staged, "left by a crash")] {
+    fn write_private_sets_owner_only_mode_over_existing_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let private = dir.path().join("a/b");
+        create_private_dir(&private).unwrap();
+        create_private_dir(&private).unwrap();
+        let (file, temp) = (private.join("key.pem"), private.join("key.coracle-new"));
+        for (path, text) in [(&file, "old"), (&temp, "left by a crash")] {
             fs::write(path, text).unwrap();
             fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
         }
         write_private(&file, b"new").unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "new");
-        assert!(!staged.exists());
+        assert!(!temp.exists());
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&file), mode(&private)), (0o600, 0o700));
     }

@@ -1,6 +1,7 @@
-//! A file by which one process at a time has a folder, and in which people read which one that is.
+//! A locked PID file that gives one process exclusive use of a directory.
 //!
-//! The lock is the kernel's (`flock`), so it goes with the process however that ends; the pid is only there to be named.
+//! The lock is an `flock`, so the kernel releases it however the process exits. The PID is only for error messages and
+//! operators.
 
 use std::{
     fmt,
@@ -9,51 +10,53 @@ use std::{
     path::Path,
 };
 
-/// A pid file that this process holds until the value is dropped.
+/// A PID file that stays locked until it is dropped.
 #[derive(Debug)]
 pub struct PidFile(File);
 
-/// Why a pid file cannot be had.
+/// The reason a PID file could not be acquired.
 #[derive(Debug, thiserror::Error)]
 pub enum PidFileError {
-    /// Somebody else has it.
-    #[error("it is held by {0}")]
-    Held(Holder),
-    /// The file system refused.
+    /// Another process holds the lock.
+    #[error("locked by {0}")]
+    Locked(Holder),
+    /// The file could not be opened, locked or written.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// Who holds a pid file, for messages: "process 7", or "another process" where it has not written that down.
+/// The holder of a lock. Displays as "process 7", or "another process" if the file contains no PID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Holder(Option<u32>);
 
 impl PidFile {
-    /// Takes the file at `path`, and makes it where there is none.
+    /// Locks the file at `path`, creating it if necessary, and writes this process's PID to it.
     ///
     /// # Errors
-    /// When somebody holds it, or the file system refuses. A disk that has no room for the pid is no reason.
-    pub fn take(path: &Path) -> Result<Self, PidFileError> {
+    /// Fails if the file is already locked, or on an I/O error. Failing to write the PID to a full disk is not an
+    /// error.
+    pub fn acquire(path: &Path) -> Result<Self, PidFileError> {
         let mut file = File::options().read(true).write(true).create(true).truncate(false).open(path)?;
         match file.try_lock() {
             Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(PidFileError::Held(Holder::of(&mut file))),
+            Err(TryLockError::WouldBlock) => return Err(PidFileError::Locked(Holder::read_from(&mut file))),
             Err(TryLockError::Error(error)) => return Err(error.into()),
         }
-        let mut held = Self(file);
-        match held.sign() {
+        let mut pid_file = Self(file);
+        match pid_file.write_pid() {
             Err(error) if error.kind() != io::ErrorKind::StorageFull => Err(error.into()),
-            _ => Ok(held),
+            _ => Ok(pid_file),
         }
     }
 
-    /// Whether somebody holds the file at `path` now.
-    pub fn is_held(path: &Path) -> bool {
+    /// Whether any process currently holds the lock on `path`.
+    pub fn is_locked(path: &Path) -> bool {
         File::open(path).map(Self).is_ok_and(|file| file.0.try_lock_shared().is_err())
     }
 
-    /// Over the pid before, and cut only then: a file that is emptied gives up its block, and on a full disk gets no other.
-    fn sign(&mut self) -> io::Result<()> {
+    /// Overwrites the old PID before truncating. Emptying the file first would free its block, which a full disk would
+    /// not give back.
+    fn write_pid(&mut self) -> io::Result<()> {
         let line = format!("{}\n", std::process::id());
         self.0.write_all(line.as_bytes())?;
         self.0.set_len(line.len() as u64)
@@ -61,16 +64,16 @@ impl PidFile {
 }
 
 impl Drop for PidFile {
-    /// Closing is not enough: a child that any thread is starting has a copy of the descriptor until it runs its program, and
-    /// the lock would stay with that.
+    /// Unlocks explicitly. A child that another thread has forked shares the descriptor until it execs, and would keep
+    /// the lock after a mere close.
     fn drop(&mut self) {
-        // If it fails, the lock goes with the last descriptor.
+        // If this fails, the lock is released when the last descriptor closes.
         let _ = self.0.unlock();
     }
 }
 
 impl Holder {
-    fn of(file: &mut File) -> Self {
+    fn read_from(file: &mut File) -> Self {
         let mut text = String::new();
         Self(file.read_to_string(&mut text).ok().and_then(|_| text.trim().parse().ok()))
     }
@@ -91,31 +94,31 @@ mod tests {
 
     use super::*;
 
-    fn refusal(path: &Path) -> String {
-        PidFile::take(path).expect_err("it is held").to_string()
+    fn acquire_error(path: &Path) -> String {
+        PidFile::acquire(path).expect_err("already locked").to_string()
     }
 
     #[test]
-    fn who_comes_second_is_told_who_holds_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("pid");
-        assert!(!PidFile::is_held(&path));
+    fn second_acquire_reports_holder() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pid");
+        assert!(!PidFile::is_locked(&path));
         fs::write(&path, "a longer line than any pid, left by another\n").unwrap();
-        assert!(!PidFile::is_held(&path));
-        let _held = PidFile::take(&path).unwrap();
-        assert!(PidFile::is_held(&path));
-        assert_eq!(refusal(&path), format!("it is held by process {}", std::process::id()));
+        assert!(!PidFile::is_locked(&path));
+        let _lock = PidFile::acquire(&path).unwrap();
+        assert!(PidFile::is_locked(&path));
+        assert_eq!(acquire_error(&path), format!("locked by process {}", std::process::id()));
         fs::write(&path, "").unwrap();
-        assert_eq!(refusal(&path), "it is held by another process");
+        assert_eq!(acquire_error(&path), "locked by another process");
     }
 
     #[test]
-    fn it_is_free_when_it_is_dropped_though_a_child_has_its_descriptor() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("pid");
-        let held = PidFile::take(&path).unwrap();
-        let _as_a_child_has_it = held.0.try_clone().unwrap();
-        drop(held);
-        PidFile::take(&path).unwrap();
+    fn drop_unlocks_despite_inherited_descriptor() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("pid");
+        let pid_file = PidFile::acquire(&path).unwrap();
+        let _inherited = pid_file.0.try_clone().unwrap();
+        drop(pid_file);
+        PidFile::acquire(&path).unwrap();
     }
 }

@@ -8,7 +8,7 @@ use std::{
     thread,
 };
 
-use mount_utils::trees::Tree;
+use mount_utils::detached::DetachedMount;
 use nix::{
     errno::Errno,
     mount::{MsFlags, mount},
@@ -54,18 +54,18 @@ pub fn mount_idmapped(
         unshare(CloneFlags::CLONE_NEWNS)?;
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)?;
         for layer in layers {
-            let tree = Tree::at(layer)?;
-            tree.owned_by(users)?;
-            tree.put(layer)?;
+            let tree = DetachedMount::open(layer)?;
+            tree.set_idmap(users)?;
+            tree.attach(layer)?;
         }
         work()?;
-        Tree::at(target)
+        DetachedMount::open(target)
     };
     let tree = thread::scope(|scope| {
         let worker = thread::Builder::new().name("layers".to_owned()).spawn_scoped(scope, mount_in_new_namespace)?;
         worker.join().unwrap_or_else(|panic| resume_unwind(panic))
     })?;
-    tree.put(target)?;
+    tree.attach(target)?;
     Ok(mount(None::<&str>, target, None::<&str>, MsFlags::MS_PRIVATE, None::<&str>)?)
 }
 

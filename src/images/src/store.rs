@@ -249,7 +249,7 @@ impl Store {
         for entry in fs::read_dir(&self.config.root).into_iter().flatten().flatten() {
             // Layers are large and immutable, so their recorded usage is used instead of a walk.
             if entry.file_name() != "layers" {
-                usage += DiskUsage::below(&entry.path());
+                usage += DiskUsage::measure(&entry.path());
             }
         }
         let index = self.index.lock();

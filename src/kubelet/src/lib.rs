@@ -46,7 +46,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use component_base::Tasks;
-use net_utils::{CannotListen, listen};
+use net_utils::{ListenError, listen};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
@@ -89,7 +89,7 @@ pub enum KubeletError {
     },
     /// The kubelet API port could not be bound.
     #[error(transparent)]
-    Listen(#[from] CannotListen),
+    Listen(#[from] ListenError),
     /// An inotify instance could not be created.
     #[error("failed to initialize inotify: {0}")]
     Files(std::io::Error),

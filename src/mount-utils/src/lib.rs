@@ -1,5 +1,5 @@
 //! Linux mount helpers shared by the kubelet, the image store and the runtimes.
 
+pub mod detached;
 pub mod mounts;
-pub mod trees;
-pub mod volumes;
+pub mod subpath;

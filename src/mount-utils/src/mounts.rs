@@ -1,4 +1,4 @@
-//! What is mounted on this machine, and how it is taken away.
+//! Reading the mount table and unmounting recursively.
 
 use std::{
     ffi::OsString,
@@ -9,36 +9,37 @@ use std::{
 
 use rustix::{io::Errno, mount::UnmountFlags};
 
-/// One mount of this process's view.
+/// One entry of `/proc/self/mountinfo`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mounted {
-    /// Where.
-    pub place: PathBuf,
-    /// What kind of file system.
-    pub kind: String,
-    /// Whether mounts below it are seen in other places too, and theirs here.
+pub struct MountInfo {
+    /// The mount point, with octal escapes decoded.
+    pub mount_point: PathBuf,
+    /// The filesystem type, such as `tmpfs`.
+    pub fs_type: String,
+    /// Whether the mount has shared propagation.
     pub shared: bool,
 }
 
-/// Everything that is mounted, in the order in which it was.
+/// Lists the mounts of this process's mount namespace, in mount order.
 ///
 /// # Errors
-/// When `/proc` is not there.
-pub fn mounted() -> io::Result<Vec<Mounted>> {
-    // Paths are bytes.
+/// Fails if `/proc/self/mountinfo` cannot be read.
+pub fn mount_table() -> io::Result<Vec<MountInfo>> {
+    // Paths need not be UTF-8.
     let table = fs::read("/proc/self/mountinfo")?;
     Ok(table.split(|byte| *byte == b'\n').filter_map(parse).collect())
 }
 
-/// Takes away what is mounted at `folder` and below it, also where it is in use: whoever uses it keeps it.
+/// Lazily unmounts (`MNT_DETACH`) everything at or under `dir`. Busy mounts are detached too, and open files stay
+/// usable.
 ///
 /// # Errors
-/// When the system refuses.
-pub fn detach_below(folder: &Path) -> io::Result<()> {
-    let mounted = mounted()?;
-    for mount in mounted.iter().rev().filter(|mount| mount.place.starts_with(folder)) {
-        match rustix::mount::unmount(&mount.place, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
-            // It went with one above it.
+/// Fails if the mount table cannot be read or an unmount fails.
+pub fn unmount_under(dir: &Path) -> io::Result<()> {
+    let table = mount_table()?;
+    for mount in table.iter().rev().filter(|mount| mount.mount_point.starts_with(dir)) {
+        match rustix::mount::unmount(&mount.mount_point, UnmountFlags::DETACH | UnmountFlags::NOFOLLOW) {
+            // Already detached together with a parent mount.
             Ok(()) | Err(Errno::INVAL | Errno::NOENT) => {}
             Err(errno) => return Err(io::Error::from(errno)),
         }
@@ -46,17 +47,17 @@ pub fn detach_below(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether `path` is on a mount whose mounts are seen elsewhere too.
-pub fn is_shared(path: &Path, mounted: &[Mounted]) -> bool {
-    let covers = mounted.iter().filter(|mount| path.starts_with(&mount.place));
-    // Of two at the same place the later one is seen.
-    covers.max_by_key(|mount| mount.place.as_os_str().len()).is_some_and(|mount| mount.shared)
+/// Whether the mount that contains `path` has shared propagation.
+pub fn is_shared(path: &Path, table: &[MountInfo]) -> bool {
+    let containing = table.iter().filter(|mount| path.starts_with(&mount.mount_point));
+    // Of two mounts at the same mount point, the later one is visible.
+    containing.max_by_key(|mount| mount.mount_point.as_os_str().len()).is_some_and(|mount| mount.shared)
 }
 
-/// `36 35 98:0 /root /place options shared:1 - kind source options`
-fn parse(line: &[u8]) -> Option<Mounted> {
+/// Parses a line such as `36 35 98:0 /root /mount-point options shared:1 - fstype source options`.
+fn parse(line: &[u8]) -> Option<MountInfo> {
     let mut fields = line.split(|byte| *byte == b' ');
-    let place = fields.nth(4)?;
+    let mount_point = fields.nth(4)?;
     let mut shared = false;
     for field in fields.by_ref().skip(1) {
         if field == b"-" {
@@ -64,12 +65,12 @@ fn parse(line: &[u8]) -> Option<Mounted> {
         }
         shared |= field.starts_with(b"shared:");
     }
-    let kind = String::from_utf8_lossy(fields.next()?).into_owned();
-    Some(Mounted { place: OsString::from_vec(unescaped(place)).into(), kind, shared })
+    let fs_type = String::from_utf8_lossy(fields.next()?).into_owned();
+    Some(MountInfo { mount_point: OsString::from_vec(unescape(mount_point)).into(), fs_type, shared })
 }
 
-/// A space stands there as `\040`.
-fn unescaped(text: &[u8]) -> Vec<u8> {
+/// Decodes octal escapes, such as `\040` for a space.
+fn unescape(text: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(text.len());
     let mut rest = text;
     while let Some((first, after)) = rest.split_first() {
@@ -93,34 +94,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_read_with_their_escapes_and_propagation() {
+    fn mountinfo_escapes_and_propagation_are_parsed() {
         let line = br"36 35 98:0 /mnt1 /a\040b\134c rw,noatime master:1 shared:7 - ext3 /dev/root rw,errors=continue";
-        let found = parse(line).expect("a mount");
-        assert_eq!(found, Mounted { place: r"/a b\c".into(), kind: "ext3".to_owned(), shared: true });
+        let nested = parse(line).expect("valid line");
+        assert_eq!(nested, MountInfo { mount_point: r"/a b\c".into(), fs_type: "ext3".to_owned(), shared: true });
         let line = b"22 1 0:5 / / rw,relatime - overlay overlay rw,lowerdir=/x";
-        let root = parse(line).expect("a mount");
-        assert!(!root.shared && root.kind == "overlay");
+        let root = parse(line).expect("valid line");
+        assert!(!root.shared && root.fs_type == "overlay");
         assert_eq!(parse(b""), None);
-        let table = [root, found];
+        let table = [root, nested];
         assert!(is_shared(Path::new(r"/a b\c/d"), &table));
         assert!(!is_shared(Path::new("/a"), &table));
     }
 
     #[test]
-    fn what_is_mounted_below_goes_in_one_go() {
+    fn unmount_under_detaches_nested_and_busy_mounts() {
         test_support::require_root!();
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let [outer, inner] = ["a b", "a b/c"].map(|name| folder.path().join(name));
-        for place in [&outer, &inner] {
-            fs::create_dir(place).expect("a folder");
-            rustix::mount::mount("tmpfs", place, "tmpfs", rustix::mount::MountFlags::empty(), c"").expect("mounted");
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let [outer, inner] = ["a b", "a b/c"].map(|name| dir.path().join(name));
+        for mount_point in [&outer, &inner] {
+            fs::create_dir(mount_point).expect("create dir");
+            rustix::mount::mount("tmpfs", mount_point, "tmpfs", rustix::mount::MountFlags::empty(), c"")
+                .expect("mounted");
         }
-        let count =
-            || mounted().expect("a table").iter().filter(|mount| mount.place.starts_with(folder.path())).count();
+        let count = || {
+            mount_table()
+                .expect("read mount table")
+                .iter()
+                .filter(|mount| mount.mount_point.starts_with(dir.path()))
+                .count()
+        };
         assert_eq!(count(), 2);
-        let _in_use = fs::File::create(inner.join("file")).expect("a file");
-        detach_below(folder.path()).expect("detached");
+        let _in_use = fs::File::create(inner.join("file")).expect("create file");
+        unmount_under(dir.path()).expect("detached");
         assert_eq!(count(), 0);
-        detach_below(folder.path()).expect("nothing is there");
+        unmount_under(dir.path()).expect("no mounts left");
     }
 }

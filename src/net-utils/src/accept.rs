@@ -1,41 +1,41 @@
-//! Accepting connections.
+//! TCP accept loop with keepalive.
 
 use std::{net::SocketAddr, time::Duration};
 
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 
-/// How long to wait after a failure.
-const PAUSE: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept`.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A connection on which nothing is said is asked after so long whether the other side is still there, so that one whose
-/// machine is gone does not hold what it held for ever.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// How long one question waits for its answer; four are asked.
-const ANSWER_MAX: Duration = Duration::from_secs(15);
+/// Idle time before the first TCP keepalive probe. Without keepalive, a connection from a host that has vanished would
+/// hold its resources forever.
+const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
+/// Interval between keepalive probes. The connection is dropped after four unanswered probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Accepts for ever, and gives each connection, with where it comes from, to `entered`. Whoever stops drops the future.
-pub async fn accept(listener: TcpListener, mut entered: impl FnMut(TcpStream, SocketAddr)) {
+/// Accepts connections until the future is dropped, and calls `on_connection` with each one and its peer address.
+pub async fn accept(listener: TcpListener, mut on_connection: impl FnMut(TcpStream, SocketAddr)) {
     loop {
         match listener.accept().await {
             Ok((stream, from)) => {
-                if let Err(errno) = watch(&stream) {
-                    tracing::debug!(%errno, %from, "a connection is not asked whether it lives");
+                if let Err(errno) = enable_keepalive(&stream) {
+                    tracing::debug!(%errno, %from, "failed to enable TCP keepalive");
                 }
-                entered(stream, from);
+                on_connection(stream, from);
             }
             Err(error) => {
-                // Usually too many open files: wait for connections to end rather than spin.
-                tracing::warn!(%error, "a connection could not be accepted");
-                tokio::time::sleep(PAUSE).await;
+                // Usually too many open files: wait for connections to close instead of spinning.
+                tracing::warn!(%error, "failed to accept connection");
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
     }
 }
 
-fn watch(stream: &TcpStream) -> rustix::io::Result<()> {
-    sockopt::set_tcp_keepidle(stream, SILENCE_MAX)?;
-    sockopt::set_tcp_keepintvl(stream, ANSWER_MAX)?;
+fn enable_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_IDLE)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, 4)?;
     sockopt::set_socket_keepalive(stream, true)
 }

@@ -1,15 +1,15 @@
 //! Networking helpers shared by the servers and proxies: listeners, TCP and UDP relays, and TLS configuration.
 
 mod accept;
-mod datagrams;
-mod gather;
+mod coalesce;
 mod listen;
 mod relay;
 pub mod tls;
+mod udp;
 pub mod unix;
 
 pub use accept::accept;
-pub use datagrams::relay_datagrams;
-pub use gather::Gather;
-pub use listen::{CannotListen, listen};
+pub use coalesce::CoalescingStream;
+pub use listen::{ListenError, listen};
 pub use relay::relay;
+pub use udp::relay_datagrams;

@@ -1,4 +1,4 @@
-//! Listening where an option says.
+//! Binding a TCP listener, with errors that name the flag to change.
 
 use std::{
     io::{self, ErrorKind},
@@ -7,37 +7,39 @@ use std::{
 
 use tokio::net::TcpListener;
 
-/// An address at which nothing can be served.
+/// A listener could not be bound. The message suggests a fix.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot serve {what} at {address}: {source}: {}", advice(source, option))]
-pub struct CannotListen {
-    what: &'static str,
-    option: &'static str,
+#[error("failed to listen on {address} for {service}: {source}; {}", hint(source, flag))]
+pub struct ListenError {
+    service: &'static str,
+    flag: &'static str,
     address: SocketAddr,
     source: io::Error,
 }
 
-fn advice(error: &io::Error, option: &str) -> String {
+fn hint(error: &io::Error, flag: &str) -> String {
     match error.kind() {
-        ErrorKind::AddrInUse => format!("stop what uses it, or choose another with {option}"),
-        ErrorKind::AddrNotAvailable => format!("give an address of this machine with {option}"),
-        ErrorKind::PermissionDenied => format!("choose a port from 1024 on with {option}, or run it as root"),
-        _ => format!("choose another with {option}"),
+        ErrorKind::AddrInUse => format!("stop the process that uses it, or choose another address with {flag}"),
+        ErrorKind::AddrNotAvailable => format!("pass an address of this host with {flag}"),
+        ErrorKind::PermissionDenied => format!("choose a port of 1024 or above with {flag}, or run as root"),
+        _ => format!("choose another address with {flag}"),
     }
 }
 
-/// Listens at `address`, which `option` says, to serve `what`; and the address with its port, where port 0 took a free one.
+/// Binds `address` and returns the listener with its local address, which has the actual port if port 0 was requested.
+///
+/// `service` and `flag` only appear in the error: they name what is served and the flag that sets the address.
 ///
 /// # Errors
-/// When the address is not to be had, with what to do about it.
+/// Fails if the address cannot be bound.
 pub async fn listen(
     address: SocketAddr,
-    what: &'static str,
-    option: &'static str,
-) -> Result<(TcpListener, SocketAddr), CannotListen> {
+    service: &'static str,
+    flag: &'static str,
+) -> Result<(TcpListener, SocketAddr), ListenError> {
     let listener = TcpListener::bind(address).await;
-    let found = listener.and_then(|listener| listener.local_addr().map(|address| (listener, address)));
-    found.map_err(|source| CannotListen { what, option, address, source })
+    let bound = listener.and_then(|listener| listener.local_addr().map(|address| (listener, address)));
+    bound.map_err(|source| ListenError { service, flag, address, source })
 }
 
 #[cfg(test)]
@@ -45,13 +47,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn whoever_cannot_listen_is_told_where_why_and_what_to_do() {
+    async fn listen_error_names_address_cause_and_flag() {
         let (_taken, address) = listen(SocketAddr::from(([127, 0, 0, 1], 0)), "this", "--this").await.unwrap();
-        let refused = listen(address, "that", "--that").await.unwrap_err().to_string();
-        let begin = format!("cannot serve that at {address}: Address already in use");
-        assert!(refused.starts_with(&begin) && refused.ends_with("or choose another with --that"), "{refused}");
-        let elsewhere = SocketAddr::from(([192, 0, 2, 1], 0));
-        let refused = listen(elsewhere, "that", "--that").await.unwrap_err().to_string();
-        assert!(refused.ends_with("give an address of this machine with --that"), "{refused}");
+        let message = listen(address, "that", "--that").await.unwrap_err().to_string();
+        let prefix = format!("failed to listen on {address} for that: Address already in use");
+        assert!(
+            message.starts_with(&prefix) && message.ends_with("or choose another address with --that"),
+            "{message}"
+        );
+        let non_local = SocketAddr::from(([192, 0, 2, 1], 0));
+        let message = listen(non_local, "that", "--that").await.unwrap_err().to_string();
+        assert!(message.ends_with("pass an address of this host with --that"), "{message}");
     }
 }

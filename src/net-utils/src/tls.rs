@@ -1,5 +1,5 @@
-//! TLS: for servers, and to servers whose authority is not known beforehand, since nobody vouches for them or only the hash
-//! of the authority does.
+//! rustls configuration for servers, and for clients that do not have the server's CA certificate: they either skip
+//! verification or pin the CA's hash.
 
 use std::{
     io,
@@ -23,45 +23,44 @@ use rustls::{
 };
 use sha2::{Digest, Sha256};
 
-/// Certificates or a key with which nobody can serve.
+/// The reason a TLS server configuration could not be built.
 #[derive(Debug, thiserror::Error)]
 pub enum ServingError {
-    /// One that is no PEM.
+    /// An input is not valid PEM.
     #[error("the {what} is not valid PEM: {source}")]
     Pem {
-        /// Which.
+        /// The input that failed to parse.
         what: &'static str,
-        /// Why not.
+        /// The parse error.
         source: rustls::pki_types::pem::Error,
     },
-    /// Certificates and keys that do not go together.
-    #[error("the serving certificate cannot be used: {0}")]
+    /// rustls rejected a certificate or key, for example because they do not match.
+    #[error("invalid serving certificate: {0}")]
     Certificate(#[from] rustls::Error),
-    /// An authority for clients that cannot be used.
-    #[error("the client authority cannot be used: {0}")]
-    Authority(#[from] VerifierBuilderError),
+    /// No client verifier could be built from the client CA bundle.
+    #[error("invalid client CA: {0}")]
+    ClientCa(#[from] VerifierBuilderError),
 }
 
-/// Whether a client may come in that shows no certificate.
+/// The client certificate policy of a server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Strangers {
-    /// It proves itself otherwise, or is nobody. The same goes for who shows a certificate that is not good: only that it has
-    /// the key is proven, and whoever serves judges the certificate, as kube-apiserver does.
-    Enter,
-    /// Only who shows a certificate of the authority comes in.
-    StayOut,
+pub enum ClientAuth {
+    /// A certificate is optional, and the handshake only proves that the client has its key. The caller must verify the
+    /// certificate itself, as kube-apiserver does.
+    Optional,
+    /// The handshake fails unless the client presents a certificate signed by the client CA.
+    Required,
 }
 
-/// How a server identifies itself, whose client certificates it believes, and which protocols it speaks (ALPN). The first
-/// three are PEM; certificates may be a chain, and authorities several.
+/// Builds a server configuration from a PEM certificate chain, key and client CA bundle. `protocols` is the ALPN list.
 ///
 /// # Errors
-/// When one of the three cannot be used.
+/// Fails if the certificates, key or client CA are invalid.
 pub fn server_config(
     certificates: &str,
     key: &str,
-    client_authority: &str,
-    strangers: Strangers,
+    client_ca: &str,
+    client_auth: ClientAuth,
     protocols: &[&[u8]],
 ) -> Result<Arc<ServerConfig>, ServingError> {
     let pem = |what: &'static str| move |source| ServingError::Pem { what, source };
@@ -70,44 +69,45 @@ pub fn server_config(
         .map_err(pem("serving certificate"))?;
     let key = PrivateKeyDer::from_pem_slice(key.as_bytes()).map_err(pem("serving key"))?;
     let certified = CertifiedKey::from_der(chain, key, &ring::default_provider())?;
-    let config = serving(Arc::new(SingleCertAndKey::from(certified)), client_authority, strangers, protocols)?;
+    let config =
+        server_config_with_resolver(Arc::new(SingleCertAndKey::from(certified)), client_ca, client_auth, protocols)?;
     Ok(Arc::new(config))
 }
 
-/// The same for a server whose certificate changes while it runs.
+/// Like [`server_config`], for a certificate that is rotated at runtime.
 ///
 /// # Errors
-/// When the authority cannot be used.
-pub fn serving(
-    shown: Arc<dyn ResolvesServerCert>,
-    client_authority: &str,
-    strangers: Strangers,
+/// Fails if the client CA is invalid.
+pub fn server_config_with_resolver(
+    resolver: Arc<dyn ResolvesServerCert>,
+    client_ca: &str,
+    client_auth: ClientAuth,
     protocols: &[&[u8]],
 ) -> Result<ServerConfig, ServingError> {
     let pem = |what: &'static str| move |source| ServingError::Pem { what, source };
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(client_authority.as_bytes()) {
-        roots.add(certificate.map_err(pem("client authority"))?)?;
+    for certificate in CertificateDer::pem_slice_iter(client_ca.as_bytes()) {
+        roots.add(certificate.map_err(pem("client CA"))?)?;
     }
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
-    let verifier: Arc<dyn ClientCertVerifier> = match strangers {
-        Strangers::Enter => Arc::new(JudgedLater(verifier)),
-        Strangers::StayOut => verifier,
+    let verifier: Arc<dyn ClientCertVerifier> = match client_auth {
+        ClientAuth::Optional => Arc::new(DeferredVerifier(verifier)),
+        ClientAuth::Required => verifier,
     };
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(shown);
+        .with_cert_resolver(resolver);
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
     Ok(config)
 }
 
-/// Takes any certificate of whoever has its key, and none.
+/// Checks only the handshake signature of an optional client certificate, and leaves chain validation to the caller.
 #[derive(Debug)]
-struct JudgedLater(Arc<dyn ClientCertVerifier>);
+struct DeferredVerifier(Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for JudgedLater {
+impl ClientCertVerifier for DeferredVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }
@@ -148,26 +148,26 @@ impl ClientCertVerifier for JudgedLater {
     }
 }
 
-/// Takes any certificate: for what a pod serves, of which Kubernetes' probes and proxy ask no more. Signatures are checked,
-/// so that the other end at least has the key of what it shows.
-pub fn unverified() -> ClientConfig {
+/// Builds a client configuration that accepts any server certificate, as Kubernetes' probes and proxy do for Pods.
+/// Handshake signatures are still checked, so the peer must have the certificate's key.
+pub fn insecure_client_config() -> ClientConfig {
     ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .dangerous()
-        .with_custom_certificate_verifier(any_certificate())
+        .with_custom_certificate_verifier(insecure_verifier())
         .with_no_client_auth()
 }
 
-/// How [`unverified`] looks at certificates.
-pub fn any_certificate() -> Arc<dyn ServerCertVerifier> {
-    Arc::new(AnyCertificate(Arc::new(ring::default_provider())))
+/// Returns the verifier that [`insecure_client_config`] uses.
+pub fn insecure_verifier() -> Arc<dyn ServerCertVerifier> {
+    Arc::new(InsecureVerifier(Arc::new(ring::default_provider())))
 }
 
 #[derive(Debug)]
-struct AnyCertificate(Arc<CryptoProvider>);
+struct InsecureVerifier(Arc<CryptoProvider>);
 
-impl ServerCertVerifier for AnyCertificate {
+impl ServerCertVerifier for InsecureVerifier {
     fn verify_server_cert(
         &self,
         _end_entity: &CertificateDer<'_>,
@@ -202,55 +202,55 @@ impl ServerCertVerifier for AnyCertificate {
     }
 }
 
-/// The chain that a server shows has no certificate with the hash that was given beforehand.
+/// No CA certificate in the server's chain has the pinned hash.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the authority has the hash {wanted}, and what is shown has {shown}")]
-pub struct WrongAuthority {
-    /// The hash of the authority that was expected, hex.
-    pub wanted: String,
-    /// The hash of the last certificate that was shown, hex.
-    pub shown: String,
+#[error("expected a CA certificate with hash {expected}, but the server presented {presented}")]
+pub struct CaMismatch {
+    /// The pinned SHA-256, in hex.
+    pub expected: String,
+    /// The SHA-256 of the last certificate in the server's chain, in hex.
+    pub presented: String,
 }
 
-impl WrongAuthority {
-    /// What a handshake failed of, if it was that.
-    pub fn of(error: &io::Error) -> Option<&Self> {
+impl CaMismatch {
+    /// Extracts the mismatch from a handshake error, if that was the cause.
+    pub fn from_io_error(error: &io::Error) -> Option<&Self> {
         let tls = error.get_ref()?.downcast_ref::<rustls::Error>()?;
         let rustls::Error::InvalidCertificate(CertificateError::Other(reason)) = tls else { return None };
         reason.0.downcast_ref()
     }
 }
 
-/// The authority that a [`pinned`] configuration met.
+/// The verifier of a [`pinned_client_config`]. It records the CA certificate that matched the pin.
 #[derive(Debug)]
-pub struct Pinned {
+pub struct PinnedCaVerifier {
     hash: [u8; 32],
-    met: OnceLock<CertificateDer<'static>>,
+    matched: OnceLock<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
 }
 
-impl Pinned {
-    /// Its certificate, after a handshake that went well.
-    pub fn authority(&self) -> Option<&CertificateDer<'static>> {
-        self.met.get()
+impl PinnedCaVerifier {
+    /// Returns the CA certificate after a successful handshake.
+    pub fn ca_certificate(&self) -> Option<&CertificateDer<'static>> {
+        self.matched.get()
     }
 }
 
-/// Takes a server whose chain holds an authority with this SHA-256, and is in order below it. A server that does not send
-/// its root cannot be taken.
-pub fn pinned(hash: [u8; 32]) -> (ClientConfig, Arc<Pinned>) {
+/// Builds a client configuration that accepts a server whose chain includes a CA certificate with this SHA-256 and
+/// validates against that CA. A server that does not send its root certificate is rejected.
+pub fn pinned_client_config(hash: [u8; 32]) -> (ClientConfig, Arc<PinnedCaVerifier>) {
     let provider = Arc::new(ring::default_provider());
-    let pinned = Arc::new(Pinned { hash, met: OnceLock::new(), provider: provider.clone() });
+    let verifier = Arc::new(PinnedCaVerifier { hash, matched: OnceLock::new(), provider: provider.clone() });
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions")
         .dangerous()
-        .with_custom_certificate_verifier(pinned.clone())
+        .with_custom_certificate_verifier(verifier.clone())
         .with_no_client_auth();
-    (config, pinned)
+    (config, verifier)
 }
 
-impl ServerCertVerifier for Pinned {
+impl ServerCertVerifier for PinnedCaVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -260,18 +260,18 @@ impl ServerCertVerifier for Pinned {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let hash = |certificate: &CertificateDer<'_>| <[u8; 32]>::from(Sha256::digest(certificate));
-        let Some(authority) = intermediates.iter().find(|certificate| hash(certificate) == self.hash) else {
-            let shown = hex::encode(hash(intermediates.last().unwrap_or(end_entity)));
-            let wrong = WrongAuthority { wanted: hex::encode(self.hash), shown };
-            return Err(CertificateError::Other(OtherError(Arc::new(wrong))).into());
+        let Some(ca) = intermediates.iter().find(|certificate| hash(certificate) == self.hash) else {
+            let presented = hex::encode(hash(intermediates.last().unwrap_or(end_entity)));
+            let mismatch = CaMismatch { expected: hex::encode(self.hash), presented };
+            return Err(CertificateError::Other(OtherError(Arc::new(mismatch))).into());
         };
         let mut roots = RootCertStore::empty();
-        roots.add(authority.clone().into_owned())?;
-        let below = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
+        roots.add(ca.clone().into_owned())?;
+        let chain_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())
             .build()
             .map_err(|error| rustls::Error::General(error.to_string()))?;
-        let verified = below.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
-        self.met.get_or_init(|| authority.clone().into_owned());
+        let verified = chain_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now)?;
+        self.matched.get_or_init(|| ca.clone().into_owned());
         Ok(verified)
     }
 
@@ -281,7 +281,7 @@ impl ServerCertVerifier for Pinned {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        AnyCertificate(self.provider.clone()).verify_tls12_signature(message, certificate, signed)
+        InsecureVerifier(self.provider.clone()).verify_tls12_signature(message, certificate, signed)
     }
 
     fn verify_tls13_signature(
@@ -290,7 +290,7 @@ impl ServerCertVerifier for Pinned {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        AnyCertificate(self.provider.clone()).verify_tls13_signature(message, certificate, signed)
+        InsecureVerifier(self.provider.clone()).verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

@@ -1,4 +1,4 @@
-//! Unix sockets that only their owner may use, and that outlive a crash of their last owner.
+//! Owner-only Unix sockets that replace the stale socket file left by a crashed process.
 
 use std::{
     io,
@@ -8,30 +8,31 @@ use std::{
 
 use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType};
 
-/// Why a Unix socket could not be opened.
+/// The reason a Unix socket could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SocketError {
-    /// Another process answers there.
+    /// Another process is listening on the path.
     #[error("socket {path} is in use by another process")]
     InUse {
         /// The socket's path.
         path: PathBuf,
     },
-    /// The operating system refused.
-    #[error("{action} socket {path}: {source}")]
+    /// A syscall failed.
+    #[error("failed to {action} socket {path}: {source}")]
     Io {
-        /// What was being done.
+        /// The operation that failed, as a verb phrase.
         action: &'static str,
         /// The socket's path.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// A listening, non-blocking socket at `path`, readable and writable by its owner only.
+/// Creates a non-blocking listening socket at `path` with mode 0600, replacing a stale socket file.
 ///
-/// A socket file whose process is gone is replaced.
+/// # Errors
+/// Fails if another process is listening on `path`, or the socket cannot be created.
 pub fn listen(path: &Path, kind: SocketType) -> Result<OwnedFd, SocketError> {
     let failed = |action| move |source: io::Error| SocketError::Io { action, path: path.to_owned(), source };
     if path.exists() {
@@ -41,17 +42,17 @@ pub fn listen(path: &Path, kind: SocketType) -> Result<OwnedFd, SocketError> {
         std::fs::remove_file(path).map_err(failed("replace"))?;
     }
     if let Some(parent) = path.parent() {
-        std::fs::create_dir_all(parent).map_err(failed("create the folder of"))?;
+        std::fs::create_dir_all(parent).map_err(failed("create the directory of"))?;
     }
-    let address = SocketAddrUnix::new(path).map_err(|errno| failed("name")(errno.into()))?;
+    let address = SocketAddrUnix::new(path).map_err(|errno| failed("build the address of")(errno.into()))?;
     let socket = open(kind).map_err(failed("open"))?;
     rustix::net::bind(&socket, &address).map_err(|errno| failed("bind")(errno.into()))?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(failed("restrict"))?;
+    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(failed("set the mode of"))?;
     rustix::net::listen(&socket, 1024).map_err(|errno| failed("listen on")(errno.into()))?;
     Ok(socket)
 }
 
-/// A non-blocking socket connected to the listener at `path`.
+/// Connects a non-blocking socket to the listener at `path`.
 pub fn connect(path: &Path, kind: SocketType) -> io::Result<OwnedFd> {
     let socket = open(kind)?;
     rustix::net::connect(&socket, &SocketAddrUnix::new(path)?)?;
@@ -68,9 +69,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_dead_socket_is_replaced_and_a_live_one_is_not() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("deep/cri.sock");
+    fn stale_socket_is_replaced_but_live_socket_is_not() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join("deep/cri.sock");
         let first = listen(&path, SocketType::STREAM).expect("the first listener");
         assert!(matches!(listen(&path, SocketType::STREAM), Err(SocketError::InUse { .. })));
         drop(first);
@@ -80,9 +81,9 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_is_too_long_is_named() {
+    fn overlong_path_appears_in_error() {
         let path = PathBuf::from(format!("/tmp/{}", "x".repeat(120)));
-        let error = listen(&path, SocketType::STREAM).expect_err("such a path cannot be a socket");
+        let error = listen(&path, SocketType::STREAM).expect_err("path exceeds sun_path");
         assert!(error.to_string().contains("xxx"), "{error}");
     }
 }

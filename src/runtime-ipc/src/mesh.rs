@@ -1,7 +1,8 @@
-//! Guests ask for the way to pods of other machines.
+//! On-demand routes from Wasm guests to Pods on other nodes.
 //!
-//! The agent knows it ([`serve`]), but where it may not tell the kernel, a connection to such a pod would go nowhere. So
-//! whoever makes one for a guest asks the agent first ([`prepare`]), which then listens at that pod's address.
+//! The agent knows how to reach those Pods, but without the privileges to program kernel routes a direct connection
+//! would fail. So before the runtime connects for a guest, it calls [`prepare`], and the agent ([`serve`]) starts
+//! listening on that Pod's address.
 
 use std::{io, net::SocketAddr, os::unix::net::UnixListener as StdListener, path::Path};
 
@@ -12,41 +13,42 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-/// Where an agent is asked, in its runtime's folder. While every pod is on this machine, or the kernel knows the way, there
-/// is no such socket.
+/// The name of the agent's socket in the runtime's directory. It does not exist while all Pods are on this node or the
+/// kernel has the routes.
 pub const SOCKET: &str = "mesh.sock";
 
-/// As text, with room to spare.
+/// Generous upper bound on a socket address in text form.
 const ADDRESS_BYTES_MAX: u64 = 64;
 
-/// Returns when a connection to `pod` may be made. It fails by itself where there is no way.
+/// Asks the agent to make `pod` reachable, and waits until it has. Errors are ignored: if there is no route, the
+/// connection attempt that follows fails.
 pub async fn prepare(socket: &Path, pod: SocketAddr) {
     let Ok(mut agent) = UnixStream::connect(socket).await else { return };
-    let ask = async {
+    let request = async {
         agent.write_all(pod.to_string().as_bytes()).await?;
         agent.shutdown().await?;
-        // The answer is that it hangs up.
+        // The agent responds by closing the connection.
         agent.read(&mut [0]).await
     };
-    if let Err(error) = ask.await {
-        tracing::debug!(%pod, %error, "the agent was not asked for the way");
+    if let Err(error) = request.await {
+        tracing::debug!(%pod, %error, "failed to request a route from the agent");
     }
 }
 
-/// Serves whoever asks at `path`, until this future is dropped: `open` is to have made the way when it returns.
+/// Serves route requests at `path` until this future is dropped. `open` must have set up the route when it returns.
 ///
 /// # Errors
-/// When another process answers there, or the operating system refuses.
+/// Fails if another process is listening on `path`, or on a socket error.
 pub async fn serve(path: &Path, open: impl Fn(SocketAddr)) -> Result<(), SocketError> {
-    let failed = |source: io::Error| SocketError::Io { action: "accept at", path: path.to_owned(), source };
+    let failed = |source: io::Error| SocketError::Io { action: "accept on", path: path.to_owned(), source };
     let listener = StdListener::from(unix::listen(path, SocketType::STREAM)?);
     let listener = UnixListener::from_std(listener).map_err(failed)?;
     loop {
         let (mut guest, _) = listener.accept().await.map_err(failed)?;
-        let mut asked = String::new();
-        // What is no address is not answered either.
-        if (&mut guest).take(ADDRESS_BYTES_MAX).read_to_string(&mut asked).await.is_ok()
-            && let Ok(pod) = asked.parse()
+        let mut address = String::new();
+        // Malformed requests are ignored.
+        if (&mut guest).take(ADDRESS_BYTES_MAX).read_to_string(&mut address).await.is_ok()
+            && let Ok(pod) = address.parse()
         {
             open(pod);
         }
@@ -60,15 +62,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn the_way_is_open_when_the_answer_comes_and_without_an_agent_nobody_waits() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join(SOCKET);
+    async fn prepare_waits_for_route_and_returns_at_once_without_agent() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join(SOCKET);
         let pod = SocketAddr::from(([127, 64, 64, 9], 8080));
         prepare(&path, pod).await;
         let opened = Mutex::new(Vec::new());
         let serving = serve(&path, |pod| opened.lock().expect("no panic").push(pod));
-        let asking = async {
-            // Until it listens there is nobody to ask.
+        let client = async {
+            // `prepare` does nothing until the server is listening.
             while opened.lock().expect("no panic").is_empty() {
                 prepare(&path, pod).await;
                 tokio::task::yield_now().await;
@@ -76,7 +78,7 @@ mod tests {
         };
         tokio::select! {
             served = serving => panic!("{served:?}"),
-            () = asking => {}
+            () = client => {}
         }
         assert_eq!(*opened.lock().expect("no panic"), [pod]);
     }

@@ -14,7 +14,7 @@ use std::{
 
 use cni::Namespace;
 use cri::{
-    namespaces::target,
+    namespaces::pid_target,
     v1::{self, NamespaceMode},
 };
 use parking_lot::Mutex;
@@ -203,7 +203,7 @@ impl Pod {
         let stdio_config = StdioConfig { stdin, once, terminal };
         let handle =
             Container::new(self.clone(), container.id, cgroup, container.log_path.clone(), stop_signal, stdio_config);
-        Ok(handle.with_pid_target(target(container.config).map(str::to_owned)))
+        Ok(handle.with_pid_target(pid_target(container.config).map(str::to_owned)))
     }
 
     /// Reconnects to the shim of an earlier runtime and waits for its `Hello`. Call this before [adopting](Pod::adopt)
@@ -316,7 +316,7 @@ impl Pod {
             group
                 .remove()
                 .map_err(|error| syscall_error("kill the Pod's remaining processes")(io::Error::other(error)))?;
-            mounts::detach_below(&dir).map_err(syscall_error("unmount the Pod's /dev/shm"))
+            mounts::unmount_under(&dir).map_err(syscall_error("unmount the Pod's /dev/shm"))
         });
         cleanup.await.map_err(syscall_error("clean up the Pod"))?
     }
@@ -405,7 +405,7 @@ fn check_mount_propagation(requested: &[v1::Mount]) -> Result<(), LinuxError> {
     if bidirectional.peek().is_none() {
         return Ok(());
     }
-    let table = mounts::mounted().map_err(syscall_error("read the mount table"))?;
+    let table = mounts::mount_table().map_err(syscall_error("read the mount table"))?;
     match bidirectional.find(|mount| !mounts::is_shared(Path::new(&mount.host_path), &table)) {
         Some(mount) => Err(LinuxError::Invalid(format!(
             "path {} is not on a shared mount, which mountPropagation: Bidirectional requires; run mount --make-rshared on it",

@@ -10,7 +10,7 @@ use std::{
 use cri::v1::DnsConfig;
 use rustix::mount::MountFlags;
 
-use crate::mounts::mounted;
+use crate::mounts::mount_table;
 
 /// Returns the node's hostname, which Pods on the host network use too.
 pub fn host_name() -> String {
@@ -64,7 +64,7 @@ fn resolver(dns: &DnsConfig) -> String {
 /// Mounts the Pod's `/dev/shm` tmpfs unless it is mounted already.
 fn shared_memory(dir: &Path) -> io::Result<PathBuf> {
     let place = dir.join("shm");
-    if mounted()?.iter().any(|mount| mount.place == place) {
+    if mount_table()?.iter().any(|mount| mount.mount_point == place) {
         return Ok(place);
     }
     fs::DirBuilder::new().recursive(true).mode(0o755).create(&place)?;

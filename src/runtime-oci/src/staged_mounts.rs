@@ -19,8 +19,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use fs_utils::inside::name_of;
-use mount_utils::{trees::Tree, volumes::open_part};
+use fs_utils::confined::proc_fd_path;
+use mount_utils::{detached::DetachedMount, subpath::open_subpath};
 use nix::sched::{CloneFlags, unshare};
 use rustix::mount::{MountFlags, MountPropagationFlags, UnmountFlags};
 use serde::{Deserialize, Serialize};
@@ -59,7 +59,7 @@ impl StagedMounts {
     /// # Errors
     /// Fails if the subpath does not exist or escapes its volume.
     pub fn stage_subpath(&mut self, name: &Path, dir: &Path) -> io::Result<PathBuf> {
-        match open_part(name) {
+        match open_subpath(name) {
             None => Ok(name.to_owned()),
             Some(Ok(_exists)) => Ok(self.add(MountSource::Plain(name.to_owned()), dir)),
             Some(Err(error)) => Err(failed(name, &error)),
@@ -73,7 +73,7 @@ impl StagedMounts {
     /// See [`StagedMounts::stage_subpath`].
     pub fn stage(&mut self, name: &Path, id_mapped: bool, dir: &Path) -> io::Result<PathBuf> {
         // Reject an escaping subpath now instead of when the container starts.
-        open_part(name).transpose().map_err(|error| failed(name, &error))?;
+        open_subpath(name).transpose().map_err(|error| failed(name, &error))?;
         let source = if id_mapped {
             MountSource::IdMapped { path: name.to_owned() }
         } else {
@@ -110,7 +110,7 @@ impl StagedMounts {
         rustix::mount::mount("parts", &guard.0, "tmpfs", MountFlags::empty(), c"size=64k,mode=755")?;
         rustix::mount::mount_change(&guard.0, MountPropagationFlags::PRIVATE)?;
         for (number, tree) in trees.iter().enumerate() {
-            tree.put(&guard.0.join(number.to_string()))?;
+            tree.attach(&guard.0.join(number.to_string()))?;
         }
         Ok(guard)
     }
@@ -127,13 +127,13 @@ impl MountSource {
         }
     }
 
-    fn open(&self, users: Option<BorrowedFd<'_>>) -> io::Result<Tree> {
-        let tree = match open_part(self.name()).transpose()? {
-            Some(source) => Tree::at(&name_of(&source))?,
-            None => Tree::at(self.name())?,
+    fn open(&self, users: Option<BorrowedFd<'_>>) -> io::Result<DetachedMount> {
+        let tree = match open_subpath(self.name()).transpose()? {
+            Some(source) => DetachedMount::open(&proc_fd_path(&source))?,
+            None => DetachedMount::open(self.name())?,
         };
         if let Some(users) = users.filter(|_| matches!(self, Self::IdMapped { .. })) {
-            tree.owned_by(users)?;
+            tree.set_idmap(users)?;
         }
         Ok(tree)
     }
@@ -144,10 +144,10 @@ impl MountSource {
 fn make_reachable(dir: &Path) -> io::Result<()> {
     let is_private = |path: &&Path| fs::metadata(path).is_ok_and(|data| data.permissions().mode() & 1 == 0);
     let Some(outermost) = dir.ancestors().skip(1).filter(is_private).last() else { return Ok(()) };
-    let tree = Tree::at(dir)?;
+    let tree = DetachedMount::open(dir)?;
     rustix::mount::mount("parents", outermost, "tmpfs", MountFlags::empty(), c"size=64k,mode=755")?;
     fs::DirBuilder::new().recursive(true).mode(0o755).create(dir)?;
-    tree.put(dir)
+    tree.attach(dir)
 }
 
 /// The mounted staging directory. Dropping it unmounts it.

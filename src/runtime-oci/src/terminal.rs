@@ -2,7 +2,7 @@
 
 use std::os::fd::{AsFd, BorrowedFd, IntoRawFd, OwnedFd, RawFd};
 
-use cri_streaming::Size;
+use cri_streaming::TerminalSize;
 use nix::unistd::{dup2_stderr, dup2_stdin, dup2_stdout};
 use rustix::{
     io::Errno,
@@ -64,7 +64,7 @@ impl Console {
 }
 
 /// Resizes a PTY, which sends SIGWINCH to its processes.
-pub fn resize(master: BorrowedFd<'_>, size: Size) {
+pub fn resize(master: BorrowedFd<'_>, size: TerminalSize) {
     let size = Winsize { ws_row: size.height, ws_col: size.width, ws_xpixel: 0, ws_ypixel: 0 };
     // Failure means that the processes have exited.
     let _ = tcsetwinsize(master, size);

@@ -7,7 +7,7 @@ use std::{
 };
 
 use cri::{
-    namespaces::{Namespace, own_users, user_namespace},
+    namespaces::{Namespace, host_id_range, user_namespace},
     v1::{self, MountPropagation, NamespaceMode},
 };
 
@@ -34,7 +34,7 @@ pub fn check_pod(config: &v1::PodSandboxConfig) -> ValidationResult {
     let security = linux.security_context.unwrap_or_default();
     let options = security.namespace_options.unwrap_or_default();
     let [host_network, host_ipc] = [options.network(), options.ipc()].map(|mode| mode == NamespaceMode::Node);
-    let is_namespaced = |name: &&String| match Namespace::of_sysctl(&name.replace('/', ".")) {
+    let is_namespaced = |name: &&String| match Namespace::for_sysctl(&name.replace('/', ".")) {
         Some(Namespace::Ipc) => !host_ipc,
         Some(Namespace::Network) => !host_network,
         None => false,

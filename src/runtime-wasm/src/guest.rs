@@ -8,8 +8,8 @@ use std::{
 };
 
 use cri::log::{CriLog, Stream};
-use fs_utils::inside::{Folder, Links, name_of};
-use mount_utils::volumes::open_part;
+use fs_utils::confined::{ConfinedDir, Symlinks, proc_fd_path};
+use mount_utils::subpath::open_subpath;
 use wasmtime::{Engine, Store, component::ResourceTable};
 use wasmtime_wasi::{FsPerms, WasiCtx, WasiCtxBuilder, WasiCtxView, WasiView, p1::WasiP1Ctx, sockets::SocketAddrUse};
 use wasmtime_wasi_http::{
@@ -88,7 +88,7 @@ impl Environment {
         let mut builder = self.wasi()?;
         // wasip1 has no working directory; its libc looks relative paths up in a preopen of that name.
         if let Some(folder) = self.working_folder() {
-            builder.preopened_dir(name_of(&folder), ".", FsPerms::ReadWrite)?;
+            builder.preopened_dir(proc_fd_path(&folder), ".", FsPerms::ReadWrite)?;
         }
         let guest = P1Guest { wasi: builder.build_p1(), limiter: GuestLimiter::new(self.budget.clone()) };
         let mut store = Store::new(engine, guest);
@@ -140,15 +140,15 @@ impl Environment {
         }
         let (host, _open) = find(preopen).ok()?;
         let inside = Path::new(&self.working_dir).strip_prefix(&preopen.guest).ok()?;
-        Folder::open(&host, Links::Inside).and_then(|folder| folder.make_folder(inside, 0o755)).ok()
+        ConfinedDir::open(&host, Symlinks::InRoot).and_then(|folder| folder.create_dir_all(inside, 0o755)).ok()
     }
 }
 
 /// Where a mounted folder is, and what has to be open as long as that is used: what was a part of a volume when the container
 /// was made may be a link to the node's files by now.
 fn find(preopen: &Preopen) -> io::Result<(PathBuf, Option<OwnedFd>)> {
-    let part = open_part(&preopen.host).transpose()?;
-    Ok((part.as_ref().map_or_else(|| preopen.host.clone(), name_of), part))
+    let part = open_subpath(&preopen.host).transpose()?;
+    Ok((part.as_ref().map_or_else(|| preopen.host.clone(), proc_fd_path), part))
 }
 
 /// Makes the guest of `store` give way at every tick.

@@ -10,8 +10,8 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use fs_utils::inside::name_of;
-use mount_utils::volumes::open_part;
+use fs_utils::confined::proc_fd_path;
+use mount_utils::subpath::open_subpath;
 use rustix::fs::{AtFlags, CWD};
 
 /// Every container is given this file. Names are looked up in it also where the guest has a volume in its folder's place.
@@ -192,9 +192,9 @@ fn put_file(mount: &Mount, place: &Path) -> Result<(), MountError> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         _gone => {}
     }
-    let part = open_part(source).transpose().map_err(failed)?;
+    let part = open_subpath(source).transpose().map_err(failed)?;
     // The source itself may be a link, as the files of a ConfigMap are.
-    let source = part.as_ref().map_or_else(|| source.canonicalize(), |file| Ok(name_of(file))).map_err(failed)?;
+    let source = part.as_ref().map_or_else(|| source.canonicalize(), |file| Ok(proc_fd_path(file))).map_err(failed)?;
     // An error is that the file systems differ.
     if !mount.read_only && rustix::fs::linkat(CWD, &source, CWD, place, AtFlags::SYMLINK_FOLLOW).is_ok() {
         return Ok(());
@@ -315,7 +315,7 @@ mod tests {
         fs::write(&secret, "the node's").expect("written");
         std::os::unix::fs::symlink("../secret", volume.join("part")).expect("a link");
         let prepare = |host: &Path| prepare(&temporary.path().join("own"), None, false, &[mount(host, "/part")]);
-        assert!(prepare(&mount_utils::volumes::name_of_part(&volume, Path::new("part"))).is_err());
+        assert!(prepare(&mount_utils::subpath::subpath_host_path(&volume, Path::new("part"))).is_err());
         // By its name alone it is.
         prepare(&volume.join("part")).expect("prepared");
         assert_eq!(fs::read_to_string(temporary.path().join("own/root/part")).expect("readable"), "the node's");

@@ -91,7 +91,7 @@ impl ImageService for CriImages {
         let pods = self.pods.clone();
         let measure = move || {
             let images = filesystem(pods.images.root(), pods.images.usage(), pods.now());
-            let containers = filesystem(pods.dir(), DiskUsage::below(pods.dir()), pods.now());
+            let containers = filesystem(pods.dir(), DiskUsage::measure(pods.dir()), pods.now());
             v1::ImageFsInfoResponse { image_filesystems: vec![images], container_filesystems: vec![containers] }
         };
         let measured = tokio::task::spawn_blocking(measure).await;

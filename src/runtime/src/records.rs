@@ -286,7 +286,7 @@ fn remove_container_dir(dir: &Path) -> RecordResult {
 fn remove_any(path: &Path) -> RecordResult {
     let removed = match fs::symlink_metadata(path) {
         Ok(data) if data.is_dir() => {
-            mount_utils::mounts::detach_below(path).map_err(io_error("unmount everything below", path))?;
+            mount_utils::mounts::unmount_under(path).map_err(io_error("unmount everything below", path))?;
             fs::remove_dir_all(path)
         }
         Ok(_) => fs::remove_file(path),

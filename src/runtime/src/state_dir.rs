@@ -66,8 +66,8 @@ pub fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> 
 pub fn lock_root(root: &Path) -> Result<PidFile, StateDirError> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(io_error("create", root))?;
     let path = root.join("runtime.pid");
-    let lock = PidFile::take(&path).map_err(|error| match error {
-        PidFileError::Held(holder) => StateDirError::InUse { path: root.to_owned(), holder },
+    let lock = PidFile::acquire(&path).map_err(|error| match error {
+        PidFileError::Locked(holder) => StateDirError::InUse { path: root.to_owned(), holder },
         PidFileError::Io(source) => io_error("lock", &path)(source),
     })?;
     check_format(root)?;

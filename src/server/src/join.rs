@@ -15,13 +15,13 @@ use std::{
 };
 
 use auth::pki;
-use bootstrap_token::{JoinToken, NotAToken};
+use bootstrap_token::{JoinToken, ParseTokenError};
 use bytes::Bytes;
 use component_base::Entropy;
 use http::{Request, StatusCode, header};
 use http_body_util::{BodyExt, Full, Limited};
 use hyper_util::rt::TokioIo;
-use net_utils::tls::{self, WrongAuthority};
+use net_utils::tls::{self, CaMismatch};
 use rustls::pki_types::ServerName;
 use serde::{Deserialize, Serialize};
 use tokio::net::TcpStream;
@@ -59,7 +59,7 @@ impl Join {
     pub fn is_elsewhere(&self, folder: &Path) -> bool {
         let token = self.token().ok();
         let authority = fs::read_to_string(folder.join(KEYS[0])).ok().and_then(|pem| der(&pem).ok());
-        token.zip(authority).is_some_and(|(token, authority)| !token.is_of(&authority))
+        token.zip(authority).is_some_and(|(token, authority)| !token.matches_ca(&authority))
     }
 
     fn token(&self) -> Result<JoinToken, JoinError> {
@@ -112,7 +112,7 @@ pub enum JoinError {
         /// Where it stands.
         path: PathBuf,
         /// Why not.
-        source: NotAToken,
+        source: ParseTokenError,
     },
     /// An address that is none.
     #[error("{0:?} is no server's address: write it as https://HOST:PORT")]
@@ -131,7 +131,7 @@ pub enum JoinError {
         /// Who was asked.
         server: String,
         /// How it was found out.
-        source: WrongAuthority,
+        source: CaMismatch,
     },
     /// The cluster refused.
     #[error("{server} refuses: {reason}")]
@@ -219,7 +219,7 @@ async fn ask(server: &str, token: &JoinToken, application: &Application) -> Resu
     let answered = tokio::time::timeout(PATIENCE, send(authority, token, request)).await;
     let (code, bytes) = answered
         .unwrap_or_else(|_| Err(io::Error::new(io::ErrorKind::TimedOut, "it does not answer")))
-        .map_err(|error| match WrongAuthority::of(&error) {
+        .map_err(|error| match CaMismatch::from_io_error(&error) {
             Some(source) => JoinError::OtherCluster { server: server.to_owned(), source: source.clone() },
             None => unanswered(error),
         })?;
@@ -249,7 +249,7 @@ async fn ask(server: &str, token: &JoinToken, application: &Application) -> Resu
 }
 
 async fn send(authority: &str, token: &JoinToken, request: Request<Full<Bytes>>) -> io::Result<(StatusCode, Bytes)> {
-    let (mut config, _) = tls::pinned(token.authority());
+    let (mut config, _) = tls::pinned_client_config(token.ca_hash());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
     let name = ServerName::try_from("kubernetes").map_err(io::Error::other)?;
     let contact = async {

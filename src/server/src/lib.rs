@@ -47,7 +47,7 @@ use futures::{
     FutureExt,
     future::{BoxFuture, pending},
 };
-use net_utils::{CannotListen, listen};
+use net_utils::{ListenError, listen};
 use raft::RaftStore;
 use storage::DataDir;
 use tokio::sync::watch;
@@ -130,7 +130,7 @@ pub enum ServerError {
     Network(#[from] NetworkError),
     /// The address is not to be had.
     #[error(transparent)]
-    Listen(#[from] CannotListen),
+    Listen(#[from] ListenError),
     /// The data directory cannot be made or entered.
     #[error("the data directory {} cannot be used: {source}: choose one that this user may write to with --data-dir", path.display())]
     DataFolder {
@@ -246,7 +246,7 @@ impl Server {
         let server_dir = config.data_dir.join(identity::FOLDER);
         let pki_dir = server_dir.join("pki");
         // One that another user made can be there and be closed.
-        let entered = files::make_private_folder(&server_dir).and_then(|()| std::fs::read_dir(&server_dir));
+        let entered = files::create_private_dir(&server_dir).and_then(|()| std::fs::read_dir(&server_dir));
         entered.map_err(|source| ServerError::DataFolder { path: config.data_dir.clone(), source })?;
         let data_dir = Arc::new(DataDir::open(server_dir.join("store"))?);
         let mut identity = identify(&config, &server_dir, &pki_dir, &advertised).await?;

@@ -20,7 +20,7 @@ use std::{
 use async_trait::async_trait;
 use auth::ClusterCa;
 use component_base::SharedClock;
-use net_utils::tls::{Strangers, serving};
+use net_utils::tls::{ClientAuth, server_config_with_resolver};
 use raft::{Connect, Member, PeerStream, Server};
 use rustls::{CertificateError, ServerConfig, pki_types::ServerName};
 use tokio::{net::TcpStream, sync::watch};
@@ -63,7 +63,8 @@ impl Peers {
         // One certificate for either end of a connection.
         let own = Renewed::new("between servers", clock, None, move |now| authority.peer(&name, now))?;
         let client = tls::client(own.clone(), &believed, &[ALPN], clock)?;
-        let mut server = serving(own, &believed, Strangers::StayOut, &[ALPN]).map_err(TlsError::from)?;
+        let mut server =
+            server_config_with_resolver(own, &believed, ClientAuth::Required, &[ALPN]).map_err(TlsError::from)?;
         server.time_provider = Arc::new(ClockTime(clock.clone()));
         Ok(Self {
             client: TlsConnector::from(client),

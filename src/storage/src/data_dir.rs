@@ -82,7 +82,7 @@ impl DataDir {
     /// Fails if another process holds the lock, the format is unsupported, or on an I/O error.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, DataDirError> {
         let path = path.into();
-        files::make_private_folder(&path).map_err(io_error("create", &path))?;
+        files::create_private_dir(&path).map_err(io_error("create", &path))?;
         let lock = lock(&path)?;
         check_format(&path)?;
         Ok(Self { path, _lock: lock })
@@ -105,8 +105,8 @@ fn io_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Data
 
 fn lock(directory: &Path) -> Result<PidFile, DataDirError> {
     let path = directory.join("LOCK");
-    PidFile::take(&path).map_err(|error| match error {
-        PidFileError::Held(holder) => DataDirError::Locked { path: directory.to_owned(), holder },
+    PidFile::acquire(&path).map_err(|error| match error {
+        PidFileError::Locked(holder) => DataDirError::Locked { path: directory.to_owned(), holder },
         PidFileError::Io(source) => io_error("lock", &path)(source),
     })
 }

@@ -82,7 +82,7 @@ impl std::fmt::Debug for Database {
 /// Fails on an I/O error or corruption. The error names the affected file.
 pub fn open_database(path: &Path, extra_families: &[&str]) -> Result<Database, StoreError> {
     // RocksDB would create the directory too, but would not make its entry durable.
-    files::make_private_folder(path).map_err(|error| StoreError::Io(format!("{}: {error}", path.display())))?;
+    files::create_private_dir(path).map_err(|error| StoreError::Io(format!("{}: {error}", path.display())))?;
     wal::repair(path)?;
     let families = crate::keyspace::column_families().map(|name| name as &str).chain(extra_families.iter().copied());
     let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);

@@ -328,7 +328,7 @@ fn server_with_invalid_token_cannot_join() {
     servers.ports.push(free_port());
     servers.processes.push(None);
     for (token, expected) in [
-        ("nonsense", "is no token"),
+        ("nonsense", "invalid join token"),
         (agent.trim(), "is none for servers"),
         (&unknown.join("."), "the token is not known"),
         (&other_cluster, "authority"),

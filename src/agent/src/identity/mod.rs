@@ -25,7 +25,7 @@ use std::{
 use bootstrap_token::JoinToken;
 use component_base::{SharedClock, SharedEntropy, Tasks};
 use kubelet::ServingCertificate;
-use net_utils::tls::{WrongAuthority, pinned};
+use net_utils::tls::{CaMismatch, pinned_client_config};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
 pub use cluster_info::ClusterInfo;
@@ -76,7 +76,7 @@ pub enum JoinError {
         /// The server.
         address: Address,
         /// The expected and actual CA hashes.
-        source: WrongAuthority,
+        source: CaMismatch,
     },
     /// The token and the data directory belong to different clusters.
     #[error(
@@ -323,7 +323,7 @@ impl StoredIdentity {
             return Err(JoinError::OtherName { dir: data_dir.to_owned(), stored: node_name, given });
         }
         let der = CertificateDer::from_pem_slice(ca.as_bytes())?;
-        if config.token.as_ref().is_some_and(|token| !token.is_of(&der)) {
+        if config.token.as_ref().is_some_and(|token| !token.matches_ca(&der)) {
             return Err(JoinError::OtherDirectory { dir: data_dir.to_owned() });
         }
         Ok(Some(Self { node_name, ca, client }))
@@ -354,10 +354,10 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
         let mut mismatch = None;
         let mut reasons = Vec::new();
         for address in all.iter() {
-            let (tls, verifier) = pinned(token.authority());
+            let (tls, verifier) = pinned_client_config(token.ca_hash());
             let connected = pool::connect_tls(address, Arc::new(tls), false);
             let error = match tokio::time::timeout(HANDSHAKE_TIMEOUT, connected).await {
-                Ok(Ok(_)) => match verifier.authority() {
+                Ok(Ok(_)) => match verifier.ca_certificate() {
                     Some(ca) => return Ok(ca.clone()),
                     None => continue,
                 },
@@ -381,9 +381,9 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
     }
 }
 
-fn wrong_authority(error: &DialError) -> Option<WrongAuthority> {
+fn wrong_authority(error: &DialError) -> Option<CaMismatch> {
     let DialError::Network { source, .. } = error else { return None };
-    WrongAuthority::of(source).cloned()
+    CaMismatch::from_io_error(source).cloned()
 }
 
 /// Requests a client certificate with the join token.

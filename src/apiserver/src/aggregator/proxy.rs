@@ -103,7 +103,7 @@ fn tls(core: &Core, spec: &Value) -> Result<ClientConfig, String> {
         .with_safe_default_protocol_versions()
         .map_err(|error| error.to_string())?;
     let builder = if spec["insecureSkipTLSVerify"] == true {
-        builder.dangerous().with_custom_certificate_verifier(net_utils::tls::any_certificate())
+        builder.dangerous().with_custom_certificate_verifier(net_utils::tls::insecure_verifier())
     } else {
         builder.with_root_certificates(webhooks::roots(spec)?)
     };

@@ -52,7 +52,7 @@ impl<'n> Target<'n> {
 
     /// Returns the TLS settings for the `https` scheme. The backend's certificate is not verified.
     fn tls(&self, backend: &Backend) -> Option<(String, Arc<ClientConfig>)> {
-        (self.scheme == "https").then(|| (backend.host.clone(), Arc::new(net_utils::tls::unverified())))
+        (self.scheme == "https").then(|| (backend.host.clone(), Arc::new(net_utils::tls::insecure_client_config())))
     }
 }
 

@@ -13,7 +13,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use fs_utils::inside::{Folder, Links};
+use fs_utils::confined::{ConfinedDir, Symlinks};
 use rustix::{
     fs::{AtFlags, FileType, Mode, OFlags},
     io::Errno,
@@ -32,7 +32,7 @@ pub const OPAQUE: &str = "trusted.overlay.opaque";
 #[derive(Debug)]
 pub struct Tree {
     path: PathBuf,
-    root: Folder,
+    root: ConfinedDir,
     /// Directories created implicitly as parents. The archive gives no owner or mode for them.
     pub implied: BTreeSet<PathBuf>,
     /// Opaque directories, which hide the lower layers' contents.
@@ -58,7 +58,7 @@ pub enum NodeType {
 impl Tree {
     /// Opens the tree rooted at `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
-        let root = Folder::open(path, Links::Nowhere)?;
+        let root = ConfinedDir::open(path, Symlinks::Reject)?;
         Ok(Self { path: path.to_owned(), root, implied: BTreeSet::new(), opaque: BTreeSet::new() })
     }
 
@@ -112,7 +112,7 @@ impl Tree {
     }
 
     fn open_with(&self, at: &Path, access: OFlags) -> Result<OwnedFd, Errno> {
-        self.root.find(at, access | OFlags::DIRECTORY)
+        self.root.open_at(at, access | OFlags::DIRECTORY)
     }
 
     fn resolve(&mut self, path: &Path, make: bool) -> io::Result<Option<OpenDir>> {
@@ -305,10 +305,10 @@ mod tests {
                 let Ok(parent_dir) = tree.create_dir_all(link.parent().unwrap_or(Path::new(""))) else { continue };
                 let _ = rustix::fs::symlinkat(target.as_str(), &parent_dir.fd, link.file_name().expect("a name"));
             }
-            let kernel_root = Folder::open(&root, Links::Inside).expect("a directory");
+            let kernel_root = ConfinedDir::open(&root, Symlinks::InRoot).expect("a directory");
             for path in &paths {
                 let Ok(parent_dir) = tree.create_dir_all(Path::new(path)) else { continue };
-                let kernel = kernel_root.find(Path::new(path), OFlags::PATH | OFlags::DIRECTORY);
+                let kernel = kernel_root.open_at(Path::new(path), OFlags::PATH | OFlags::DIRECTORY);
                 let inode = |dir: &OwnedFd| rustix::fs::fstat(dir).expect("a directory").st_ino;
                 prop_assert_eq!(inode(&parent_dir.fd), inode(&kernel.expect("the kernel finds it too")));
                 let real = root.join(&parent_dir.at).canonicalize().expect("it exists");

@@ -115,7 +115,7 @@ impl Store {
         let mut known = index.images.values().filter_map(|image| image.linux.as_ref()).flat_map(|linux| &linux.layers);
         let known = known.find(|layer| layer.chain == *chain).map(|layer| layer.usage);
         drop(index);
-        known.unwrap_or_else(|| DiskUsage::below(&self.layers.path(chain)))
+        known.unwrap_or_else(|| DiskUsage::measure(&self.layers.path(chain)))
     }
 
     /// Fetches, unpacks and commits layers concurrently. The first failure cancels the rest, and no work continues

@@ -44,10 +44,10 @@ impl PodDisk {
         let count = move || {
             let containers = names.into_iter().map(|name| {
                 let mut usage = layers.remove(&name).unwrap_or_default();
-                usage += DiskUsage::below(&logs.join(&name));
+                usage += DiskUsage::measure(&logs.join(&name));
                 (name, usage)
             });
-            Self { containers: containers.collect(), volumes: DiskUsage::below(&volumes) }
+            Self { containers: containers.collect(), volumes: DiskUsage::measure(&volumes) }
         };
         tokio::task::spawn_blocking(count).await.unwrap_or_default()
     }

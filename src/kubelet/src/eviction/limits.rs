@@ -60,7 +60,7 @@ impl Limits {
     /// Measures the Pod's usage and returns the eviction message for the first exceeded limit.
     pub async fn exceeded_message(self, context: &Context, pod: &Pod, observed: &ObservedPod) -> Option<String> {
         let volumes = self.volumes.clone();
-        let count = move || volumes.iter().map(|volume| DiskUsage::below(&volume.path).bytes).collect::<Vec<_>>();
+        let count = move || volumes.iter().map(|volume| DiskUsage::measure(&volume.path).bytes).collect::<Vec<_>>();
         let volumes = tokio::task::spawn_blocking(count).await.unwrap_or_default();
         // Skip the full measurement if only volumes have limits.
         let disk = if self.total.is_some() { PodDisk::of(context, pod, observed).await } else { PodDisk::default() };
@@ -114,7 +114,7 @@ mod tests {
         let volume = HostVolume { path: path.clone(), read_only: false };
         let volumes = PodVolumes { volumes: [("v".to_owned(), volume)].into(), ..PodVolumes::default() };
         let limits = Limits::of(&pod, &volumes).expect("is set");
-        let exceeded_message = || limits.check(&[DiskUsage::below(&path).bytes], &PodDisk::default());
+        let exceeded_message = || limits.check(&[DiskUsage::measure(&path).bytes], &PodDisk::default());
         fs::write(dir.path().join("elsewhere"), vec![1; 2 << 20]).expect("a file");
         std::os::unix::fs::symlink(dir.path(), path.join("link")).expect("a link");
         fs::write(path.join("inner/file"), vec![1; 600 << 10]).expect("a file");

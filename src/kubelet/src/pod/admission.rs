@@ -47,7 +47,7 @@ impl Admission {
     /// Fails if a pattern is not known to be namespaced.
     pub fn new(unsafe_sysctls: &[String]) -> Result<Self, String> {
         let unsafe_sysctls: Vec<String> = unsafe_sysctls.iter().map(|pattern| normalize_sysctl(pattern)).collect();
-        match unsafe_sysctls.iter().find(|pattern| Namespace::of_sysctl(pattern.trim_end_matches('*')).is_none()) {
+        match unsafe_sysctls.iter().find(|pattern| Namespace::for_sysctl(pattern.trim_end_matches('*')).is_none()) {
             Some(pattern) => Err(format!("the sysctls {pattern:?} are not known to be namespaced")),
             None => {
                 let parameter = std::fs::read_to_string("/sys/module/apparmor/parameters/enabled");
@@ -84,7 +84,7 @@ impl Admission {
                 Namespace::Ipc => spec.host_ipc == Some(true),
                 Namespace::Network => spec.host_network == Some(true),
             };
-            if let Some(shared) = Namespace::of_sysctl(&name).filter(is_shared) {
+            if let Some(shared) = Namespace::for_sysctl(&name).filter(is_shared) {
                 return Err(format!("{name:?} not allowed with host {} enabled", shared.as_str()));
             }
         }

@@ -43,7 +43,7 @@ impl Get {
 
 impl Client {
     pub(super) fn new() -> Self {
-        Self { tls: TlsConnector::from(Arc::new(net_utils::tls::unverified())) }
+        Self { tls: TlsConnector::from(Arc::new(net_utils::tls::insecure_client_config())) }
     }
 
     /// Succeeds if the response status is in the range 200 to 399.

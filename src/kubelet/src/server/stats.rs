@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use component_base::rate::{COUNT_EVERY, Counts};
+use component_base::rate::{RateWindow, SAMPLE_INTERVAL};
 use cri::{labels, v1};
 use jiff::Timestamp;
 use parking_lot::Mutex;
@@ -13,21 +13,21 @@ use crate::{context::Context, node, pod::traits::PodExt, status::seconds};
 
 /// Periodic samples of cumulative CPU time, from which usage rates are derived.
 pub struct Usage {
-    node: Mutex<Counts>,
+    node: Mutex<RateWindow>,
     /// Per-container samples, for runtimes that report no rate (containerd before 1.7). `None` until first needed.
-    containers: Mutex<Option<HashMap<String, Counts>>>,
+    containers: Mutex<Option<HashMap<String, RateWindow>>>,
 }
 
 impl Usage {
     /// Takes the first node sample at `now`.
     pub fn new(now: Timestamp) -> Self {
-        Self { node: Mutex::new(Counts::new(nanosecond(now), busy_ns())), containers: Mutex::default() }
+        Self { node: Mutex::new(RateWindow::new(nanosecond(now), busy_ns())), containers: Mutex::default() }
     }
 
     /// Samples periodically until the task is cancelled.
     pub async fn count(&self, context: &Context) {
         loop {
-            tokio::time::sleep(COUNT_EVERY).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
             self.node.lock().add(nanosecond(context.config.clock.now()), busy_ns());
             if self.containers.lock().is_none() {
                 continue;
@@ -45,7 +45,7 @@ impl Usage {
         let mut before = known.take().unwrap_or_default();
         let counted = stats.iter().filter_map(|stats| {
             let used = stats.cpu?.usage_core_nano_seconds?.value;
-            let mut counts = before.remove(id(stats)).unwrap_or(Counts::new(now, used));
+            let mut counts = before.remove(id(stats)).unwrap_or(RateWindow::new(now, used));
             counts.add(now, used);
             Some((id(stats).to_owned(), counts))
         });
@@ -58,7 +58,7 @@ impl Usage {
         let Some(cpu) = stats.cpu.as_mut().filter(|cpu| cpu.usage_nano_cores.is_none()) else { return };
         let Some(used) = cpu.usage_core_nano_seconds else { return };
         let mut known = self.containers.lock();
-        let counts = known.get_or_insert_default().entry(id).or_insert(Counts::new(now, used.value));
+        let counts = known.get_or_insert_default().entry(id).or_insert(RateWindow::new(now, used.value));
         cpu.usage_nano_cores = counts.rate(now, used.value).map(|value| v1::UInt64Value { value });
     }
 }

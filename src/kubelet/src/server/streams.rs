@@ -9,7 +9,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use cri::v1;
-use cri_streaming::{Wanted, pass_command, pass_port_forward};
+use cri_streaming::{StreamOptions, proxy_command, proxy_port_forward};
 
 use super::Api;
 use crate::{
@@ -49,13 +49,13 @@ pub(super) async fn exec(
     let prepare = async {
         let streams = stream_options(&options)?;
         let (container_id, _) = running_container(&api, &path)?;
-        let Wanted { stdin, stdout, stderr, tty } = streams;
+        let StreamOptions { stdin, stdout, stderr, tty } = streams;
         let cmd = all(&options, "command").map(str::to_owned).collect();
         let cri_request = v1::ExecRequest { container_id, cmd, tty, stdin, stdout, stderr };
         Ok::<_, HttpError>((api.context.cri.runtime.clone().exec(cri_request).await?.into_inner().url, streams))
     };
     match prepare.await {
-        Ok((url, streams)) => pass_command(request, &url, streams).await.map(Body::from),
+        Ok((url, streams)) => proxy_command(request, &url, streams).await.map(Body::from),
         Err(error) => error.into_response(),
     }
 }
@@ -71,13 +71,13 @@ pub(super) async fn attach(
         let streams = stream_options(&options)?;
         // The container spec, not the request, determines whether there is a TTY.
         let (container_id, tty) = running_container(&api, &path)?;
-        let streams = Wanted { tty, stderr: streams.stderr && !tty, ..streams };
-        let Wanted { stdin, stdout, stderr, .. } = streams;
+        let streams = StreamOptions { tty, stderr: streams.stderr && !tty, ..streams };
+        let StreamOptions { stdin, stdout, stderr, .. } = streams;
         let cri_request = v1::AttachRequest { container_id, stdin, tty, stdout, stderr };
         Ok::<_, HttpError>((api.context.cri.runtime.clone().attach(cri_request).await?.into_inner().url, streams))
     };
     match prepare.await {
-        Ok((url, streams)) => pass_command(request, &url, streams).await.map(Body::from),
+        Ok((url, streams)) => proxy_command(request, &url, streams).await.map(Body::from),
         Err(error) => error.into_response(),
     }
 }
@@ -102,7 +102,7 @@ pub(super) async fn port_forward(
         Ok::<_, HttpError>(api.context.cri.runtime.clone().port_forward(cri_request).await?.into_inner().url)
     };
     match prepare.await {
-        Ok(url) => pass_port_forward(request, &url).await.map(Body::from),
+        Ok(url) => proxy_port_forward(request, &url).await.map(Body::from),
         Err(error) => error.into_response(),
     }
 }
@@ -129,11 +129,11 @@ fn all<'o>(options: &'o [(String, String)], name: &'o str) -> impl Iterator<Item
     options.iter().filter(move |(known, _)| known == name).map(|(_, value)| value.as_str())
 }
 
-fn stream_options(options: &[(String, String)]) -> Result<Wanted, HttpError> {
+fn stream_options(options: &[(String, String)]) -> Result<StreamOptions, HttpError> {
     let flag = |name| all(options, name).next() == Some("1");
     let tty = flag("tty");
     // A TTY merges stderr into stdout.
-    let streams = Wanted { stdin: flag("input"), stdout: flag("output"), stderr: flag("error") && !tty, tty };
+    let streams = StreamOptions { stdin: flag("input"), stdout: flag("output"), stderr: flag("error") && !tty, tty };
     if streams.stdin || streams.stdout || streams.stderr {
         return Ok(streams);
     }
@@ -155,7 +155,7 @@ mod tests {
             let options: Vec<_> = names.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect();
             stream_options(&options).map_err(|HttpError(code, _)| code)
         };
-        let both = Wanted { stdin: true, stdout: true, stderr: false, tty: true };
+        let both = StreamOptions { stdin: true, stdout: true, stderr: false, tty: true };
         assert_eq!(streams(&["input", "output", "error", "tty"]), Ok(both));
         assert_eq!(streams(&["tty", "error"]), Err(StatusCode::BAD_REQUEST));
         assert_eq!(streams(&[]), Err(StatusCode::BAD_REQUEST));

@@ -34,7 +34,7 @@ pub async fn image_mounts(
         let image = v1::ImageSpec {
             image: images.id_of(reference).await?,
             user_specified_image: reference.clone(),
-            annotations: part.map(|path| (labels::IMAGE_PART.to_owned(), path)).into_iter().collect(),
+            annotations: part.map(|path| (labels::IMAGE_SUB_PATH.to_owned(), path)).into_iter().collect(),
             ..Default::default()
         };
         mounts.push(v1::Mount {

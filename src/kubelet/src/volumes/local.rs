@@ -59,7 +59,7 @@ impl LocalVolumes {
         found.sort();
         if found.is_empty() && provisioning {
             found.push(root.join(entropy.suffix(ID_LENGTH)));
-            files::make_private_folder(&found[0])?;
+            files::create_private_dir(&found[0])?;
         }
         Ok(Self { id_dirs: found.iter().map(fs::canonicalize).collect::<io::Result<_>>()?, provisioning })
     }
@@ -112,7 +112,7 @@ impl LocalVolumes {
 
 fn remove_volume_dir(dir: PathBuf) -> io::Result<()> {
     // Detach mounts first, so that their contents are not deleted.
-    mounts::detach_below(&dir)?;
+    mounts::unmount_under(&dir)?;
     [dir.with_extension(ownership::STAGING_EXTENSION), dir].iter().try_for_each(|dir| match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
         _ => Ok(()),

@@ -8,9 +8,9 @@ use std::{
 };
 
 use cri::v1;
-use fs_utils::inside::{Folder, Links};
+use fs_utils::confined::{ConfinedDir, Symlinks};
 use k8s_openapi::api::core::v1::{Container, VolumeMount};
-use mount_utils::volumes::{leads_out, name_of_part, name_of_volume};
+use mount_utils::subpath::{escape_error, subpath_host_path, volume_host_path};
 use rustix::{fs::OFlags, io::Errno};
 
 use super::PodVolumes;
@@ -63,7 +63,7 @@ pub fn mounts(
             return Err(MountError::NotRecursive(mount.name.clone()));
         }
         let host_path = if sub_path.is_empty() {
-            name_of_volume(&volume.path)
+            volume_host_path(&volume.path)
         } else {
             resolve_sub_path(&volume.path, &sub_path)?.map_err(|error| MountError::SubPath {
                 mount: mount.name.clone(),
@@ -126,21 +126,21 @@ fn resolve_sub_path(volume: &Path, sub_path: &str) -> Result<std::io::Result<Pat
         let volume = volume.canonicalize()?;
         let part = match volume.join(sub_path).canonicalize() {
             // An absolute symlink is allowed if it resolves to a path inside the volume.
-            Ok(found) => found.strip_prefix(&volume).map_err(|_| leads_out())?.to_owned(),
+            Ok(found) => found.strip_prefix(&volume).map_err(|_| escape_error())?.to_owned(),
             Err(_missing) => PathBuf::from(sub_path),
         };
-        let dir = Folder::open(&volume, Links::Beneath)?;
-        match dir.find(&part, OFlags::PATH) {
+        let dir = ConfinedDir::open(&volume, Symlinks::Beneath)?;
+        match dir.open_at(&part, OFlags::PATH) {
             Ok(_exists) => {}
             Err(Errno::NOENT) => {
                 // Use the same permissions as the volume.
                 let mode = volume.metadata()?.permissions().mode() & 0o7777;
-                dir.make_folder(&part, mode)?;
+                dir.create_dir_all(&part, mode)?;
             }
-            Err(Errno::XDEV) => return Err(leads_out()),
+            Err(Errno::XDEV) => return Err(escape_error()),
             Err(errno) => return Err(errno.into()),
         }
-        Ok(name_of_part(&volume, &part))
+        Ok(subpath_host_path(&volume, &part))
     };
     Ok(find())
 }

@@ -2,7 +2,7 @@
 //!
 //! A container could replace another container's subPath with a symlink to host files after the kubelet has checked it.
 //! As upstream does, the kubelet therefore bind-mounts the opened subPath to a location that no container can write to,
-//! and passes that to the runtime. Coracle's runtime resolves subPaths safely itself ([`mount_utils::volumes`]), even without
+//! and passes that to the runtime. Coracle's runtime resolves subPaths safely itself ([`mount_utils::subpath`]), even without
 //! mount privileges.
 
 use std::{
@@ -11,7 +11,7 @@ use std::{
 };
 
 use cri::v1;
-use mount_utils::volumes::{bind_part, is_part, open_part};
+use mount_utils::subpath::{bind_subpath, is_subpath, open_subpath};
 use rustix::mount::{UnmountFlags, unmount};
 
 /// The directory for the bind mounts, inside the Pod directory.
@@ -22,8 +22,8 @@ const SUBPATHS_DIR: &str = "volume-subpaths";
 /// # Errors
 /// Fails if a subPath no longer exists or cannot be mounted, or if the runtime's version cannot be queried.
 pub async fn bind(cri: &cri::Clients, pod: &Path, container: &str, mounts: &mut [v1::Mount]) -> Result<(), String> {
-    let is_part = |mount: &v1::Mount| is_part(Path::new(&mount.host_path));
-    if !mounts.iter().any(is_part) {
+    let is_subpath = |mount: &v1::Mount| is_subpath(Path::new(&mount.host_path));
+    if !mounts.iter().any(is_subpath) {
         return Ok(());
     }
     let version = cri.runtime.clone().version(v1::VersionRequest { version: "v1".to_owned() }).await;
@@ -31,7 +31,7 @@ pub async fn bind(cri: &cri::Clients, pod: &Path, container: &str, mounts: &mut 
         return Ok(());
     }
     let dir = pod.join(SUBPATHS_DIR).join(container);
-    for (number, mount) in mounts.iter_mut().enumerate().filter(|(_, mount)| is_part(mount)) {
+    for (number, mount) in mounts.iter_mut().enumerate().filter(|(_, mount)| is_subpath(mount)) {
         let mount_point = dir.join(number.to_string());
         bind_one(Path::new(&mount.host_path), &mount_point)
             .map_err(|error| format!("failed to prepare subPath for {}: {error}", mount.container_path))?;
@@ -41,11 +41,11 @@ pub async fn bind(cri: &cri::Clients, pod: &Path, container: &str, mounts: &mut 
 }
 
 fn bind_one(name: &Path, mount_point: &Path) -> io::Result<()> {
-    let part = open_part(name).ok_or(io::ErrorKind::InvalidInput)??;
+    let part = open_subpath(name).ok_or(io::ErrorKind::InvalidInput)??;
     // Remove the mount of the container's previous instance.
     release(mount_point)?;
     fs::create_dir_all(mount_point.parent().unwrap_or(mount_point))?;
-    bind_part(&part, mount_point)
+    bind_subpath(&part, mount_point)
 }
 
 /// Unmounts all subPaths of a Pod. This must precede removing the Pod directory, or volume data would be deleted.
@@ -68,7 +68,7 @@ fn release(mount_point: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use mount_utils::volumes::name_of_part;
+    use mount_utils::subpath::subpath_host_path;
 
     use super::*;
 
@@ -81,15 +81,15 @@ mod tests {
         fs::write(volume.join("part/file"), "kept").expect("written");
         let mount_point = pod.join(SUBPATHS_DIR).join("c/0");
         for name in ["part", "part", "part/file"] {
-            bind_one(&name_of_part(&volume, Path::new(name)), &mount_point).expect("bound");
+            bind_one(&subpath_host_path(&volume, Path::new(name)), &mount_point).expect("bound");
         }
         assert_eq!(fs::read_to_string(&mount_point).expect("the file"), "kept");
-        bind_one(&name_of_part(&volume, Path::new("part")), &mount_point).expect("bound");
+        bind_one(&subpath_host_path(&volume, Path::new("part")), &mount_point).expect("bound");
         // Swapping the path for a symlink must not affect the existing mount.
         fs::rename(volume.join("part"), volume.join("moved")).expect("moved");
         std::os::unix::fs::symlink("/etc", volume.join("part")).expect("a link");
         assert_eq!(fs::read_to_string(mount_point.join("file")).expect("the file"), "kept");
-        assert!(bind_one(&name_of_part(&volume, Path::new("part")), &pod.join("x")).is_err());
+        assert!(bind_one(&subpath_host_path(&volume, Path::new("part")), &pod.join("x")).is_err());
         release_all(&pod).expect("released");
         fs::remove_dir_all(&pod).expect("removed");
         assert_eq!(fs::read_to_string(volume.join("moved/file")).expect("the file"), "kept");

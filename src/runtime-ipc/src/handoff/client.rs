@@ -1,4 +1,4 @@
-//! The proxy's side of a hand-over.
+//! The sending side of a handoff, used by kube-proxy.
 
 use std::{
     collections::HashMap,
@@ -16,25 +16,25 @@ use tokio::{io::unix::AsyncFd, sync::oneshot};
 
 use super::message;
 
-/// Why a connection was not handed over. It is still the caller's, untouched.
+/// The reason a handoff failed. The caller still owns the connection, and no data has been read from it.
 #[derive(Debug, thiserror::Error)]
 pub enum HandoffError {
-    /// No runtime listens.
-    #[error("connect to hand-over socket {path}: {source}")]
+    /// The runtime is not listening.
+    #[error("failed to connect to handoff socket {path}: {source}")]
     Connect {
         /// The socket's path.
         path: PathBuf,
-        /// The operating system's answer.
+        /// The underlying error.
         source: io::Error,
     },
     /// The message could not be sent.
-    #[error("send a connection: {0}")]
+    #[error("failed to send connection to the runtime: {0}")]
     Send(io::Error),
     /// The runtime does not serve that address.
-    #[error("connection was refused: {0}")]
-    Refused(String),
-    /// The runtime ended before it answered.
-    #[error("the runtime ended before it answered")]
+    #[error("the runtime rejected the connection: {0}")]
+    Rejected(String),
+    /// The runtime closed the socket before responding.
+    #[error("the runtime closed the handoff socket before responding")]
     Closed,
 }
 
@@ -42,112 +42,114 @@ pub enum HandoffError {
 #[derive(Debug, Clone)]
 pub struct HandoffClient {
     path: Arc<Path>,
-    line: Arc<Mutex<Option<Arc<Line>>>>,
+    channel: Arc<Mutex<Option<Arc<Channel>>>>,
 }
 
-/// One connected socket and who waits on it.
+/// A connected handoff socket and its requests in flight.
 #[derive(Debug)]
-struct Line {
+struct Channel {
     socket: AsyncFd<OwnedFd>,
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingRequests>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct PendingRequests {
     next_id: u64,
     closed: bool,
-    answers: HashMap<u64, oneshot::Sender<Result<(), String>>>,
+    senders: HashMap<u64, oneshot::Sender<Result<(), String>>>,
 }
 
 impl HandoffClient {
-    /// A client of the runtime that listens (or will listen) at `path`. It connects when it is first used, and again
-    /// after the runtime was restarted.
+    /// Creates a client for the runtime socket at `path`. It connects on first use, and reconnects after a runtime
+    /// restart.
     pub fn new(path: impl AsRef<Path>) -> Self {
-        Self { path: path.as_ref().into(), line: Arc::default() }
+        Self { path: path.as_ref().into(), channel: Arc::default() }
     }
 
-    /// Gives `connection` to the runtime, to be served as one to `pod`. After `Ok` the runtime has its own descriptor
-    /// of it, and the caller closes hers.
+    /// Passes `connection` to the runtime, which serves it as a connection to `pod`. On success the runtime has its own
+    /// descriptor, and the caller should close theirs.
     ///
     /// # Errors
-    /// When the runtime refuses, is not there, or ends before it answered: the connection is untouched.
+    /// Fails if the runtime is unreachable, rejects the address or exits before responding. The connection stays
+    /// usable.
     pub async fn hand_over(&self, pod: SocketAddr, connection: BorrowedFd<'_>) -> Result<(), HandoffError> {
-        match self.line()?.offer(pod, connection).await {
-            // The line was broken before anything was sent on it: by now there may be a new runtime.
-            Err(HandoffError::Send(_)) => self.line()?.offer(pod, connection).await,
+        match self.channel()?.offer(pod, connection).await {
+            // The channel was already broken, so nothing was sent. The runtime may have restarted: reconnect once.
+            Err(HandoffError::Send(_)) => self.channel()?.offer(pod, connection).await,
             outcome => outcome,
         }
     }
 
-    fn line(&self) -> Result<Arc<Line>, HandoffError> {
-        let mut slot = self.line.lock();
-        if let Some(line) = slot.as_ref().filter(|line| !line.waiting.lock().closed) {
-            return Ok(line.clone());
+    fn channel(&self) -> Result<Arc<Channel>, HandoffError> {
+        let mut slot = self.channel.lock();
+        if let Some(channel) = slot.as_ref().filter(|channel| !channel.pending.lock().closed) {
+            return Ok(channel.clone());
         }
         let failed = |source| HandoffError::Connect { path: self.path.to_path_buf(), source };
         let socket = unix::connect(&self.path, SocketType::SEQPACKET).map_err(failed)?;
-        let line = Arc::new(Line { socket: message::watch(socket).map_err(failed)?, waiting: Mutex::default() });
-        tokio::spawn(deliver_answers(line.clone()));
-        Ok(slot.insert(line).clone())
+        let channel =
+            Arc::new(Channel { socket: message::register_fd(socket).map_err(failed)?, pending: Mutex::default() });
+        tokio::spawn(dispatch_responses(channel.clone()));
+        Ok(slot.insert(channel).clone())
     }
 }
 
-impl Line {
+impl Channel {
     async fn offer(&self, pod: SocketAddr, connection: BorrowedFd<'_>) -> Result<(), HandoffError> {
-        let (answer, answered) = oneshot::channel();
-        let Some(id) = self.expect_answer(answer) else { return Err(HandoffError::Closed) };
-        let _forget = Forget { line: self, id };
+        let (sender, receiver) = oneshot::channel();
+        let Some(id) = self.register(sender) else { return Err(HandoffError::Closed) };
+        let _guard = PendingGuard { channel: self, id };
         if let Err(error) = message::send(&self.socket, &message::encode_offer(id, pod), Some(connection)).await {
             self.close();
             return Err(HandoffError::Send(error));
         }
-        answered.await.map_err(|_| HandoffError::Closed)?.map_err(HandoffError::Refused)
+        receiver.await.map_err(|_| HandoffError::Closed)?.map_err(HandoffError::Rejected)
     }
 
     fn close(&self) {
-        let mut waiting = self.waiting.lock();
-        waiting.closed = true;
-        waiting.answers.clear();
+        let mut pending = self.pending.lock();
+        pending.closed = true;
+        pending.senders.clear();
     }
 
-    fn expect_answer(&self, answer: oneshot::Sender<Result<(), String>>) -> Option<u64> {
-        let mut waiting = self.waiting.lock();
-        if waiting.closed {
+    fn register(&self, sender: oneshot::Sender<Result<(), String>>) -> Option<u64> {
+        let mut pending = self.pending.lock();
+        if pending.closed {
             return None;
         }
-        waiting.next_id += 1;
-        let id = waiting.next_id;
-        waiting.answers.insert(id, answer);
+        pending.next_id += 1;
+        let id = pending.next_id;
+        pending.senders.insert(id, sender);
         Some(id)
     }
 }
 
-/// Forgets who waited, also when the waiting future is dropped.
-struct Forget<'a> {
-    line: &'a Line,
+/// Removes a request from the pending map, even if its future is dropped.
+struct PendingGuard<'a> {
+    channel: &'a Channel,
     id: u64,
 }
 
-impl Drop for Forget<'_> {
+impl Drop for PendingGuard<'_> {
     fn drop(&mut self) {
-        self.line.waiting.lock().answers.remove(&self.id);
+        self.channel.pending.lock().senders.remove(&self.id);
     }
 }
 
-async fn deliver_answers(line: Arc<Line>) {
+async fn dispatch_responses(channel: Arc<Channel>) {
     let mut buffer = [0; message::MESSAGE_BYTES_MAX];
     loop {
-        match message::receive(&line.socket, &mut buffer).await {
+        match message::receive(&channel.socket, &mut buffer).await {
             Ok((length, _)) if length > 0 => {
-                if let Some((id, answer)) = message::decode_answer(&buffer[..length])
-                    && let Some(waiting) = line.waiting.lock().answers.remove(&id)
+                if let Some((id, response)) = message::decode_response(&buffer[..length])
+                    && let Some(sender) = channel.pending.lock().senders.remove(&id)
                 {
-                    // Who waited may have gone; the answer is then nobody's.
-                    let _ = waiting.send(answer);
+                    // The caller may have stopped waiting.
+                    let _ = sender.send(response);
                 }
             }
-            _ended => break,
+            _closed => break,
         }
     }
-    line.close();
+    channel.close();
 }

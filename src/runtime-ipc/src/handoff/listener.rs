@@ -1,4 +1,4 @@
-//! The runtime's side of a hand-over.
+//! The receiving side of a handoff, used by the runtime.
 
 use std::{
     future::Future,
@@ -18,45 +18,45 @@ use tokio::io::unix::AsyncFd;
 
 use super::message;
 
-/// Receives connections from the service proxy.
+/// Receives connections from kube-proxy.
 #[derive(Debug)]
 pub struct HandoffListener {
     socket: AsyncFd<OwnedFd>,
 }
 
 impl HandoffListener {
-    /// Opens the socket at `path`, for its owner only.
+    /// Creates an owner-only socket at `path`.
     ///
     /// # Errors
-    /// When another process answers there, or the operating system refuses.
+    /// Fails if another process is listening on `path`, or the socket cannot be created.
     pub fn bind(path: &Path) -> Result<Self, SocketError> {
         let socket = unix::listen(path, SocketType::SEQPACKET)?;
         let register = |source| SocketError::Io { action: "register", path: path.to_owned(), source };
-        Ok(Self { socket: message::watch(socket).map_err(register)? })
+        Ok(Self { socket: message::register_fd(socket).map_err(register)? })
     }
 
-    /// Calls `handler` with every connection and the pod address it is for, until this future is dropped.
+    /// Calls `handler` with each connection and its destination Pod address, until this future is dropped.
     ///
-    /// The handler's answer goes to the proxy: `Ok` once the connection is sure to be served, `Err` with a reason when
-    /// no pod of this runtime has the address (the descriptor is then dropped, and the proxy still has its own). It
-    /// answers soon, and serves the connection in a task of its own.
+    /// The handler's result is sent to the proxy. It returns `Ok` once the connection is certain to be served, or `Err`
+    /// with a reason if no Pod of this runtime has the address; the descriptor is then dropped and the proxy keeps its
+    /// own. The handler should return promptly and serve the connection in a separate task.
     ///
     /// # Errors
-    /// When the listening socket fails.
+    /// Fails if accepting on the socket fails.
     pub async fn serve<H, F>(self, handler: H) -> io::Result<()>
     where
         H: Fn(SocketAddr, OwnedFd) -> F + Send + Sync + 'static,
         F: Future<Output = Result<(), String>> + Send + 'static,
     {
         let handler = Arc::new(handler);
-        // Dropping the set with this future ends its lines too.
-        let mut lines = tokio::task::JoinSet::new();
+        // Dropping this future drops the set, which closes every channel.
+        let mut channels = tokio::task::JoinSet::new();
         loop {
-            let line = tokio::select! {
-                line = self.accept() => line?,
-                Some(_) = lines.join_next(), if !lines.is_empty() => continue,
+            let channel = tokio::select! {
+                channel = self.accept() => channel?,
+                Some(_) = channels.join_next(), if !channels.is_empty() => continue,
             };
-            lines.spawn(serve_line(Arc::new(line), handler.clone()));
+            channels.spawn(serve_channel(Arc::new(channel), handler.clone()));
         }
     }
 
@@ -66,9 +66,9 @@ impl HandoffListener {
             let accepted =
                 ready.try_io(|socket| Ok(accept_with(socket.as_fd(), SocketFlags::CLOEXEC | SocketFlags::NONBLOCK)?));
             match accepted {
-                Ok(Ok(line)) => return message::watch(line),
-                // The peer was gone before it was accepted, or a signal came: neither concerns the next one.
-                Ok(Err(error)) if is_passing(&error) => {}
+                Ok(Ok(channel)) => return message::register_fd(channel),
+                // The peer disconnected before the accept, or a signal arrived. Neither affects the next connection.
+                Ok(Err(error)) if is_transient(&error) => {}
                 Ok(Err(error)) => return Err(error),
                 Err(_would_block) => {}
             }
@@ -76,40 +76,40 @@ impl HandoffListener {
     }
 }
 
-fn is_passing(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     [Errno::INTR, Errno::CONNABORTED].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
-async fn serve_line<H, F>(line: Arc<AsyncFd<OwnedFd>>, handler: Arc<H>)
+async fn serve_channel<H, F>(channel: Arc<AsyncFd<OwnedFd>>, handler: Arc<H>)
 where
     H: Fn(SocketAddr, OwnedFd) -> F + Send + Sync + 'static,
     F: Future<Output = Result<(), String>> + Send + 'static,
 {
     let mut buffer = [0; message::MESSAGE_BYTES_MAX];
-    // Dropping the set with this future ends what is not answered yet, and so closes the line.
-    let mut answers = tokio::task::JoinSet::new();
+    // Dropping this future aborts the pending responses, which closes the channel.
+    let mut responses = tokio::task::JoinSet::new();
     loop {
         let received = tokio::select! {
-            received = message::receive(&line, &mut buffer) => received,
-            Some(_) = answers.join_next(), if !answers.is_empty() => continue,
+            received = message::receive(&channel, &mut buffer) => received,
+            Some(_) = responses.join_next(), if !responses.is_empty() => continue,
         };
         let (length, descriptor) = match received {
             Ok((length, descriptor)) if length > 0 => (length, descriptor),
-            Ok(_ended) => return,
-            Err(error) => return tracing::debug!(%error, "a hand-over line broke"),
+            Ok(_closed) => return,
+            Err(error) => return tracing::debug!(%error, "failed to read from handoff socket"),
         };
         let Some((id, pod)) = message::decode_offer(&buffer[..length]) else {
-            return tracing::warn!("a hand-over line sent something else than an offer");
+            return tracing::warn!("received a malformed handoff message");
         };
-        let line = line.clone();
-        let answer = descriptor.map(|descriptor| handler(pod, descriptor));
-        answers.spawn(async move {
-            let answer = match answer {
-                Some(answer) => answer.await,
-                None => Err("no descriptor came with the offer".to_owned()),
+        let channel = channel.clone();
+        let response = descriptor.map(|descriptor| handler(pod, descriptor));
+        responses.spawn(async move {
+            let response = match response {
+                Some(response) => response.await,
+                None => Err("offer has no file descriptor".to_owned()),
             };
-            if let Err(error) = message::send(&line, &message::encode_answer(id, &answer), None).await {
-                tracing::debug!(%error, "a hand-over was not answered");
+            if let Err(error) = message::send(&channel, &message::encode_response(id, &response), None).await {
+                tracing::debug!(%error, "failed to send handoff response");
             }
         });
     }
@@ -129,7 +129,7 @@ mod tests {
         SocketAddr::from(([127, 64, 0, last], 8080))
     }
 
-    /// Answers with the pod's address on every connection, but refuses pod 9.
+    /// Writes the Pod's address to every connection, but rejects Pod 9.
     async fn greet(address: SocketAddr, connection: OwnedFd) -> Result<(), String> {
         if address == pod(9) {
             return Err("no such pod".to_owned());
@@ -138,9 +138,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_served_by_the_receiver_and_answers_do_not_mix() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("handoff.sock");
+    async fn concurrent_handoffs_are_served_and_get_their_own_responses() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join("handoff.sock");
         let listener = HandoffListener::bind(&path).expect("a listener");
         let serving = tokio::spawn(listener.serve(greet));
         let client = HandoffClient::new(&path);
@@ -151,7 +151,7 @@ mod tests {
                 let (mut ours, theirs) = UnixStream::pair().expect("a pair");
                 let outcome = client.hand_over(pod(last), theirs.as_fd()).await;
                 if last == 9 {
-                    assert!(matches!(outcome, Err(HandoffError::Refused(reason)) if reason == "no such pod"));
+                    assert!(matches!(outcome, Err(HandoffError::Rejected(reason)) if reason == "no such pod"));
                     return;
                 }
                 outcome.expect("the runtime accepts");
@@ -168,9 +168,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_restarted_runtime_is_found_again() {
-        let folder = tempfile::tempdir().expect("a temporary folder");
-        let path = folder.path().join("handoff.sock");
+    async fn client_reconnects_after_runtime_restart() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join("handoff.sock");
         let client = HandoffClient::new(&path);
         let (_ours, theirs) = UnixStream::pair().expect("a pair");
         assert!(matches!(client.hand_over(pod(1), theirs.as_fd()).await, Err(HandoffError::Connect { .. })));
@@ -187,7 +187,7 @@ mod tests {
         tokio::task::yield_now().await;
         serving.abort();
         assert!(serving.await.is_err(), "the first runtime was killed");
-        assert!(call.await.expect("no panic").is_err(), "its answer never comes");
+        assert!(call.await.expect("no panic").is_err(), "the pending handoff fails");
 
         let serving = tokio::spawn(HandoffListener::bind(&path).expect("a second listener").serve(greet));
         client.hand_over(pod(1), theirs.as_fd()).await.expect("the second runtime accepts");

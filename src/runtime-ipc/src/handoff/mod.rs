@@ -1,20 +1,22 @@
-//! A connection that changes its process as a descriptor.
+//! Passing an accepted connection to another process as a file descriptor.
 //!
-//! The service proxy accepts a connection and chooses a pod. Is the pod a Wasm pod of this node, then the runtime
-//! serves the connection itself: the proxy sends the descriptor, and no byte is copied afterwards.
+//! kube-proxy accepts a connection and picks a Pod. If that is a Wasm Pod on this node, the proxy sends the descriptor
+//! to the runtime, which serves the connection directly. No bytes are copied through the proxy.
 //!
 //! ```text
 //!   kube-proxy                                 runtime
 //!   HandoffClient ── [id, pod ip:port] + fd ─► HandoffListener
-//!                 ◄─ [id, accepted | refused: reason] ──
+//!                 ◄─ [id, accepted | rejected: reason] ──
 //! ```
 //!
-//! The socket keeps message boundaries (`SOCK_SEQPACKET`), so a descriptor cannot be taken for another message's. Any
-//! number of hand-overs may be under way on one socket; answers come in any order.
+//! The socket preserves message boundaries (`SOCK_SEQPACKET`), so a descriptor cannot be attributed to the wrong
+//! message. Any number of handoffs may be in flight on one socket, and responses arrive in any order.
 //!
-//! **Guarantees.** A refused hand-over, and one whose runtime dies before it answered, leave the connection with the
-//! caller, unread, who may splice it instead.
-//! **Assumption.** Nobody read from or wrote to the connection, and no event loop of the sender still watches it.
+//! **Guarantee.** If the runtime rejects a handoff or exits before responding, the caller keeps the unread connection
+//! and can proxy it instead.
+//!
+//! **Precondition.** Nothing has been read from or written to the connection, and it is not registered with the
+//! sender's event loop.
 
 mod client;
 mod listener;

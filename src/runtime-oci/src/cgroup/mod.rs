@@ -22,7 +22,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
-use crate::{mounts::mounted, spec::resources::Swap};
+use crate::{mounts::mount_table, spec::resources::Swap};
 
 pub use usage::Usage;
 
@@ -73,10 +73,11 @@ impl Cgroup {
     /// # Errors
     /// Fails if no cgroup hierarchy is mounted.
     pub fn root() -> Result<Self, CgroupError> {
-        let table = mounted().map_err(failed("find", Path::new(ROOT)))?;
+        let table = mount_table().map_err(failed("find", Path::new(ROOT)))?;
         let mount_points = |kind: &'static str| {
-            let of_kind = table.iter().filter(move |mount| mount.kind == kind && mount.place.starts_with(ROOT));
-            of_kind.map(|mount| &mount.place)
+            let of_kind =
+                table.iter().filter(move |mount| mount.fs_type == kind && mount.mount_point.starts_with(ROOT));
+            of_kind.map(|mount| &mount.mount_point)
         };
         let mounts: Vec<PathBuf> = match mount_points("cgroup2").find(|place| *place == Path::new(ROOT)) {
             Some(unified) => vec![unified.clone()],

@@ -9,7 +9,7 @@ use std::{
 };
 
 use cri::v1::{LinuxContainerSecurityContext, SupplementalGroupsPolicy};
-use fs_utils::inside::{Folder, Links};
+use fs_utils::confined::{ConfinedDir, Symlinks};
 use rustix::fs::OFlags;
 
 /// Maximum bytes read from each file. The rest is ignored.
@@ -157,8 +157,8 @@ fn number(text: &str) -> Option<u32> {
 }
 
 fn lines(root: &Path, path: &str) -> impl Iterator<Item = String> {
-    let root = Folder::open(root, Links::Inside);
-    let file = root.ok().and_then(|root| root.find(Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK).ok());
+    let root = ConfinedDir::open(root, Symlinks::InRoot);
+    let file = root.ok().and_then(|root| root.open_at(Path::new(path), OFlags::RDONLY | OFlags::NONBLOCK).ok());
     let file = file.map(File::from).filter(|file| file.metadata().is_ok_and(|data| data.is_file()));
     let lines = file.map(|file| BufReader::new(file.take(LIST_BYTES_MAX)).split(b'\n'));
     lines.into_iter().flatten().map_while(Result::ok).map(|line| String::from_utf8_lossy(&line).into_owned())

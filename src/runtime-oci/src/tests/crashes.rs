@@ -119,7 +119,7 @@ async fn orphaned_pods_are_killed() {
     let next = Node::open(node.dir.clone(), node.sandbox.clone());
     next.linux.remove_orphans(&|_| false);
     assert_eq!(next.leftovers().0, 0);
-    crate::mounts::detach_below(node.dir.path()).expect("detached");
+    crate::mounts::unmount_under(node.dir.path()).expect("detached");
     assert_eq!(next.leftovers(), (0, Vec::new()));
 }
 

@@ -3,7 +3,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use mount_utils::volumes::name_of_part;
+use mount_utils::subpath::subpath_host_path;
 
 use super::*;
 
@@ -61,7 +61,7 @@ async fn subpath_symlink_race_cannot_reach_host() {
         }
         seen
     };
-    let as_part = name_of_part(&volume, Path::new("part"));
+    let as_part = subpath_host_path(&volume, Path::new("part"));
     let [by_name, as_part] =
         while_exchanged([&part, &link], async { [attack("by-name", &part).await, attack("as-part", &as_part).await] })
             .await;

@@ -23,7 +23,7 @@ use cri::v1;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::{
-    Config, Container, ContainerSpec, Exit, Image, LinuxError, LinuxRuntime, Pod, cgroup::Cgroup, mounts::mounted,
+    Config, Container, ContainerSpec, Exit, Image, LinuxError, LinuxRuntime, Pod, cgroup::Cgroup, mounts::mount_table,
 };
 
 /// The timeout for every wait. Nothing takes this long on a healthy host.
@@ -122,7 +122,7 @@ impl Node {
     /// Returns the Pod's remaining process count and mounts.
     fn leftovers(&self) -> (usize, Vec<PathBuf>) {
         let group = self.group();
-        let mounts = mounted().expect("a table").into_iter().map(|mount| mount.place);
+        let mounts = mount_table().expect("a table").into_iter().map(|mount| mount.mount_point);
         (group.processes().len(), mounts.filter(|place| place.starts_with(self.dir.path())).collect())
     }
 
@@ -145,7 +145,7 @@ impl Drop for Node {
         // Clean up even after a failed test, unless another runtime still uses the directory.
         if Arc::strong_count(&self.dir) == 1 {
             let _ = self.group().remove();
-            let _ = crate::mounts::detach_below(self.dir.path());
+            let _ = crate::mounts::unmount_under(self.dir.path());
         }
     }
 }

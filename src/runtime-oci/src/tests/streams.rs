@@ -1,6 +1,6 @@
 //! Interactive exec and attach.
 
-use cri_streaming::{Sizes, Streams};
+use cri_streaming::{Streams, TerminalSizes};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream, duplex};
 
 use super::*;
@@ -21,7 +21,7 @@ impl Client {
             stdin: Some(Box::new(input)),
             stdout: Some(Box::new(output)),
             stderr: Some(Box::new(errors)),
-            sizes: Some(Sizes::new(resized)),
+            sizes: Some(TerminalSizes::new(resized)),
         };
         (Self { stdin, stdout: BufReader::new(stdout), stderr, sizes }, streams)
     }

@@ -8,7 +8,7 @@ use std::{
 
 use cni::Namespace;
 use cri::{
-    namespaces::target,
+    namespaces::pid_target,
     v1::{self, ContainerEventType as Event},
 };
 use images::{IdMapping, ImageError, LinuxImage, ResolvedImage};
@@ -157,7 +157,7 @@ impl Pods {
 
     /// Checks that the target of an ephemeral container is a running Linux container of the same Pod.
     fn check_target(&self, sandbox: &Sandbox, config: &v1::ContainerConfig) -> Result<(), Status> {
-        let Some(target) = target(config) else { return Ok(()) };
+        let Some(target) = pid_target(config) else { return Ok(()) };
         let target = self.container(target).ok().filter(|target| target.sandbox.id() == sandbox.id());
         let target = target.ok_or_else(|| Status::not_found("the target container is not in this pod"))?;
         match &*running(&target)? {

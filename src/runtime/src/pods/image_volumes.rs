@@ -5,7 +5,7 @@ use std::path::Path;
 
 use cri::{labels, v1};
 use images::IdMapping;
-use mount_utils::volumes::name_of_part;
+use mount_utils::subpath::subpath_host_path;
 use tonic::Status;
 
 use super::{Pods, image_status_error};
@@ -39,7 +39,7 @@ impl Pods {
             }
             // The subpath may be a symlink to a host file, so it must be resolved within the image.
             let subpath =
-                image.annotations.get(labels::IMAGE_PART).map(|subpath| name_of_part(&files, Path::new(subpath)));
+                image.annotations.get(labels::IMAGE_SUB_PATH).map(|subpath| subpath_host_path(&files, Path::new(subpath)));
             mount.host_path = subpath.unwrap_or(files).to_string_lossy().into_owned();
             mount.readonly = true;
         }

@@ -34,7 +34,7 @@ use std::{
 
 use cni::{Ipam, plugins::Plugins};
 use cni_networks::CniNetworks;
-use component_base::{SharedClock, SharedEntropy, rate::Counts};
+use component_base::{SharedClock, SharedEntropy, rate::RateWindow};
 use cri::{labels, v1};
 use host_ports::HostPorts;
 use network::NetworkMode;
@@ -132,7 +132,7 @@ struct Container {
     starting: tokio::sync::Mutex<()>,
     resources: Mutex<Option<v1::LinuxContainerResources>>,
     /// CPU usage samples. For an adopted container, sampling starts at the first reading.
-    cpu_samples: Mutex<Option<Counts>>,
+    cpu_samples: Mutex<Option<RateWindow>>,
 }
 
 #[derive(Clone)]
@@ -189,7 +189,7 @@ impl Container {
     fn new(record: ContainerRecord, sandbox: Arc<Sandbox>, state: Lifecycle) -> Arc<Self> {
         let resources = Mutex::new(record.resources);
         let record = ContainerRecord { resources: None, ..record };
-        let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| Counts::new(record.created_at, 0));
+        let cpu_samples = matches!(state, Lifecycle::Created(_)).then(|| RateWindow::new(record.created_at, 0));
         let (state, cpu_samples) = (Mutex::new(state), Mutex::new(cpu_samples));
         Arc::new(Self { record, sandbox, state, starting: Default::default(), resources, cpu_samples })
     }

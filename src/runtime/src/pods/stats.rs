@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc};
 
-use component_base::rate::{COUNT_EVERY, Counts};
+use component_base::rate::{RateWindow, SAMPLE_INTERVAL};
 use cri::v1;
 use fs_utils::DiskUsage;
 use tonic::Status;
@@ -14,12 +14,12 @@ impl Pods {
     /// Samples the CPU usage of all containers periodically, so that stats calls can report a rate.
     pub async fn sample_cpu_usage(&self) -> Infallible {
         loop {
-            tokio::time::sleep(COUNT_EVERY).await;
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
             let containers: Vec<_> = self.table.lock().containers.values().cloned().collect();
             for container in containers {
                 if let Ok(workload) = running(&container) {
                     let (now, cpu_samples) = (self.now(), workload.usage().cpu_ns);
-                    container.cpu_samples.lock().get_or_insert(Counts::new(now, cpu_samples)).add(now, cpu_samples);
+                    container.cpu_samples.lock().get_or_insert(RateWindow::new(now, cpu_samples)).add(now, cpu_samples);
                 }
             }
         }
@@ -42,7 +42,7 @@ impl Pods {
     pub async fn writable_layer_usage(self: Arc<Self>, id: &str) -> Result<Option<v1::FilesystemUsage>, Status> {
         let container = self.container(id)?;
         let dir = self.records.container_dir(container.sandbox.id(), container.id());
-        let measure = move || filesystem(self.dir(), DiskUsage::below(&dir), self.now());
+        let measure = move || filesystem(self.dir(), DiskUsage::measure(&dir), self.now());
         let measured = tokio::task::spawn_blocking(measure).await;
         measured.map(Some).map_err(|error| Status::internal(error.to_string()))
     }
@@ -93,7 +93,7 @@ impl Pods {
 
     fn to_cri_stats(&self, container: &Container, usage: Usage) -> v1::ContainerStats {
         let now = self.now();
-        let rate = container.cpu_samples.lock().get_or_insert(Counts::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
+        let rate = container.cpu_samples.lock().get_or_insert(RateWindow::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
         let limit = container.resources.lock().as_ref().map_or(0, |resources| resources.memory_limit_in_bytes);
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0);
         let record = &container.record;

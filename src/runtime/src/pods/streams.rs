@@ -7,7 +7,7 @@ use std::{
 };
 
 use cri::v1;
-use cri_streaming::{Host, Streams};
+use cri_streaming::{StreamingRuntime, Streams};
 use futures::{FutureExt, future::BoxFuture};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::Status;
@@ -58,7 +58,7 @@ impl Pods {
     }
 }
 
-impl Host for Pods {
+impl StreamingRuntime for Pods {
     fn exec(self: Arc<Self>, request: v1::ExecRequest, streams: Streams) -> BoxFuture<'static, Result<i32, String>> {
         async move {
             let workload = self
