@@ -76,10 +76,7 @@ fn startup_errors_are_one_actionable_line() {
     let below_file = below_file.to_str().expect("valid string");
     for (args, expected) in [
         (&["server", "--listen", "127.0.0.1:0", "--data-dir", below_file][..], "--data-dir"),
-        (
-            &["server", "--listen", "192.0.2.1:6443", "--data-dir", data],
-            "pass an address of this host with --listen",
-        ),
+        (&["server", "--listen", "192.0.2.1:6443", "--data-dir", data], "pass an address of this host with --listen"),
         (&["token", "list", "--data-dir", data], "there is no cluster in"),
         (&["token", "list", "--kubeconfig", data], "say which cluster is meant"),
         (&["node", "credentials", "n", "--output", data, "--data-dir", data], "there is no cluster in"),

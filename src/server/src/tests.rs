@@ -19,6 +19,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
 use super::*;
+use crate::{certificates::ClockTime, identity::Identity, peers::Peers};
 
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 

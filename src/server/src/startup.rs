@@ -1,0 +1,349 @@
+//! The start-up sequence of a server. [`run`] lists the steps in order.
+
+use std::{
+    net::SocketAddr,
+    path::PathBuf,
+    sync::{Arc, OnceLock},
+};
+
+use apiserver::{ApiServer, Parts};
+use auth::{ClusterCa, TokenSigner};
+use component_base::{Tasks, metrics::Metrics};
+use fs_utils::files;
+use net_utils::listen;
+use raft::RaftStore;
+use storage::DataDir;
+use tokio::{net::TcpListener, sync::watch};
+
+use crate::{
+    Config, Server, ServerError, alarms,
+    certificates::{ClockTime, Renewed},
+    cluster_api::{self, Cluster},
+    door::Door,
+    etcd_door,
+    identity::{self, Identity},
+    join,
+    kubeconfig::{self, AdminKubeconfig},
+    leading, names,
+    peers::Peers,
+    reach, tls,
+};
+
+/// The `iss` claim of service account tokens.
+const ISSUER: &str = "https://kubernetes.default.svc.cluster.local";
+/// Disk space reserved for when the disk fills up. A small disk gets a smaller reserve.
+const BALLAST_BYTES: u64 = 64 << 20;
+/// The NodePort range, inclusive.
+const NODE_PORTS: (u16, u16) = (30_000, 32_767);
+
+/// Everything that must be shut down if start-up fails or is cancelled.
+#[derive(Default)]
+pub struct Cleanup {
+    tasks: Tasks,
+    /// The store, once it is open, and the lock on its directory.
+    store: OnceLock<(RaftStore, Arc<DataDir>)>,
+}
+
+impl Cleanup {
+    /// Stops the tasks, then closes the store.
+    pub async fn shut_down(&self) {
+        self.tasks.drain().await;
+        if let Some((store, _)) = self.store.get() {
+            store.close().await;
+        }
+    }
+}
+
+/// Starts a server, and registers what it starts with `cleanup`.
+pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerError> {
+    // Bind first, so that nothing on disk is touched if another process has the port.
+    let (listener, addresses) = bind(&config).await?;
+
+    let dirs = Directories::open(&config)?;
+    let mut identity = load_or_create_identity(&config, &dirs, &addresses).await?;
+    identity.check_store(&dirs.store.database())?;
+    config.network.hold(&dirs.server)?;
+    let pki = Pki::load_or_create(&config, &dirs, &identity)?;
+
+    let store = open_store(&config, &dirs, &addresses, &identity, &pki).await?;
+    cleanup.store.get_or_init(|| (store.clone(), dirs.store.clone()));
+    check_reachable(&store, &addresses, &identity)?;
+    pki.peers.follow(store.membership());
+    identity.promise(&dirs.server)?;
+
+    // Raft peers share the port with API clients, so it is served before the API server exists.
+    let startup = Startup { config, addresses, dirs, identity, pki, store, tasks: cleanup.tasks.clone() };
+    let (api_ready, pending_api) = watch::channel(None);
+    startup.accept_connections(listener, pending_api.clone())?;
+    startup.wait_for_leader().await;
+    let api = startup.start_api_server(pending_api).await?;
+    api_ready.send_replace(Some(api.clone()));
+
+    startup.serve_etcd_api().await?;
+    let kubeconfig = startup.write_admin_kubeconfig()?;
+    startup.run_controllers_while_leader(api);
+    Ok(startup.into_server(kubeconfig))
+}
+
+/// The addresses of the server's main port.
+struct Addresses {
+    /// The bound address, with the actual port.
+    local: SocketAddr,
+    /// The `HOST:PORT` that clients and peers connect to.
+    advertised: String,
+}
+
+async fn bind(config: &Config) -> Result<(TcpListener, Addresses), ServerError> {
+    let (listener, local) = listen(config.listen, "the API", "--listen").await?;
+    let host = config.advertise.clone().unwrap_or_else(|| local.ip().to_string());
+    let host = if host.contains(':') { format!("[{host}]") } else { host };
+    Ok((listener, Addresses { local, advertised: format!("{host}:{}", local.port()) }))
+}
+
+/// The server's directories under `--data-dir`.
+struct Directories {
+    server: PathBuf,
+    pki: PathBuf,
+    /// Locked for as long as it is held.
+    store: Arc<DataDir>,
+}
+
+impl Directories {
+    fn open(config: &Config) -> Result<Self, ServerError> {
+        let server = config.data_dir.join(identity::FOLDER);
+        // The directory may exist but belong to another user, so check that it is readable too.
+        files::create_private_dir(&server)
+            .and_then(|()| std::fs::read_dir(&server))
+            .map_err(|source| ServerError::DataFolder { path: config.data_dir.clone(), source })?;
+        let store = Arc::new(DataDir::open(server.join("store"))?);
+        Ok(Self { pki: server.join("pki"), server, store })
+    }
+}
+
+/// Loads the stored identity. Without one, joins the configured cluster or bootstraps a new one.
+async fn load_or_create_identity(
+    config: &Config,
+    dirs: &Directories,
+    addresses: &Addresses,
+) -> Result<Identity, ServerError> {
+    if let Some(identity) = Identity::read(&dirs.server)? {
+        // The operator wants to join one cluster, so do not start a member of another.
+        if config.join.as_ref().is_some_and(|join| join.is_elsewhere(&dirs.pki)) {
+            return Err(ServerError::OtherDirectory { path: config.data_dir.clone() });
+        }
+        return Ok(identity);
+    }
+
+    match &config.join {
+        Some(join) => {
+            let request = join::Application {
+                name: config.name.clone(),
+                address: addresses.advertised.clone(),
+                level: raft::LEVEL,
+                network: Some(config.network.clone()),
+            };
+            join::join(join, &request, &dirs.server, &dirs.pki, &*config.entropy).await
+        }
+        None => {
+            let identity = Identity::first(&*config.entropy);
+            identity.write(&dirs.server)?;
+            Ok(identity)
+        }
+    }
+}
+
+/// The cluster CA, the service account signing key and the peer TLS configuration.
+struct Pki {
+    ca: Arc<ClusterCa>,
+    tokens: Arc<TokenSigner>,
+    peers: Arc<Peers>,
+}
+
+impl Pki {
+    fn load_or_create(config: &Config, dirs: &Directories, identity: &Identity) -> Result<Self, ServerError> {
+        let ca = ClusterCa::open_or_create(&dirs.pki, &*config.clock)?;
+        let tokens =
+            TokenSigner::open_or_create(&dirs.pki.join("service-account.key"), ISSUER, config.entropy.clone())?;
+        // Joining servers always receive the etcd CA, so it must exist even without `--etcd-listen`.
+        ClusterCa::open_or_create(&dirs.pki.join(etcd_door::AUTHORITY), &*config.clock)?;
+        let peers = Peers::new(&dirs.pki.join(join::PEERS), identity.id, &config.clock)?;
+        Ok(Self { ca: Arc::new(ca), tokens: Arc::new(tokens), peers: Arc::new(peers) })
+    }
+}
+
+async fn open_store(
+    config: &Config,
+    dirs: &Directories,
+    addresses: &Addresses,
+    identity: &Identity,
+    pki: &Pki,
+) -> Result<RaftStore, ServerError> {
+    let options = raft::Options {
+        id: identity.id,
+        cluster: identity.cluster.clone(),
+        server: raft::Server {
+            name: config.name.clone(),
+            peer_address: addresses.advertised.clone(),
+            api_address: addresses.advertised.clone(),
+            ..raft::Server::default()
+        },
+        connect: pki.peers.clone(),
+        bootstrap: identity.began,
+        guard: raft::GuardOptions {
+            quota_bytes: config.store_quota,
+            ballast_bytes: storage::Ballast::capped_size(dirs.store.path(), BALLAST_BYTES),
+            ..raft::GuardOptions::default()
+        },
+    };
+    Ok(RaftStore::open(&dirs.store.database(), options).await?)
+}
+
+/// Rejects a loopback address if another member is on a different host.
+fn check_reachable(store: &RaftStore, addresses: &Addresses, identity: &Identity) -> Result<(), ServerError> {
+    let members = store.members();
+    let others = members.iter().filter(|member| member.id != identity.id);
+    Ok(reach::check(&addresses.advertised, others.map(|member| member.server.peer_address.as_str()))?)
+}
+
+/// The state shared by the steps that follow the opening of the store.
+struct Startup {
+    config: Config,
+    addresses: Addresses,
+    dirs: Directories,
+    identity: Identity,
+    pki: Pki,
+    store: RaftStore,
+    tasks: Tasks,
+}
+
+impl Startup {
+    /// Starts serving the main port. API clients wait until `api` is set.
+    fn accept_connections(
+        &self,
+        listener: TcpListener,
+        api: watch::Receiver<Option<ApiServer>>,
+    ) -> Result<(), ServerError> {
+        let (ca_pem, clock) = (self.pki.ca.certificate_pem(), &self.config.clock);
+        let (ca, sans) = (self.pki.ca.clone(), names(&self.config, self.addresses.local)?);
+        // The chain includes the CA certificate, because joining hosts only know its hash.
+        let certificate =
+            Renewed::new("apiserver", clock, Some(ca_pem), move |now| ca.server("kube-apiserver", &sans, now))?;
+        let mut api_tls = apiserver::serve::rotating_server_config(certificate, ca_pem).map_err(tls::TlsError::from)?;
+        api_tls.time_provider = Arc::new(ClockTime(clock.clone()));
+
+        let acceptor = Door {
+            store: self.store.clone(),
+            clients: Arc::new(api_tls),
+            peers: self.pki.peers.server.clone(),
+            api,
+            tasks: self.tasks.clone(),
+        };
+        self.tasks.spawn_graceful("listener", acceptor.open(listener));
+        Ok(())
+    }
+
+    /// Waits until Raft has a leader. Nothing can be read before that.
+    async fn wait_for_leader(&self) {
+        let mut leader = self.store.leader();
+        if leader.borrow().is_none() {
+            tracing::warn!("waiting for a quorum of the cluster's servers");
+        }
+        // An error means that the store is closed, which the next step reports.
+        let _ = leader.wait_for(Option::is_some).await;
+    }
+
+    /// Starts the API server. Coracle's own routes call back into it through `api` once it is ready.
+    async fn start_api_server(&self, api: watch::Receiver<Option<ApiServer>>) -> Result<ApiServer, ServerError> {
+        let Self { config, pki, store, .. } = self;
+        let ca_pem = pki.ca.certificate_pem();
+        let kubelet_client =
+            self.client_certificate("apiserver-kubelet-client", "kube-apiserver-kubelet-client", &["system:masters"])?;
+        let front_proxy = self.client_certificate("front-proxy-client", apiserver::aggregator::FRONT_PROXY, &[])?;
+        let metrics = Metrics::new();
+        store.register(&metrics);
+
+        let cluster = Cluster {
+            store: store.clone(),
+            cluster: self.identity.cluster.clone(),
+            keys: self.dirs.pki.clone(),
+            network: config.network.clone(),
+            api,
+            clock: config.clock.clone(),
+            peers: pki.peers.clone(),
+        };
+        let parts = Parts {
+            config: apiserver::Config {
+                advertised: self.addresses.local,
+                service_range: config.network.service_range()?,
+                node_ports: NODE_PORTS,
+                issuer: ISSUER.to_owned(),
+                kubelet_tls: Some(tls::client(kubelet_client, ca_pem, &[], &config.clock)?),
+                front_proxy: Some(front_proxy),
+                cluster_ca: ca_pem.to_owned(),
+            },
+            store: Arc::new(store.clone()),
+            clock: config.clock.clone(),
+            entropy: config.entropy.clone(),
+            tasks: self.tasks.clone(),
+            metrics,
+            tokens: pki.tokens.clone(),
+            client_ca: tls::der(ca_pem)?,
+            extra_routes: cluster_api::paths(cluster).merge(alarms::paths(store.clone())),
+        };
+
+        // The API server waits for a quorum, which a failed store never reaches.
+        tokio::select! {
+            api = ApiServer::start(parts) => Ok(api?),
+            error = store.failed() => Err(error.into()),
+        }
+    }
+
+    /// Serves the etcd API if `--etcd-listen` is set.
+    async fn serve_etcd_api(&self) -> Result<(), ServerError> {
+        let Some(address) = self.config.etcd_listen else { return Ok(()) };
+        etcd_door::serve(address, &self.config, &self.dirs.pki, &self.store, &self.identity.cluster, &self.tasks).await
+    }
+
+    /// Writes the admin kubeconfig, spawns the task that keeps it current, and returns its path.
+    fn write_admin_kubeconfig(&self) -> Result<PathBuf, ServerError> {
+        let path = self.config.data_dir.join("admin.kubeconfig");
+        let file = AdminKubeconfig {
+            path: path.clone(),
+            own: self.addresses.advertised.clone(),
+            authority: self.pki.ca.certificate_pem().to_owned(),
+            admin: self.client_certificate("admin", "kubernetes-admin", &["system:masters"])?,
+        };
+        let written = kubeconfig::or_as_before(file.write(&self.store.members(), ""), &path)?;
+        self.tasks.spawn("admin-kubeconfig", file.keep(written, self.store.clone(), self.config.clock.clone()));
+        Ok(path)
+    }
+
+    fn run_controllers_while_leader(&self, api: ApiServer) {
+        let task = leading::lead(api, self.store.clone(), self.config.clone(), self.pki.ca.clone(), self.tasks.clone());
+        self.tasks.spawn_graceful("leader", task);
+    }
+
+    /// Issues a rotating client certificate from the cluster CA. `name` identifies it in logs.
+    fn client_certificate(
+        &self,
+        name: &'static str,
+        user: &'static str,
+        groups: &'static [&'static str],
+    ) -> Result<Arc<Renewed>, ServerError> {
+        let ca = self.pki.ca.clone();
+        Ok(Renewed::new(name, &self.config.clock, None, move |now| ca.client(user, groups, now))?)
+    }
+
+    fn into_server(self, kubeconfig: PathBuf) -> Server {
+        Server {
+            tasks: self.tasks,
+            store: self.store,
+            ca: self.pki.ca,
+            config: self.config,
+            advertised: self.addresses.advertised,
+            kubeconfig,
+            began: self.identity.began,
+            _data_dir: self.dirs.store,
+        }
+    }
+}
