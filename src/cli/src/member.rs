@@ -184,7 +184,7 @@ async fn add(name: String, ttl: SignedDuration, reader: &Reader, cluster: &Clust
         urls.join(",")
     ));
     advise(&outlook(voters, members.len() - voters));
-    if members.iter().all(|member| ::server::is_local(&member.server.api_address)) {
+    if members.iter().all(|member| ::server::is_loopback(&member.server.api_address)) {
         advise("From another machine this cluster is not reached: start it with --listen ADDRESS:6443 before.");
     }
     let token = token.to_string();

@@ -135,8 +135,8 @@ impl Server {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         // Without signals to watch it ends as well.
         let told = told_to_end().map(drop).boxed();
-        let server = match ::server::Server::start_unless(self.options.config()?, told).await {
-            Err(::server::ServerError::ToldToEnd) => return Ok(()),
+        let server = match ::server::Server::start_cancellable(self.options.config()?, told).await {
+            Err(::server::ServerError::Cancelled) => return Ok(()),
             started => started?,
         };
         if self.options.merge_kubeconfig {

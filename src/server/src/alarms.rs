@@ -1,4 +1,6 @@
-//! What is wrong with the store as a whole, for people: the path `/coracle/v1/alarms`. `GET` shows the alarms that are raised,
+//! The `/coracle/v1/alarms` route: `GET` lists the store's active alarms, and `DELETE` disarms them.
+//!
+//! Servers clear alarms themselves, except when only an operator can decide which replica is correct.
 //! `DELETE` takes them back. Servers do so by themselves, but where nobody but a person can say whose copy is right.
 
 use apiserver::{fail, respond};
@@ -9,50 +11,50 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 use storage::{Alarm, Store};
 
-/// Alarms.
+/// The response body of the alarm routes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Alarms {
-    /// By server.
-    pub alarms: Vec<Raised>,
+    /// The alarms, ordered by member ID.
+    pub alarms: Vec<ActiveAlarm>,
 }
 
-/// One alarm.
+/// An active alarm.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Raised {
-    /// Which server it is about; 0 is the cluster as a whole.
+pub struct ActiveAlarm {
+    /// The affected member's ID, or 0 for the whole cluster.
     pub member: u64,
-    /// What is wrong, in etcd's word.
+    /// etcd's name for the alarm type, such as `NOSPACE`.
     pub alarm: String,
 }
 
 impl FromIterator<Alarm> for Alarms {
     fn from_iter<I: IntoIterator<Item = Alarm>>(alarms: I) -> Self {
-        let raised = |Alarm { member, kind }| Raised { member, alarm: kind.name().to_owned() };
-        Self { alarms: alarms.into_iter().map(raised).collect() }
+        let convert = |Alarm { member, kind }| ActiveAlarm { member, alarm: kind.name().to_owned() };
+        Self { alarms: alarms.into_iter().map(convert).collect() }
     }
 }
 
-/// The path.
-pub fn paths(store: RaftStore) -> Router {
+/// Builds the router.
+pub fn routes(store: RaftStore) -> Router {
     Router::new().route("/coracle/v1/alarms", get(list).delete(disarm)).with_state(store)
 }
 
 async fn list(State(store): State<RaftStore>) -> Response<Body> {
-    tell(store.keyspace().alarms())
+    alarm_response(store.keyspace().alarms())
 }
 
-/// Takes all alarms back, and says which.
+/// Disarms all alarms and returns them.
 async fn disarm(State(store): State<RaftStore>) -> Response<Body> {
     let alarms = store.keyspace().alarms();
     for alarm in &alarms {
         if let Err(error) = store.set_alarm(*alarm, false).await {
             return respond::status(&fail::store(&error));
         }
-        tracing::warn!(%alarm, "a person has taken the alarm back");
+        tracing::warn!(%alarm, "alarm disarmed through the API");
     }
-    tell(alarms)
+    alarm_response(alarms)
 }
 
-fn tell(alarms: impl IntoIterator<Item = Alarm>) -> Response<Body> {
+fn alarm_response(alarms: impl IntoIterator<Item = Alarm>) -> Response<Body> {
     respond::json(StatusCode::OK, &json!(alarms.into_iter().collect::<Alarms>()))
 }

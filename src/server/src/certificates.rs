@@ -1,8 +1,7 @@
-//! The certificates that a server shows, made anew as soon as two thirds of their life are over, while it runs.
+//! Certificates that are rotated at runtime, after two thirds of their lifetime.
 //!
-//! Nobody waits for that moment. Whenever a connection needs a certificate, the clock is looked at: one comparison. So the
-//! first connection after it gets a new one, also after a machine slept or its clock was set, in either direction; those
-//! that are there go on.
+//! Rotation is lazy: each handshake compares the clock with the renewal time, and the first one past it issues a new
+//! certificate. This also covers suspend and clock jumps in either direction. Established connections are unaffected.
 
 use std::{
     fmt,
@@ -26,150 +25,154 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::tls::TlsError;
 
-/// Makes a certificate that is good from a moment on.
+/// Issues a certificate that is valid at the given time.
 type Issue = dyn Fn(Timestamp) -> Result<CertKeyPair, PkiError> + Send + Sync;
 
-/// A certificate with its key that is never too old to be shown.
-pub struct Renewed {
-    what: &'static str,
+/// A certificate and key that are reissued on use once they are due for renewal.
+pub struct RotatingCert {
+    name: &'static str,
     clock: SharedClock,
     issue: Box<Issue>,
-    /// What is shown behind the certificate, PEM.
-    authority: Option<String>,
+    /// The CA certificate (PEM) to append to the chain.
+    ca_pem: Option<String>,
     current: RwLock<Current>,
 }
 
 struct Current {
     certified: CertKeyPair,
     key: Arc<CertifiedKey>,
-    life: Life,
+    period: UsagePeriod,
 }
 
-/// From when until when something is to be shown.
+/// The period in which a certificate is used: the first two thirds of its validity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Life {
-    begins: Timestamp,
+pub struct UsagePeriod {
+    not_before: Timestamp,
     renew_at: Timestamp,
 }
 
-impl Life {
-    /// That of a certificate, PEM: two thirds of it are used.
+impl UsagePeriod {
+    /// Computes the period of a PEM certificate.
     ///
     /// # Errors
-    /// When it is none.
-    pub fn of(certificate: &str) -> Result<Self, TlsError> {
+    /// Fails if the certificate cannot be parsed.
+    pub fn from_pem(certificate: &str) -> Result<Self, TlsError> {
         let der = CertificateDer::from_pem_slice(certificate.as_bytes())?;
-        let unreadable = |why: String| TlsError::Unreadable(why);
-        let (_, read) = X509Certificate::from_der(&der).map_err(|error| unreadable(error.to_string()))?;
-        let moment = |second: i64| Timestamp::from_second(second).map_err(|error| unreadable(error.to_string()));
-        let (begins, ends) =
-            (moment(read.validity().not_before.timestamp())?, moment(read.validity().not_after.timestamp())?);
-        let used = ends.duration_since(begins) * 2 / 3;
-        Ok(Self { begins, renew_at: begins.checked_add(used).unwrap_or(ends) })
+        let unreadable = |message: String| TlsError::Unreadable(message);
+        let (_, parsed) = X509Certificate::from_der(&der).map_err(|error| unreadable(error.to_string()))?;
+        let timestamp = |second: i64| Timestamp::from_second(second).map_err(|error| unreadable(error.to_string()));
+        let (not_before, not_after) =
+            (timestamp(parsed.validity().not_before.timestamp())?, timestamp(parsed.validity().not_after.timestamp())?);
+        let used = not_after.duration_since(not_before) * 2 / 3;
+        Ok(Self { not_before, renew_at: not_before.checked_add(used).unwrap_or(not_after) })
     }
 
-    /// Whether it is to be shown at `now`: before its time it is as bad as after it.
-    pub fn holds(self, now: Timestamp) -> bool {
-        (self.begins..self.renew_at).contains(&now)
+    /// Whether `now` is in the period. A certificate that is not yet valid needs renewal too.
+    pub fn contains(self, now: Timestamp) -> bool {
+        (self.not_before..self.renew_at).contains(&now)
     }
 
-    /// How long it is from `now` until it is to be replaced.
-    pub fn left(self, now: Timestamp) -> Duration {
-        if self.holds(now) { self.renew_at.duration_since(now).try_into().unwrap_or_default() } else { Duration::ZERO }
+    /// The time from `now` until renewal is due, or zero if `now` is outside the period.
+    pub fn until_renewal(self, now: Timestamp) -> Duration {
+        if self.contains(now) {
+            self.renew_at.duration_since(now).try_into().unwrap_or_default()
+        } else {
+            Duration::ZERO
+        }
     }
 }
 
-impl Renewed {
-    /// What `issue` makes now, and again whenever it is time; `what` it is, for the log.
+impl RotatingCert {
+    /// Calls `issue` now and at every renewal. `name` identifies the certificate in logs.
     ///
     /// # Errors
-    /// When none can be made.
+    /// Fails if the first certificate cannot be issued.
     pub fn new(
-        what: &'static str,
+        name: &'static str,
         clock: &SharedClock,
-        authority: Option<&str>,
+        ca_pem: Option<&str>,
         issue: impl Fn(Timestamp) -> Result<CertKeyPair, PkiError> + Send + Sync + 'static,
     ) -> Result<Arc<Self>, RenewalError> {
-        let current = make(&issue, clock.now(), authority)?;
-        let (clock, authority) = (clock.clone(), authority.map(str::to_owned));
-        Ok(Arc::new(Self { what, clock, issue: Box::new(issue), authority, current: RwLock::new(current) }))
+        let current = issue_current(&issue, clock.now(), ca_pem)?;
+        let (clock, ca_pem) = (clock.clone(), ca_pem.map(str::to_owned));
+        Ok(Arc::new(Self { name, clock, issue: Box::new(issue), ca_pem, current: RwLock::new(current) }))
     }
 
-    /// The certificate and key to be shown now.
+    /// Returns the current certificate and key, renewing them if due.
     pub fn certified(&self) -> CertKeyPair {
-        self.look(|current| current.certified.clone())
+        self.with_current(|current| current.certified.clone())
     }
 
-    /// How long they are to be shown.
-    pub fn life(&self) -> Life {
-        self.look(|current| current.life)
+    /// Returns the usage period of the current certificate.
+    pub fn period(&self) -> UsagePeriod {
+        self.with_current(|current| current.period)
     }
 
-    fn look<T>(&self, take: impl Fn(&Current) -> T) -> T {
+    fn with_current<T>(&self, read: impl Fn(&Current) -> T) -> T {
         let now = self.clock.now();
         {
-            // Nothing panics while it is held; and what is there would be whole.
-            let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
-            if current.life.holds(now) {
-                return take(&current);
+            // Nothing panics while the lock is held, and the value is only ever replaced whole.
+            let current = self.current.parsed().unwrap_or_else(PoisonError::into_inner);
+            if current.period.contains(now) {
+                return read(&current);
             }
         }
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
-        // Another connection may have been faster.
-        if !current.life.holds(now) {
-            match make(&*self.issue, now, self.authority.as_deref()) {
+        // Another connection may have renewed it meanwhile.
+        if !current.period.contains(now) {
+            match issue_current(&*self.issue, now, self.ca_pem.as_deref()) {
                 Ok(new) => {
-                    tracing::info!(what = self.what, next = %new.life.renew_at, "a certificate is renewed");
+                    tracing::info!(certificate = self.name, next = %new.period.renew_at, "renewed certificate");
                     *current = new;
                 }
                 Err(error) => {
-                    tracing::error!(what = self.what, %error, "a certificate cannot be renewed: the old one is shown")
+                    tracing::error!(certificate = self.name, %error, "failed to renew certificate; keeping the old one")
                 }
             }
         }
-        take(&current)
+        read(&current)
     }
 
     fn key(&self) -> Arc<CertifiedKey> {
-        self.look(|current| current.key.clone())
+        self.with_current(|current| current.key.clone())
     }
 }
 
-/// Why there is no certificate to show.
+/// The reason a certificate could not be issued.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewalError {
-    /// The authority does not make one.
+    /// The CA failed to sign it.
     #[error(transparent)]
     Pki(#[from] PkiError),
-    /// It makes something else.
+    /// The issued certificate or key is unusable.
     #[error(transparent)]
     Tls(#[from] TlsError),
 }
 
-fn make(issue: &Issue, now: Timestamp, authority: Option<&str>) -> Result<Current, RenewalError> {
+fn issue_current(issue: &Issue, now: Timestamp, ca_pem: Option<&str>) -> Result<Current, RenewalError> {
     let certified = issue(now)?;
-    let shown = format!("{}{}", certified.certificate, authority.unwrap_or_default());
+    let chain_pem = format!("{}{}", certified.certificate, ca_pem.unwrap_or_default());
     let chain =
-        CertificateDer::pem_slice_iter(shown.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(TlsError::from)?;
+        CertificateDer::pem_slice_iter(chain_pem.as_bytes()).collect::<Result<Vec<_>, _>>().map_err(TlsError::from)?;
     let key = PrivateKeyDer::from_pem_slice(certified.key.as_bytes()).map_err(TlsError::from)?;
     let key = CertifiedKey::from_der(chain, key, &ring::default_provider()).map_err(TlsError::from)?;
-    Ok(Current { life: Life::of(&certified.certificate)?, certified, key: Arc::new(key) })
+    Ok(Current { period: UsagePeriod::from_pem(&certified.certificate)?, certified, key: Arc::new(key) })
 }
 
-impl fmt::Debug for Renewed {
+impl fmt::Debug for RotatingCert {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Logs must not hold the key.
-        write!(f, "Renewed({})", self.what)
+        // Keeps the key out of logs.
+        write!(f, "RotatingCert({})", self.name)
     }
 }
 
-impl ResolvesServerCert for Renewed {
+impl ResolvesServerCert for RotatingCert {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(self.key())
     }
 }
 
-impl ResolvesClientCert for Renewed {
+impl ResolvesClientCert for RotatingCert {
     fn resolve(&self, _hints: &[&[u8]], _schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.key())
     }
@@ -179,7 +182,7 @@ impl ResolvesClientCert for Renewed {
     }
 }
 
-/// The injected clock, as TLS asks for the time: what is signed by it is judged by it.
+/// Adapts the injected clock for rustls, so that certificates are issued and validated by the same clock.
 #[derive(Debug)]
 pub struct ClockTime(pub SharedClock);
 
@@ -201,57 +204,56 @@ mod tests {
     const DAY: SignedDuration = SignedDuration::from_hours(24);
 
     #[test]
-    fn what_is_shown_is_renewed_at_two_thirds_of_its_life_and_when_the_clock_jumps_either_way() {
-        let folder = tempfile::tempdir().unwrap();
+    fn certificate_is_renewed_at_two_thirds_and_after_clock_jumps() {
+        let dir = tempfile::tempdir().unwrap();
         let start: Timestamp = "2026-01-01T12:00:00Z".parse().unwrap();
         let manual = Arc::new(ManualClock::new(start));
         let clock: SharedClock = manual.clone();
-        let authority = Arc::new(ClusterCa::open_or_create(folder.path(), &*clock).unwrap());
-        let issuer = authority.clone();
-        let renewed =
-            Renewed::new("test", &clock, Some(authority.certificate_pem()), move |now| issuer.peer("1.x", now));
-        let renewed = renewed.unwrap();
-        let shown = || renewed.key().cert.clone();
-        let first = shown();
-        assert_eq!(first.len(), 2, "with its authority");
+        let ca = Arc::new(ClusterCa::open_or_create(dir.path(), &*clock).unwrap());
+        let issuer = ca.clone();
+        let cert = RotatingCert::new("test", &clock, Some(ca.certificate_pem()), move |now| issuer.peer("1.x", now));
+        let cert = cert.unwrap();
+        let chain = || cert.key().cert.clone();
+        let first = chain();
+        assert_eq!(first.len(), 2, "the chain includes the CA");
         let at = |day: i32| manual.set(start + DAY * day);
         for day in [1, 100, 242] {
             at(day);
-            assert_eq!(shown(), first, "day {day}");
+            assert_eq!(chain(), first, "day {day}");
         }
-        assert!(renewed.life().left(clock.now()) < Duration::from_secs(3 * 24 * 3600));
+        assert!(cert.period().until_renewal(clock.now()) < Duration::from_secs(3 * 24 * 3600));
         at(244);
-        let second = shown();
+        let second = chain();
         assert_ne!(second, first);
         at(245);
-        assert_eq!(shown(), second);
-        // Nobody asked for years.
+        assert_eq!(chain(), second);
+        // Years pass without a handshake.
         at(2000);
-        let third = shown();
+        let third = chain();
         assert_ne!(third, second);
-        assert!(Life::of(&renewed.certified().certificate).unwrap().holds(clock.now()));
-        // The clock had been wrong.
+        assert!(UsagePeriod::from_pem(&cert.certified().certificate).unwrap().contains(clock.now()));
+        // The clock is set back.
         at(10);
-        let fourth = shown();
-        assert_ne!(fourth, third, "one that is not good yet is as bad as one that has ended");
-        assert!(renewed.life().holds(clock.now()));
-        assert_eq!(renewed.life().left(start + DAY * 2000), Duration::ZERO);
+        let fourth = chain();
+        assert_ne!(fourth, third, "a certificate that is not yet valid is renewed too");
+        assert!(cert.period().contains(clock.now()));
+        assert_eq!(cert.period().until_renewal(start + DAY * 2000), Duration::ZERO);
     }
 
     #[test]
-    fn what_cannot_be_renewed_is_shown_on() {
-        let folder = tempfile::tempdir().unwrap();
+    fn old_certificate_is_kept_when_renewal_fails() {
+        let dir = tempfile::tempdir().unwrap();
         let start: Timestamp = "2026-01-01T12:00:00Z".parse().unwrap();
         let manual = Arc::new(ManualClock::new(start));
         let clock: SharedClock = manual.clone();
-        let authority = ClusterCa::open_or_create(folder.path(), &*clock).unwrap();
-        let renewed = Renewed::new("test", &clock, None, move |now| match now == start {
-            true => authority.peer("1.x", now),
+        let ca = ClusterCa::open_or_create(dir.path(), &*clock).unwrap();
+        let cert = RotatingCert::new("test", &clock, None, move |now| match now == start {
+            true => ca.peer("1.x", now),
             false => Err(PkiError::Usage("nothing".to_owned())),
         });
-        let renewed = renewed.unwrap();
-        let first = renewed.key().cert.clone();
+        let cert = cert.unwrap();
+        let first = cert.key().cert.clone();
         manual.set(start + DAY * 300);
-        assert_eq!(renewed.key().cert, first);
+        assert_eq!(cert.key().cert, first);
     }
 }

@@ -1,13 +1,13 @@
-//! What Kubernetes has not: the paths below `/coracle/v1/`, by which servers join, and people see and change who belongs to
-//! the cluster. Who asks has been authenticated and authorized, for the path as a non-resource URL.
+//! Coracle's own routes under `/coracle/v1/`, for joining servers and managing membership. Requests arrive already
+//! authenticated, and authorized as non-resource URLs.
 //!
-//! | method and path | what |
+//! | method and path | action |
 //! |---|---|
-//! | `POST /coracle/v1/join` | takes a server into the cluster, and gives it the cluster's keys |
-//! | `GET /coracle/v1/members` | all servers |
-//! | `DELETE /coracle/v1/members/ID` | removes one for good |
-//! | `POST /coracle/v1/members/ID/promote` | lets one vote now; `?force=true` also to an even number |
-//! | `POST /coracle/v1/members/ID/lead` | lets one lead |
+//! | `POST /coracle/v1/join` | adds a server as a learner and returns the cluster's keys |
+//! | `GET /coracle/v1/members` | lists the members |
+//! | `DELETE /coracle/v1/members/ID` | removes a member permanently |
+//! | `POST /coracle/v1/members/ID/promote` | promotes a learner; `?force=true` allows an even number of voters |
+//! | `POST /coracle/v1/members/ID/lead` | transfers leadership |
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -30,126 +30,131 @@ use tokio::sync::watch;
 
 use crate::{
     Network,
-    invitation::{Invitation, InvitationError},
-    join::{self, Admission, Application},
+    join::{self, JoinRequest, JoinResponse},
     peers::Peers,
+    single_use_token::{SingleUseToken, TokenError},
 };
 
-/// How often a number is tried that another joining server has just been given.
-const TRIES: usize = 8;
+/// Attempts to allocate a member ID when concurrent joins pick the same one.
+const ID_ATTEMPTS_MAX: usize = 8;
 
-/// All servers of a cluster.
+/// The response body of the member list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// By number.
+    /// The members, ordered by ID.
     pub members: Vec<Member>,
-    /// Why it may be different by now, where the server that tells has no part in the cluster at present.
+    /// Why the list may be stale. Set when the responding server is currently cut off from the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub outdated: Option<String>,
 }
 
-/// What the paths need.
+/// The state shared by the handlers.
 #[derive(Clone)]
 pub struct Cluster {
     pub store: RaftStore,
     pub cluster: String,
     pub keys: PathBuf,
     pub network: Network,
-    /// The API that these paths are part of.
+    /// The API server that serves these routes, once it is ready.
     pub api: watch::Receiver<Option<ApiServer>>,
     pub clock: SharedClock,
     pub peers: Arc<Peers>,
 }
 
-/// The paths.
-pub fn paths(cluster: Cluster) -> Router {
+/// Builds the router.
+pub fn routes(cluster: Cluster) -> Router {
     Router::new()
-        .route(join::PATH, post(admit))
+        .route(join::PATH, post(handle_join))
         .route("/coracle/v1/members", get(list))
         .route("/coracle/v1/members/{id}", delete(remove))
         .route("/coracle/v1/members/{id}/promote", post(promote))
-        .route("/coracle/v1/members/{id}/lead", post(lead))
+        .route("/coracle/v1/members/{id}/lead", post(transfer_leader))
         .with_state(cluster)
 }
 
-type Outcome = Result<Value, Failure>;
+type ApiResult = Result<Value, Failure>;
 
-async fn admit(
+async fn handle_join(
     State(cluster): State<Cluster>,
     Extension(user): Extension<UserInfo>,
-    application: Result<Json<Application>, JsonRejection>,
+    request: Result<Json<JoinRequest>, JsonRejection>,
 ) -> Response<Body> {
-    answered(admitted(&cluster, &user, application).await)
+    into_response(join_member(&cluster, &user, request).await)
 }
 
-async fn admitted(
+async fn join_member(
     cluster: &Cluster,
     user: &UserInfo,
-    application: Result<Json<Application>, JsonRejection>,
-) -> Outcome {
-    let Json(application) = application.map_err(|error| refused(400, "BadRequest", &error.body_text()))?;
-    let Application { name, address, level, network } = application;
+    request: Result<Json<JoinRequest>, JsonRejection>,
+) -> ApiResult {
+    let Json(request) = request.map_err(|error| status_error(400, "BadRequest", &error.body_text()))?;
+    let JoinRequest { name, address, level, network } = request;
     if network.is_some_and(|network| network != cluster.network) {
-        let why =
-            format!("all servers of a cluster have the same network: start this one with {}", cluster.network.flags());
-        return Err(refused(409, "Conflict", &why));
+        let message = format!(
+            "all servers must use the same network configuration; start this one with {}",
+            cluster.network.flags()
+        );
+        return Err(status_error(409, "Conflict", &message));
     }
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
-        let why = format!("a server's address is HOST:PORT, not {address:?}");
-        return Err(refused(400, "BadRequest", &why));
+        let message = format!("invalid server address {address:?}: expected HOST:PORT");
+        return Err(status_error(400, "BadRequest", &message));
     }
-    let keys = join::read(&cluster.keys).map_err(|error| refused(500, "InternalError", &error.to_string()))?;
+    let keys =
+        join::read_keys(&cluster.keys).map_err(|error| status_error(500, "InternalError", &error.to_string()))?;
     let server = Server { name, peer_address: address.clone(), api_address: address, level };
-    // Before the server is taken in: of two that come with it at once only one is.
+    // Claim the token before adding the member, so that only one of two concurrent users gets in.
     let api = cluster.api.borrow().clone();
-    let invitation = match &api {
-        Some(api) => Invitation::claim(crate::own_client(api), user, &server, || cluster.store.members())
+    let token = match &api {
+        Some(api) => SingleUseToken::claim(crate::loopback_client(api), user, &server, || cluster.store.members())
             .await
-            .map_err(|error| not_invited(&error))?,
+            .map_err(|error| token_error(&error))?,
         None => return Err(fail::unavailable("the API is not ready yet").into()),
     };
-    let id = add(cluster, &server).await.map_err(|error| failed(&error))?;
-    if let Some(invitation) = invitation {
-        // Where that fails the server asks again, as after any answer that it did not get.
-        invitation.spend(id, cluster.clock.now()).await.map_err(|error| not_invited(&error))?;
+    let id = add_learner(cluster, &server).await.map_err(|error| store_error(&error))?;
+    if let Some(token) = token {
+        // If this fails, the joining server retries, as it does after any lost response.
+        token.spend(id, cluster.clock.now()).await.map_err(|error| token_error(&error))?;
     }
-    tracing::info!(id, name = server.name, address = server.api_address, "a server joins");
-    Ok(json!(Admission { cluster: cluster.cluster.clone(), id, keys }))
+    tracing::info!(id, name = server.name, address = server.api_address, "added server as a learner");
+    Ok(json!(JoinResponse { cluster: cluster.cluster.clone(), id, keys }))
 }
 
-/// Adds a server under a free number. Two that join at once may be thought the same number of.
-async fn add(Cluster { store, peers, .. }: &Cluster, server: &Server) -> Result<u64, StoreError> {
-    let mut least = 0;
-    if let Some(id) = unanswered(&store.members(), server) {
-        // A question that was under way for long must not cost it what it became by another.
+/// Adds `server` as a learner under a free member ID. Concurrent joins may pick the same ID, so this retries.
+async fn add_learner(Cluster { store, peers, .. }: &Cluster, server: &Server) -> Result<u64, StoreError> {
+    let mut min_id = 0;
+    if let Some(id) = stale_learner(&store.members(), server) {
+        // A delayed request must not remove the member that a later request created and that is now running.
         if peers.connect(id, server).await.is_ok() {
-            return Err(StoreError::Invalid(format!("server {id} runs at {} already", server.peer_address)));
+            return Err(StoreError::Invalid(format!("server {id} is already running at {}", server.peer_address)));
         }
-        tracing::info!(id, name = server.name, "a server asks again to join, and gets another number");
+        tracing::info!(id, name = server.name, "server retried its join; assigning a new member ID");
         store.remove(id).await?;
-        least = id + 1;
+        min_id = id + 1;
     }
-    let mut tries = 0;
+    let mut attempts = 0;
     loop {
-        let free = || store.free_id().max(least);
+        let free = || store.free_id().max(min_id);
         let id = free();
-        tries += 1;
+        attempts += 1;
         match store.add_learner(id, server.clone()).await {
             Ok(()) => return Ok(id),
-            Err(StoreError::Invalid(_)) if tries < TRIES && free() != id => {}
-            // It was taken in at this moment because it had asked before: when it asks again it is replaced.
-            Err(StoreError::Invalid(why)) if unanswered(&store.members(), server).is_some() => {
-                return Err(StoreError::Unavailable(why));
+            Err(StoreError::Invalid(_)) if attempts < ID_ATTEMPTS_MAX && free() != id => {}
+            // An earlier request from this server has just added it. Its next retry replaces that member.
+            Err(StoreError::Invalid(message)) if stale_learner(&store.members(), server).is_some() => {
+                return Err(StoreError::Unavailable(message));
             }
             Err(error) => return Err(error),
         }
     }
 }
 
-/// The member that a server became which asks to join once more: the answer was lost, or its disk. Whether it ever came to life
-/// as that nobody can say for certain, so it does not get the same number again but a new one, and the old one goes. Who votes
-/// is not replaced so: what it has forgotten may count, and a person has to remove it.
-pub fn unanswered(members: &[Member], server: &Server) -> Option<u64> {
+/// Finds the learner that an earlier join by `server` created, before the response or the server's disk was lost.
+///
+/// There is no way to know whether that member ever ran, so the ID is not reused: the old member is removed and the
+/// server gets a new ID. Voters are never replaced this way, because their lost votes and log entries may count towards
+/// a quorum. An operator must remove them.
+pub fn stale_learner(members: &[Member], server: &Server) -> Option<u64> {
     let same = |other: &Server| (&other.name, &other.peer_address) == (&server.name, &server.peer_address);
     members.iter().find(|member| same(&member.server) && !member.voter).map(|member| member.id)
 }
@@ -158,65 +163,70 @@ async fn list(State(cluster): State<Cluster>) -> Response<Body> {
     let Cluster { store, peers, .. } = &cluster;
     let outdated = store.check_serving().err().map(|error| error.to_string());
     let mut members = store.members();
-    // Only the leader hears from all. Whoever restarts one server after the other has to be told by any.
-    let leads = store.leadership().borrow().is_some();
-    let unheard = members.iter_mut().filter(|member| !leads && member.id != store.id());
-    let calls: Vec<_> = unheard.map(|member| call_on(peers, member)).collect();
-    join_all(calls).await;
-    answered(Ok(json!(Members { members, outdated })))
+    // Only the leader tracks liveness, so other servers probe their peers. A rolling restart needs this information
+    // from any server.
+    let is_leader = store.leadership().borrow().is_some();
+    let peers_to_probe = members.iter_mut().filter(|member| !is_leader && member.id != store.id());
+    let probes: Vec<_> = peers_to_probe.map(|member| probe(peers, member)).collect();
+    join_all(probes).await;
+    into_response(Ok(json!(Members { members, outdated })))
 }
 
-/// Finds out whether a member answers.
-async fn call_on(peers: &Peers, member: &mut Member) {
+/// Records whether `member` accepts a peer connection.
+async fn probe(peers: &Peers, member: &mut Member) {
     member.silent = peers.connect(member.id, &member.server).await.is_err();
 }
 
 async fn remove(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {
-    done(cluster.store.remove(id).await)
+    status_response(cluster.store.remove(id).await)
 }
 
 #[derive(Debug, Deserialize)]
-struct Force {
+struct PromoteQuery {
     #[serde(default)]
     force: bool,
 }
 
-async fn promote(State(cluster): State<Cluster>, Path(id): Path<u64>, Query(how): Query<Force>) -> Response<Body> {
-    done(cluster.store.promote(id, how.force).await)
+async fn promote(
+    State(cluster): State<Cluster>,
+    Path(id): Path<u64>,
+    Query(query): Query<PromoteQuery>,
+) -> Response<Body> {
+    status_response(cluster.store.promote(id, query.force).await)
 }
 
-async fn lead(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {
-    done(cluster.store.transfer_leader(id).await)
+async fn transfer_leader(State(cluster): State<Cluster>, Path(id): Path<u64>) -> Response<Body> {
+    status_response(cluster.store.transfer_leader(id).await)
 }
 
-fn done(outcome: Result<(), StoreError>) -> Response<Body> {
+fn status_response(result: Result<(), StoreError>) -> Response<Body> {
     let success = json!({"kind": "Status", "apiVersion": "v1", "status": "Success"});
-    answered(outcome.map(|()| success).map_err(|error| failed(&error)))
+    into_response(result.map(|()| success).map_err(|error| store_error(&error)))
 }
 
-fn answered(outcome: Outcome) -> Response<Body> {
-    match outcome {
+fn into_response(result: ApiResult) -> Response<Body> {
+    match result {
         Ok(body) => respond::json(StatusCode::OK, &body),
         Err(status) => respond::status(&status),
     }
 }
 
-fn failed(error: &StoreError) -> Failure {
+fn store_error(error: &StoreError) -> Failure {
     match error {
-        StoreError::Invalid(why) => refused(409, "Conflict", why),
+        StoreError::Invalid(message) => status_error(409, "Conflict", message),
         other => fail::store(other).into(),
     }
 }
 
-fn not_invited(error: &InvitationError) -> Failure {
+fn token_error(error: &TokenError) -> Failure {
     match error {
-        InvitationError::Cluster(_) => fail::unavailable(error.to_string()).into(),
-        other => refused(409, "Conflict", &other.to_string()),
+        TokenError::Cluster(_) => fail::unavailable(error.to_string()).into(),
+        other => status_error(409, "Conflict", &other.to_string()),
     }
 }
 
-fn refused(code: u16, reason: &str, why: &str) -> Failure {
-    fail::status(code, reason, why, None).into()
+fn status_error(code: u16, reason: &str, message: &str) -> Failure {
+    fail::status(code, reason, message, None).into()
 }
 
 #[cfg(test)]
@@ -224,7 +234,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_asks_again_takes_the_place_of_what_it_became_unless_that_votes() {
+    fn retried_join_replaces_learner_but_not_voter() {
         let server = |name: &str| {
             let (name, peer_address) = (name.to_owned(), "10.0.0.2:6443".to_owned());
             Server { name, peer_address, ..Server::default() }
@@ -233,8 +243,8 @@ mod tests {
             let server = server("s2");
             Member { id: 4, server, voter, leader: false, corrupt: false, silent: false }
         };
-        assert_eq!(unanswered(&[member(false)], &server("s2")), Some(4));
-        assert_eq!(unanswered(&[member(true)], &server("s2")), None);
-        assert_eq!(unanswered(&[member(false)], &server("s3")), None, "it is another");
+        assert_eq!(stale_learner(&[member(false)], &server("s2")), Some(4));
+        assert_eq!(stale_learner(&[member(true)], &server("s2")), None);
+        assert_eq!(stale_learner(&[member(false)], &server("s3")), None, "different name");
     }
 }

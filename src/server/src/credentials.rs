@@ -1,4 +1,4 @@
-//! What a node needs to join: a kubeconfig as `system:node:NAME`, and the certificate that its kubelet serves with.
+//! Pre-issued node credentials: a kubeconfig for `system:node:NAME` and the kubelet's serving certificate.
 
 use std::{fs, path::Path};
 
@@ -8,31 +8,31 @@ use jiff::Timestamp;
 
 use crate::{ServerError, kubeconfig};
 
-/// A node's credentials.
+/// Everything a node needs to join without a token.
 #[derive(Debug, Clone)]
 pub struct NodeCredentials {
     /// The node's name.
     pub node_name: String,
-    /// Its kubeconfig, YAML.
+    /// The node's kubeconfig, as YAML.
     pub kubeconfig: String,
     /// The kubelet's serving certificate, PEM.
     pub serving_certificate: String,
-    /// Its key, PEM.
+    /// The kubelet's serving key, PEM.
     pub serving_key: String,
-    /// The cluster's authority, PEM.
+    /// The cluster CA certificate, PEM.
     pub cluster_ca: String,
 }
 
 const FILES: [&str; 5] = ["node-name", "node.kubeconfig", "kubelet.crt", "kubelet.key", "ca.crt"];
 
 impl NodeCredentials {
-    /// Reads what [`NodeCredentials::write`] wrote.
+    /// Reads a directory written by [`NodeCredentials::write`].
     ///
     /// # Errors
-    /// When a file is missing.
-    pub fn read(folder: &Path) -> Result<Self, ServerError> {
+    /// Fails if a file is missing or unreadable.
+    pub fn read(dir: &Path) -> Result<Self, ServerError> {
         let read = |file: &str| {
-            let path = folder.join(file);
+            let path = dir.join(file);
             fs::read_to_string(&path).map_err(|source| ServerError::File { path, source })
         };
         Ok(Self {
@@ -44,21 +44,22 @@ impl NodeCredentials {
         })
     }
 
-    /// Writes all into `folder`, readable by its owner alone.
+    /// Writes the credentials to `dir` as owner-only files.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write(&self, folder: &Path) -> Result<(), ServerError> {
-        pki::create_private_dir(folder)?;
-        let texts = [&self.node_name, &self.kubeconfig, &self.serving_certificate, &self.serving_key, &self.cluster_ca];
-        for (file, text) in FILES.iter().zip(texts) {
-            pki::write_private(&folder.join(file), text.as_bytes())?;
+    /// Fails if a file cannot be written.
+    pub fn write(&self, dir: &Path) -> Result<(), ServerError> {
+        pki::create_private_dir(dir)?;
+        let contents =
+            [&self.node_name, &self.kubeconfig, &self.serving_certificate, &self.serving_key, &self.cluster_ca];
+        for (file, text) in FILES.iter().zip(contents) {
+            pki::write_private(&dir.join(file), text.as_bytes())?;
         }
         Ok(())
     }
 }
 
-/// Issues credentials for the node called `name`.
+/// Issues credentials for the node `name`.
 pub(crate) fn issue(
     ca: &ClusterCa,
     servers: &[String],
@@ -78,12 +79,12 @@ pub(crate) fn issue(
     })
 }
 
-/// Issues credentials for a node from the data directory of a server, which may be running.
+/// Issues node credentials with the CA in a server's data directory. The server may be running.
 ///
 /// # Errors
-/// When there is no cluster in the directory.
+/// Fails if the directory holds no cluster, or signing fails.
 pub fn issue_node_credentials(data_dir: &Path, name: &str, clock: &dyn Clock) -> Result<NodeCredentials, ServerError> {
-    let servers = kubeconfig::servers_in(&data_dir.join("admin.kubeconfig"))?;
+    let servers = kubeconfig::servers_in_file(&data_dir.join("admin.kubeconfig"))?;
     let ca = ClusterCa::open_or_create(&data_dir.join("server/pki"), clock)?;
     issue(&ca, &servers, name, clock.now())
 }

@@ -1,4 +1,4 @@
-//! Which server of which cluster this is: a file beside the store, written once.
+//! The server's cluster ID and member ID, persisted in a file next to the store.
 
 use std::{fs, path::Path};
 
@@ -9,43 +9,44 @@ use serde::{Deserialize, Serialize};
 use crate::ServerError;
 
 const FILE: &str = "identity.json";
-/// The folder of a server's data directory in which it is.
-pub const FOLDER: &str = "server";
-/// The number of the server that begins a cluster.
-const FIRST: u64 = 1;
+/// The subdirectory of the data directory that holds the server's state.
+pub const SERVER_DIR: &str = "server";
+/// The member ID of the server that bootstraps a cluster.
+const FIRST_MEMBER_ID: u64 = 1;
 
-/// Whether a data directory holds a server that belongs to a cluster, or is one.
+/// Whether `data_dir` holds the state of a server that has bootstrapped or joined a cluster.
 pub fn has_state(data_dir: &Path) -> bool {
-    data_dir.join(FOLDER).join(FILE).exists()
+    data_dir.join(SERVER_DIR).join(FILE).exists()
 }
 
-/// A server's identity. It goes with the store: a server that lost its store gets a new one by joining again.
+/// A server's identity. It is tied to the store: a server that loses its store must join again under a new one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub struct Identity {
-    /// Which cluster, made at random when it began.
+    /// The cluster ID, a UUID generated at bootstrap.
     pub cluster: String,
-    /// The server's number in it.
+    /// The Raft member ID.
     pub id: u64,
-    /// Whether this server began the cluster.
-    pub began: bool,
-    /// Whether its store was ever opened: from then on it has promised others, or users, to keep what it took.
-    #[serde(default)]
-    pub promised: bool,
+    /// Whether this server bootstrapped the cluster.
+    #[serde(rename = "began")]
+    pub bootstrapped: bool,
+    /// Whether the store has ever been opened. From then on it may hold votes and acknowledged writes.
+    #[serde(default, rename = "promised")]
+    pub store_opened: bool,
 }
 
 impl Identity {
-    /// The identity of a server that begins a cluster.
-    pub fn first(entropy: &dyn Entropy) -> Self {
-        Self { cluster: entropy.uuid(), id: FIRST, began: true, promised: false }
+    /// Creates the identity of a server that bootstraps a new cluster.
+    pub fn bootstrap(entropy: &dyn Entropy) -> Self {
+        Self { cluster: entropy.uuid(), id: FIRST_MEMBER_ID, bootstrapped: true, store_opened: false }
     }
 
-    /// What an earlier run wrote into `folder`, if there was one.
+    /// Reads the identity from `dir`, or returns `None` on the first start.
     ///
     /// # Errors
-    /// When the file cannot be read or holds something else.
-    pub fn read(folder: &Path) -> Result<Option<Self>, ServerError> {
-        let path = folder.join(FILE);
+    /// Fails if the file is unreadable or malformed.
+    pub fn read(dir: &Path) -> Result<Option<Self>, ServerError> {
+        let path = dir.join(FILE);
         let text = match fs::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
@@ -57,37 +58,37 @@ impl Identity {
         }
     }
 
-    /// Refuses to go on without the store: what it voted and took is in there, and a server that has forgotten it may take
-    /// part in losing what others were told is kept.
+    /// Checks that a store that was once opened still exists. A member that has lost its votes and log could make the
+    /// cluster lose acknowledged writes.
     ///
     /// # Errors
-    /// When there was a store, and there is none in `path` any more.
+    /// Fails if the store was opened before and there is no database at `path`.
     pub fn check_store(&self, path: &Path) -> Result<(), ServerError> {
-        if !self.promised || path.join("CURRENT").exists() {
+        if !self.store_opened || path.join("CURRENT").exists() {
             return Ok(());
         }
         Err(ServerError::StoreLost { path: path.to_owned(), id: self.id })
     }
 
-    /// Notes that the store is open.
+    /// Persists that the store has been opened.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn promise(&mut self, folder: &Path) -> Result<(), ServerError> {
-        if self.promised {
+    /// Fails if the file cannot be written.
+    pub fn mark_store_opened(&mut self, dir: &Path) -> Result<(), ServerError> {
+        if self.store_opened {
             return Ok(());
         }
-        self.promised = true;
-        self.write(folder)
+        self.store_opened = true;
+        self.write(dir)
     }
 
-    /// Writes it into `folder`.
+    /// Writes the identity to `dir`.
     ///
     /// # Errors
-    /// When the disk refuses.
-    pub fn write(&self, folder: &Path) -> Result<(), ServerError> {
-        let text = serde_json::to_string_pretty(self).expect("text and numbers have a JSON form");
-        Ok(pki::write_private(&folder.join(FILE), text.as_bytes())?)
+    /// Fails if the file cannot be written.
+    pub fn write(&self, dir: &Path) -> Result<(), ServerError> {
+        let text = serde_json::to_string_pretty(self).expect("identity serializes to JSON");
+        Ok(pki::write_private(&dir.join(FILE), text.as_bytes())?)
     }
 }
 
@@ -98,16 +99,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_lost_its_store_says_so_and_one_that_never_had_one_begins() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = folder.path().join("db");
-        let mut identity = Identity::first(&OsEntropy);
-        identity.write(folder.path()).unwrap();
+    fn missing_store_is_an_error_only_after_it_was_opened() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = dir.path().join("db");
+        let mut identity = Identity::bootstrap(&OsEntropy);
+        identity.write(dir.path()).unwrap();
         identity.check_store(&store).unwrap();
         fs::create_dir(&store).unwrap();
         fs::write(store.join("CURRENT"), "MANIFEST-000001").unwrap();
-        identity.promise(folder.path()).unwrap();
-        let read = Identity::read(folder.path()).unwrap().unwrap();
+        identity.mark_store_opened(dir.path()).unwrap();
+        let read = Identity::read(dir.path()).unwrap().unwrap();
         assert_eq!(read, identity);
         read.check_store(&store).unwrap();
         fs::remove_dir_all(&store).unwrap();

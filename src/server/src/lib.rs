@@ -1,36 +1,37 @@
-//! The server: everything a cluster's control plane needs, in the order it needs it: keys, store, API server, controllers
-//! and scheduler.
+//! The control plane in one process: PKI, Raft store, API server, controllers and scheduler.
 //!
 //! ```text
-//!  door          the one port: clients of the API, and other servers
-//!  identity      which server of which cluster this is; `join` asks for one, `cluster_api` gives it, to whom an
-//!                `invitation` is for where it is for one server alone
-//!  peers         how servers know one another, and `reach` whether they can
-//!  certificates  what a server shows, renewed while it runs; `kubeconfig` keeps the administrator's files current
-//!  reset         makes a server that is left a cluster of its own
-//!  etcd_door     etcd's API, where it is asked for
-//!  alarms        what is wrong with the store, for people
-//!  leading       controllers and scheduler, where the leader is
+//!  startup           the start-up sequence
+//!  listener          the port shared by API clients and Raft peers
+//!  identity          the persisted cluster ID and member ID
+//!  join              the joining server's side of a join
+//!  cluster_api       the join and membership routes; `single_use_token` enforces `coracle member add` tokens
+//!  alarms            the routes that list and disarm store alarms
+//!  peers             mutual TLS between servers; `reachability` rejects unreachable addresses
+//!  certificates      certificate rotation; `kubeconfig` keeps the admin credentials on disk current
+//!  etcd_endpoint     the optional etcd API
+//!  leader            controllers and scheduler, which run on the Raft leader
+//!  reset             recovery from a permanent loss of quorum
 //! ```
 //!
-//! Controllers and scheduler enter the API server's own router in this process, each under its own identity: there is no
-//! socket and no TLS between them, and RBAC sees them all the same.
+//! The controllers and the scheduler call the API server's router in-process, each as its own user. There is no socket
+//! or TLS in between, but RBAC still applies.
 
 mod alarms;
 mod certificates;
 mod cluster_api;
 mod credentials;
-mod door;
-mod etcd_door;
+mod etcd_endpoint;
 mod identity;
-mod invitation;
 mod join;
 mod kubeconfig;
-mod leading;
+mod leader;
+mod listener;
 mod network;
 mod peers;
-mod reach;
+mod reachability;
 mod reset;
+mod single_use_token;
 mod startup;
 mod tls;
 
@@ -60,117 +61,117 @@ pub use join::{Join, JoinError};
 pub use kubeconfig::servers_of;
 pub use network::{Network, NetworkError, nth_address};
 pub use raft::Member;
-pub use reach::is_local;
+pub use reachability::is_loopback;
 pub use reset::{ResetError, reset_members};
 
-/// What the server needs to know.
+/// The configuration of a server.
 #[derive(Clone)]
 pub struct Config {
-    /// Where state and keys are kept.
+    /// The directory for the store and the keys.
     pub data_dir: PathBuf,
-    /// This server's name, for people.
+    /// The member name shown to operators.
     pub name: String,
-    /// Where clients and other servers come in; port 0 takes a free one.
+    /// The address for API clients and Raft peers. Port 0 picks a free port.
     pub listen: SocketAddr,
-    /// Under which host they reach it, where that is not the address it listens on.
+    /// The host that clients and peers connect to, if it differs from the listen address.
     pub advertise: Option<String>,
-    /// Where etcd's API is served, if it is.
+    /// The address of the etcd API, or `None` to disable it.
     pub etcd_listen: Option<SocketAddr>,
-    /// How many bytes the store may hold, with its history and before they are compressed; 0 is no bound.
+    /// The store's size limit in bytes, including history and before compression. 0 means unlimited.
     pub store_quota: u64,
-    /// How it finds its cluster; without it, a server without an identity begins one.
+    /// The cluster to join. Without it, a server with no stored identity bootstraps a new cluster.
     pub join: Option<Join>,
-    /// Further names and addresses of this server.
-    pub names: Vec<String>,
-    /// Addresses and names inside the cluster.
+    /// Additional subject alternative names for the serving certificate.
+    pub tls_sans: Vec<String>,
+    /// The cluster's CIDRs and DNS domain.
     pub network: Network,
-    /// What time it is.
+    /// The wall clock.
     pub clock: SharedClock,
-    /// Randomness.
+    /// The source of randomness.
     pub entropy: SharedEntropy,
 }
 
-/// Why the server cannot run.
+/// The reason a server failed to start or stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum ServerError {
-    /// Keys and certificates.
+    /// Keys or certificates could not be loaded or issued.
     #[error(transparent)]
     Pki(#[from] auth::PkiError),
-    /// The store.
+    /// The store failed.
     #[error(transparent)]
     Store(#[from] storage::StoreError),
-    /// The store's folder.
+    /// The store's directory could not be opened or locked.
     #[error(transparent)]
     DataDir(#[from] storage::DataDirError),
-    /// The API server.
-    #[error("the API server cannot start: {0}")]
+    /// The API server failed to start.
+    #[error("failed to start the API server: {0}")]
     Api(#[from] apiserver::StartError),
-    /// TLS.
+    /// A TLS configuration could not be built.
     #[error(transparent)]
     Tls(#[from] tls::TlsError),
-    /// A certificate to show.
+    /// A serving or client certificate could not be issued.
     #[error(transparent)]
     Certificate(#[from] certificates::RenewalError),
-    /// The network's ranges.
+    /// A CIDR is invalid, or the network configuration has changed.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// The address is not to be had.
+    /// A port could not be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The data directory cannot be made or entered.
-    #[error("the data directory {} cannot be used: {source}: choose one that this user may write to with --data-dir", path.display())]
-    DataFolder {
-        /// Which.
+    /// The data directory could not be created or read.
+    #[error("failed to use data directory {}: {source}; choose a writable directory with --data-dir", path.display())]
+    DataDirAccess {
+        /// The data directory.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
-    /// Keys of etcd's API.
-    #[error("etcd's API: {0}")]
+    /// The TLS configuration of the etcd API could not be built.
+    #[error("failed to configure TLS for the etcd API: {0}")]
     Etcd(#[from] net_utils::tls::ServingError),
-    /// The store is gone.
+    /// The server once had a store, and it is missing.
     #[error(
-        "server {id} has lost its store: there is none in {}. It must not come back as who it was: `coracle member remove \
-         {id}` on another server, then start this one with an empty data directory and --join; a cluster's only server needs \
-         its store back",
+        "server {id} has lost its store: no database in {}. It must not rejoin under the same ID: run `coracle member \
+        remove {id}` on another server, then start this one with an empty data directory and --join. If it is the \
+        cluster's only server, restore its store",
         path.display()
     )]
     StoreLost {
-        /// Where it was.
+        /// The missing database directory.
         path: PathBuf,
-        /// Which server this is.
+        /// The member ID.
         id: u64,
     },
-    /// The cluster cannot be joined.
-    #[error("cannot join the cluster: {0}")]
+    /// Joining the cluster failed.
+    #[error("failed to join the cluster: {0}")]
     Join(#[from] JoinError),
-    /// The others do not find it.
+    /// Other servers cannot reach the advertised address.
     #[error(transparent)]
-    OutOfReach(#[from] reach::OutOfReach),
-    /// The data directory is of another cluster than the token.
+    UnreachableAddress(#[from] reachability::UnreachableAddress),
+    /// The data directory and the join token belong to different clusters.
     #[error(
-        "{} holds a server of another cluster than the token of --token-file: join with an empty --data-dir, or leave --join \
-         and --token-file away",
+        "{} belongs to a different cluster than the token in --token-file; join with an empty --data-dir, or omit \
+        --join and --token-file",
         path.display()
     )]
-    OtherDirectory {
-        /// The directory.
+    ForeignDataDir {
+        /// The data directory.
         path: PathBuf,
     },
-    /// Nothing is wrong: it was told to end before it served.
-    #[error("the server was told to end before it served")]
-    ToldToEnd,
-    /// A file that cannot be used.
+    /// Shutdown was requested during start-up. This is not a failure.
+    #[error("start-up was cancelled")]
+    Cancelled,
+    /// A file could not be read or parsed.
     #[error("{}: {source}", path.display())]
     File {
-        /// Which file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: std::io::Error,
     },
 }
 
-/// A server that runs.
+/// A running server.
 pub struct Server {
     tasks: Tasks,
     store: RaftStore,
@@ -178,32 +179,35 @@ pub struct Server {
     config: Config,
     advertised: String,
     kubeconfig: PathBuf,
-    /// Whether it began the cluster, and did not join it.
-    began: bool,
-    // Held for as long as the store is open: the lock ends with it.
+    /// Whether this server bootstrapped the cluster instead of joining it.
+    bootstrapped: bool,
+    // Keeps the directory locked for as long as the store is open.
     _data_dir: Arc<DataDir>,
 }
 
 impl Server {
-    /// Starts all parts; returns when the API answers.
+    /// Starts every component and returns once the API is served.
     ///
     /// # Errors
-    /// When a part cannot start. What had started is stopped.
-    // Boxed: an `async fn` is compiled anew in every crate that awaits it.
+    /// Fails if a component cannot start. Those that already started are stopped.
+    // Boxed because an `async fn` would be compiled again in every crate that awaits it.
     pub fn start(config: Config) -> BoxFuture<'static, Result<Self, ServerError>> {
-        Self::start_unless(config, pending().boxed())
+        Self::start_cancellable(config, pending().boxed())
     }
 
-    /// The same, unless it is `told` to end before: it may wait for other servers for as long as it takes.
+    /// Like [`Server::start`], but gives up when `cancel` resolves. Start-up can wait for other servers indefinitely.
     ///
     /// # Errors
-    /// As [`Server::start`]; [`ServerError::ToldToEnd`] when it was.
-    pub fn start_unless(config: Config, told: BoxFuture<'static, ()>) -> BoxFuture<'static, Result<Self, ServerError>> {
+    /// As for [`Server::start`], or [`ServerError::Cancelled`] if `cancel` resolves first.
+    pub fn start_cancellable(
+        config: Config,
+        cancel: BoxFuture<'static, ()>,
+    ) -> BoxFuture<'static, Result<Self, ServerError>> {
         async move {
             let cleanup = startup::Cleanup::default();
             let started = tokio::select! {
                 started = startup::run(config, &cleanup) => started,
-                () = told => Err(ServerError::ToldToEnd),
+                () = cancel => Err(ServerError::Cancelled),
             };
             if started.is_err() {
                 cleanup.shut_down().await;
@@ -213,39 +217,40 @@ impl Server {
         .boxed()
     }
 
-    /// The API's URL.
+    /// The advertised URL of the API.
     pub fn url(&self) -> String {
         format!("https://{}", self.advertised)
     }
 
-    /// The administrator's kubeconfig.
+    /// The path of the admin kubeconfig.
     pub fn admin_kubeconfig(&self) -> &Path {
         &self.kubeconfig
     }
 
-    /// What a node called `name` needs to join.
+    /// Issues the credentials of the node `name`.
     ///
     /// # Errors
-    /// When the name cannot stand in a certificate.
+    /// Fails if `name` is not valid in a certificate.
     pub fn node_credentials(&self, name: &str) -> Result<NodeCredentials, ServerError> {
         let servers = kubeconfig::urls(&self.advertised, &self.store.members());
         credentials::issue(&self.ca, &servers, name, self.config.clock.now())
     }
 
-    /// The addresses of the first node's pods, if this server began the cluster: a node beside it need not wait to be told them.
+    /// Returns the Pod CIDR of the first node if this server bootstrapped the cluster, so that a co-located node need
+    /// not wait for its allocation.
     ///
     /// # Errors
-    /// When the cluster's range is none.
+    /// Fails if the cluster CIDR is invalid.
     pub fn pod_cidr_of_first_node(&self) -> Result<Option<String>, ServerError> {
-        Ok(self.began.then(|| self.config.network.node_range(0)).transpose()?)
+        Ok(self.bootstrapped.then(|| self.config.network.node_range(0)).transpose()?)
     }
 
-    /// Returns when the store has failed for good, with the reason.
+    /// Resolves with the error if the store fails permanently.
     pub async fn failed(&self) -> ServerError {
         self.store.failed().await.into()
     }
 
-    /// Stops all parts, the store last.
+    /// Gives up leadership, stops every component and closes the store.
     pub async fn stop(self) {
         self.store.resign().await;
         self.tasks.drain().await;
@@ -253,18 +258,18 @@ impl Server {
     }
 }
 
-/// A client of the API in this process, as the server itself, which may do everything.
-fn own_client(api: &ApiServer) -> kube::Client {
-    let own = UserInfo {
+/// An in-process API client that acts as `system:apiserver` with full privileges.
+fn loopback_client(api: &ApiServer) -> kube::Client {
+    let user = UserInfo {
         name: "system:apiserver".to_owned(),
         groups: vec!["system:masters".to_owned(), "system:authenticated".to_owned()],
         ..UserInfo::default()
     };
-    kube::Client::new(api.client_for(own), "default")
+    kube::Client::new(api.client_for(user), "default")
 }
 
-/// All names under which clients reach this server.
-fn names(config: &Config, address: SocketAddr) -> Result<Vec<String>, ServerError> {
+/// The subject alternative names of the server's serving certificates.
+fn subject_alt_names(config: &Config, address: SocketAddr) -> Result<Vec<String>, ServerError> {
     let mut names: Vec<String> =
         ["localhost", "kubernetes", "kubernetes.default", "kubernetes.default.svc"].map(str::to_owned).to_vec();
     names.push(format!("kubernetes.default.svc.{}", config.network.domain));
@@ -272,7 +277,7 @@ fn names(config: &Config, address: SocketAddr) -> Result<Vec<String>, ServerErro
     names.push(address.ip().to_string());
     names.extend(config.advertise.clone());
     names.push(nth_address(&config.network.service_cidr, 1)?.to_string());
-    names.extend(config.names.iter().cloned());
+    names.extend(config.tls_sans.iter().cloned());
     names.sort();
     names.dedup();
     Ok(names)

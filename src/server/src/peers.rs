@@ -1,11 +1,11 @@
-//! How servers reach one another: mutual TLS under an authority of their own, on the port of the API, told apart from it by
-//! the protocol that the client offers (ALPN).
+//! Connections between servers: mutual TLS with a dedicated peer CA, on the API port, distinguished by ALPN.
 //!
-//! Each server has the authority's key, which it was given when it joined, and signs its own certificate with it at every
-//! start, and when that has become old. Its number stands in the certificate: who answers, or asks, is known before the first byte.
+//! Every server receives the peer CA's key when it joins, and signs its own certificate at start-up and at each
+//! renewal. The certificate contains the member ID, so both ends know their peer once the handshake completes.
 //!
-//! design: certificates that never end would let a server take part whose clock is years off. It would show clients a certificate
-//! that they refuse and, as the leader, sign such for nodes. So it stays out, says why, and is back as soon as its clock is set.
+//! Peer certificates expire on purpose. Otherwise a server whose clock is years off could take part, present clients
+//! with certificates that they reject and, as leader, issue such certificates to nodes. Instead it stays out, logs why,
+//! and rejoins as soon as its clock is corrected.
 
 use std::{
     io,
@@ -29,84 +29,84 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::{
     ServerError,
-    certificates::{ClockTime, Renewed},
+    certificates::{ClockTime, RotatingCert},
     tls::{self, TlsError},
 };
 
-/// The protocol that servers offer one another.
+/// The ALPN protocol of peer connections.
 pub const ALPN: &[u8] = b"coracle-peer/1";
-/// How long a server may take to answer.
-const CONNECT: Duration = Duration::from_secs(2);
-/// What a server's name in its certificate ends with; its number comes before.
+/// Time limit for connecting and the TLS handshake.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// A peer certificate's name is the member ID followed by this suffix.
 const SUFFIX: &str = ".server.coracle";
 
-/// What a server shows other servers, and whom it believes.
+/// The TLS configuration and dialer for peer connections.
 pub struct Peers {
     client: TlsConnector,
-    /// For connections that come in.
+    /// The configuration for incoming connections.
     pub server: Arc<ServerConfig>,
-    /// Who the members are, from when that is known.
+    /// The current membership, available once the store is open.
     members: OnceLock<watch::Receiver<Vec<Member>>>,
-    /// Whether the log has been told that this clock is behind, since a server was last reached.
-    told_behind: AtomicBool,
+    /// Whether clock skew has been logged since the last successful connection.
+    skew_logged: AtomicBool,
 }
 
 impl Peers {
-    /// Server number `id`, with the authority in `folder`, which is made where there is none.
+    /// Creates the configuration for member `id` from the peer CA in `dir`, creating the CA if it is missing.
     ///
     /// # Errors
-    /// When the folder cannot be used, or holds something else.
-    pub fn new(folder: &Path, id: u64, clock: &SharedClock) -> Result<Self, ServerError> {
-        let authority = ClusterCa::open_or_create(folder, &**clock)?;
-        let believed = authority.certificate_pem().to_owned();
+    /// Fails if the CA cannot be loaded or created.
+    pub fn new(dir: &Path, id: u64, clock: &SharedClock) -> Result<Self, ServerError> {
+        let ca = ClusterCa::open_or_create(dir, &**clock)?;
+        let ca_pem = ca.certificate_pem().to_owned();
         let name = format!("{id}{SUFFIX}");
-        // One certificate for either end of a connection.
-        let own = Renewed::new("between servers", clock, None, move |now| authority.peer(&name, now))?;
-        let client = tls::client(own.clone(), &believed, &[ALPN], clock)?;
+        // The same certificate is used as client and as server.
+        let cert = RotatingCert::new("peer", clock, None, move |now| ca.peer(&name, now))?;
+        let client = tls::client(cert.clone(), &ca_pem, &[ALPN], clock)?;
         let mut server =
-            server_config_with_resolver(own, &believed, ClientAuth::Required, &[ALPN]).map_err(TlsError::from)?;
+            server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN]).map_err(TlsError::from)?;
         server.time_provider = Arc::new(ClockTime(clock.clone()));
         Ok(Self {
             client: TlsConnector::from(client),
             server: Arc::new(server),
             members: OnceLock::new(),
-            told_behind: AtomicBool::new(false),
+            skew_logged: AtomicBool::new(false),
         })
     }
 
-    /// Finds servers where `members` say that they are now. A leader goes on asking for them where they were when it came to
-    /// lead, and one that came back at another address would wait for the next leader.
+    /// Resolves peer addresses from `members` from now on. A Raft leader keeps dialing the addresses that it knew when
+    /// it was elected, so a server that restarts at a new address would otherwise wait for the next leader.
     pub fn follow(&self, members: watch::Receiver<Vec<Member>>) {
-        // Only the first counts: there is one store.
+        // There is only one store, so only the first call matters.
         let _ = self.members.set(members);
     }
 
-    fn address(&self, id: u64, told: &Server) -> String {
+    fn address(&self, id: u64, fallback: &Server) -> String {
         let members = self.members.get().map(watch::Receiver::borrow);
         let member = members.as_ref().and_then(|members| members.iter().find(|member| member.id == id));
-        member.map_or(told, |member| &member.server).peer_address.clone()
+        member.map_or(fallback, |member| &member.server).peer_address.clone()
     }
 
-    /// Where the certificate of server `id` is not good yet, says what that means and what to do; to the log once.
-    fn explained(&self, id: u64, error: io::Error) -> io::Error {
+    /// Rewrites a "certificate not valid yet" error from server `id` to explain the clock skew, and logs it once.
+    fn explain_clock_skew(&self, id: u64, error: io::Error) -> io::Error {
         let Some(rustls::Error::InvalidCertificate(early @ CertificateError::NotValidYetContext { .. })) =
             error.get_ref().and_then(|error| error.downcast_ref::<rustls::Error>())
         else {
             return error;
         };
-        let why = format!(
-            "this machine's clock is more than a day behind that of server {id}, and they do not speak until the wrong one is \
-             set: {early}"
+        let message = format!(
+            "this host's clock is more than a day behind that of server {id}, and they cannot connect until the wrong \
+            clock is corrected: {early}"
         );
-        if !self.told_behind.swap(true, Ordering::Relaxed) {
-            tracing::error!("{why}");
+        if !self.skew_logged.swap(true, Ordering::Relaxed) {
+            tracing::error!("{message}");
         }
-        io::Error::new(error.kind(), why)
+        io::Error::new(error.kind(), message)
     }
 }
 
-/// The number of the server that shows this certificate (DER), which the authority has signed.
-pub fn number(certificate: &[u8]) -> Option<u64> {
+/// Extracts the member ID from a peer certificate (DER) that has already been verified.
+pub fn member_id(certificate: &[u8]) -> Option<u64> {
     let (_, certificate) = X509Certificate::from_der(certificate).ok()?;
     let name = certificate.subject().iter_common_name().next()?.as_str().ok()?;
     name.strip_suffix(SUFFIX)?.parse().ok()
@@ -122,13 +122,16 @@ impl Connect for Peers {
             stream.set_nodelay(true)?;
             self.client.connect(name, stream).await
         };
-        match tokio::time::timeout(CONNECT, connect).await {
+        match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
             Ok(Ok(stream)) => {
-                self.told_behind.store(false, Ordering::Relaxed);
+                self.skew_logged.store(false, Ordering::Relaxed);
                 Ok(Box::new(stream))
             }
-            Ok(Err(error)) => Err(self.explained(id, error)),
-            Err(_) => Err(io::Error::new(io::ErrorKind::TimedOut, format!("server {id} does not answer at {address}"))),
+            Ok(Err(error)) => Err(self.explain_clock_skew(id, error)),
+            Err(_) => Err(io::Error::new(
+                io::ErrorKind::TimedOut,
+                format!("timed out connecting to server {id} at {address}"),
+            )),
         }
     }
 }
@@ -149,79 +152,79 @@ mod tests {
         (listener, server)
     }
 
-    async fn accept(listener: &TcpListener, own: &Peers) -> io::Result<TlsStream<TcpStream>> {
+    async fn accept(listener: &TcpListener, peers: &Peers) -> io::Result<TlsStream<TcpStream>> {
         let (stream, _) = listener.accept().await?;
-        TlsAcceptor::from(own.server.clone()).accept(stream).await
+        TlsAcceptor::from(peers.server.clone()).accept(stream).await
     }
 
     #[test]
-    fn a_certificate_says_which_server_shows_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let authority = ClusterCa::open_or_create(folder.path(), &SystemClock).unwrap();
-        let shown = |name: &str| {
-            let own = authority.peer(name, SystemClock.now()).unwrap();
-            number(&CertificateDer::from_pem_slice(own.certificate.as_bytes()).unwrap())
+    fn member_id_is_parsed_from_certificate() {
+        let dir = tempfile::tempdir().unwrap();
+        let ca = ClusterCa::open_or_create(dir.path(), &SystemClock).unwrap();
+        let id_of = |name: &str| {
+            let cert = ca.peer(name, SystemClock.now()).unwrap();
+            member_id(&CertificateDer::from_pem_slice(cert.certificate.as_bytes()).unwrap())
         };
-        assert_eq!(shown("7.server.coracle"), Some(7));
-        assert_eq!(shown("x.server.coracle"), None);
-        assert_eq!(shown("7"), None);
-        assert_eq!(number(b"no certificate"), None);
+        assert_eq!(id_of("7.server.coracle"), Some(7));
+        assert_eq!(id_of("x.server.coracle"), None);
+        assert_eq!(id_of("7"), None);
+        assert_eq!(member_id(b"no certificate"), None);
     }
 
     #[tokio::test]
-    async fn a_server_is_found_where_it_is_now() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn peer_address_follows_membership() {
+        let dir = tempfile::tempdir().unwrap();
         let clock: SharedClock = Arc::new(SystemClock);
-        let peers = Peers::new(folder.path(), 1, &clock).unwrap();
+        let peers = Peers::new(dir.path(), 1, &clock).unwrap();
         let at = |address: &str| Server { peer_address: address.to_owned(), ..Server::default() };
         let member = |address: &str| {
             let (server, silent) = (at(address), true);
             vec![Member { id: 2, server, voter: true, leader: false, corrupt: false, silent }]
         };
-        let then = at("10.0.0.2:6443");
-        assert_eq!(peers.address(2, &then), "10.0.0.2:6443");
-        let (members, known) = watch::channel(member("10.0.0.2:6443"));
-        peers.follow(known);
+        let original = at("10.0.0.2:6443");
+        assert_eq!(peers.address(2, &original), "10.0.0.2:6443");
+        let (members, receiver) = watch::channel(member("10.0.0.2:6443"));
+        peers.follow(receiver);
         members.send_replace(member("10.0.0.20:6443"));
-        assert_eq!(peers.address(2, &then), "10.0.0.20:6443");
-        assert_eq!(peers.address(3, &at("10.0.0.3:6443")), "10.0.0.3:6443", "it is no member yet");
+        assert_eq!(peers.address(2, &original), "10.0.0.20:6443");
+        assert_eq!(peers.address(3, &at("10.0.0.3:6443")), "10.0.0.3:6443", "not a member yet");
     }
 
     #[tokio::test]
-    async fn a_server_that_starts_at_1970_is_told_why_it_reaches_nobody_and_is_back_when_its_clock_is_set() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn clock_skew_is_explained_and_recovers_when_clock_is_set() {
+        let dir = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(jiff::Timestamp::UNIX_EPOCH));
         let (right, wrong): (SharedClock, SharedClock) = (Arc::new(SystemClock), manual.clone());
-        let (one, two) = (Peers::new(folder.path(), 1, &right).unwrap(), Peers::new(folder.path(), 2, &wrong).unwrap());
+        let (one, two) = (Peers::new(dir.path(), 1, &right).unwrap(), Peers::new(dir.path(), 2, &wrong).unwrap());
         let (listener, server) = listening().await;
-        let meet = async || tokio::join!(two.connect(1, &server), accept(&listener, &one));
-        let why = meet().await.0.err().expect("refused").to_string();
-        assert!(why.starts_with("this machine's clock is more than a day behind that of server 1"), "{why}");
+        let connect = async || tokio::join!(two.connect(1, &server), accept(&listener, &one));
+        let message = connect().await.0.err().expect("handshake fails").to_string();
+        assert!(message.starts_with("this host's clock is more than a day behind that of server 1"), "{message}");
         manual.set(right.now());
-        let (near, far) = meet().await;
+        let (near, far) = connect().await;
         assert!(near.is_ok() && far.is_ok());
     }
 
     #[tokio::test]
-    async fn servers_know_one_another_after_years_without_a_restart_and_old_connections_go_on() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn peer_certificates_rotate_without_breaking_connections() {
+        let dir = tempfile::tempdir().unwrap();
         let manual = Arc::new(ManualClock::new(SystemClock.now()));
         let clock: SharedClock = manual.clone();
-        let (one, two) = (Peers::new(folder.path(), 1, &clock).unwrap(), Peers::new(folder.path(), 2, &clock).unwrap());
+        let (one, two) = (Peers::new(dir.path(), 1, &clock).unwrap(), Peers::new(dir.path(), 2, &clock).unwrap());
         let (listener, server) = listening().await;
-        let meet = async || {
+        let connect = async || {
             let (near, far) = tokio::join!(two.connect(1, &server), accept(&listener, &one));
             let far = far.unwrap();
-            let shown = far.get_ref().1.peer_certificates().unwrap()[0].clone();
-            assert_eq!(number(&shown), Some(2));
-            (near.unwrap(), far, shown)
+            let presented = far.get_ref().1.peer_certificates().unwrap()[0].clone();
+            assert_eq!(member_id(&presented), Some(2));
+            (near.unwrap(), far, presented)
         };
-        let (mut near, mut far, first) = meet().await;
+        let (mut near, mut far, first) = connect().await;
         manual.set(manual.now() + SignedDuration::from_hours(24 * 250));
-        let (_, _, second) = meet().await;
-        assert_ne!(second, first, "two thirds of its life were over");
+        let (_, _, second) = connect().await;
+        assert_ne!(second, first, "two thirds of its lifetime have passed");
         manual.set(manual.now() + SignedDuration::from_hours(24 * 1000));
-        let (_, _, third) = meet().await;
+        let (_, _, third) = connect().await;
         assert_ne!(third, second);
         let mut word = [0; 5];
         tokio::io::AsyncWriteExt::write_all(&mut near, b"still").await.unwrap();

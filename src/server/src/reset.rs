@@ -1,4 +1,4 @@
-//! Going on with one server where most of the others are lost for good.
+//! Recovery from a permanent loss of quorum, by making one surviving server the only member.
 
 use std::{path::Path, time::Duration};
 
@@ -9,61 +9,61 @@ use tokio::{net::TcpStream, time::timeout};
 
 use crate::identity;
 
-/// How long another server may take to show that it is there.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Time limit for checking whether another server is still up.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why a server does not go on alone. Nothing has changed then.
+/// The reason a membership reset was not performed. Nothing has been changed.
 #[derive(Debug, thiserror::Error)]
 pub enum ResetError {
-    /// There is none.
-    #[error("there is no server in {0}: name its data directory with --data-dir")]
+    /// The data directory holds no server state.
+    #[error("no server state in {0}; pass the server's data directory with --data-dir")]
     NoServer(String),
-    /// It is the only one.
-    #[error("this server is its cluster's only one already: start it")]
-    Alone,
-    /// Another server is there.
+    /// The server is already the only member.
+    #[error("this server is already the only member of its cluster; just start it")]
+    AlreadyAlone,
+    /// Another member accepts connections.
     #[error(
-        "{0} answers: while most of the servers run nothing is lost, and `coracle member remove` removes others. Stop those that \
-         run, or say --force where something else answers there"
+        "{0} is reachable. While a majority of servers is running, use `coracle member remove` instead, which loses no \
+        data. Otherwise stop the running servers, or pass --force if something else listens at that address"
     )]
-    Answers(String),
-    /// The data directory is in use, or cannot be used.
+    PeerReachable(String),
+    /// The data directory is in use or could not be opened.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
-    /// The store cannot be used.
+    /// The store could not be opened or updated.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// Makes the server that has its state in `data_dir`, and does not run, the only member of its cluster; returns who belonged to it
-/// besides. With `force`, also where one of them answers.
+/// Makes the stopped server in `data_dir` the only member of its cluster, and returns the removed members. With
+/// `force`, proceeds even if one of them is reachable.
 ///
 /// # Errors
-/// When it runs, is alone or cannot be used, or others answer.
+/// Fails if the server is running or already alone, its store is unusable, or another member is reachable.
 pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, ResetError> {
     if !identity::has_state(data_dir) {
         return Err(ResetError::NoServer(data_dir.display().to_string()));
     }
-    let held = DataDir::open(data_dir.join(identity::FOLDER).join("store"))?;
-    let survivor = Survivor::open(&held.database())?;
+    let store_dir = DataDir::open(data_dir.join(identity::SERVER_DIR).join("store"))?;
+    let survivor = Survivor::open(&store_dir.database())?;
     let others = survivor.others();
     if others.is_empty() {
-        return Err(ResetError::Alone);
+        return Err(ResetError::AlreadyAlone);
     }
-    if !force && let Some(there) = join_all(others.iter().map(answers)).await.into_iter().flatten().next() {
-        return Err(ResetError::Answers(there));
+    if !force && let Some(reachable) = join_all(others.iter().map(probe)).await.into_iter().flatten().next() {
+        return Err(ResetError::PeerReachable(reachable));
     }
     survivor.force_new_cluster()?;
     Ok(others)
 }
 
-/// The name of a server that somebody answers for.
-async fn answers(member: &Member) -> Option<String> {
-    let connected = timeout(PATIENCE, TcpStream::connect(&member.server.peer_address)).await;
-    connected.is_ok_and(|connected| connected.is_ok()).then(|| named(member))
+/// Returns a description of `member` if its peer address accepts connections.
+async fn probe(member: &Member) -> Option<String> {
+    let connected = timeout(PROBE_TIMEOUT, TcpStream::connect(&member.server.peer_address)).await;
+    connected.is_ok_and(|connected| connected.is_ok()).then(|| describe(member))
 }
 
-/// A server, for people.
-fn named(member: &Member) -> String {
+/// Describes a member for error messages.
+fn describe(member: &Member) -> String {
     format!("server {} ({} at {})", member.id, member.server.name, member.server.peer_address)
 }

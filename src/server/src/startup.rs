@@ -17,16 +17,16 @@ use tokio::{net::TcpListener, sync::watch};
 
 use crate::{
     Config, Server, ServerError, alarms,
-    certificates::{ClockTime, Renewed},
+    certificates::{ClockTime, RotatingCert},
     cluster_api::{self, Cluster},
-    door::Door,
-    etcd_door,
+    etcd_endpoint,
     identity::{self, Identity},
     join,
     kubeconfig::{self, AdminKubeconfig},
-    leading, names,
+    leader,
+    listener::Dispatcher,
     peers::Peers,
-    reach, tls,
+    reachability, subject_alt_names, tls,
 };
 
 /// The `iss` claim of service account tokens.
@@ -62,14 +62,14 @@ pub async fn run(config: Config, cleanup: &Cleanup) -> Result<Server, ServerErro
     let dirs = Directories::open(&config)?;
     let mut identity = load_or_create_identity(&config, &dirs, &addresses).await?;
     identity.check_store(&dirs.store.database())?;
-    config.network.hold(&dirs.server)?;
+    config.network.check_unchanged(&dirs.server)?;
     let pki = Pki::load_or_create(&config, &dirs, &identity)?;
 
     let store = open_store(&config, &dirs, &addresses, &identity, &pki).await?;
     cleanup.store.get_or_init(|| (store.clone(), dirs.store.clone()));
     check_reachable(&store, &addresses, &identity)?;
     pki.peers.follow(store.membership());
-    identity.promise(&dirs.server)?;
+    identity.mark_store_opened(&dirs.server)?;
 
     // Raft peers share the port with API clients, so it is served before the API server exists.
     let startup = Startup { config, addresses, dirs, identity, pki, store, tasks: cleanup.tasks.clone() };
@@ -110,11 +110,11 @@ struct Directories {
 
 impl Directories {
     fn open(config: &Config) -> Result<Self, ServerError> {
-        let server = config.data_dir.join(identity::FOLDER);
+        let server = config.data_dir.join(identity::SERVER_DIR);
         // The directory may exist but belong to another user, so check that it is readable too.
         files::create_private_dir(&server)
             .and_then(|()| std::fs::read_dir(&server))
-            .map_err(|source| ServerError::DataFolder { path: config.data_dir.clone(), source })?;
+            .map_err(|source| ServerError::DataDirAccess { path: config.data_dir.clone(), source })?;
         let store = Arc::new(DataDir::open(server.join("store"))?);
         Ok(Self { pki: server.join("pki"), server, store })
     }
@@ -128,15 +128,15 @@ async fn load_or_create_identity(
 ) -> Result<Identity, ServerError> {
     if let Some(identity) = Identity::read(&dirs.server)? {
         // The operator wants to join one cluster, so do not start a member of another.
-        if config.join.as_ref().is_some_and(|join| join.is_elsewhere(&dirs.pki)) {
-            return Err(ServerError::OtherDirectory { path: config.data_dir.clone() });
+        if config.join.as_ref().is_some_and(|join| join.targets_other_cluster(&dirs.pki)) {
+            return Err(ServerError::ForeignDataDir { path: config.data_dir.clone() });
         }
         return Ok(identity);
     }
 
     match &config.join {
         Some(join) => {
-            let request = join::Application {
+            let request = join::JoinRequest {
                 name: config.name.clone(),
                 address: addresses.advertised.clone(),
                 level: raft::LEVEL,
@@ -145,7 +145,7 @@ async fn load_or_create_identity(
             join::join(join, &request, &dirs.server, &dirs.pki, &*config.entropy).await
         }
         None => {
-            let identity = Identity::first(&*config.entropy);
+            let identity = Identity::bootstrap(&*config.entropy);
             identity.write(&dirs.server)?;
             Ok(identity)
         }
@@ -165,8 +165,8 @@ impl Pki {
         let tokens =
             TokenSigner::open_or_create(&dirs.pki.join("service-account.key"), ISSUER, config.entropy.clone())?;
         // Joining servers always receive the etcd CA, so it must exist even without `--etcd-listen`.
-        ClusterCa::open_or_create(&dirs.pki.join(etcd_door::AUTHORITY), &*config.clock)?;
-        let peers = Peers::new(&dirs.pki.join(join::PEERS), identity.id, &config.clock)?;
+        ClusterCa::open_or_create(&dirs.pki.join(etcd_endpoint::CA_DIR), &*config.clock)?;
+        let peers = Peers::new(&dirs.pki.join(join::PEER_CA_DIR), identity.id, &config.clock)?;
         Ok(Self { ca: Arc::new(ca), tokens: Arc::new(tokens), peers: Arc::new(peers) })
     }
 }
@@ -188,7 +188,7 @@ async fn open_store(
             ..raft::Server::default()
         },
         connect: pki.peers.clone(),
-        bootstrap: identity.began,
+        bootstrap: identity.bootstrapped,
         guard: raft::GuardOptions {
             quota_bytes: config.store_quota,
             ballast_bytes: storage::Ballast::capped_size(dirs.store.path(), BALLAST_BYTES),
@@ -202,7 +202,7 @@ async fn open_store(
 fn check_reachable(store: &RaftStore, addresses: &Addresses, identity: &Identity) -> Result<(), ServerError> {
     let members = store.members();
     let others = members.iter().filter(|member| member.id != identity.id);
-    Ok(reach::check(&addresses.advertised, others.map(|member| member.server.peer_address.as_str()))?)
+    Ok(reachability::check(&addresses.advertised, others.map(|member| member.server.peer_address.as_str()))?)
 }
 
 /// The state shared by the steps that follow the opening of the store.
@@ -224,21 +224,21 @@ impl Startup {
         api: watch::Receiver<Option<ApiServer>>,
     ) -> Result<(), ServerError> {
         let (ca_pem, clock) = (self.pki.ca.certificate_pem(), &self.config.clock);
-        let (ca, sans) = (self.pki.ca.clone(), names(&self.config, self.addresses.local)?);
+        let (ca, sans) = (self.pki.ca.clone(), subject_alt_names(&self.config, self.addresses.local)?);
         // The chain includes the CA certificate, because joining hosts only know its hash.
         let certificate =
-            Renewed::new("apiserver", clock, Some(ca_pem), move |now| ca.server("kube-apiserver", &sans, now))?;
+            RotatingCert::new("apiserver", clock, Some(ca_pem), move |now| ca.server("kube-apiserver", &sans, now))?;
         let mut api_tls = apiserver::serve::rotating_server_config(certificate, ca_pem).map_err(tls::TlsError::from)?;
         api_tls.time_provider = Arc::new(ClockTime(clock.clone()));
 
-        let acceptor = Door {
+        let dispatcher = Dispatcher {
             store: self.store.clone(),
-            clients: Arc::new(api_tls),
-            peers: self.pki.peers.server.clone(),
+            api_tls: Arc::new(api_tls),
+            peer_tls: self.pki.peers.server.clone(),
             api,
             tasks: self.tasks.clone(),
         };
-        self.tasks.spawn_graceful("listener", acceptor.open(listener));
+        self.tasks.spawn_graceful("listener", dispatcher.run(listener));
         Ok(())
     }
 
@@ -288,7 +288,7 @@ impl Startup {
             metrics,
             tokens: pki.tokens.clone(),
             client_ca: tls::der(ca_pem)?,
-            extra_routes: cluster_api::paths(cluster).merge(alarms::paths(store.clone())),
+            extra_routes: cluster_api::routes(cluster).merge(alarms::routes(store.clone())),
         };
 
         // The API server waits for a quorum, which a failed store never reaches.
@@ -301,7 +301,8 @@ impl Startup {
     /// Serves the etcd API if `--etcd-listen` is set.
     async fn serve_etcd_api(&self) -> Result<(), ServerError> {
         let Some(address) = self.config.etcd_listen else { return Ok(()) };
-        etcd_door::serve(address, &self.config, &self.dirs.pki, &self.store, &self.identity.cluster, &self.tasks).await
+        etcd_endpoint::serve(address, &self.config, &self.dirs.pki, &self.store, &self.identity.cluster, &self.tasks)
+            .await
     }
 
     /// Writes the admin kubeconfig, spawns the task that keeps it current, and returns its path.
@@ -309,17 +310,17 @@ impl Startup {
         let path = self.config.data_dir.join("admin.kubeconfig");
         let file = AdminKubeconfig {
             path: path.clone(),
-            own: self.addresses.advertised.clone(),
-            authority: self.pki.ca.certificate_pem().to_owned(),
+            advertised: self.addresses.advertised.clone(),
+            ca_pem: self.pki.ca.certificate_pem().to_owned(),
             admin: self.client_certificate("admin", "kubernetes-admin", &["system:masters"])?,
         };
-        let written = kubeconfig::or_as_before(file.write(&self.store.members(), ""), &path)?;
-        self.tasks.spawn("admin-kubeconfig", file.keep(written, self.store.clone(), self.config.clock.clone()));
+        let written = kubeconfig::or_keep_existing(file.write(&self.store.members(), ""), &path)?;
+        self.tasks.spawn("admin-kubeconfig", file.keep_updated(written, self.store.clone(), self.config.clock.clone()));
         Ok(path)
     }
 
     fn run_controllers_while_leader(&self, api: ApiServer) {
-        let task = leading::lead(api, self.store.clone(), self.config.clone(), self.pki.ca.clone(), self.tasks.clone());
+        let task = leader::run(api, self.store.clone(), self.config.clone(), self.pki.ca.clone(), self.tasks.clone());
         self.tasks.spawn_graceful("leader", task);
     }
 
@@ -329,9 +330,9 @@ impl Startup {
         name: &'static str,
         user: &'static str,
         groups: &'static [&'static str],
-    ) -> Result<Arc<Renewed>, ServerError> {
+    ) -> Result<Arc<RotatingCert>, ServerError> {
         let ca = self.pki.ca.clone();
-        Ok(Renewed::new(name, &self.config.clock, None, move |now| ca.client(user, groups, now))?)
+        Ok(RotatingCert::new(name, &self.config.clock, None, move |now| ca.client(user, groups, now))?)
     }
 
     fn into_server(self, kubeconfig: PathBuf) -> Server {
@@ -342,7 +343,7 @@ impl Startup {
             config: self.config,
             advertised: self.addresses.advertised,
             kubeconfig,
-            began: self.identity.began,
+            bootstrapped: self.identity.bootstrapped,
             _data_dir: self.dirs.store,
         }
     }

@@ -1,4 +1,4 @@
-//! How a server identifies itself to kubelets and to other servers.
+//! TLS client configuration for connections to kubelets and peers.
 
 use std::sync::Arc;
 
@@ -9,45 +9,45 @@ use rustls::{
     pki_types::{CertificateDer, pem::PemObject},
 };
 
-use crate::certificates::{ClockTime, Renewed};
+use crate::certificates::{ClockTime, RotatingCert};
 
-/// Why TLS cannot be set up.
+/// The reason a TLS configuration could not be built.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// What the authority made is no PEM.
-    #[error("certificate: {0}")]
+    /// A certificate or key is not valid PEM.
+    #[error("failed to parse PEM: {0}")]
     Pem(#[from] rustls::pki_types::pem::Error),
-    /// Certificate and key do not go together.
-    #[error("certificate: {0}")]
+    /// rustls rejected a certificate or key, for example because they do not match.
+    #[error("invalid certificate or key: {0}")]
     Certificate(#[from] rustls::Error),
-    /// A certificate that does not say how long it is good.
-    #[error("certificate: {0}")]
+    /// A certificate's validity period could not be read.
+    #[error("failed to parse certificate: {0}")]
     Unreadable(String),
-    /// What a door serves with.
+    /// A server configuration could not be built.
     #[error(transparent)]
     Serving(#[from] net_utils::tls::ServingError),
 }
 
-/// The first certificate of a PEM text, DER.
+/// Decodes the first certificate in `pem` to DER.
 pub fn der(pem: &str) -> Result<Vec<u8>, TlsError> {
     Ok(CertificateDer::from_pem_slice(pem.as_bytes())?.to_vec())
 }
 
-/// A client that shows `client`, believes `authority` (PEM) and speaks these protocols (ALPN).
+/// Builds a client configuration that presents `client`, trusts `ca_pem` and offers the ALPN `protocols`.
 pub fn client(
-    client: Arc<Renewed>,
-    authority: &str,
+    client: Arc<RotatingCert>,
+    ca_pem: &str,
     protocols: &[&[u8]],
     clock: &SharedClock,
 ) -> Result<Arc<ClientConfig>, TlsError> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_slice(authority.as_bytes())?)?;
+    roots.add(CertificateDer::from_pem_slice(ca_pem.as_bytes())?)?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_cert_resolver(client);
-    // A resumed session would go on with the certificates that it began with.
+    // A resumed session would keep using the certificates that it started with.
     config.resumption = Resumption::disabled();
     config.time_provider = Arc::new(ClockTime(clock.clone()));
     config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();

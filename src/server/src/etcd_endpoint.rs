@@ -1,7 +1,7 @@
-//! etcd's API on a port of its own, for whoever asks for it with `--etcd-listen`.
+//! The optional etcd API, served on its own port with `--etcd-listen`.
 //!
-//! Who comes in there reads everything, secrets too, past RBAC: its clients have an authority of their own, and a client's
-//! certificate is written beside the administrator's kubeconfig.
+//! An etcd client bypasses RBAC and can read everything, including Secrets. So the endpoint has its own CA, and a
+//! client certificate is written next to the admin kubeconfig.
 
 use std::{net::SocketAddr, path::Path, sync::Arc};
 
@@ -15,40 +15,39 @@ use storage::StoreError;
 
 use crate::{
     Config, ServerError,
-    certificates::{ClockTime, Renewed},
-    kubeconfig::{EtcdClient, or_as_before},
-    names,
+    certificates::{ClockTime, RotatingCert},
+    kubeconfig::{EtcdClient, or_keep_existing},
+    subject_alt_names,
 };
 
-/// The folder of the authority of etcd's clients, below the folder of keys.
-pub const AUTHORITY: &str = "etcd";
+/// The directory of the etcd CA, relative to the PKI directory.
+pub const CA_DIR: &str = "etcd";
 
-/// Serves etcd's API at `address` until `tasks` stop; what a client needs is written into the folder `etcd` of the data
-/// directory.
+/// Serves the etcd API on `address` until `tasks` stop, and writes client credentials to `etcd/` in the data directory.
 ///
 /// # Errors
-/// When the address is taken or the keys cannot be used.
+/// Fails if the address cannot be bound or the keys cannot be loaded.
 pub async fn serve(
     address: SocketAddr,
     config: &Config,
-    keys: &Path,
+    pki_dir: &Path,
     store: &RaftStore,
     cluster: &str,
     tasks: &Tasks,
 ) -> Result<(), ServerError> {
-    let (listener, address) = listen(address, "etcd's API", "--etcd-listen").await?;
-    let authority = ClusterCa::open_or_create(&keys.join(AUTHORITY), &*config.clock)?;
-    let (authority, names) = (Arc::new(authority), names(config, address)?);
-    let (issuer, believed) = (authority.clone(), authority.certificate_pem().to_owned());
-    let serving = Renewed::new("of etcd's API", &config.clock, None, move |now| issuer.server("etcd", &names, now))?;
-    let client =
-        Renewed::new("of etcd's clients", &config.clock, None, move |now| authority.client("etcd-client", &[], now))?;
-    let mut tls = etcd::dynamic_server_config(serving, &believed)?;
+    let (listener, address) = listen(address, "the etcd API", "--etcd-listen").await?;
+    let ca = ClusterCa::open_or_create(&pki_dir.join(CA_DIR), &*config.clock)?;
+    let (ca, sans) = (Arc::new(ca), subject_alt_names(config, address)?);
+    let (issuer, ca_pem) = (ca.clone(), ca.certificate_pem().to_owned());
+    let serving = RotatingCert::new("etcd-server", &config.clock, None, move |now| issuer.server("etcd", &sans, now))?;
+    let client = RotatingCert::new("etcd-client", &config.clock, None, move |now| ca.client("etcd-client", &[], now))?;
+    let mut tls = etcd::dynamic_server_config(serving, &ca_pem)?;
     tls.time_provider = Arc::new(ClockTime(config.clock.clone()));
-    let client = EtcdClient { folder: config.data_dir.join("etcd"), authority: believed, client };
-    or_as_before(client.write(), &client.folder.join("client.key"))?;
-    tasks.spawn("etcd-client", client.keep(config.clock.clone()));
-    let members = Arc::new(Standings { store: store.clone(), cluster: number(cluster), port: address.port() });
+    let client = EtcdClient { dir: config.data_dir.join("etcd"), ca_pem, client };
+    or_keep_existing(client.write(), &client.dir.join("client.key"))?;
+    tasks.spawn("etcd-client", client.keep_updated(config.clock.clone()));
+    let members =
+        Arc::new(EtcdMembers { store: store.clone(), cluster: etcd_cluster_id(cluster), port: address.port() });
     let door = EtcdServer::new(
         Arc::new(store.clone()),
         store.keyspace().clone(),
@@ -61,21 +60,21 @@ pub async fn serve(
     Ok(())
 }
 
-/// etcd's clusters have numbers: the beginning of ours' name, which is made at random.
-fn number(cluster: &str) -> u64 {
+/// Derives etcd's numeric cluster ID from the first 16 hex digits of the cluster's random UUID.
+fn etcd_cluster_id(cluster: &str) -> u64 {
     let digits: String = cluster.chars().filter(char::is_ascii_hexdigit).take(16).collect();
     u64::from_str_radix(&digits, 16).unwrap_or_default()
 }
 
-/// The servers of this cluster as etcd tells of them.
-struct Standings {
+/// Exposes Raft membership through etcd's cluster API.
+struct EtcdMembers {
     store: RaftStore,
     cluster: u64,
-    /// Where etcd's API is served, on every server alike.
+    /// The port of the etcd API, assumed to be the same on every server.
     port: u16,
 }
 
-impl Standings {
+impl EtcdMembers {
     fn member(&self, member: raft::Member) -> etcd::Member {
         let host = member.server.api_address.rsplit_once(':').map_or("", |(host, _)| host).to_owned();
         etcd::Member {
@@ -87,20 +86,20 @@ impl Standings {
         }
     }
 
-    fn known(&self, id: u64) -> Result<raft::Member, MemberError> {
+    fn find_member(&self, id: u64) -> Result<raft::Member, MemberError> {
         self.store.members().into_iter().find(|member| member.id == id).ok_or(MemberError::NotFound)
     }
 }
 
-fn refused(error: StoreError) -> MemberError {
+fn member_error(error: StoreError) -> MemberError {
     match error {
-        StoreError::Invalid(why) => MemberError::Rejected(why),
+        StoreError::Invalid(message) => MemberError::Rejected(message),
         other => MemberError::Store(other),
     }
 }
 
 #[async_trait::async_trait]
-impl Members for Standings {
+impl Members for EtcdMembers {
     fn status(&self) -> MemberStatus {
         let progress = self.store.progress();
         let leader = self.store.leader().borrow().as_ref().map_or(0, |leader| leader.id);
@@ -123,31 +122,33 @@ impl Members for Standings {
 
     async fn add(&self, _: Vec<String>, _: bool) -> Result<etcd::Member, MemberError> {
         Err(MemberError::Rejected(
-            "a server joins with a token: `coracle member add NAME` makes one, and says what to run on the new machine"
+            "servers join with a token: run `coracle member add NAME` to create one and get the command for the new host"
                 .to_owned(),
         ))
     }
 
     async fn remove(&self, id: u64) -> Result<(), MemberError> {
-        self.known(id)?;
-        self.store.remove(id).await.map_err(refused)
+        self.find_member(id)?;
+        self.store.remove(id).await.map_err(member_error)
     }
 
     async fn update(&self, id: u64, _: Vec<String>) -> Result<(), MemberError> {
-        self.known(id)?;
-        Err(MemberError::Rejected("a server tells by itself where it is: start it with --advertise-host".to_owned()))
+        self.find_member(id)?;
+        Err(MemberError::Rejected(
+            "servers advertise their own address: restart the server with --advertise-host".to_owned(),
+        ))
     }
 
     async fn promote(&self, id: u64) -> Result<(), MemberError> {
-        if self.known(id)?.voter {
+        if self.find_member(id)?.voter {
             return Err(MemberError::NotLearner);
         }
-        self.store.promote(id, false).await.map_err(refused)
+        self.store.promote(id, false).await.map_err(member_error)
     }
 
     async fn transfer_leader(&self, id: u64) -> Result<(), MemberError> {
-        self.known(id)?;
-        self.store.transfer_leader(id).await.map_err(refused)
+        self.find_member(id)?;
+        self.store.transfer_leader(id).await.map_err(member_error)
     }
 
     fn health_errors(&self) -> Vec<String> {
@@ -162,9 +163,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_has_the_number_that_its_name_begins_with() {
-        assert_eq!(number("0000000000000010-ffff"), 16);
-        assert_eq!(number("12345678-9abc-def0-1234-000000000000"), 0x1234_5678_9abc_def0);
-        assert_eq!(number(""), 0);
+    fn etcd_cluster_id_is_prefix_of_cluster_uuid() {
+        assert_eq!(etcd_cluster_id("0000000000000010-ffff"), 16);
+        assert_eq!(etcd_cluster_id("12345678-9abc-def0-1234-000000000000"), 0x1234_5678_9abc_def0);
+        assert_eq!(etcd_cluster_id(""), 0);
     }
 }

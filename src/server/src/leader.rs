@@ -1,0 +1,166 @@
+//! Tasks that run only on the Raft leader: controllers, the scheduler and cluster-wide housekeeping.
+//!
+//! Their writes are fenced by the Raft term in which they started, and are rejected as soon as this server is no longer
+//! the leader in that term. So two instances never act at once, and no leader-election Lease is needed.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use apiserver::ApiServer;
+use auth::{ClusterCa, UserInfo};
+use component_base::{SharedClock, Tasks};
+use controller_manager::{CertificateSigner, PodRange, SignError, framework::Clients};
+use k8s_openapi::api::core::v1::ConfigMap;
+use kube::{
+    Api,
+    api::{Patch, PatchParams},
+};
+use raft::{Member, RaftStore};
+use serde_json::json;
+use tokio::{net::lookup_host, sync::watch};
+
+use crate::{Config, Network, loopback_client, nth_address};
+
+/// The ConfigMap in `kube-public` from which nodes read the cluster's network settings and servers.
+const CLUSTER_INFO: &str = "coracle-cluster";
+/// The offset of the cluster DNS IP in the Service CIDR.
+const DNS_IP_OFFSET: u32 = 10;
+/// Delay before retrying a failed lookup or write.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Runs the leader's tasks during each term that this server leads, until `tasks` stop.
+pub async fn run(api: ApiServer, store: RaftStore, config: Config, ca: Arc<ClusterCa>, tasks: Tasks) {
+    let stopping = tasks.stopping();
+    let mut leadership = store.leadership();
+    loop {
+        let term = tokio::select! {
+            term = leadership.wait_for(Option::is_some) => term.ok().and_then(|term| *term),
+            () = stopping.cancelled() => None,
+        };
+        let Some(term) = term else { return };
+        tracing::info!(term, "became the leader");
+        let term_tasks = Tasks::new();
+        let fenced = api.with_store(store.fenced(term));
+        fenced.spawn_event_expiry(&term_tasks);
+        term_tasks.spawn("advertise", advertise(fenced.clone(), store.clone()));
+        term_tasks.spawn("cluster-info", publish_cluster_info(fenced.clone(), store.clone(), config.network.clone()));
+        start_controllers(&fenced, &config, &ca, &term_tasks).await;
+        tokio::select! {
+            // An error means that the store is closed.
+            _ = leadership.wait_for(|now| *now != Some(term)) => tracing::info!(term, "no longer the leader"),
+            () = stopping.cancelled() => {}
+        }
+        term_tasks.drain().await;
+    }
+}
+
+/// Keeps the endpoints of the `kubernetes` Service pointed at the healthy servers.
+async fn advertise(api: ApiServer, store: RaftStore) {
+    let (mut changes, mut alarms) = (store.membership(), store.keyspace().alarm_changes());
+    loop {
+        changes.mark_unchanged();
+        alarms.mark_unchanged();
+        let mut addresses = Vec::new();
+        let mut failed = false;
+        for Member { server, .. } in store.members().into_iter().filter(|member| !member.silent && !member.corrupt) {
+            // A server may advertise a host name, but endpoints need IPs.
+            match lookup_host(&server.api_address).await {
+                Ok(resolved) => addresses.extend(resolved.min_by_key(SocketAddr::is_ipv6)),
+                Err(error) => {
+                    tracing::warn!(server = server.api_address, %error, "failed to resolve server address");
+                    failed = true;
+                }
+            }
+        }
+        // Keep the old endpoints instead of leaving the Service with none.
+        if !addresses.is_empty()
+            && let Err(error) = api.advertise(&addresses).await
+        {
+            tracing::warn!(%error, "failed to update the kubernetes Service");
+            failed = true;
+        }
+        tokio::select! {
+            store_open = wait_for_change(&mut changes, failed) => if !store_open { return },
+            () = api.wait_for_service_deletion(), if !failed => {}
+            // An error means that the store is closed, which the first branch also detects.
+            Ok(()) = alarms.changed() => {}
+        }
+    }
+}
+
+/// Waits for a membership change, or for the retry delay if `failed`. Returns `false` once the store is closed.
+async fn wait_for_change(changes: &mut watch::Receiver<Vec<Member>>, failed: bool) -> bool {
+    tokio::select! {
+        changed = changes.changed() => changed.is_ok(),
+        () = tokio::time::sleep(RETRY_DELAY), if failed => true,
+    }
+}
+
+/// Publishes the network settings and server URLs in a ConfigMap that joining hosts may read.
+async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network) {
+    let client = loopback_client(&api);
+    let Ok(dns) = nth_address(&network.service_cidr, DNS_IP_OFFSET) else { return };
+    let config_maps = Api::<ConfigMap>::namespaced(client, "kube-public");
+    let mut changes = store.membership();
+    let mut published = None;
+    loop {
+        let members = changes.borrow_and_update().clone();
+        let servers: Vec<String> =
+            members.iter().map(|member| format!("https://{}", member.server.api_address)).collect();
+        let config_map = json!({
+            "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": CLUSTER_INFO, "namespace": "kube-public"},
+            "data": {"clusterDNS": dns.to_string(), "clusterDomain": network.domain, "clusterCIDR": network.cluster_cidr,
+                "serviceCIDR": network.service_cidr, "servers": servers.join(",")},
+        });
+        let mut failed = false;
+        if published.as_ref() != Some(&config_map) {
+            match config_maps
+                .patch(CLUSTER_INFO, &PatchParams::apply("coracle").force(), &Patch::Apply(&config_map))
+                .await
+            {
+                Ok(_) => published = Some(config_map),
+                Err(error) => {
+                    tracing::warn!(%error, "failed to write ConfigMap kube-public/{CLUSTER_INFO}");
+                    failed = true;
+                }
+            }
+        }
+        if !wait_for_change(&mut changes, failed).await {
+            return;
+        }
+    }
+}
+
+/// Starts the controllers and the scheduler as in-process clients of the API server.
+async fn start_controllers(api: &ApiServer, config: &Config, ca: &Arc<ClusterCa>, tasks: &Tasks) {
+    let server = api.clone();
+    let as_user = move |name: String, groups: Vec<String>| {
+        kube::Client::new(server.client_for(UserInfo { name, groups, ..UserInfo::default() }), "default")
+    };
+    let authenticated = vec!["system:authenticated".to_owned()];
+    let client = as_user("system:kube-scheduler".to_owned(), authenticated);
+    let controllers = controller_manager::Config {
+        clients: Clients::new(move |identity| as_user(identity.name, identity.groups)),
+        clock: config.clock.clone(),
+        entropy: config.entropy.clone(),
+        root_ca: ca.certificate_pem().to_owned(),
+        pod_range: Some(PodRange {
+            cluster_cidr: config.network.cluster_cidr.clone(),
+            node_bits: config.network.node_mask,
+        }),
+        signer: Some(Arc::new(Signer { ca: ca.clone(), clock: config.clock.clone() })),
+    };
+    controller_manager::run(controllers, tasks).await;
+    scheduler::run(scheduler::Config { client }, tasks).await;
+}
+
+/// Signs CSRs with the cluster CA for the certificate controllers.
+struct Signer {
+    ca: Arc<ClusterCa>,
+    clock: SharedClock,
+}
+
+impl CertificateSigner for Signer {
+    fn sign(&self, request: &str, usages: &[String], seconds: Option<i64>) -> Result<String, SignError> {
+        self.ca.sign_request(request, usages, seconds, self.clock.now()).map_err(SignError::new)
+    }
+}

@@ -1,0 +1,93 @@
+//! The server's main port. API clients and Raft peers share it and are distinguished by ALPN.
+
+use std::{io, sync::Arc, time::Duration};
+
+use apiserver::ApiServer;
+use component_base::Tasks;
+use net_utils::accept;
+use raft::RaftStore;
+use rustls::{ServerConfig, server::Acceptor};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    sync::watch,
+};
+use tokio_rustls::LazyConfigAcceptor;
+
+use crate::peers::{self, ALPN};
+
+/// Time limit for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time left for handshakes in progress once shutdown begins.
+const SHUTDOWN_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Terminates TLS and hands each connection to the API server or the Raft store.
+pub struct Dispatcher {
+    pub store: RaftStore,
+    /// The TLS configuration for API clients.
+    pub api_tls: Arc<ServerConfig>,
+    /// The TLS configuration for Raft peers.
+    pub peer_tls: Arc<ServerConfig>,
+    /// The API server, once it is ready. Peers must be able to connect before then.
+    pub api: watch::Receiver<Option<ApiServer>>,
+    pub tasks: Tasks,
+}
+
+impl Dispatcher {
+    /// Accepts connections until the server stops.
+    pub async fn run(self, listener: TcpListener) {
+        let dispatcher = Arc::new(self);
+        let stopping = dispatcher.tasks.stopping();
+        let on_connection = |stream, from| {
+            let handler = dispatcher.clone();
+            dispatcher.tasks.spawn_graceful("connection", async move {
+                if let Err(error) = handler.serve_connection(stream).await {
+                    tracing::debug!(%from, %error, "connection failed");
+                }
+            });
+        };
+        tokio::select! {
+            () = accept(listener, on_connection) => {}
+            () = stopping.cancelled() => {}
+        }
+    }
+
+    async fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
+        stream.set_nodelay(true)?;
+        let stopping = self.tasks.stopping();
+        let handshake = async {
+            let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+            let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(|offer| offer == ALPN));
+            let config = if is_peer { &self.peer_tls } else { &self.api_tls };
+            Ok::<_, io::Error>((is_peer, hello.into_stream(config.clone()).await?))
+        };
+        let (is_peer, stream) = tokio::select! {
+            result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => result??,
+            // A client that has connected may already have sent a request, and must learn that it was not processed.
+            () = async { stopping.cancelled().await; tokio::time::sleep(SHUTDOWN_HANDSHAKE_TIMEOUT).await } => return Ok(()),
+        };
+        if !is_peer {
+            let mut api = self.api.clone();
+            let ready = tokio::select! {
+                biased;
+                ready = api.wait_for(Option::is_some) => ready.map_err(io::Error::other)?.clone(),
+                () = stopping.cancelled() => return Ok(()),
+            };
+            // `wait_for` guarantees `Some`.
+            let Some(api) = ready else { return Ok(()) };
+            return api.serve_connection(stream).await;
+        }
+        let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+        let Some(from) = certificate.and_then(|certificate| peers::member_id(certificate)) else {
+            return Err(io::Error::other("peer certificate contains no member ID"));
+        };
+        // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating
+        // and responding.
+        let store = self.store.clone();
+        tokio::spawn(async move {
+            if let Err(error) = store.serve_peer(stream, from).await {
+                tracing::debug!(from, %error, "peer connection failed");
+            }
+        });
+        Ok(())
+    }
+}
