@@ -1,4 +1,4 @@
-//! The one binary: every role of a cluster, chosen by its verb.
+//! The `coracle` binary. Its subcommand selects the role: server, agent, runtime or an admin command.
 
 fn main() -> std::process::ExitCode {
     cli::main()

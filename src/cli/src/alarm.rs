@@ -1,26 +1,28 @@
-//! `coracle alarm`: what is wrong with the store as a whole.
+//! `coracle alarm`: lists and disarms store alarms.
 
 use ::server::Alarms;
 use clap::Subcommand;
 use http::{Method, Request};
 
-use crate::{CliError, cluster::ClusterOptions, context::say, member::Output};
+use crate::{CliError, cluster::ClusterOptions, context::print_line, member::Output};
 
-/// Alarms of the store.
+/// Subcommands of `coracle alarm`.
 #[derive(Debug, Subcommand)]
 pub enum Alarm {
-    /// List the alarms that are raised: NOSPACE, while nothing is taken that needs room; CORRUPT, of a server that is being given
-    /// a new copy, or of the cluster, which writes nothing while nobody knows whose copy is right
+    /// List active alarms
+    ///
+    /// NOSPACE: writes that need more space are rejected. CORRUPT on a server: its replica is being replaced. CORRUPT
+    /// on the cluster: the replicas disagree and the correct one is unknown, so all writes are rejected.
     List {
-        /// How they are shown
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
-    /// Take all alarms back. Where the cluster is CORRUPT, what its servers hold now is taken for right
+    /// Disarm all alarms. If the cluster is CORRUPT, this accepts the servers' current data as correct
     Disarm {
-        /// How those that were raised are shown
+        /// Output format for the disarmed alarms
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
         #[command(flatten)]
@@ -38,20 +40,20 @@ impl Alarm {
         let request = request.map_err(|error| CliError::Usage(error.to_string()))?;
         let text = cluster.client()?.request_text(request).await?;
         match output {
-            Output::Json => say(text.trim_end()),
-            Output::Table => table(&serde_json::from_str(&text).map_err(kube::Error::SerdeError)?),
+            Output::Json => print_line(text.trim_end()),
+            Output::Table => print_table(&serde_json::from_str(&text).map_err(kube::Error::SerdeError)?),
         }
         Ok(())
     }
 }
 
-fn table(alarms: &Alarms) {
-    say("ALARM    OF");
-    for raised in &alarms.alarms {
-        let whose = match raised.member {
+fn print_table(alarms: &Alarms) {
+    print_line("ALARM    SCOPE");
+    for alarm in &alarms.alarms {
+        let scope = match alarm.member {
             0 => "the cluster".to_owned(),
             member => format!("server {member}"),
         };
-        say(&format!("{:<9}{whose}", raised.alarm));
+        print_line(&format!("{:<9}{scope}", alarm.alarm));
     }
 }

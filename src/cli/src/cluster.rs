@@ -1,4 +1,4 @@
-//! The way from a verb to its cluster: which kubeconfig counts, and clients made of one.
+//! Finding the kubeconfig for an admin subcommand, and building an API client from it.
 
 use std::{
     fs, io,
@@ -20,30 +20,30 @@ use serde_yaml_ng::Value;
 
 use crate::{
     CliError,
-    config::{self, Verb},
+    config::{self, Role},
 };
 
-/// What a verb calls itself.
+/// The `User-Agent` of admin subcommands.
 const USER_AGENT: &str = "coracle";
-/// How long a verb waits for one of several servers.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a client of several servers waits for one of them to be reachable.
+const FAILOVER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Which cluster a verb speaks to.
+/// Options that select the cluster for an admin subcommand.
 #[derive(Debug, Args, Clone)]
 pub struct ClusterOptions {
-    /// The kubeconfig with which the cluster is reached
+    /// Kubeconfig file to use
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// The data directory of a server on this machine, whose administrator's kubeconfig is used
+    /// Data directory of a server on this host, whose admin kubeconfig is used
     #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
 }
 
 impl ClusterOptions {
-    /// A client of that cluster. Where its kubeconfig names several servers, it turns to whichever answers.
+    /// Builds an API client. If the kubeconfig lists several servers, the client fails over between them.
     ///
     /// # Errors
-    /// When there is no kubeconfig, or it cannot be used.
+    /// Fails if the kubeconfig is missing or invalid.
     pub fn client(&self) -> Result<Client, CliError> {
         let (path, text) = self.read()?;
         client_from(&text).map_err(|error| match error {
@@ -52,17 +52,17 @@ impl ClusterOptions {
         })
     }
 
-    /// The kubeconfig of that cluster, and where it is: what is named on the command line first, then KUBECONFIG, then a
-    /// cluster in the place that the configuration file says or where one is by default, then the user's own kubeconfig.
+    /// Returns the path and content of the kubeconfig. In order of precedence: `--kubeconfig`, `--data-dir`,
+    /// `KUBECONFIG`, a local server in the configured or default data directory, `~/.kube/config`.
     ///
     /// # Errors
-    /// When there is none.
+    /// Fails if the file is missing or unreadable.
     pub fn read(&self) -> Result<(PathBuf, String), CliError> {
         let path = self.path()?;
         let text = fs::read_to_string(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => invalid(
                 &path,
-                "it is not there: say which cluster is meant with --data-dir, of a server on this machine, or --kubeconfig",
+                "file not found; select a cluster with --kubeconfig, or with the --data-dir of a server on this host",
             ),
             _ => CliError::file(&path)(error),
         })?;
@@ -73,121 +73,125 @@ impl ClusterOptions {
         if let Some(path) = self.kubeconfig.clone() {
             return Ok(path);
         }
-        if let Some(folder) = &self.data_dir {
-            return admin_kubeconfig(folder);
+        if let Some(dir) = &self.data_dir {
+            return admin_kubeconfig(dir);
         }
         if std::env::var_os("KUBECONFIG").is_some_and(|paths| !paths.is_empty()) {
-            return users();
+            return user_kubeconfig();
         }
-        local_kubeconfig()?.map_or_else(users, Ok)
+        local_kubeconfig()?.map_or_else(user_kubeconfig, Ok)
     }
 }
 
-/// The administrator's kubeconfig of a server on this machine, which is where the configuration file says or where one is by
-/// default.
+/// Finds the admin kubeconfig of a local server, in the configured or default data directory.
 ///
 /// # Errors
-/// When the configuration file is broken.
+/// Fails if the configuration file is invalid.
 pub fn local_kubeconfig() -> Result<Option<PathBuf>, CliError> {
-    Ok(local_folders()?.into_iter().map(|folder| folder.join("admin.kubeconfig")).find(|path| path.exists()))
+    Ok(local_data_dirs()?.into_iter().map(|dir| dir.join("admin.kubeconfig")).find(|path| path.exists()))
 }
 
-/// The data directory of the server on this machine, found as its kubeconfig is; where there is none, the place for one.
+/// Finds the data directory of a local server, like [`local_kubeconfig`]. Returns the first candidate if none has
+/// server state.
 ///
 /// # Errors
-/// When the configuration file is broken.
-pub fn local_server() -> Result<PathBuf, CliError> {
-    let folders = local_folders()?;
-    let held = folders.iter().find(|folder| server::has_state(folder));
-    Ok(held.or(folders.first()).cloned().unwrap_or_default())
+/// Fails if the configuration file is invalid.
+pub fn local_server_dir() -> Result<PathBuf, CliError> {
+    let dirs = local_data_dirs()?;
+    let with_state = dirs.iter().find(|dir| server::has_state(dir));
+    Ok(with_state.or(dirs.first()).cloned().unwrap_or_default())
 }
 
-fn local_folders() -> Result<Vec<PathBuf>, CliError> {
-    let mut folders = config::data_dirs(&[Verb::Server, Verb::Up])?;
-    folders.push(PathBuf::from("coracle-data"));
-    Ok(folders)
+fn local_data_dirs() -> Result<Vec<PathBuf>, CliError> {
+    let mut dirs = config::data_dirs(&[Role::Server, Role::Up])?;
+    dirs.push(PathBuf::from("coracle-data"));
+    Ok(dirs)
 }
 
-/// The administrator's kubeconfig in a server's data directory.
+/// Returns the path of the admin kubeconfig in a server's data directory.
 ///
 /// # Errors
-/// When no server has its state there.
+/// Fails if the directory contains none.
 pub fn admin_kubeconfig(data_dir: &Path) -> Result<PathBuf, CliError> {
     let path = data_dir.join("admin.kubeconfig");
     match path.try_exists() {
         Ok(true) => Ok(path),
         Ok(false) => Err(CliError::Usage(format!(
-            "there is no cluster in {}: name the data directory of a server with --data-dir",
+            "no cluster found in {}; pass a server's data directory with --data-dir",
             data_dir.display()
         ))),
         Err(error) => Err(CliError::file(&path)(error)),
     }
 }
 
-/// That a kubeconfig cannot be used, and why.
+/// Builds the error for an unusable kubeconfig.
 pub fn invalid(path: &Path, reason: impl ToString) -> CliError {
     CliError::Kubeconfig { path: path.to_owned(), reason: reason.to_string() }
 }
 
-/// A client that the text of a kubeconfig describes.
+/// Builds an API client from the content of a kubeconfig.
 fn client_from(text: &str) -> Result<Client, CliError> {
     let path = Path::new("(generated)");
-    if let Some(several) = Reached::of(text).filter(|reached| reached.servers.len() > 1) {
-        return several.client().map_err(|error| invalid(path, error));
+    if let Some(settings) = ConnectionSettings::from_kubeconfig(text).filter(|settings| settings.servers.len() > 1) {
+        return settings.client().map_err(|error| invalid(path, error));
     }
     let kubeconfig = Kubeconfig::from_yaml(text).map_err(|error| invalid(path, error))?;
-    // Nothing is asked of anyone: all that it needs is in the text.
+    // This does no network I/O, so blocking on it is fine.
     let config = futures::executor::block_on(Config::from_custom_kubeconfig(kubeconfig, &KubeConfigOptions::default()))
         .map_err(|error| invalid(path, error))?;
     Ok(Client::try_from(config)?)
 }
 
-/// The user's own kubeconfig, as kubectl finds it.
+/// Returns the path of the user's kubeconfig: the first entry of `KUBECONFIG`, or `~/.kube/config`.
 ///
 /// # Errors
-/// When nothing says where it would be.
-pub fn users() -> Result<PathBuf, CliError> {
+/// Fails if neither `KUBECONFIG` nor `HOME` is set.
+pub fn user_kubeconfig() -> Result<PathBuf, CliError> {
     if let Some(paths) = std::env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty())
         && let Some(first) = std::env::split_paths(&paths).find(|path| !path.as_os_str().is_empty())
     {
         return Ok(first);
     }
     let home = std::env::var_os("HOME").ok_or_else(|| {
-        CliError::Usage("neither KUBECONFIG nor HOME is set: say where the kubeconfig is with KUBECONFIG".to_owned())
+        CliError::Usage("neither KUBECONFIG nor HOME is set; set KUBECONFIG to the path of a kubeconfig".to_owned())
     })?;
     Ok(PathBuf::from(home).join(".kube/config"))
 }
 
-/// How a kubeconfig as Coracle writes it reaches servers; all but the addresses is PEM.
-pub struct Reached {
-    /// Where the servers are.
+/// The connection settings in a kubeconfig written by Coracle.
+pub struct ConnectionSettings {
+    /// The servers' addresses.
     pub servers: Vec<Address>,
-    /// Their authority.
+    /// The cluster CA certificate, PEM.
     pub authority: String,
-    /// By which they know the user.
+    /// The client certificate, PEM.
     pub certificate: String,
-    /// Its key.
+    /// The client key, PEM.
     pub key: String,
 }
 
-impl Reached {
-    /// That of the current context; nothing where its cluster or user is of another kind.
-    pub fn of(text: &str) -> Option<Self> {
+impl ConnectionSettings {
+    /// Extracts the settings of the current context. Returns `None` unless it uses embedded certificates and a direct
+    /// connection.
+    pub fn from_kubeconfig(text: &str) -> Option<Self> {
         let kubeconfig = Kubeconfig::from_yaml(text).ok()?;
         let current = kubeconfig.current_context.as_ref()?;
         let context = kubeconfig.contexts.iter().find(|named| named.name == *current)?.context.as_ref()?;
         let cluster = kubeconfig.clusters.iter().find(|named| named.name == context.cluster)?.cluster.as_ref()?;
-        let servers: Vec<Address> =
-            own_way(cluster).then(|| server::servers_of(cluster))?.iter().filter_map(|url| url.parse().ok()).collect();
-        // Of the user the parsed form shows no key.
-        let whole: Value = serde_yaml_ng::from_str(text).ok()?;
-        let mut users = whole.get("users")?.as_sequence()?.iter();
+        let servers: Vec<Address> = is_direct(cluster)
+            .then(|| server::servers_of(cluster))?
+            .iter()
+            .filter_map(|url| url.parse().ok())
+            .collect();
+        // The parsed form hides the client key, so read the user from the raw YAML.
+        let raw: Value = serde_yaml_ng::from_str(text).ok()?;
+        let mut users = raw.get("users")?.as_sequence()?.iter();
         let user =
             users.find(|user| user.get("name").and_then(Value::as_str) == context.user.as_deref())?.get("user")?;
-        let field = |name: &str| decoded(user.get(name)?.as_str()?);
+        let field = |name: &str| decode_base64(user.get(name)?.as_str()?);
         Some(Self {
             servers,
-            authority: decoded(cluster.certificate_authority_data.as_deref()?)?,
+            authority: decode_base64(cluster.certificate_authority_data.as_deref()?)?,
             certificate: field("client-certificate-data")?,
             key: field("client-key-data")?,
         })
@@ -204,20 +208,20 @@ impl Reached {
             certificate,
             token: None,
             user_agent: USER_AGENT,
-            connect_timeout: PATIENCE,
+            connect_timeout: FAILOVER_TIMEOUT,
             entropy: Arc::new(OsEntropy),
         });
         Ok(pool.map_err(|error| error.to_string())?.client())
     }
 }
 
-/// Whether a cluster is reached without anything in between that only a kubeconfig can describe.
-fn own_way(cluster: &Cluster) -> bool {
+/// Whether the cluster has no proxy or TLS overrides, which only the standard kube client supports.
+fn is_direct(cluster: &Cluster) -> bool {
     cluster.proxy_url.is_none() && cluster.tls_server_name.is_none() && cluster.insecure_skip_tls_verify != Some(true)
 }
 
-/// The text behind base64.
-fn decoded(base64: &str) -> Option<String> {
+/// Decodes base64 to a UTF-8 string.
+fn decode_base64(base64: &str) -> Option<String> {
     let bytes: ByteString = serde_json::from_value(base64.into()).ok()?;
     String::from_utf8(bytes.0).ok()
 }
@@ -226,31 +230,32 @@ fn decoded(base64: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    fn reached(cluster: &str, user: &str) -> Option<Reached> {
+    fn parse(cluster: &str, user: &str) -> Option<ConnectionSettings> {
         let text = format!(
             "apiVersion: v1\nkind: Config\ncurrent-context: c\ncontexts: [{{name: c, context: {{cluster: k, user: u}}}}]\n\
              clusters: [{{name: k, cluster: {{{cluster}}}}}]\nusers: [{{name: u, user: {{{user}}}}}]\n"
         );
-        Reached::of(&text)
+        ConnectionSettings::from_kubeconfig(&text)
     }
 
     #[test]
-    fn whoever_names_several_servers_reaches_all_of_them() {
+    fn extension_servers_and_embedded_credentials_are_extracted() {
         let extension = "extensions: [{name: coracle.dev/servers, extension: ['https://a:1', 'https://b:2']}]";
         let cluster = format!("server: 'https://a:1', certificate-authority-data: eA==, {extension}");
         let user = "client-certificate-data: eQ==, client-key-data: eg==";
-        let found = reached(&cluster, user).expect("as Coracle writes it");
-        let servers: Vec<String> = found.servers.iter().map(ToString::to_string).collect();
+        let settings = parse(&cluster, user).expect("Coracle kubeconfig");
+        let servers: Vec<String> = settings.servers.iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["https://a:1", "https://b:2"]);
-        assert_eq!([found.authority, found.certificate, found.key], ["x", "y", "z"]);
-        let alone = reached("server: 'https://a:1', certificate-authority-data: eA==", user).expect("the same");
-        assert_eq!(alone.servers.len(), 1);
+        assert_eq!([settings.authority, settings.certificate, settings.key], ["x", "y", "z"]);
+        let single =
+            parse("server: 'https://a:1', certificate-authority-data: eA==", user).expect("single-server kubeconfig");
+        assert_eq!(single.servers.len(), 1);
         for (cluster, user) in [
             ("server: 'https://a:1'", user),
             (&format!("{cluster}, proxy-url: 'http://p'"), user),
             (&cluster, "token: t"),
         ] {
-            assert!(reached(cluster, user).is_none(), "{cluster} {user}: another client does it");
+            assert!(parse(cluster, user).is_none(), "{cluster} {user}: left to the standard client");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What all verbs share: errors, output, the async runtime, signals, defaults of this machine.
+//! Shared by all subcommands: the error type, output, the async runtime, signals and host defaults.
 
 use std::{
     future::Future,
@@ -9,64 +9,64 @@ use std::{
 
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Why a verb failed; each says what to do about it where there is something to be done.
+/// The reason a subcommand failed. Messages name the fix where there is one.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// The log filter.
+    /// `--log` is invalid.
     #[error(transparent)]
     Logs(#[from] component_base::logs::InvalidFilter),
-    /// The configuration file.
+    /// The configuration file is invalid.
     #[error(transparent)]
     Config(#[from] crate::config::ConfigError),
-    /// The server role.
+    /// The server failed.
     #[error(transparent)]
     Server(#[from] ::server::ServerError),
-    /// Going on with one server.
+    /// `coracle member reset` failed.
     #[error(transparent)]
     Reset(#[from] ::server::ResetError),
-    /// The agent role.
+    /// The agent failed.
     #[error(transparent)]
     Agent(#[from] ::agent::AgentError),
-    /// The runtime role.
+    /// The container runtime failed.
     #[error(transparent)]
     Runtime(#[from] ::runtime::Error),
-    /// Images.
+    /// An image operation failed.
     #[error(transparent)]
     Images(#[from] ::images::ImageError),
-    /// A file of the user's.
+    /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
-        /// Which.
+        /// The file's path.
         path: PathBuf,
-        /// What the system said.
+        /// The underlying error.
         source: io::Error,
     },
-    /// A kubeconfig that cannot be used.
+    /// A kubeconfig is missing or invalid.
     #[error("kubeconfig {path}: {reason}")]
     Kubeconfig {
-        /// Which.
+        /// The kubeconfig's path.
         path: PathBuf,
-        /// Why.
+        /// The problem with it.
         reason: String,
     },
-    /// The cluster says no.
-    #[error("the cluster refuses: {0}")]
-    Refused(String),
-    /// No server of the cluster is reached.
-    #[error("no server of the cluster answers; is it up?")]
-    Unanswered(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The cluster.
-    #[error("the cluster did not answer as expected: {0}")]
+    /// The API server returned an error status.
+    #[error("the API server rejected the request: {0}")]
+    Rejected(String),
+    /// No server is reachable.
+    #[error("failed to reach any server (is the cluster running?)")]
+    Unreachable(#[source] Box<dyn std::error::Error + Send + Sync>),
+    /// Any other API client error.
+    #[error("API request failed: {0}")]
     Cluster(#[source] kube::Error),
-    /// The system.
-    #[error("{what}: {source}")]
+    /// A syscall failed.
+    #[error("failed to {action}: {source}")]
     System {
-        /// What was tried.
-        what: &'static str,
-        /// What the system said.
+        /// The operation that failed, as a verb phrase.
+        action: &'static str,
+        /// The underlying error.
         source: io::Error,
     },
-    /// Anything that a user can put right.
+    /// An error that the user can fix, with its complete message.
     #[error("{0}")]
     Usage(String),
 }
@@ -74,8 +74,8 @@ pub enum CliError {
 impl From<kube::Error> for CliError {
     fn from(error: kube::Error) -> Self {
         match error {
-            kube::Error::Api(status) => Self::Refused(status.message),
-            kube::Error::Service(error) => Self::Unanswered(error),
+            kube::Error::Api(status) => Self::Rejected(status.message),
+            kube::Error::Service(error) => Self::Unreachable(error),
             other => Self::Cluster(other),
         }
     }
@@ -88,18 +88,18 @@ impl CliError {
     }
 }
 
-/// Says a line on standard output. A reader who has left (a closed pipe) wants no more.
-pub fn say(line: &str) {
+/// Prints a line to stdout. Errors are ignored, because a closed pipe only means that the reader is done.
+pub fn print_line(line: &str) {
     let _ = writeln!(io::stdout().lock(), "{line}");
 }
 
-/// Says a line on standard error, for the person: what stands on standard output is for whoever reads that.
-pub fn advise(line: &str) {
+/// Prints a hint for the operator to stderr, which keeps stdout machine-readable.
+pub fn print_hint(line: &str) {
     let _ = writeln!(io::stderr().lock(), "{line}");
 }
 
-/// Says on standard error why the verb failed, with all causes.
-pub fn complain(error: &dyn std::error::Error) {
+/// Prints an error and its causes to stderr.
+pub fn print_error(error: &dyn std::error::Error) {
     let mut text = format!("error: {error}");
     let mut cause = error.source();
     while let Some(inner) = cause {
@@ -112,23 +112,23 @@ pub fn complain(error: &dyn std::error::Error) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Runs a verb's future on the process's async runtime.
+/// Runs a subcommand's future on a new tokio runtime.
 pub fn block_on<T>(future: impl Future<Output = Result<T, CliError>>) -> Result<T, CliError> {
-    // Without a provider chosen, TLS would not know which of several to take.
+    // rustls needs a default provider when more than one is compiled in.
     let _ = rustls::crypto::ring::default_provider().install_default();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
-        .map_err(|source| CliError::System { what: "start the async runtime", source })?;
+        .map_err(|source| CliError::System { action: "start the async runtime", source })?;
     let result = runtime.block_on(future);
-    // What still runs in threads (a blocking read) is no reason to linger.
+    // Do not wait for blocking tasks, such as a pending read.
     runtime.shutdown_background();
     result
 }
 
-/// Resolves when the process is told to end (SIGTERM, SIGINT).
-pub async fn told_to_end() -> Result<(), CliError> {
-    let watch = |kind| signal(kind).map_err(|source| CliError::System { what: "watch for signals", source });
+/// Resolves on SIGTERM or SIGINT.
+pub async fn shutdown_signal() -> Result<(), CliError> {
+    let watch = |kind| signal(kind).map_err(|source| CliError::System { action: "install signal handlers", source });
     let (mut term, mut interrupt) = (watch(SignalKind::terminate())?, watch(SignalKind::interrupt())?);
     tokio::select! {
         _ = term.recv() => {}
@@ -137,25 +137,25 @@ pub async fn told_to_end() -> Result<(), CliError> {
     Ok(())
 }
 
-/// This machine's name as a node.
+/// Returns the hostname, sanitized for use as a node name.
 pub fn host_name() -> String {
     let name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_ascii_lowercase();
-    let valid = |byte: char| byte.is_ascii_alphanumeric() || matches!(byte, '-' | '.');
-    let name: String = name.chars().map(|byte| if valid(byte) { byte } else { '-' }).collect();
+    let valid = |character: char| character.is_ascii_alphanumeric() || matches!(character, '-' | '.');
+    let name: String = name.chars().map(|character| if valid(character) { character } else { '-' }).collect();
     let name = name.trim_matches(['-', '.']).to_owned();
     if name.is_empty() { "localhost".to_owned() } else { name }
 }
 
-/// The address from which this machine reaches others; none where it reaches none. Nothing is sent.
-pub fn own_address() -> Option<String> {
+/// Returns the local IPv4 address of the default route, if there is one. No packet is sent.
+pub fn default_route_ip() -> Option<String> {
     let socket = std::net::UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    // An address that is nobody's (RFC 5737): only the route to it counts.
+    // A documentation address (RFC 5737), used only for the route lookup.
     socket.connect(("192.0.2.1", 9)).ok()?;
     Some(socket.local_addr().ok()?.ip().to_string())
 }
 
-/// How this machine resolves names; nothing where it does not say. A resolver that serves the machine's own loopback address
-/// alone, as systemd's does, is passed over for those that it asks: pods with a network of their own do not reach it.
+/// Returns the host's `resolv.conf`, or an empty string. If it names a loopback resolver, systemd-resolved's upstream
+/// configuration is preferred, because Pods in their own network namespace cannot reach the stub.
 pub fn resolv_conf() -> String {
     let text = std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     if !text.contains("nameserver 127.") {
@@ -164,7 +164,7 @@ pub fn resolv_conf() -> String {
     std::fs::read_to_string("/run/systemd/resolve/resolv.conf").unwrap_or(text)
 }
 
-/// The resolvers this machine is configured with.
+/// Returns the host's upstream DNS servers.
 pub fn resolvers() -> Vec<SocketAddr> {
     let text = resolv_conf();
     let addresses =
@@ -172,7 +172,7 @@ pub fn resolvers() -> Vec<SocketAddr> {
     addresses.map(|address| SocketAddr::new(address, 53)).collect()
 }
 
-/// This program's own file, which is started again as the runtime.
-pub fn own_executable() -> Result<PathBuf, CliError> {
-    std::env::current_exe().map_err(|source| CliError::System { what: "find this program's own file", source })
+/// Returns the path of this executable, which the agent runs again as the runtime.
+pub fn current_executable() -> Result<PathBuf, CliError> {
+    std::env::current_exe().map_err(|source| CliError::System { action: "locate the coracle executable", source })
 }

@@ -1,4 +1,4 @@
-//! `coracle image`: the images of a node, spoken of with its runtime.
+//! `coracle image`: manages a node's images through the CRI image service.
 
 use std::{
     collections::HashMap,
@@ -15,18 +15,18 @@ use tonic::transport::Channel;
 
 use crate::{
     CliError,
-    config::{self, Verb},
-    context::say,
+    config::{self, Role},
+    context::print_line,
 };
 
-/// Images.
+/// Subcommands of `coracle image`.
 #[derive(Debug, Subcommand)]
 pub enum Image {
-    /// Bring a .wasm file or an OCI archive into a node's image store
+    /// Import a .wasm file or an OCI archive into the node's image store
     Import {
-        /// The file
+        /// File to import
         file: PathBuf,
-        /// What Pods call it
+        /// Image reference that Pods use for it
         #[arg(long, value_name = "REFERENCE")]
         name: String,
         #[command(flatten)]
@@ -34,7 +34,7 @@ pub enum Image {
     },
     /// List images
     List {
-        /// `json` for programs
+        /// Output format. Defaults to a table
         #[arg(short, long, value_parser = ["json"])]
         output: Option<String>,
         #[command(flatten)]
@@ -42,57 +42,56 @@ pub enum Image {
     },
     /// Remove an image
     Rm {
-        /// Its name
+        /// Image reference
         name: String,
         #[command(flatten)]
         node: NodeSocket,
     },
 }
 
-/// Which node's runtime.
+/// Options that locate the node's CRI socket.
 #[derive(Debug, Args)]
 pub struct NodeSocket {
-    /// The data directory of the cluster, or the agent, that runs on this machine
+    /// Data directory of the `coracle up` or `coracle agent` running on this host
     #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The runtime's CRI socket, if it is elsewhere
+    /// CRI socket of the runtime. Overrides --data-dir
     #[arg(long, value_name = "SOCKET")]
     socket: Option<PathBuf>,
 }
 
 impl NodeSocket {
     async fn images(&self) -> Result<ImageServiceClient<Channel>, CliError> {
-        let places = self.places()?;
-        for socket in &places {
+        let candidates = self.candidates()?;
+        for socket in &candidates {
             if cri::client::is_listening(socket).await {
                 return Ok(cri::connect(socket).images);
             }
         }
-        let places: Vec<String> = places.iter().map(|socket| socket.display().to_string()).collect();
+        let candidates: Vec<String> = candidates.iter().map(|socket| socket.display().to_string()).collect();
         Err(CliError::Usage(format!(
-            "no runtime answers at {}: is the cluster up, and is --data-dir its own?",
-            places.join(" or ")
+            "no runtime is listening at {}; check that the node is running and that --data-dir is correct",
+            candidates.join(" or ")
         )))
     }
 
-    /// Where the runtime may be: what is named, or else where the configuration file says or one is by default.
-    fn places(&self) -> Result<Vec<PathBuf>, CliError> {
+    /// Lists the sockets to try: `--socket`, or those in the given, configured or default data directories.
+    fn candidates(&self) -> Result<Vec<PathBuf>, CliError> {
         if let Some(socket) = &self.socket {
             return Ok(vec![socket.clone()]);
         }
-        let folders = match &self.data_dir {
-            Some(folder) => vec![folder.clone()],
+        let dirs = match &self.data_dir {
+            Some(dir) => vec![dir.clone()],
             None => {
-                let mut folders = config::data_dirs(&[Verb::Up, Verb::Agent])?;
-                folders.extend(["coracle-data", "coracle-agent"].map(PathBuf::from));
-                folders.dedup();
-                folders
+                let mut dirs = config::data_dirs(&[Role::Up, Role::Agent])?;
+                dirs.extend(["coracle-data", "coracle-agent"].map(PathBuf::from));
+                dirs.dedup();
+                dirs
             }
         };
-        // That of `coracle up`, and that of an agent by itself.
-        let sockets =
-            |folder: PathBuf| ["agent/runtime/cri.sock", "runtime/cri.sock"].map(|socket| folder.join(socket));
-        Ok(folders.into_iter().flat_map(sockets).collect())
+        // The layouts of `coracle up` and of a standalone agent.
+        let sockets = |dir: PathBuf| ["agent/runtime/cri.sock", "runtime/cri.sock"].map(|socket| dir.join(socket));
+        Ok(dirs.into_iter().flat_map(sockets).collect())
     }
 }
 
@@ -103,32 +102,32 @@ impl Image {
             Self::List { output, node } => list(output.is_some(), &node).await,
             Self::Rm { name, node } => {
                 let image = Some(ImageSpec { image: name.clone(), ..ImageSpec::default() });
-                node.images().await?.remove_image(RemoveImageRequest { image }).await.map_err(refused)?;
-                say(&format!("removed {name}"));
+                node.images().await?.remove_image(RemoveImageRequest { image }).await.map_err(runtime_error)?;
+                print_line(&format!("removed {name}"));
                 Ok(())
             }
         }
     }
 }
 
-fn refused(status: tonic::Status) -> CliError {
+fn runtime_error(status: tonic::Status) -> CliError {
     CliError::Usage(status.message().to_owned())
 }
 
 async fn import(file: &Path, name: &str, node: &NodeSocket) -> Result<(), CliError> {
-    // The runtime runs elsewhere in the file tree: a relative path would mean another file there.
+    // The runtime has a different working directory, so the path must be absolute.
     let path = fs::canonicalize(file).map_err(CliError::file(file))?;
     let annotations = HashMap::from([(cri::labels::IMPORT_FILE.to_owned(), path.to_string_lossy().into_owned())]);
     let image = ImageSpec { image: name.to_owned(), annotations, ..ImageSpec::default() };
     let request = PullImageRequest { image: Some(image), ..PullImageRequest::default() };
-    let imported = node.images().await?.pull_image(request).await.map_err(refused)?.into_inner();
-    say(&format!("imported {name} as {}", imported.image_ref));
+    let imported = node.images().await?.pull_image(request).await.map_err(runtime_error)?.into_inner();
+    print_line(&format!("imported {name} as {}", imported.image_ref));
     Ok(())
 }
 
 async fn list(json: bool, node: &NodeSocket) -> Result<(), CliError> {
-    let answer = node.images().await?.list_images(ListImagesRequest::default()).await.map_err(refused)?;
-    let images = answer.into_inner().images;
+    let response = node.images().await?.list_images(ListImagesRequest::default()).await.map_err(runtime_error)?;
+    let images = response.into_inner().images;
     if json {
         let items: Vec<_> = images
             .iter()
@@ -136,17 +135,17 @@ async fn list(json: bool, node: &NodeSocket) -> Result<(), CliError> {
                 serde_json::json!({"id": image.id, "names": image.repo_tags, "digests": image.repo_digests, "bytes": image.size})
             })
             .collect();
-        say(&serde_json::Value::from(items).to_string());
+        print_line(&serde_json::Value::from(items).to_string());
         return Ok(());
     }
-    let width = images.iter().map(|image| shown_name(image).len()).max().unwrap_or_default().max("NAME".len());
-    say(&format!("{:width$}  {:>10}  ID", "NAME", "BYTES"));
+    let width = images.iter().map(|image| display_name(image).len()).max().unwrap_or_default().max("NAME".len());
+    print_line(&format!("{:width$}  {:>10}  ID", "NAME", "BYTES"));
     for image in &images {
-        say(&format!("{:width$}  {:>10}  {}", shown_name(image), image.size, image.id));
+        print_line(&format!("{:width$}  {:>10}  {}", display_name(image), image.size, image.id));
     }
     Ok(())
 }
 
-fn shown_name(image: &RuntimeImage) -> &str {
+fn display_name(image: &RuntimeImage) -> &str {
     image.repo_tags.first().or(image.repo_digests.first()).map_or("<none>", String::as_str)
 }

@@ -1,4 +1,4 @@
-//! The command line: one file a verb.
+//! The `coracle` command line, with one module per subcommand.
 
 mod agent;
 mod alarm;
@@ -12,7 +12,7 @@ mod member;
 mod node;
 mod runtime;
 mod server;
-mod service;
+mod systemd;
 mod token;
 mod up;
 mod values;
@@ -25,18 +25,19 @@ use component_base::logs;
 
 pub(crate) use context::CliError;
 
-/// A Kubernetes so light that one person carries it, whose native workload is WebAssembly.
+/// A lightweight Kubernetes in one binary that runs WebAssembly natively.
 #[derive(Debug, Parser)]
 #[command(name = "coracle", version = version::VERSION, disable_help_subcommand = true)]
 struct Arguments {
-    /// What to log: a level, or levels by component (`info,kubelet=debug`); `openraft` logs only errors unless it is named
+    /// Log level, or per-component filter such as `info,kubelet=debug`. `openraft` only logs errors unless the filter
+    /// names it
     #[arg(long, global = true, env = "CORACLE_LOG", default_value = "warn", value_name = "FILTER")]
     log: String,
-    /// How logs look
+    /// Log output format
     #[arg(long, global = true, env = "CORACLE_LOG_FORMAT", value_enum, default_value_t = LogFormat::Text)]
     log_format: LogFormat,
     #[command(subcommand)]
-    verb: Verb,
+    command: Command,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -46,117 +47,116 @@ enum LogFormat {
 }
 
 #[derive(Debug, Subcommand)]
-enum Verb {
-    /// Run a whole cluster: server and agent in this process, the guests in another
+enum Command {
+    /// Run a single-node cluster: server and agent in this process, and the container runtime in a child process
     Up(up::Up),
-    /// Run a server: API, store, controllers and scheduler
+    /// Run a control-plane server: API server, store, controllers and scheduler
     Server(server::Server),
-    /// Run a node's agent: kubelet, service proxy, DNS
+    /// Run a worker node: kubelet, kube-proxy and DNS
     Agent(agent::Agent),
-    /// See the configuration
+    /// Inspect the configuration
     #[command(subcommand)]
     Config(config::Config),
-    /// Give a node what it needs to join
+    /// Issue node credentials
     #[command(subcommand)]
     Node(node::Node),
-    /// See and change which servers belong to the cluster
+    /// List, add and remove the cluster's servers
     #[command(subcommand)]
     Member(member::Member),
-    /// See what is wrong with the store, and take alarms back
+    /// List and disarm store alarms
     #[command(subcommand)]
     Alarm(alarm::Alarm),
-    /// Print a kubeconfig with a context for every server
+    /// Print a kubeconfig with one context per server
     Kubeconfig(kubeconfig::Kubeconfig),
-    /// Make, list and delete the tokens with which machines join
+    /// Create, list and delete join tokens
     #[command(subcommand)]
     Token(token::Token),
-    /// Run what runs guests; the agent does so by itself
+    /// Run the container runtime (normally started by the agent)
     #[command(subcommand)]
     Runtime(runtime::Runtime),
-    /// Bring images into the cluster, list and remove them
+    /// Import, list and remove a node's images
     #[command(subcommand)]
     Image(image::Image),
-    /// Show the version
+    /// Print the version
     Version(version::Version),
-    /// Print a shell's completions
+    /// Print a shell completion script
     Completion {
-        /// The shell
+        /// Shell to generate the script for
         #[arg(value_enum)]
         shell: clap_complete::Shell,
     },
 }
 
-/// Runs the verb named on the command line.
+/// Parses the command line and runs the subcommand.
 pub fn main() -> ExitCode {
-    // Before anything else: a helper is one of many, and is to be small.
-    if let Some(code) = runtime::pod_helpers(std::env::args_os()) {
+    // Checked before anything else is initialized: there is one shim per Pod, so it must stay small.
+    if let Some(code) = runtime::run_shim_if_requested(std::env::args_os()) {
         return code;
     }
     exit(run(std::env::args_os()))
 }
 
-/// Ends the process without the destructors of C++'s statics. RocksDB has mutexes among them, and aborts when it finds one
-/// destroyed: in a thread that nobody waits for, and that happens to drop the last handle of the database.
+/// Exits without running C++ static destructors. RocksDB has static mutexes, and a background thread that drops the
+/// last database handle would abort on finding one destroyed.
 fn exit(code: ExitCode) -> ! {
-    // Whoever does not listen any more cannot be told so.
+    // Nothing can be done about a closed stdout.
     let _ = std::io::stdout().flush();
-    // SAFETY: it takes no pointer, and does not return.
+    // SAFETY: `_exit` takes no pointers and does not return.
     unsafe { nix::libc::_exit(i32::from(code != ExitCode::SUCCESS)) }
 }
 
 fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let (arguments, effective) = match parse(arguments) {
         Ok(parsed) => parsed,
-        Err(error) => return failed(&error),
+        Err(error) => return report_failure(&error),
     };
     let format = match arguments.log_format {
-        LogFormat::Text if service::has_journal() => logs::Format::Journal,
+        LogFormat::Text if systemd::has_journal() => logs::Format::Journal,
         LogFormat::Text => logs::Format::Text,
         LogFormat::Json => logs::Format::Json,
     };
     let result =
-        logs::init(format, &arguments.log).map_err(CliError::from).and_then(|()| arguments.verb.run(&effective));
+        logs::init(format, &arguments.log).map_err(CliError::from).and_then(|()| arguments.command.run(&effective));
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failed(&error),
+        Err(error) => report_failure(&error),
     }
 }
 
-/// The command line, with what the configuration file adds. What is wrong with the command line itself ends the process,
-/// as clap ends it.
-fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<(Arguments, config::Effective), CliError> {
-    let completed = config::complete(arguments)?;
-    let parsed = Arguments::command().try_get_matches_from(&completed.arguments);
+/// Parses the command line merged with the configuration file. An error in the command line itself exits through clap.
+fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<(Arguments, config::EffectiveOptions), CliError> {
+    let merged = config::merge(arguments)?;
+    let parsed = Arguments::command().try_get_matches_from(&merged.arguments);
     let parsed = parsed.and_then(|matches| {
-        let own = Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut Arguments::command()))?;
-        Ok((own, completed.effective(&matches)))
+        let parsed = Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut Arguments::command()))?;
+        Ok((parsed, merged.effective(&matches)))
     });
-    parsed.map_err(|error| match completed.complaint(&error) {
-        Some(complaint) => complaint,
+    parsed.map_err(|error| match merged.explain_error(&error) {
+        Some(explained) => explained,
         None => error.exit(),
     })
 }
 
-fn failed(error: &CliError) -> ExitCode {
-    context::complain(error);
+fn report_failure(error: &CliError) -> ExitCode {
+    context::print_error(error);
     ExitCode::FAILURE
 }
 
-impl Verb {
-    fn run(self, effective: &config::Effective) -> Result<(), CliError> {
+impl Command {
+    fn run(self, effective: &config::EffectiveOptions) -> Result<(), CliError> {
         match self {
-            Self::Config(verb) => verb.run(effective),
-            Self::Up(verb) => context::block_on(verb.run()),
-            Self::Server(verb) => context::block_on(verb.run()),
-            Self::Agent(verb) => context::block_on(verb.run()),
-            Self::Node(verb) => verb.run(),
-            Self::Token(verb) => context::block_on(verb.run()),
-            Self::Runtime(verb) => verb.run(),
-            Self::Kubeconfig(verb) => context::block_on(verb.run()),
-            Self::Member(verb) => context::block_on(verb.run()),
-            Self::Alarm(verb) => context::block_on(verb.run()),
-            Self::Image(verb) => context::block_on(verb.run()),
-            Self::Version(verb) => verb.run(),
+            Self::Config(command) => command.run(effective),
+            Self::Up(command) => context::block_on(command.run()),
+            Self::Server(command) => context::block_on(command.run()),
+            Self::Agent(command) => context::block_on(command.run()),
+            Self::Node(command) => command.run(),
+            Self::Token(command) => context::block_on(command.run()),
+            Self::Runtime(command) => command.run(),
+            Self::Kubeconfig(command) => context::block_on(command.run()),
+            Self::Member(command) => context::block_on(command.run()),
+            Self::Alarm(command) => context::block_on(command.run()),
+            Self::Image(command) => context::block_on(command.run()),
+            Self::Version(command) => command.run(),
             Self::Completion { shell } => {
                 clap_complete::generate(shell, &mut Arguments::command(), "coracle", &mut std::io::stdout());
                 Ok(())

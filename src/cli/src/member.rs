@@ -1,4 +1,4 @@
-//! `coracle member`: the servers of a cluster.
+//! `coracle member`: manages the servers (Raft members) of a cluster.
 
 use std::path::PathBuf;
 
@@ -11,75 +11,78 @@ use serde_json::json;
 
 use crate::{
     CliError,
-    cluster::{ClusterOptions, local_server},
-    context::{advise, say},
+    cluster::{ClusterOptions, local_server_dir},
+    context::{print_hint, print_line},
     token,
 };
 
-/// More voters make writes slower and nothing safer: no more are let vote.
-const MOST_VOTERS: usize = 7;
+/// The maximum number of voters. More would slow down writes without a useful gain in safety.
+const VOTERS_MAX: usize = 7;
 
-/// The servers of a cluster.
+/// Subcommands of `coracle member`.
 #[derive(Debug, Subcommand)]
 pub enum Member {
-    /// Let a server join: prints a token that is good once, for the server of this name, and says what to run there. It becomes
-    /// a member, and is given its number, when it comes
+    /// Create a single-use join token for a new server, and print the command to run on it
+    ///
+    /// The server becomes a member, and gets its ID, only when it joins.
     Add {
-        /// What the new server is called
+        /// Name of the new server
         name: String,
-        /// How long the token is good for: 30m, 24h, 7d; 0 for ever
-        #[arg(long, default_value = "24h", value_name = "TIME", value_parser = token::time_to_live)]
+        /// Lifetime of the token, such as 30m, 24h or 7d; 0 never expires
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = token::parse_ttl)]
         ttl: SignedDuration,
         #[command(flatten)]
-        reader: Reader,
+        format: OutputOption,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
     /// List the servers
     List {
-        /// How they are shown
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
-    /// Remove a server for good: its copy is worthless from then on, and its number never comes back
+    /// Remove a server permanently. Its data becomes unusable and its ID is never reused
     Remove {
-        /// Its number
+        /// Member ID, as shown by `coracle member list`
         id: u64,
         #[command(flatten)]
-        reader: Reader,
+        format: OutputOption,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
-    /// Let a server that only learns vote now, rather than when the number of voters stays odd
+    /// Promote a learner to voter now. Learners are promoted automatically when that keeps the number of voters odd
     Promote {
-        /// Its number
+        /// Member ID, as shown by `coracle member list`
         id: u64,
-        /// Also where the number of voters becomes even
+        /// Promote even if the number of voters becomes even
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        reader: Reader,
+        format: OutputOption,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
-    /// Make a server that is left the only one, where most are lost for good. It must not run, on its machine this is run; the others
-    /// never come back as who they were
+    /// Recover from a permanent loss of quorum by making this server the only member
+    ///
+    /// Run this on the surviving server's host while the server is stopped. The other servers can only return by
+    /// joining again with an empty data directory.
     Reset {
-        /// Where it keeps its state; as in the configuration file unless given
+        /// Data directory of the surviving server. Defaults to the one in the configuration file
         #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
         data_dir: Option<PathBuf>,
-        /// Also where another server seems to answer
+        /// Proceed even if another server appears to be reachable
         #[arg(long)]
         force: bool,
     },
-    /// Let another server lead
+    /// Transfer Raft leadership to another server
     TransferLeader {
-        /// Its number
+        /// Member ID of the new leader
         id: u64,
         #[command(flatten)]
-        reader: Reader,
+        format: OutputOption,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
@@ -91,56 +94,56 @@ pub enum Output {
     Json,
 }
 
-/// Who reads what a change says.
+/// The output option of subcommands that change membership.
 #[derive(Debug, Args)]
-pub struct Reader {
-    /// `json` for programs
+pub struct OutputOption {
+    /// Output format. Defaults to plain text
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
 
-impl Reader {
-    /// Says what was done: in words, or as the cluster answered.
-    fn tell(&self, answer: &str, words: &str) {
-        say(if self.output.is_some() { answer.trim_end() } else { words });
+impl OutputOption {
+    /// Prints `json` with `-o json`, and `message` otherwise.
+    fn print(&self, json: &str, message: &str) {
+        print_line(if self.output.is_some() { json.trim_end() } else { message });
     }
 }
 
 impl Member {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         match self {
-            Self::Add { name, ttl, reader, cluster } => add(name, ttl, &reader, &cluster).await?,
+            Self::Add { name, ttl, format, cluster } => add(name, ttl, &format, &cluster).await?,
             Self::List { output, cluster } => match output {
-                Output::Json => say(send(&cluster, Method::GET, "").await?.trim_end()),
+                Output::Json => print_line(send(&cluster, Method::GET, "").await?.trim_end()),
                 Output::Table => {
                     let members = list(&cluster).await?;
-                    if let Some(why) = &members.outdated {
-                        advise(&format!("This is what the server knew last: {why}"));
+                    if let Some(reason) = &members.outdated {
+                        print_hint(&format!("This list may be out of date: {reason}"));
                     }
-                    table(&members);
+                    print_table(&members);
                 }
             },
-            Self::Remove { id, reader, cluster } => {
-                // Before: it may be the one that is asked.
+            Self::Remove { id, format, cluster } => {
+                // List first: the server being removed may be the one that this client talks to.
                 let members = list(&cluster).await?.members;
-                let answer = send(&cluster, Method::DELETE, &format!("/{id}")).await?;
-                reader.tell(&answer, &format!("server {id} is removed"));
-                let left: Vec<_> = members.iter().filter(|member| member.id != id).collect();
-                if left.len().is_multiple_of(2) && left.iter().all(|member| member.voter) {
-                    let voters = left.len();
-                    advise(&format!(
-                        "{voters} servers vote now, which bear no more failures than one less: add one, or remove another."
+                let response = send(&cluster, Method::DELETE, &format!("/{id}")).await?;
+                format.print(&response, &format!("removed server {id}"));
+                let remaining: Vec<_> = members.iter().filter(|member| member.id != id).collect();
+                if remaining.len().is_multiple_of(2) && remaining.iter().all(|member| member.voter) {
+                    let voters = remaining.len();
+                    print_hint(&format!(
+                        "The cluster now has {voters} voters, which tolerate no more failures than one fewer. Add a server or remove another."
                     ));
                 }
             }
-            Self::Promote { id, force, reader, cluster } => {
-                let answer = send(&cluster, Method::POST, &format!("/{id}/promote?force={force}")).await?;
-                reader.tell(&answer, &format!("server {id} votes"));
+            Self::Promote { id, force, format, cluster } => {
+                let response = send(&cluster, Method::POST, &format!("/{id}/promote?force={force}")).await?;
+                format.print(&response, &format!("promoted server {id} to voter"));
             }
             Self::Reset { data_dir, force } => reset(data_dir, force).await?,
-            Self::TransferLeader { id, reader, cluster } => {
-                let answer = send(&cluster, Method::POST, &format!("/{id}/lead")).await?;
-                reader.tell(&answer, &format!("server {id} leads"));
+            Self::TransferLeader { id, format, cluster } => {
+                let response = send(&cluster, Method::POST, &format!("/{id}/lead")).await?;
+                format.print(&response, &format!("server {id} is now the leader"));
             }
         }
         Ok(())
@@ -153,88 +156,95 @@ async fn send(cluster: &ClusterOptions, method: Method, path: &str) -> Result<St
     Ok(cluster.client()?.request_text(request).await?)
 }
 
-/// The servers of a cluster.
+/// Fetches the member list.
 ///
 /// # Errors
-/// When it does not tell.
+/// Fails if the request fails or the response is malformed.
 pub async fn list(cluster: &ClusterOptions) -> Result<Members, CliError> {
     let text = send(cluster, Method::GET, "").await?;
     Ok(serde_json::from_str(&text).map_err(kube::Error::SerdeError)?)
 }
 
-async fn add(name: String, ttl: SignedDuration, reader: &Reader, cluster: &ClusterOptions) -> Result<(), CliError> {
-    let plain = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '.' | '_');
-    if name.is_empty() || name.starts_with('-') || !name.chars().all(plain) {
-        return Err(CliError::Usage(format!("{name:?} is no name of a server: it is of letters, digits, -, . and _")));
+async fn add(
+    name: String,
+    ttl: SignedDuration,
+    format: &OutputOption,
+    cluster: &ClusterOptions,
+) -> Result<(), CliError> {
+    let is_allowed = |letter: char| letter.is_ascii_alphanumeric() || matches!(letter, '-' | '.' | '_');
+    if name.is_empty() || name.starts_with('-') || !name.chars().all(is_allowed) {
+        return Err(CliError::Usage(format!("invalid server name {name:?}: use letters, digits, '-', '.' and '_'")));
     }
     let members = list(cluster).await?.members;
-    if let Some(same) = members.iter().find(|member| member.server.name == name) {
+    if let Some(existing) = members.iter().find(|member| member.server.name == name) {
         return Err(CliError::Usage(format!(
-            "there is a server {name:?} already, number {} at {}: choose another name, or remove that one first with \
-             `coracle member remove {}` when it is gone for good",
-            same.id, same.server.api_address, same.id
+            "server {name:?} already exists, with ID {} at {}; choose another name, or run `coracle member remove {}` \
+            first if that server is permanently lost",
+            existing.id, existing.server.api_address, existing.id
         )));
     }
     let token = token::create(cluster.client()?, JoinRole::Server, ttl, String::new(), Some(name.clone())).await?;
     let urls: Vec<String> = members.iter().map(|member| format!("https://{}", member.server.api_address)).collect();
     let voters = members.iter().filter(|member| member.voter).count();
-    advise("Put the token into a file on the new machine, and run there:");
-    advise(&format!(
+    print_hint("Save the token to a file on the new host, then run there:");
+    print_hint(&format!(
         "  coracle server --server-name {name} --listen ADDRESS:6443 --join {} --token-file FILE",
         urls.join(",")
     ));
-    advise(&outlook(voters, members.len() - voters));
+    print_hint(&voter_hint(voters, members.len() - voters));
     if members.iter().all(|member| ::server::is_loopback(&member.server.api_address)) {
-        advise("From another machine this cluster is not reached: start it with --listen ADDRESS:6443 before.");
+        print_hint(
+            "This cluster only listens on loopback. To join from another host, first restart it with --listen ADDRESS:6443.",
+        );
     }
     let token = token.to_string();
-    reader.tell(&json!({"name": name, "token": token, "servers": urls}).to_string(), &token);
+    format.print(&json!({"name": name, "token": token, "servers": urls}).to_string(), &token);
     Ok(())
 }
 
 async fn reset(data_dir: Option<PathBuf>, force: bool) -> Result<(), CliError> {
-    let data_dir = data_dir.map_or_else(local_server, Ok)?;
+    let data_dir = data_dir.map_or_else(local_server_dir, Ok)?;
     let others = ::server::reset_members(&data_dir, force).await?;
     let names: Vec<&str> = others.iter().map(|member| member.server.name.as_str()).collect();
-    say(&format!("removed {}", names.join(", ")));
-    advise(
-        "Start this server: it leads at once. Never start the others with the data that they had: on each machine that has it still,",
+    print_line(&format!("removed {}", names.join(", ")));
+    print_hint(
+        "Start this server; it becomes the leader immediately. Never start the removed servers with their old data.",
     );
-    advise("empty the data directory first. Then let them join anew, with `coracle member add`.");
+    print_hint("Empty their data directories first, then join them again with `coracle member add`.");
     Ok(())
 }
 
-/// What becomes of one more server where so many vote and so many learn.
-fn outlook(voters: usize, learners: usize) -> String {
-    let wanted = if voters.is_multiple_of(2) { 1 } else { 2 };
-    if voters + wanted > MOST_VOTERS {
+/// Explains whether one more server will become a voter, given the current numbers of voters and learners.
+fn voter_hint(voters: usize, learners: usize) -> String {
+    let needed = if voters.is_multiple_of(2) { 1 } else { 2 };
+    if voters + needed > VOTERS_MAX {
         return format!(
-            "It will learn and not vote: {voters} servers vote, and more make writes slower and nothing safer."
+            "It will stay a learner: the cluster has {voters} voters, and more would only slow down writes."
         );
     }
-    match (learners + 1).cmp(&wanted) {
+    match (learners + 1).cmp(&needed) {
         std::cmp::Ordering::Less => format!(
-            "It will learn, and vote together with one more: {} servers that vote bear no more failures than {voters}.",
+            "It will stay a learner until one more server joins: {} voters tolerate no more failures than {voters}.",
             voters + 1
         ),
-        _ => format!("It will vote as soon as it has caught up: {} servers do then.", voters + wanted),
+        _ => format!("It will become a voter once it has caught up, for a total of {} voters.", voters + needed),
     }
 }
 
-fn table(members: &Members) {
-    let wide = members.members.iter().map(|member| member.server.name.len()).max().unwrap_or(0).max(4);
+fn print_table(members: &Members) {
+    let name_width = members.members.iter().map(|member| member.server.name.len()).max().unwrap_or(0).max(4);
     let address = members.members.iter().map(|member| member.server.api_address.len()).max().unwrap_or(0).max(7);
-    say(&format!("{:<6}{:<wide$}  {:<address$}  ROLE", "ID", "NAME", "ADDRESS"));
+    print_line(&format!("{:<6}{:<wide$}  {:<address$}  ROLE", "ID", "NAME", "ADDRESS"));
     for member in &members.members {
         let role = match (member.leader, member.voter) {
-            _ if member.corrupt => "out of service: its copy is wrong, and is being replaced",
+            _ if member.corrupt => "out of service: its replica is corrupt and being replaced",
             (true, _) => "leader",
             (false, true) => "voter",
             (false, false) => "learner",
         };
         let (name, at) = (&member.server.name, &member.server.api_address);
-        let silent = if member.silent { ", does not answer" } else { "" };
-        say(&format!("{:<6}{name:<wide$}  {at:<address$}  {role}{silent}", member.id));
+        let silent = if member.silent { ", unreachable" } else { "" };
+        print_line(&format!("{:<6}{name:<wide$}  {at:<address$}  {role}{silent}", member.id));
     }
 }
 
@@ -243,15 +253,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whoever_adds_a_server_is_told_whether_it_will_vote() {
-        for (voters, learners, said) in [
-            (1, 0, "vote together with one more: 2 servers that vote bear no more failures than 1"),
-            (1, 1, "3 servers do then"),
-            (2, 0, "3 servers do then"),
-            (3, 0, "4 servers that vote bear no more failures than 3"),
-            (7, 0, "7 servers vote, and more make writes slower"),
+    fn hint_explains_whether_new_server_will_vote() {
+        for (voters, learners, expected) in [
+            (1, 0, "until one more server joins: 2 voters tolerate no more failures than 1"),
+            (1, 1, "a total of 3 voters"),
+            (2, 0, "a total of 3 voters"),
+            (3, 0, "4 voters tolerate no more failures than 3"),
+            (7, 0, "has 7 voters, and more would only slow down writes"),
         ] {
-            assert!(outlook(voters, learners).contains(said), "{voters} {learners}: {}", outlook(voters, learners));
+            assert!(
+                voter_hint(voters, learners).contains(expected),
+                "{voters} {learners}: {}",
+                voter_hint(voters, learners)
+            );
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `coracle node`: what a machine needs to join as a node.
+//! `coracle node`: issues credentials with which a node joins without a token.
 
 use std::path::{Path, PathBuf};
 
@@ -7,22 +7,22 @@ use clap::Subcommand;
 use crate::{
     CliError,
     cluster::{admin_kubeconfig, local_kubeconfig},
-    context::say,
+    context::print_line,
     values,
 };
 
-/// Nodes.
+/// Subcommands of `coracle node`.
 #[derive(Debug, Subcommand)]
 pub enum Node {
-    /// Write the credentials of a node, signed by the cluster's authority, into a folder for `coracle agent`
+    /// Issue node credentials from the cluster CA, for use with `coracle agent --credentials`
     Credentials {
-        /// The node's name
+        /// Name of the node
         #[arg(value_parser = values::name)]
         name: String,
-        /// The data directory of a server on this machine
+        /// Data directory of a server on this host
         #[arg(long, env = "CORACLE_DATA_DIR", value_name = "DIR")]
         data_dir: Option<PathBuf>,
-        /// The folder to write
+        /// Directory to write the credentials to
         #[arg(long, value_name = "DIR")]
         output: PathBuf,
     },
@@ -32,17 +32,17 @@ impl Node {
     pub(crate) fn run(self) -> Result<(), CliError> {
         let Self::Credentials { name, data_dir, output } = self;
         let kubeconfig = match &data_dir {
-            Some(folder) => admin_kubeconfig(folder)?,
+            Some(dir) => admin_kubeconfig(dir)?,
             None => local_kubeconfig()?.ok_or_else(|| {
                 CliError::Usage(
-                    "there is no cluster here: name the data directory of a server with --data-dir".to_owned(),
+                    "no cluster found on this host; pass a server's data directory with --data-dir".to_owned(),
                 )
             })?,
         };
         let data_dir = kubeconfig.parent().unwrap_or(Path::new("."));
         let clock = component_base::SystemClock;
         ::server::issue_node_credentials(data_dir, &name, &clock)?.write(&output)?;
-        say(&format!("coracle agent --credentials {}", output.display()));
+        print_line(&format!("coracle agent --credentials {}", output.display()));
         Ok(())
     }
 }

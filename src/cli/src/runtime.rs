@@ -1,4 +1,4 @@
-//! `coracle runtime`: the process that runs guests. The agent starts it and speaks to it; people rarely do.
+//! `coracle runtime`: the container runtime process. The agent normally starts it and talks to it over CRI.
 
 use std::{
     collections::BTreeMap,
@@ -18,76 +18,77 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::{CliError, context};
 
-/// This program as it runs, also when its file was replaced meanwhile: what it compiles is then what it can load.
-const THIS_PROGRAM: &str = "/proc/self/exe";
-/// The words by which this program is the pods' helpers.
-const POD_HELPERS: [&str; 2] = ["runtime", "pods"];
+/// The running executable, even if its file has since been replaced. This ensures that the compiler child produces code
+/// that this process can load.
+const SELF_EXE: &str = "/proc/self/exe";
+/// The arguments that make this executable run as the Pod shim.
+const SHIM_ARGUMENTS: [&str; 2] = ["runtime", "pods"];
 
-/// The runtime.
+/// Subcommands of `coracle runtime`.
 #[derive(Debug, Subcommand)]
 pub enum Runtime {
-    /// Serve containers and images over CRI
+    /// Serve the CRI runtime and image services
     Serve(Serve),
-    /// Turn a WebAssembly program into machine code
+    /// Compile a WebAssembly module or component to native code
     #[command(hide = true)]
     Compile {
-        /// The program
+        /// WebAssembly file to compile
         input: PathBuf,
-        /// The machine code
+        /// File to write the native code to
         output: PathBuf,
     },
 }
 
-/// Serves containers.
+/// Arguments of `coracle runtime serve`.
 #[derive(Debug, Args)]
 pub struct Serve {
-    /// Where the runtime keeps its state and images
+    /// Directory for the runtime's state and images
     #[arg(long, value_name = "DIR")]
     root: PathBuf,
-    /// Its CRI socket
+    /// Path of the CRI socket
     #[arg(long, value_name = "SOCKET")]
     socket: PathBuf,
-    /// Where the service proxy hands accepted connections over
+    /// Path of the socket on which kube-proxy hands off accepted connections
     #[arg(long, value_name = "SOCKET")]
     handoff_socket: Option<PathBuf>,
-    /// The pods' addresses, until the kubelet tells others
+    /// CIDR for Pod IPs, used until the kubelet sets one
     #[arg(long, value_name = "CIDR")]
     pod_cidr: Option<String>,
-    /// A descriptor to write a byte to when the sockets are open
+    /// File descriptor to write one byte to once the sockets are listening
     #[arg(long, hide = true, value_name = "NUMBER", value_parser = clap::value_parser!(RawFd).range(3..))]
     ready_fd: Option<RawFd>,
-    /// Registries that are spoken to without TLS, as host or host:port
+    /// Image registries to access over plain HTTP, as HOST or HOST:PORT
     #[arg(long, value_name = "REGISTRY", value_delimiter = ',')]
     insecure_registry: Vec<String>,
-    /// A further authority that registries' certificates may come from, PEM
+    /// Additional CA certificate (PEM) to trust for image registries
     #[arg(long, value_name = "FILE")]
     registry_ca: Vec<PathBuf>,
-    /// Settings by registry (plainHttp, caFile, credentials), JSON
+    /// JSON file with per-registry settings (plainHttp, caFile, credentials)
     #[arg(long, value_name = "FILE")]
     registries: Option<PathBuf>,
-    /// Have CNI plug-ins make the networks of pods: where their programs are
+    /// Directory of CNI plugin binaries. Enables CNI Pod networking
     #[arg(long, value_name = "DIR")]
     network_plugin_dir: Option<PathBuf>,
-    /// What CNI plug-ins are told
+    /// Directory of CNI configuration files
     #[arg(long, value_name = "DIR", default_value = "/etc/cni/net.d")]
     network_plugin_conf_dir: PathBuf,
-    /// End Linux containers too when told to end; they go on otherwise, and the next runtime finds them
+    /// Stop Linux containers on shutdown. By default they keep running and the next runtime adopts them
     #[arg(long)]
     end_containers: bool,
-    /// The most guests at once; as many as this host allows unless given
+    /// Maximum number of concurrent Wasm instances. Defaults to what this host allows
     #[arg(long, value_name = "COUNT")]
     max_guests: Option<u32>,
 }
 
-/// Is the pods' helpers, if that is what the command line says.
-pub fn pod_helpers(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
-    if !arguments.into_iter().skip(1).eq(POD_HELPERS) {
+/// Runs the Pod shim and returns its exit code if the command line asks for it.
+pub fn run_shim_if_requested(arguments: impl IntoIterator<Item = OsString>) -> Option<ExitCode> {
+    if !arguments.into_iter().skip(1).eq(SHIM_ARGUMENTS) {
         return None;
     }
     match ::runtime::run_shim_zygote(Arc::new(SystemClock)) {
         Ok(()) => Some(ExitCode::SUCCESS),
         Err(error) => {
-            context::complain(&error);
+            context::print_error(&error);
             Some(ExitCode::FAILURE)
         }
     }
@@ -96,10 +97,10 @@ pub fn pod_helpers(arguments: impl IntoIterator<Item = OsString>) -> Option<Exit
 impl Runtime {
     pub(crate) fn run(self) -> Result<(), CliError> {
         match self {
-            Self::Serve(verb) => context::block_on(verb.run()),
+            Self::Serve(command) => context::block_on(command.run()),
             Self::Compile { input, output } => {
                 let code = images::compile_main(&[input.into(), output.into()]);
-                // The caller tells a broken program from a broken compiler by it.
+                // The exit code lets the caller distinguish an invalid module from a compiler failure.
                 std::process::exit(code)
             }
         }
@@ -111,31 +112,31 @@ impl Serve {
         raise_descriptor_limit();
         let registries = self.registries()?;
         let runtime = ::runtime::Runtime::open(::runtime::Config {
-            // Pods' helpers are told of it, and are elsewhere.
+            // Absolute, because it is passed to shims, which have a different working directory.
             root: std::path::absolute(&self.root).unwrap_or(self.root),
             socket: self.socket,
             handoff_socket: self.handoff_socket,
             pod_cidr: self.pod_cidr,
             registries,
-            compiler: Compiler::child(THIS_PROGRAM.into()),
-            shim_command: (THIS_PROGRAM.into(), POD_HELPERS.map(OsString::from).to_vec()),
+            compiler: Compiler::child(SELF_EXE.into()),
+            shim_command: (SELF_EXE.into(), SHIM_ARGUMENTS.map(OsString::from).to_vec()),
             network_plugins: self
                 .network_plugin_dir
-                .map(|programs| ::runtime::Plugins::new(programs, self.network_plugin_conf_dir)),
+                .map(|bin_dir| ::runtime::Plugins::new(bin_dir, self.network_plugin_conf_dir)),
             end_containers: self.end_containers,
             registry_idle_timeout: None,
             guests_max: self.max_guests,
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
         })?;
-        // Signals are watched from before anybody knows that we serve: who knows may tell us to end at once.
-        let mut told = std::pin::pin!(futures::future::maybe_done(context::told_to_end()));
-        let _ = futures::poll!(told.as_mut());
-        if let Some(number) = self.ready_fd {
-            tell_ready(number)?;
+        // Install the signal handlers before reporting readiness, because SIGTERM may follow immediately.
+        let mut shutdown = std::pin::pin!(futures::future::maybe_done(context::shutdown_signal()));
+        let _ = futures::poll!(shutdown.as_mut());
+        if let Some(fd) = self.ready_fd {
+            notify_ready(fd)?;
         }
-        runtime.serve(told.as_mut()).await?;
-        told.take_output().unwrap_or(Ok(()))
+        runtime.serve(shutdown.as_mut()).await?;
+        shutdown.take_output().unwrap_or(Ok(()))
     }
 
     fn registries(&self) -> Result<Registries, CliError> {
@@ -155,21 +156,22 @@ impl Serve {
     }
 }
 
-/// Every pod has a listener and a log. A host that allows no more serves fewer pods.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit. Every Pod needs a listener and a log file, so the limit bounds
+/// the number of Pods.
 fn raise_descriptor_limit() {
     let limit = getrlimit(Resource::Nofile);
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum }) {
-        tracing::debug!(%error, "the limit of open files stays as it is");
+        tracing::debug!(%error, "failed to raise the open file limit");
     }
 }
 
-fn tell_ready(number: RawFd) -> Result<(), CliError> {
-    // SAFETY: whoever started this process opened the descriptor for this purpose and named it here; it is none of the
-    // standard three, nothing else in this process knows of it, and it is closed at the end of this function.
-    let mut ready = unsafe { File::from_raw_fd(number) };
+fn notify_ready(fd: RawFd) -> Result<(), CliError> {
+    // SAFETY: the parent opened this descriptor for this purpose and passed it with `--ready-fd`. It is not a standard
+    // stream, nothing else in this process uses it, and it is closed at the end of this function.
+    let mut ready = unsafe { File::from_raw_fd(fd) };
     match ready.write_all(b"r") {
-        // Who started this process has died meanwhile. The next agent finds it.
+        // The agent that started this process has died. The next agent adopts the runtime.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-        told => told.map_err(|source| CliError::System { what: "say that the runtime serves", source }),
+        result => result.map_err(|source| CliError::System { action: "report readiness", source }),
     }
 }

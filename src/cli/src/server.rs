@@ -1,4 +1,4 @@
-//! `coracle server`.
+//! `coracle server`: a control-plane server.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -14,16 +14,16 @@ use futures::FutureExt;
 
 use crate::{
     CliError,
-    agent::address_towards,
+    agent::local_ip_towards,
     config::ConfigFile,
-    context::{host_name, own_address, say, told_to_end},
-    service, values,
+    context::{default_route_ip, host_name, print_line, shutdown_signal},
+    systemd, values,
 };
 
-/// Where the API is served unless something else is said.
+/// The default port of the API.
 const PORT: u16 = 6443;
 
-/// Runs a server.
+/// Arguments of `coracle server`.
 #[derive(Debug, Args)]
 pub struct Server {
     #[command(flatten)]
@@ -32,63 +32,63 @@ pub struct Server {
     _config: ConfigFile,
 }
 
-/// What `server` and `up` have in common.
+/// Server options shared by `coracle server` and `coracle up`.
 #[derive(Debug, Args, Clone)]
 pub struct ServerOptions {
-    /// Where the cluster's state is kept
+    /// Directory for the cluster's state and keys
     #[arg(long, env = "CORACLE_DATA_DIR", default_value = "coracle-data", value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Where the API is served: 127.0.0.1:6443 unless given, or, with --join, port 6443 of the address by which this machine
-    /// reaches those servers
-    #[arg(long, env = "CORACLE_LISTEN", value_name = "ADDRESS", value_parser = values::address)]
+    /// Address for the API and for Raft peers. Defaults to 127.0.0.1:6443 or, with --join, to port 6443 on the local IP
+    /// of the route to those servers
+    #[arg(long, env = "CORACLE_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub listen: Option<SocketAddr>,
-    /// The host under which clients and other servers reach this server, where that is not the address it listens on
+    /// Host name or IP at which clients and other servers reach this server, if it differs from --listen
     #[arg(long, env = "CORACLE_ADVERTISE_HOST", value_name = "HOST", value_parser = values::host)]
     pub advertise_host: Option<String>,
-    /// This server's name; the machine's unless given
+    /// Name of this server. Defaults to the hostname
     #[arg(long, env = "CORACLE_SERVER_NAME", value_name = "NAME")]
     pub server_name: Option<String>,
-    /// Join the cluster of these servers, as https://HOST:PORT; only a server without state does
+    /// Server URLs of the cluster to join. Only used while this server has no state
     #[arg(long, env = "CORACLE_JOIN", value_name = "https://HOST:PORT", value_delimiter = ',')]
     pub join: Vec<Address>,
-    /// The file with the token that allows to join, of `coracle member add`. A server that has joined needs none
+    /// File with a token from `coracle member add`. Not needed once the server has joined
     #[arg(long, env = "CORACLE_TOKEN_FILE", value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// Serve etcd's API too, to clients with the certificate that is written into the folder etcd of the data directory
-    #[arg(long, env = "CORACLE_ETCD_LISTEN", value_name = "ADDRESS", value_parser = values::address)]
+    /// Also serve the etcd API on this address. Client credentials are written to etcd/ under --data-dir
+    #[arg(long, env = "CORACLE_ETCD_LISTEN", value_name = "IP:PORT", value_parser = values::address)]
     pub etcd_listen: Option<SocketAddr>,
-    /// How many bytes the store may hold, with the history of the last minutes; 0 is no bound. Beyond it nothing more is
-    /// taken until something is deleted
+    /// Size limit of the store in bytes, including recent history; 0 is unlimited. Above it, writes are rejected until
+    /// objects are deleted
     #[arg(long, env = "CORACLE_STORE_QUOTA", default_value_t = 2 << 30, value_name = "BYTES")]
     pub store_quota: u64,
-    /// Further names and addresses under which clients reach the API
+    /// Additional host names and IPs (subject alternative names) for the API server's certificate
     #[arg(long, env = "CORACLE_TLS_SAN", value_name = "NAME", value_delimiter = ',', value_parser = values::host)]
     pub tls_san: Vec<String>,
-    /// The range that pods' addresses come from
-    #[arg(long, env = "CORACLE_CLUSTER_CIDR", default_value = "127.64.0.0/12", value_name = "CIDR", value_parser = values::cluster_range)]
+    /// CIDR for Pod IPs
+    #[arg(long, env = "CORACLE_CLUSTER_CIDR", default_value = "127.64.0.0/12", value_name = "CIDR", value_parser = values::cluster_cidr)]
     pub cluster_cidr: String,
-    /// The range that Services' addresses come from
-    #[arg(long, env = "CORACLE_SERVICE_CIDR", default_value = "127.96.0.0/16", value_name = "CIDR", value_parser = values::service_range)]
+    /// CIDR for Service cluster IPs
+    #[arg(long, env = "CORACLE_SERVICE_CIDR", default_value = "127.96.0.0/16", value_name = "CIDR", value_parser = values::service_cidr)]
     pub service_cidr: String,
-    /// The cluster's domain
+    /// DNS domain of the cluster
     #[arg(long, env = "CORACLE_CLUSTER_DOMAIN", default_value = "cluster.local", value_name = "DOMAIN", value_parser = values::name)]
     pub cluster_domain: String,
-    /// Add the cluster to the kubeconfig of this user, and make it the current one
+    /// Merge the admin kubeconfig into the user's kubeconfig and make it the current context
     #[arg(long, env = "CORACLE_MERGE_KUBECONFIG", action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false, default_missing_value = "true", value_name = "BOOL")]
     pub merge_kubeconfig: bool,
 }
 
 impl ServerOptions {
-    /// The server's configuration.
+    /// Builds the server configuration.
     ///
     /// # Errors
-    /// When a server that has no state yet is told half of what it needs to join a cluster.
+    /// Fails if a server without state is given only one of `--join` and `--token-file`.
     pub fn config(&self) -> Result<Config, CliError> {
-        let join = self.joining()?;
-        let listen = self.listen.unwrap_or_else(|| SocketAddr::new(address_towards(&self.join), PORT));
-        // Who listens everywhere is reached where the machine is.
-        let everywhere = listen.ip().is_unspecified();
-        let advertise = self.advertise_host.clone().or_else(|| everywhere.then(own_address).flatten());
+        let join = self.join_config()?;
+        let listen = self.listen.unwrap_or_else(|| SocketAddr::new(local_ip_towards(&self.join), PORT));
+        // A wildcard address cannot be advertised, so use the host's own IP.
+        let is_wildcard = listen.ip().is_unspecified();
+        let advertise = self.advertise_host.clone().or_else(|| is_wildcard.then(default_route_ip).flatten());
         Ok(Config {
             data_dir: self.data_dir.clone(),
             name: self.server_name.clone().unwrap_or_else(host_name),
@@ -97,7 +97,7 @@ impl ServerOptions {
             etcd_listen: self.etcd_listen,
             store_quota: self.store_quota,
             join,
-            names: self.tls_san.clone(),
+            tls_sans: self.tls_san.clone(),
             network: Network {
                 cluster_cidr: self.cluster_cidr.clone(),
                 node_mask: values::NODE_MASK,
@@ -109,22 +109,21 @@ impl ServerOptions {
         })
     }
 
-    /// How it finds its cluster, if it is to join one.
-    fn joining(&self) -> Result<Option<Join>, CliError> {
+    /// Returns the cluster to join, if any.
+    fn join_config(&self) -> Result<Option<Join>, CliError> {
         let missing = match (&self.token_file, self.join.is_empty()) {
             (Some(token_file), false) => {
                 let servers = self.join.iter().map(ToString::to_string).collect();
                 return Ok(Some(Join { servers, token_file: token_file.clone() }));
             }
             (None, true) => return Ok(None),
-            // One that has joined needs neither.
+            // A server that has already joined needs neither flag.
             _ if ::server::has_state(&self.data_dir) => return Ok(None),
             (Some(_), true) => {
-                "--token-file is for a server that joins a cluster: say where one of its servers is with --join \
-                 https://HOST:PORT, or leave --token-file away to begin a new cluster"
+                "--token-file requires --join https://HOST:PORT; omit --token-file to create a new cluster"
             }
             (None, false) => {
-                "--join needs --token-file too, with a token that `coracle member add NAME` prints on a server of the cluster"
+                "--join requires --token-file, with a token from `coracle member add NAME` on an existing server"
             }
         };
         Err(CliError::Usage(missing.to_owned()))
@@ -133,29 +132,29 @@ impl ServerOptions {
 
 impl Server {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        // Without signals to watch it ends as well.
-        let told = told_to_end().map(drop).boxed();
-        let server = match ::server::Server::start_cancellable(self.options.config()?, told).await {
+        // Also cancel if the signal handlers cannot be installed.
+        let cancel = shutdown_signal().map(drop).boxed();
+        let server = match ::server::Server::start_cancellable(self.options.config()?, cancel).await {
             Err(::server::ServerError::Cancelled) => return Ok(()),
             started => started?,
         };
         if self.options.merge_kubeconfig {
             crate::kubeconfig::merge(server.admin_kubeconfig())?;
         }
-        say(&format!("Coracle serves at {}", server.url()));
-        say(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
-        service::ready();
+        print_line(&format!("Coracle serves at {}", server.url()));
+        print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
+        systemd::ready();
         let failed = tokio::select! {
-            told = told_to_end() => told.err(),
+            result = shutdown_signal() => result.err(),
             error = server.failed() => Some(error.into()),
         };
-        service::stopping();
+        systemd::stopping();
         server.stop().await;
         failed.map_or(Ok(()), Err)
     }
 }
 
-/// The address of the cluster's name server: the tenth of the Services' range.
+/// Returns the cluster DNS IP, which is at offset 10 in the Service CIDR.
 pub fn dns_address(service_cidr: &str) -> Result<IpAddr, CliError> {
     ::server::nth_address(service_cidr, 10).map_err(|error| ::server::ServerError::from(error).into())
 }
@@ -167,39 +166,39 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         server: Server,
     }
 
-    fn config(words: &[&str]) -> Result<Config, CliError> {
-        Line::try_parse_from([&["coracle"], words].concat()).expect("well formed").server.options.config()
+    fn config(args: &[&str]) -> Result<Config, CliError> {
+        TestCli::try_parse_from([&["coracle"], args].concat()).expect("valid command line").server.options.config()
     }
 
     #[test]
-    fn a_server_listens_where_those_that_it_joins_reach_it() {
-        let listen = |words: &[&str]| config(words).expect("whole").listen.to_string();
+    fn default_listen_address_is_reachable_by_joined_servers() {
+        let listen = |args: &[&str]| config(args).expect("valid options").listen.to_string();
         assert_eq!(listen(&[]), "127.0.0.1:6443");
         let join = ["--token-file", "t", "--join", "https://127.0.0.1:7,https://127.0.0.2"];
         assert_eq!(listen(&join), "127.0.0.1:6443");
         assert_eq!(listen(&[&join[..], &["--listen", "10.0.0.1:1"]].concat()), "10.0.0.1:1");
-        let servers = config(&join).expect("whole").join.expect("it joins").servers;
+        let servers = config(&join).expect("valid options").join.expect("join is configured").servers;
         assert_eq!(servers, ["https://127.0.0.1:7", "https://127.0.0.2:6443"]);
     }
 
     #[test]
-    fn half_of_what_it_takes_to_join_is_refused_until_there_is_state() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let data = folder.path().to_str().expect("a text");
-        let halves = [["--token-file", "t"], ["--join", "https://a:1"]];
-        for (half, told) in halves.iter().zip(["--join https://HOST:PORT", "--token-file"]) {
-            let words = [&half[..], &["--data-dir", data]].concat();
-            assert!(config(&words).err().expect("refused").to_string().contains(told));
+    fn incomplete_join_flags_are_rejected_until_server_has_state() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let data = dir.path().to_str().expect("UTF-8 path");
+        let incomplete = [["--token-file", "t"], ["--join", "https://a:1"]];
+        for (flags, expected) in incomplete.iter().zip(["--join https://HOST:PORT", "--token-file"]) {
+            let args = [&flags[..], &["--data-dir", data]].concat();
+            assert!(config(&args).err().expect("incomplete flags").to_string().contains(expected));
         }
-        std::fs::create_dir(folder.path().join("server")).expect("made");
-        std::fs::write(folder.path().join("server/identity.json"), "{}").expect("written");
-        for half in halves {
-            assert!(config(&[&half[..], &["--data-dir", data]].concat()).expect("it has joined").join.is_none());
+        std::fs::create_dir(dir.path().join("server")).expect("create dir");
+        std::fs::write(dir.path().join("server/identity.json"), "{}").expect("written");
+        for flags in incomplete {
+            assert!(config(&[&flags[..], &["--data-dir", data]].concat()).expect("server has state").join.is_none());
         }
     }
 }

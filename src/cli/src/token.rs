@@ -1,4 +1,4 @@
-//! `coracle token`: the tokens with which machines join.
+//! `coracle token`: manages join tokens.
 
 use std::collections::BTreeMap;
 
@@ -13,20 +13,20 @@ use kube::{
 };
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use crate::{CliError, cluster::ClusterOptions, context::say};
+use crate::{CliError, cluster::ClusterOptions, context::print_line};
 
-/// Tokens.
+/// Subcommands of `coracle token`.
 #[derive(Debug, Subcommand)]
 pub enum Token {
-    /// Make a token and print it: the only time that it is shown
+    /// Create a token and print it. It cannot be shown again
     Create {
-        /// As what a machine joins with it
+        /// Role that the token lets a host join as
         #[arg(long, value_enum)]
         role: Role,
-        /// How long it is good for: 30m, 24h, 7d; 0 for ever
-        #[arg(long, default_value = "24h", value_name = "TIME", value_parser = time_to_live)]
+        /// Lifetime of the token, such as 30m, 24h or 7d; 0 never expires
+        #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = parse_ttl)]
         ttl: SignedDuration,
-        /// What it is for, in your words
+        /// Free-form description, shown by `coracle token list`
         #[arg(long, default_value = "", value_name = "TEXT")]
         description: String,
         #[command(flatten)]
@@ -34,15 +34,15 @@ pub enum Token {
     },
     /// List tokens
     List {
-        /// How
+        /// Output format
         #[arg(short, long, value_enum, default_value_t = Output::Table)]
         output: Output,
         #[command(flatten)]
         cluster: ClusterOptions,
     },
-    /// Delete a token: nobody joins with it any more
+    /// Delete a token so that it can no longer be used to join
     Delete {
-        /// Its ID: its second part
+        /// Token ID (the token's second part), or the whole token
         id: String,
         #[command(flatten)]
         cluster: ClusterOptions,
@@ -51,9 +51,9 @@ pub enum Token {
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub enum Role {
-    /// A server
+    /// A control-plane server
     Server,
-    /// A node's agent
+    /// A worker node
     Agent,
 }
 
@@ -72,7 +72,7 @@ impl Token {
                     Role::Agent => JoinRole::Agent,
                 };
                 let token = create(cluster.client()?, role, ttl, description, None).await?;
-                say(&token.to_string());
+                print_line(&token.to_string());
                 Ok(())
             }
             Self::List { output, cluster } => list(output, &cluster).await,
@@ -85,10 +85,10 @@ fn secrets(client: kube::Client) -> Api<Secret> {
     Api::namespaced(client, bootstrap_token::NAMESPACE)
 }
 
-/// Makes a token; with `member` it is for the server of that name, and good once.
+/// Creates a token and stores its Secret. With `member`, the token is single-use and restricted to that server name.
 ///
 /// # Errors
-/// When the cluster does not take it.
+/// Fails if the cluster CA cannot be read, `ttl` is too large, or the Secret cannot be created.
 pub async fn create(
     client: kube::Client,
     role: JoinRole,
@@ -96,8 +96,8 @@ pub async fn create(
     description: String,
     member: Option<String>,
 ) -> Result<JoinToken, CliError> {
-    let authority = authority(client.clone()).await?;
-    let token = JoinToken::generate(&OsEntropy, &authority);
+    let ca_der = cluster_ca(client.clone()).await?;
+    let token = JoinToken::generate(&OsEntropy, &ca_der);
     let mut record = TokenRecord::new(&token, role, expiration(SystemClock.now(), ttl)?, description, &OsEntropy);
     record.member = member;
     let secret = Secret {
@@ -114,46 +114,47 @@ pub async fn create(
     Ok(token)
 }
 
-/// The certificate of the cluster's authority, DER.
-async fn authority(client: kube::Client) -> Result<Vec<u8>, CliError> {
+/// Fetches the cluster CA certificate (DER).
+async fn cluster_ca(client: kube::Client) -> Result<Vec<u8>, CliError> {
     let name = "extension-apiserver-authentication";
     let map = Api::<ConfigMap>::namespaced(client, "kube-system").get(name).await?;
     let pem = map.data.as_ref().and_then(|data| data.get("client-ca-file"));
     let pem = pem.ok_or_else(|| CliError::Usage(format!("the ConfigMap kube-system/{name} has no client-ca-file")))?;
-    let der = CertificateDer::from_pem_slice(pem.as_bytes())
-        .map_err(|error| CliError::Usage(format!("client-ca-file of the ConfigMap kube-system/{name}: {error}")))?;
+    let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| {
+        CliError::Usage(format!("failed to parse client-ca-file in ConfigMap kube-system/{name}: {error}"))
+    })?;
     Ok(der.to_vec())
 }
 
 async fn list(output: Output, cluster: &ClusterOptions) -> Result<(), CliError> {
-    let ours = ListParams::default().fields(&format!("type={}", bootstrap_token::SECRET_TYPE));
-    let found = secrets(cluster.client()?).list(&ours).await?;
+    let params = ListParams::default().fields(&format!("type={}", bootstrap_token::SECRET_TYPE));
+    let tokens = secrets(cluster.client()?).list(&params).await?;
     let now = SystemClock.now();
-    let rows: Vec<Row> = found.iter().map(|secret| Row::of(secret, now)).collect();
+    let rows: Vec<Row> = tokens.iter().map(|secret| Row::from_secret(secret, now)).collect();
     match output {
-        Output::Json => say(&serde_json::Value::from_iter(rows.iter().map(Row::json)).to_string()),
-        Output::Table => table(&rows).iter().for_each(|line| say(line)),
+        Output::Json => print_line(&serde_json::Value::from_iter(rows.iter().map(Row::json)).to_string()),
+        Output::Table => table(&rows).iter().for_each(|line| print_line(line)),
     }
     Ok(())
 }
 
 async fn delete(id: &str, cluster: &ClusterOptions) -> Result<(), CliError> {
-    // Whoever has the whole token at hand may give that.
+    // Accept a whole token as well as its ID.
     let id = id.parse::<JoinToken>().map_or_else(|_| id.to_owned(), |token| token.id().to_owned());
     let name = format!("{}{id}", bootstrap_token::SECRET_PREFIX);
     match secrets(cluster.client()?).delete(&name, &DeleteParams::default()).await {
         Ok(_) => {
-            say(&format!("deleted {id}"));
+            print_line(&format!("deleted {id}"));
             Ok(())
         }
         Err(kube::Error::Api(status)) if status.code == 404 => {
-            Err(CliError::Usage(format!("there is no token {id:?}: `coracle token list` shows those that are")))
+            Err(CliError::Usage(format!("token {id:?} not found; run `coracle token list` to see the existing tokens")))
         }
         Err(error) => Err(error.into()),
     }
 }
 
-/// A token as it is shown.
+/// A row of `coracle token list`.
 struct Row {
     id: String,
     role: &'static str,
@@ -163,7 +164,7 @@ struct Row {
 }
 
 impl Row {
-    fn of(secret: &Secret, now: Timestamp) -> Self {
+    fn from_secret(secret: &Secret, now: Timestamp) -> Self {
         let empty = BTreeMap::new();
         let data = secret.data.as_ref().unwrap_or(&empty);
         let record =
@@ -177,12 +178,12 @@ impl Row {
                 expiration: record.expiration,
                 expired: record.expiration.is_some_and(|at| now >= at),
                 description: match (&record.member, &record.used_by) {
-                    (Some(name), Some(address)) => format!("was used by server {name} at {address}"),
+                    (Some(name), Some(address)) => format!("used by server {name} at {address}"),
                     (Some(name), None) => format!("for server {name}"),
                     (None, _) => record.description,
                 },
             },
-            // What somebody wrote by hand lets nobody in, and can be deleted.
+            // A malformed Secret authenticates no one. List it so that it can be deleted.
             Err(error) => {
                 Self { id, role: "<broken>", expiration: None, expired: true, description: error.to_string() }
             }
@@ -212,12 +213,12 @@ fn table(rows: &[Row]) -> Vec<String> {
     std::iter::once(head).chain(rows).collect()
 }
 
-/// A time as people write it: a number with s, m, h or d; 0 for none.
+/// Parses a TTL: a positive integer followed by `s`, `m`, `h` or `d`, or `0` for no expiry.
 ///
 /// # Errors
-/// When it is none.
-pub fn time_to_live(text: &str) -> Result<SignedDuration, String> {
-    let error = || format!("{text:?} is no time: write it as 30m, 24h or 7d, or 0 for ever");
+/// Fails on any other format, and on overflow.
+pub fn parse_ttl(text: &str) -> Result<SignedDuration, String> {
+    let error = || format!("invalid duration {text:?}: expected a value like 30m, 24h or 7d, or 0 for no expiry");
     if text == "0" {
         return Ok(SignedDuration::ZERO);
     }
@@ -234,13 +235,13 @@ pub fn time_to_live(text: &str) -> Result<SignedDuration, String> {
     number.checked_mul(seconds).map(SignedDuration::from_secs).ok_or_else(error)
 }
 
-/// When a token ends that is made now, to the second.
+/// Returns the expiry, in whole seconds, of a token created at `now`.
 fn expiration(now: Timestamp, ttl: SignedDuration) -> Result<Option<Timestamp>, CliError> {
     if ttl.is_zero() {
         return Ok(None);
     }
     let end = now.as_second().checked_add(ttl.as_secs()).and_then(|second| Timestamp::from_second(second).ok());
-    end.map(Some).ok_or_else(|| CliError::Usage("--ttl reaches beyond the calendar: 0 is for ever".to_owned()))
+    end.map(Some).ok_or_else(|| CliError::Usage("--ttl is too large; use 0 for no expiry".to_owned()))
 }
 
 #[cfg(test)]
@@ -248,19 +249,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn times_are_read_as_people_write_them() {
+    fn ttl_accepts_integer_with_unit_or_zero() {
         for (text, seconds) in [("90s", 90), ("30m", 1800), ("24h", 86_400), ("7d", 604_800), ("0", 0)] {
-            assert_eq!(time_to_live(text), Ok(SignedDuration::from_secs(seconds)), "{text}");
+            assert_eq!(parse_ttl(text), Ok(SignedDuration::from_secs(seconds)), "{text}");
         }
         for text in ["", "h", "-1h", "0h", "1.5h", "24", "1w", "9223372036854775807d", "1ä"] {
-            assert!(time_to_live(text).expect_err("refused").contains("30m"), "{text}");
+            assert!(parse_ttl(text).expect_err("invalid TTL").contains("30m"), "{text}");
         }
     }
 
     #[test]
-    fn a_token_ends_after_its_time_or_never() {
-        let now = Timestamp::from_second(1000).expect("a time");
-        let after = |seconds| expiration(now, SignedDuration::from_secs(seconds)).expect("in the calendar");
+    fn expiration_is_now_plus_ttl_or_never() {
+        let now = Timestamp::from_second(1000).expect("valid timestamp");
+        let after = |seconds| expiration(now, SignedDuration::from_secs(seconds)).expect("TTL is in range");
         assert_eq!(after(60), Timestamp::from_second(1060).ok());
         assert_eq!(after(0), None);
         assert!(expiration(now, SignedDuration::MAX).is_err());

@@ -1,18 +1,18 @@
-//! `coracle up`: server and agent in one process.
+//! `coracle up`: a single-node cluster, with server and agent in one process.
 
 use clap::Args;
 
 use crate::{
     CliError,
-    agent::{AgentOptions, config_of_own},
+    agent::{AgentOptions, in_process_config},
     config::ConfigFile,
-    context::{host_name, say, told_to_end},
+    context::{host_name, print_line, shutdown_signal},
     kubeconfig,
     server::{ServerOptions, dns_address},
-    service,
+    systemd,
 };
 
-/// Runs a whole cluster.
+/// Arguments of `coracle up`.
 #[derive(Debug, Args)]
 pub struct Up {
     #[command(flatten)]
@@ -25,7 +25,7 @@ pub struct Up {
 
 impl Up {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        // Before anything is started.
+        // Validate before anything is started.
         self.agent.eviction.read()?;
         let progress = Progress::new();
         progress.step("Starting the server");
@@ -36,7 +36,7 @@ impl Up {
         progress.step("Starting the node");
         let name = self.agent.node_name.clone().unwrap_or_else(host_name);
         let credentials = server.node_credentials(&name)?;
-        let mut config = config_of_own(&self.agent, &self.server.data_dir.join("agent"), &credentials).await?;
+        let mut config = in_process_config(&self.agent, &self.server.data_dir.join("agent"), &credentials).await?;
         config.service_cidr = Some(self.server.service_cidr.clone());
         config.dns_address = dns_address(&self.server.service_cidr)?;
         config.cluster_domain = self.server.cluster_domain.clone();
@@ -50,21 +50,21 @@ impl Up {
             }
         };
         progress.done();
-        say(&format!("Coracle is up at {}", server.url()));
-        say(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
-        service::ready();
+        print_line(&format!("Coracle is up at {}", server.url()));
+        print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
+        systemd::ready();
         let failed = tokio::select! {
-            told = told_to_end() => told.err(),
+            result = shutdown_signal() => result.err(),
             error = server.failed() => Some(error.into()),
         };
-        service::stopping();
+        systemd::stopping();
         agent.stop().await;
         server.stop().await;
         failed.map_or(Ok(()), Err)
     }
 }
 
-/// What is being done: a moving line on a terminal, a plain line elsewhere.
+/// Start-up progress: a spinner on a terminal, plain lines otherwise.
 struct Progress(Option<indicatif::ProgressBar>);
 
 impl Progress {
@@ -73,13 +73,13 @@ impl Progress {
         Self(terminal.then(indicatif::ProgressBar::new_spinner))
     }
 
-    fn step(&self, what: &str) {
+    fn step(&self, message: &str) {
         match &self.0 {
             Some(bar) => {
-                bar.set_message(what.to_owned());
+                bar.set_message(message.to_owned());
                 bar.tick();
             }
-            None => say(what),
+            None => print_line(message),
         }
     }
 

@@ -2,15 +2,15 @@
 
 use clap::Args;
 
-use crate::{CliError, context::say};
+use crate::{CliError, context::print_line};
 
-/// This version, as the API server tells it too.
+/// The Coracle version, which the API server also reports.
 pub const VERSION: &str = apimachinery::VERSION;
 
-/// Shows the version.
+/// Arguments of `coracle version`.
 #[derive(Debug, Args)]
 pub struct Version {
-    /// `json` for programs
+    /// Output format. Defaults to plain text
     #[arg(short, long, value_parser = ["json"])]
     output: Option<String>,
 }
@@ -18,8 +18,8 @@ pub struct Version {
 impl Version {
     pub(crate) fn run(self) -> Result<(), CliError> {
         match self.output {
-            Some(_) => say(&serde_json::json!({ "version": VERSION }).to_string()),
-            None => say(&format!("coracle {VERSION}")),
+            Some(_) => print_line(&serde_json::json!({ "version": VERSION }).to_string()),
+            None => print_line(&format!("coracle {VERSION}")),
         }
         Ok(())
     }

@@ -1,8 +1,8 @@
-//! The options of the verbs that run for long, wherever they stand: on the command line, in the environment, in a file.
+//! Merges the options of `server`, `agent` and `up` from the command line, the environment and a configuration file.
 //!
-//! An option is defined once, as an argument of its verb. What the file sets is put behind the command line, as a flag, for
-//! every option that neither the command line nor the environment sets; then all is parsed at once. So there is one set of
-//! types, defaults and rules ("this needs that"), and what comes from the file is held to them like everything else.
+//! Each option is defined once, as a clap argument. A setting from the file is appended to the command line as a flag,
+//! unless the command line or the environment already sets it, and then everything is parsed together. So values from
+//! the file get the same types, defaults and validation as flags.
 
 mod file;
 mod options;
@@ -15,109 +15,114 @@ use std::{
 
 use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Subcommand, parser::ValueSource};
 
-pub use self::{file::ConfigError, options::Verb};
+pub use self::{file::ConfigError, options::Role};
 use self::{
-    file::{At, Setting},
-    options::{Catalogue, Kind},
+    file::{Location, Setting},
+    options::{OptionCatalog, ValueKind},
     show::Show,
 };
 use crate::{Arguments, CliError};
 
-/// The configuration file that is read where there is one and nobody names another.
+/// The configuration file that is read, if it exists, when none is specified.
 const DEFAULT_FILE: &str = "/etc/coracle/config.yaml";
-/// How the variables begin that set options.
-const VARIABLES: &str = "CORACLE_";
-/// Where the verb stands that shows what another would run with.
+/// The prefix of the environment variables that set options.
+const ENV_PREFIX: &str = "CORACLE_";
+/// The subcommand path of `coracle config show`.
 const SHOW: [&str; 2] = ["config", "show"];
 
-/// Which configuration file is read.
+/// The `--config` option.
 #[derive(Debug, Args, Clone)]
 pub struct ConfigFile {
-    /// A file with options: YAML, keys as the flags are called. /etc/coracle/config.yaml unless given, where that exists
+    /// YAML configuration file whose keys are the long flag names. Defaults to /etc/coracle/config.yaml if it exists
     #[arg(long, env = "CORACLE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// The configuration.
+/// Subcommands of `coracle config`.
 #[derive(Debug, Subcommand)]
 pub enum Config {
-    /// Show what a verb would run with, and where each option comes from
+    /// Print the effective options of a subcommand and the source of each value
     Show(Show),
 }
 
 impl Config {
-    pub(crate) fn run(self, effective: &Effective) -> Result<(), CliError> {
-        let Self::Show(verb) = self;
-        verb.run(effective)
+    pub(crate) fn run(self, effective: &EffectiveOptions) -> Result<(), CliError> {
+        let Self::Show(show) = self;
+        show.run(effective)
     }
 }
 
-/// A command line with what the configuration file adds to it.
-pub struct Completed {
-    /// The whole command line.
+/// A command line with the settings of the configuration file appended.
+pub struct MergedArguments {
+    /// The complete argument list.
     pub arguments: Vec<OsString>,
     path: Vec<&'static str>,
     file: Option<PathBuf>,
     settings: Vec<Setting>,
 }
 
-/// Adds to a command line what the configuration file of its verb says. Other verbs have none.
+/// Appends the configuration file's settings to a command line. Subcommands without a configuration file are left
+/// unchanged.
 ///
 /// # Errors
-/// When the file cannot be used.
-pub fn complete(arguments: impl IntoIterator<Item = OsString>) -> Result<Completed, ConfigError> {
-    let mut completed =
-        Completed { arguments: arguments.into_iter().collect(), path: Vec::new(), file: None, settings: Vec::new() };
-    // Whether all is in order is seen when all is there. What is asked for help needs no file.
+/// Fails if the file is unreadable or invalid.
+pub fn merge(arguments: impl IntoIterator<Item = OsString>) -> Result<MergedArguments, ConfigError> {
+    let mut merged = MergedArguments {
+        arguments: arguments.into_iter().collect(),
+        path: Vec::new(),
+        file: None,
+        settings: Vec::new(),
+    };
+    // Validation happens later, on the merged arguments. `--help` needs no file.
     let parse = |arguments: &[OsString]| Arguments::command().ignore_errors(true).try_get_matches_from(arguments);
-    let Ok(mut matches) = parse(&completed.arguments) else { return Ok(completed) };
-    if below(&matches, &SHOW).is_some_and(|show| show.subcommand_name().is_none()) {
-        completed.add(Verb::Up.name().into());
-        match parse(&completed.arguments) {
-            Ok(with_verb) => matches = with_verb,
-            Err(_) => return Ok(completed),
+    let Ok(mut matches) = parse(&merged.arguments) else { return Ok(merged) };
+    if subcommand_matches_at(&matches, &SHOW).is_some_and(|show| show.subcommand_name().is_none()) {
+        merged.add(Role::Up.name().into());
+        match parse(&merged.arguments) {
+            Ok(with_role) => matches = with_role,
+            Err(_) => return Ok(merged),
         }
     }
-    let Some((verb, path, own)) = verb_of(&matches) else { return Ok(completed) };
-    completed.path = path;
-    let named = ConfigFile::from_arg_matches(own).ok().and_then(|named| named.config);
-    completed.file = named.or_else(default_file);
-    let Some(file) = &completed.file else { return Ok(completed) };
-    let catalogue = Catalogue::new();
-    let settings = file::read(file, verb, &catalogue)?;
+    let Some((role, path, role_matches)) = selected_role(&matches) else { return Ok(merged) };
+    merged.path = path;
+    let named = ConfigFile::from_arg_matches(role_matches).ok().and_then(|named| named.config);
+    merged.file = named.or_else(default_file);
+    let Some(file) = &merged.file else { return Ok(merged) };
+    let catalog = OptionCatalog::new();
+    let settings = file::read(file, role, &catalog)?;
     for setting in settings {
-        let Some(option) = catalogue.option(Some(verb), &setting.key) else { continue };
-        let given = own.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
+        let Some(option) = catalog.option(Some(role), &setting.key) else { continue };
+        let on_command_line = role_matches.value_source(option.get_id().as_str()) == Some(ValueSource::CommandLine);
         let in_environment = option.get_env().is_some_and(|name| std::env::var_os(name).is_some());
-        if given || in_environment {
+        if on_command_line || in_environment {
             continue;
         }
         let switch = matches!(option.get_action(), clap::ArgAction::SetTrue);
         for value in &setting.values {
             match (switch, value.as_str()) {
-                (true, "true") => completed.add(format!("--{}", setting.key).into()),
+                (true, "true") => merged.add(format!("--{}", setting.key).into()),
                 (true, _) => {}
-                (false, value) => completed.add(format!("--{}={value}", setting.key).into()),
+                (false, value) => merged.add(format!("--{}={value}", setting.key).into()),
             }
         }
-        completed.settings.push(setting);
+        merged.settings.push(setting);
     }
-    Ok(completed)
+    Ok(merged)
 }
 
-/// Where these verbs keep their state on this machine, as far as the configuration file says.
+/// Returns the `data-dir` values that the configuration file sets for `roles`.
 ///
 /// # Errors
-/// When that file is broken. One that this user may not read says nothing.
-pub fn data_dirs(verbs: &[Verb]) -> Result<Vec<PathBuf>, ConfigError> {
+/// Fails if the file is invalid. An unreadable file is ignored.
+pub fn data_dirs(roles: &[Role]) -> Result<Vec<PathBuf>, ConfigError> {
     let named = std::env::var_os("CORACLE_CONFIG").map(PathBuf::from);
     let Some(file) = named.or_else(default_file) else { return Ok(Vec::new()) };
     let mut found = Vec::new();
-    for verb in verbs {
-        match file::read(&file, *verb, &Catalogue::new()) {
+    for role in roles {
+        match file::read(&file, *role, &OptionCatalog::new()) {
             Ok(settings) => {
-                let said = settings.into_iter().filter(|setting| setting.key == "data-dir");
-                found.extend(said.flat_map(|setting| setting.values).map(PathBuf::from));
+                let matching = settings.into_iter().filter(|setting| setting.key == "data-dir");
+                found.extend(matching.flat_map(|setting| setting.values).map(PathBuf::from));
             }
             Err(ConfigError::Read { .. }) => {}
             Err(error) => return Err(error),
@@ -130,65 +135,70 @@ fn default_file() -> Option<PathBuf> {
     Some(PathBuf::from(DEFAULT_FILE)).filter(|default| default.exists())
 }
 
-/// The verb that the command line names, the way to it, and its arguments.
-fn verb_of(matches: &ArgMatches) -> Option<(Verb, Vec<&'static str>, &ArgMatches)> {
-    let shown = below(matches, &SHOW);
-    let (name, own) = shown.unwrap_or(matches).subcommand()?;
-    let verb = Verb::called(name)?;
-    let way = if shown.is_some() { &SHOW[..] } else { &[] };
-    Some((verb, way.iter().copied().chain([verb.name()]).collect(), own))
+/// Returns the role that the command line selects, its subcommand path and its matches.
+fn selected_role(matches: &ArgMatches) -> Option<(Role, Vec<&'static str>, &ArgMatches)> {
+    let show_matches = subcommand_matches_at(matches, &SHOW);
+    let (name, role_matches) = show_matches.unwrap_or(matches).subcommand()?;
+    let role = Role::from_name(name)?;
+    let prefix = if show_matches.is_some() { &SHOW[..] } else { &[] };
+    Some((role, prefix.iter().copied().chain([role.name()]).collect(), role_matches))
 }
 
-fn below<'a>(matches: &'a ArgMatches, path: &[&str]) -> Option<&'a ArgMatches> {
+fn subcommand_matches_at<'a>(matches: &'a ArgMatches, path: &[&str]) -> Option<&'a ArgMatches> {
     path.iter().try_fold(matches, |matches, name| matches.subcommand_matches(name))
 }
 
-impl Completed {
-    /// Adds an argument: at the end, but before what is no option any more.
+impl MergedArguments {
+    /// Appends an argument, before `--` if there is one.
     fn add(&mut self, argument: OsString) {
         let end = self.arguments.iter().position(|argument| argument == "--").unwrap_or(self.arguments.len());
         self.arguments.insert(end, argument);
     }
 
-    /// What a refusal of the whole command line says, if it is about what stands in the file or the environment.
-    pub fn complaint(&self, error: &clap::Error) -> Option<CliError> {
+    /// If a clap error concerns an option from the file or the environment, returns an error that says where it was
+    /// set.
+    pub fn explain_error(&self, error: &clap::Error) -> Option<CliError> {
         let text = error.to_string();
         let first = text.lines().next()?;
-        let about = |key: &str| {
+        let mentions = |key: &str| {
             let flag = format!("--{key}");
-            // Not of one that only begins alike.
+            // Do not match a longer flag with the same prefix.
             first.match_indices(&flag).any(|(at, _)| {
                 !first[at + flag.len()..].starts_with(|next: char| next.is_alphanumeric() || next == '-')
             })
         };
-        let in_file = self.settings.iter().filter(|setting| about(&setting.key));
-        let mut places: Vec<String> =
+        let in_file = self.settings.iter().filter(|setting| mentions(&setting.key));
+        let mut sources: Vec<String> =
             in_file.map(|setting| format!("{} is set at {}", setting.key, setting.at)).collect();
         for (name, _) in std::env::vars_os() {
-            let Some(name) = name.to_str().filter(|name| name.starts_with(VARIABLES)) else { continue };
-            let key = name[VARIABLES.len()..].to_ascii_lowercase().replace('_', "-");
+            let Some(name) = name.to_str().filter(|name| name.starts_with(ENV_PREFIX)) else { continue };
+            let key = name[ENV_PREFIX.len()..].to_ascii_lowercase().replace('_', "-");
             let flag = format!("--{key}");
-            let given =
+            let on_command_line =
                 |word: &OsString| word.to_str().is_some_and(|word| word.split('=').next() == Some(flag.as_str()));
-            if about(&key) && !self.arguments.iter().any(given) {
-                places.push(format!("{key} is set by {name}"));
+            if mentions(&key) && !self.arguments.iter().any(on_command_line) {
+                sources.push(format!("{key} is set by {name}"));
             }
         }
         let reason = first.strip_prefix("error: ").unwrap_or(first);
-        (!places.is_empty()).then(|| CliError::Usage(format!("{reason} ({})", places.join(", "))))
+        (!sources.is_empty()).then(|| CliError::Usage(format!("{reason} ({})", sources.join(", "))))
     }
 
-    /// What the verb runs with; nothing for a verb without a configuration file.
-    pub fn effective(&self, matches: &ArgMatches) -> Effective {
-        let options = below(matches, &self.path).and_then(|own| Some((Verb::called(self.path.last()?)?, own)));
-        let Some((verb, own)) = options else { return Effective { verb: None, file: None, options: Vec::new() } };
-        let catalogue = Catalogue::new();
-        let options = catalogue.options(verb).map(|option| {
+    /// Collects the effective options. The result is empty for a subcommand without a configuration file.
+    pub fn effective(&self, matches: &ArgMatches) -> EffectiveOptions {
+        let options = subcommand_matches_at(matches, &self.path)
+            .and_then(|role_matches| Some((Role::from_name(self.path.last()?)?, role_matches)));
+        let Some((role, role_matches)) = options else {
+            return EffectiveOptions { role: None, file: None, options: Vec::new() };
+        };
+        let catalog = OptionCatalog::new();
+        let options = catalog.options(role).map(|option| {
             let key = option.get_long().unwrap_or_default();
             let id = option.get_id().as_str();
             let setting = self.settings.iter().find(|setting| setting.key == key);
-            let values = own.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy().into_owned());
-            let source = match (own.value_source(id), setting) {
+            let values =
+                role_matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy().into_owned());
+            let source = match (role_matches.value_source(id), setting) {
                 (_, Some(setting)) => Source::File(setting.at.clone()),
                 (Some(ValueSource::CommandLine), None) => Source::Flag,
                 (Some(ValueSource::EnvVariable), None) => {
@@ -196,42 +206,42 @@ impl Completed {
                 }
                 _ => Source::Default,
             };
-            Chosen { key: key.to_owned(), kind: Kind::of(option), values: values.collect(), source }
+            EffectiveOption { key: key.to_owned(), kind: ValueKind::of(option), values: values.collect(), source }
         });
-        Effective { verb: Some(verb), file: self.file.clone(), options: options.collect() }
+        EffectiveOptions { role: Some(role), file: self.file.clone(), options: options.collect() }
     }
 }
 
-/// Every option of a verb, with what it is set to.
+/// Every option of a role, with its value and source.
 #[derive(Debug)]
-pub struct Effective {
-    verb: Option<Verb>,
+pub struct EffectiveOptions {
+    role: Option<Role>,
     file: Option<PathBuf>,
-    options: Vec<Chosen>,
+    options: Vec<EffectiveOption>,
 }
 
-impl Effective {
-    /// The file that was read, if one was.
+impl EffectiveOptions {
+    /// The configuration file that was read, if any.
     pub fn file(&self) -> Option<&Path> {
         self.file.as_deref()
     }
 }
 
-/// An option, with what it is set to.
+/// One option with its effective value.
 #[derive(Debug)]
-struct Chosen {
+struct EffectiveOption {
     key: String,
-    kind: Kind,
+    kind: ValueKind,
     values: Vec<String>,
     source: Source,
 }
 
-/// Who set an option.
+/// The origin of an option's value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Source {
     Flag,
     Variable(OsString),
-    File(At),
+    File(Location),
     Default,
 }
 

@@ -1,4 +1,4 @@
-//! Which options there are. They are defined once, as arguments of the verbs; here they are only looked up.
+//! Looks up the options of each role in the clap definitions.
 
 use std::{any::TypeId, collections::BTreeSet};
 
@@ -6,9 +6,9 @@ use clap::{Arg, ArgAction, Command, CommandFactory};
 
 use crate::Arguments;
 
-/// A verb whose options may stand in a configuration file.
+/// A long-running subcommand whose options may come from a configuration file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Verb {
+pub enum Role {
     /// `coracle server`
     Server,
     /// `coracle agent`
@@ -17,11 +17,11 @@ pub enum Verb {
     Up,
 }
 
-impl Verb {
-    /// All of them.
+impl Role {
+    /// Every role.
     pub const ALL: [Self; 3] = [Self::Server, Self::Agent, Self::Up];
 
-    /// How it is called on the command line, and as a section of the file.
+    /// The subcommand name, which is also the role's section in the file.
     pub fn name(self) -> &'static str {
         match self {
             Self::Server => "server",
@@ -30,112 +30,111 @@ impl Verb {
         }
     }
 
-    /// The one of this name.
-    pub fn called(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|verb| verb.name() == name)
+    /// Looks up a role by its subcommand name.
+    pub fn from_name(name: &str) -> Option<Self> {
+        Self::ALL.into_iter().find(|role| role.name() == name)
     }
 }
 
-/// What an option takes.
+/// The value type of an option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Kind {
-    /// Whether it may be given several times.
+pub struct ValueKind {
+    /// Whether the option may be repeated.
     pub list: bool,
     scalar: Scalar,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scalar {
-    Flag,
+    Bool,
     Number,
-    Text,
+    String,
 }
 
-impl Kind {
-    /// What an argument takes.
+impl ValueKind {
+    /// Derives the type from a clap argument.
     pub fn of(argument: &Arg) -> Self {
         let parsed = argument.get_value_parser().type_id();
         let is = |types: &[TypeId]| types.iter().any(|known| parsed == *known);
         let scalar = match argument.get_action() {
-            ArgAction::SetTrue | ArgAction::SetFalse => Scalar::Flag,
-            _ if is(&[TypeId::of::<bool>()]) => Scalar::Flag,
+            ArgAction::SetTrue | ArgAction::SetFalse => Scalar::Bool,
+            _ if is(&[TypeId::of::<bool>()]) => Scalar::Bool,
             _ if is(&[TypeId::of::<u16>(), TypeId::of::<u32>(), TypeId::of::<u64>(), TypeId::of::<usize>()]) => {
                 Scalar::Number
             }
-            _ => Scalar::Text,
+            _ => Scalar::String,
         };
         Self { list: matches!(argument.get_action(), ArgAction::Append), scalar }
     }
 
-    /// Whether it is true or false.
-    pub fn is_flag(self) -> bool {
-        self.scalar == Scalar::Flag
+    /// Whether the value is a boolean.
+    pub fn is_bool(self) -> bool {
+        self.scalar == Scalar::Bool
     }
 
-    /// Whether it is a number.
+    /// Whether the value is an unsigned integer.
     pub fn is_number(self) -> bool {
         self.scalar == Scalar::Number
     }
 
-    /// What it takes, in words.
-    pub fn wanted(self) -> &'static str {
+    /// Describes the type for error messages and documentation.
+    pub fn description(self) -> &'static str {
         match (self.scalar, self.list) {
-            (Scalar::Flag, _) => "true or false",
+            (Scalar::Bool, _) => "a boolean",
             (Scalar::Number, false) => "a number",
-            (Scalar::Number, true) => "a number, or a list of numbers",
-            (Scalar::Text, false) => "a text",
-            (Scalar::Text, true) => "a text, or a list of texts",
+            (Scalar::Number, true) => "a number or a list of numbers",
+            (Scalar::String, false) => "a string",
+            (Scalar::String, true) => "a string or a list of strings",
         }
     }
 }
 
-/// All options of all verbs that have a configuration file.
-pub struct Catalogue {
-    verbs: Vec<(Verb, Command)>,
+/// The options of every [`Role`].
+pub struct OptionCatalog {
+    roles: Vec<(Role, Command)>,
 }
 
-impl Catalogue {
-    /// The catalogue of this program.
+impl OptionCatalog {
+    /// Builds the catalog from the clap definitions.
     pub fn new() -> Self {
-        let mut program = Arguments::command();
-        // Arguments that all verbs share become known to each.
-        program.build();
-        let of =
-            |verb: Verb| program.find_subcommand(verb.name()).expect("every such verb is one of the program").clone();
-        Self { verbs: Verb::ALL.into_iter().map(|verb| (verb, of(verb))).collect() }
+        let mut root = Arguments::command();
+        // Propagate global arguments to the subcommands.
+        root.build();
+        let command_of = |role: Role| root.find_subcommand(role.name()).expect("every role is a subcommand").clone();
+        Self { roles: Role::ALL.into_iter().map(|role| (role, command_of(role))).collect() }
     }
 
-    /// The options of a verb, in the order of its help.
-    pub fn options(&self, verb: Verb) -> impl Iterator<Item = &Arg> {
-        let command = self.verbs.iter().find(|(of, _)| *of == verb).map(|(_, command)| command);
+    /// The options of a role, in `--help` order.
+    pub fn options(&self, role: Role) -> impl Iterator<Item = &Arg> {
+        let command = self.roles.iter().find(|(candidate, _)| *candidate == role).map(|(_, command)| command);
         command.into_iter().flat_map(Command::get_arguments).filter(|argument| is_option(argument))
     }
 
-    /// The option of `verb`, or of any, that is called `key`.
-    pub fn option(&self, verb: Option<Verb>, key: &str) -> Option<&Arg> {
-        let verbs = Verb::ALL.into_iter().filter(|of| verb.is_none_or(|verb| verb == *of));
-        verbs.flat_map(|verb| self.options(verb)).find(|argument| argument.get_long() == Some(key))
+    /// Finds the option `key` of `role`, or of any role if that is `None`.
+    pub fn option(&self, role: Option<Role>, key: &str) -> Option<&Arg> {
+        let roles = Role::ALL.into_iter().filter(|candidate| role.is_none_or(|role| role == *candidate));
+        roles.flat_map(|role| self.options(role)).find(|argument| argument.get_long() == Some(key))
     }
 
-    /// Whether `verb` has an option called `key`.
-    pub fn has(&self, verb: Verb, key: &str) -> bool {
-        self.option(Some(verb), key).is_some()
+    /// Whether `role` has the option `key`.
+    pub fn has(&self, role: Role, key: &str) -> bool {
+        self.option(Some(role), key).is_some()
     }
 
-    /// What the option of `verb`, or of any, that is called `key` takes.
-    pub fn kind(&self, verb: Option<Verb>, key: &str) -> Option<Kind> {
-        self.option(verb, key).map(Kind::of)
+    /// The type of the option that [`Self::option`] finds.
+    pub fn kind(&self, role: Option<Role>, key: &str) -> Option<ValueKind> {
+        self.option(role, key).map(ValueKind::of)
     }
 
-    /// The names of all options of `verb`, or of all verbs.
-    pub fn keys(&self, verb: Option<Verb>) -> Vec<&str> {
-        let verbs = Verb::ALL.into_iter().filter(|of| verb.is_none_or(|verb| verb == *of));
-        let names: BTreeSet<&str> = verbs.flat_map(|verb| self.options(verb)).filter_map(Arg::get_long).collect();
+    /// The sorted option names of `role`, or of all roles if that is `None`.
+    pub fn keys(&self, role: Option<Role>) -> Vec<&str> {
+        let roles = Role::ALL.into_iter().filter(|candidate| role.is_none_or(|role| role == *candidate));
+        let names: BTreeSet<&str> = roles.flat_map(|role| self.options(role)).filter_map(Arg::get_long).collect();
         names.into_iter().collect()
     }
 }
 
-/// Help is none, and which file is read cannot stand in the file.
+/// Excludes `--help`, `--version` and `--config`, which cannot be set in the file.
 fn is_option(argument: &Arg) -> bool {
     argument.get_long().is_some_and(|name| !["help", "version", "config"].contains(&name))
 }
@@ -145,33 +144,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_option_has_a_flag_a_variable_and_a_key_of_one_name() {
-        let catalogue = Catalogue::new();
-        for verb in Verb::ALL {
-            for argument in catalogue.options(verb) {
-                let name = argument.get_long().expect("it is what makes it an option");
-                assert_eq!(Verb::called(name), None, "{name} would be taken for a section");
+    fn flag_variable_and_key_share_one_name() {
+        let catalog = OptionCatalog::new();
+        for role in Role::ALL {
+            for argument in catalog.options(role) {
+                let name = argument.get_long().expect("options have a long name");
+                assert_eq!(Role::from_name(name), None, "{name} collides with a section name");
                 let variable = argument.get_env().map(|name| name.to_string_lossy().into_owned());
-                let wanted = format!("CORACLE_{}", name.to_ascii_uppercase().replace('-', "_"));
-                assert_eq!(variable.as_deref(), Some(wanted.as_str()), "of {name} of {verb:?}");
-                let list = Kind::of(argument).list;
+                let expected = format!("CORACLE_{}", name.to_ascii_uppercase().replace('-', "_"));
+                assert_eq!(variable.as_deref(), Some(expected.as_str()), "variable of {name} in {role:?}");
+                let list = ValueKind::of(argument).list;
                 assert_eq!(
                     list,
                     argument.get_value_delimiter() == Some(','),
-                    "a variable holds a list by commas: {name}"
+                    "list options must be comma-separated: {name}"
                 );
                 for secret in ["token", "password", "secret", "key"] {
-                    assert!(!name.ends_with(secret), "{name} would be shown: let it be a file");
+                    assert!(!name.ends_with(secret), "{name} would expose a secret; take a file instead");
                 }
             }
         }
     }
 
     #[test]
-    fn what_verbs_share_they_understand_alike() {
-        let catalogue = Catalogue::new();
-        for key in catalogue.keys(None) {
-            let kinds: Vec<Kind> = Verb::ALL.into_iter().filter_map(|verb| catalogue.kind(Some(verb), key)).collect();
+    fn shared_options_have_same_type_in_every_role() {
+        let catalog = OptionCatalog::new();
+        for key in catalog.keys(None) {
+            let kinds: Vec<ValueKind> =
+                Role::ALL.into_iter().filter_map(|role| catalog.kind(Some(role), key)).collect();
             assert!(kinds.iter().all(|kind| *kind == kinds[0]), "{key}: {kinds:?}");
         }
     }

@@ -1,30 +1,30 @@
-//! `coracle config show`: what a verb would run with.
+//! `coracle config show`: prints the effective options of a subcommand.
 
 use clap::{Args, Subcommand, ValueEnum};
 use serde_json::{Value, json};
 
-use super::{Chosen, Effective, options::Verb};
-use crate::{CliError, agent, context::say, server, up};
+use super::{EffectiveOption, EffectiveOptions, options::Role};
+use crate::{CliError, agent, context::print_line, server, up};
 
-/// Shows the options of a verb.
+/// Arguments of `coracle config show`.
 #[derive(Debug, Args)]
 pub struct Show {
-    /// How: `yaml` could stand as a configuration file, with where each value comes from behind it
+    /// Output format. The YAML output is a valid configuration file, with each value's source as a comment
     #[arg(short, long, global = true, value_enum, default_value_t = Output::Yaml)]
     output: Output,
-    /// The verb, with its flags; `up` unless given
+    /// The subcommand and its flags. Defaults to `up`
     #[command(subcommand)]
-    verb: Option<Shown>,
+    role: Option<Target>,
 }
 
-/// A verb that is not run.
+/// A subcommand that is parsed but not run.
 #[derive(Debug, Subcommand)]
-enum Shown {
-    /// What `coracle server` would run with
+enum Target {
+    /// Print the effective options of `coracle server`
     Server(server::Server),
-    /// What `coracle agent` would run with
+    /// Print the effective options of `coracle agent`
     Agent(agent::Agent),
-    /// What `coracle up` would run with
+    /// Print the effective options of `coracle up`
     Up(up::Up),
 }
 
@@ -35,56 +35,56 @@ enum Output {
 }
 
 impl Show {
-    pub(super) fn run(self, effective: &Effective) -> Result<(), CliError> {
+    pub(super) fn run(self, effective: &EffectiveOptions) -> Result<(), CliError> {
         match self.output {
-            Output::Yaml => say(yaml(effective)?.trim_end()),
-            Output::Json => say(&json(effective).to_string()),
+            Output::Yaml => print_line(yaml(effective)?.trim_end()),
+            Output::Json => print_line(&json(effective).to_string()),
         }
         Ok(())
     }
 }
 
-/// As a configuration file, which would set the same.
-pub(super) fn yaml(effective: &Effective) -> Result<String, CliError> {
-    let verb = effective.verb.map_or("", Verb::name);
+/// Renders the options as an equivalent configuration file.
+pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, CliError> {
+    let role = effective.role.map_or("", Role::name);
     let mut text = match effective.file() {
-        Some(file) => format!("# coracle {verb}, with {}\n", file.display()),
-        None => format!("# coracle {verb}, without a configuration file\n"),
+        Some(file) => format!("# coracle {role}, with {}\n", file.display()),
+        None => format!("# coracle {role}, without a configuration file\n"),
     };
-    for chosen in &effective.options {
-        let value = value(chosen);
+    for option in &effective.options {
+        let value = value(option);
         if value.is_null() {
-            text += &format!("# {}:  # not set\n", chosen.key);
+            text += &format!("# {}:  # not set\n", option.key);
             continue;
         }
-        let entry = serde_yaml_ng::to_string(&json!({chosen.key.as_str(): value}))
-            .map_err(|error| CliError::Usage(format!("{} cannot be shown: {error}", chosen.key)))?;
+        let entry = serde_yaml_ng::to_string(&json!({option.key.as_str(): value}))
+            .map_err(|error| CliError::Usage(format!("failed to serialize {}: {error}", option.key)))?;
         let (first, rest) = entry.split_once('\n').unwrap_or((&entry, ""));
-        text += &format!("{first}  # {}\n{rest}", chosen.source);
+        text += &format!("{first}  # {}\n{rest}", option.source);
     }
     Ok(text)
 }
 
-/// For programs.
-pub(super) fn json(effective: &Effective) -> Value {
+/// Renders the options for `-o json`.
+pub(super) fn json(effective: &EffectiveOptions) -> Value {
     let options = effective
         .options
         .iter()
-        .map(|chosen| json!({"name": chosen.key, "value": value(chosen), "source": chosen.source.to_string()}));
-    json!({"verb": effective.verb.map(Verb::name), "file": effective.file(), "options": options.collect::<Vec<_>>()})
+        .map(|option| json!({"name": option.key, "value": value(option), "source": option.source.to_string()}));
+    json!({"verb": effective.role.map(Role::name), "file": effective.file(), "options": options.collect::<Vec<_>>()})
 }
 
-fn value(chosen: &Chosen) -> Value {
-    let typed = |text: &String| match (chosen.kind.is_flag(), chosen.kind.is_number()) {
+fn value(option: &EffectiveOption) -> Value {
+    let typed = |text: &String| match (option.kind.is_bool(), option.kind.is_number()) {
         (true, _) => text.parse().map_or(Value::Null, Value::Bool),
         (_, true) => text.parse::<u64>().map_or(Value::Null, Value::from),
         _ => Value::from(text.as_str()),
     };
-    match chosen.values.as_slice() {
-        values if chosen.kind.list => values.iter().map(typed).collect(),
+    match option.values.as_slice() {
+        values if option.kind.list => values.iter().map(typed).collect(),
         [] => Value::Null,
         [only] => typed(only),
-        // An option that takes one value has one.
+        // A single-valued option has at most one value.
         [.., last] => typed(last),
     }
 }
