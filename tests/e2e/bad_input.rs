@@ -48,8 +48,8 @@ fn invalid_options_are_rejected_before_any_data_is_written() {
     let data = dir.path().join("data");
     for (args, expected) in [
         (&["server", "--listen", "localhost:6443"][..], "as 10.0.0.1:6443"),
-        (&["server", "--service-cidr", "10.96.0.0"], "write it as 127.96.0.0/16"),
-        (&["up", "--cluster-cidr", "10.0.0.0/24"], "has room for this"),
+        (&["server", "--service-cidr", "10.96.0.0"], "expected a value like 127.96.0.0/16"),
+        (&["up", "--cluster-cidr", "10.0.0.0/24"], "is too small"),
         (&["up", "--node-name", "My_Node"], "a lowercase RFC 1123 subdomain"),
         (&["server", "--tls-san", "https://api.example.com"], "without https:// and without a port"),
         (&["up", "--insecure-registry", "http://localhost:5000"], "without http://"),
@@ -77,10 +77,10 @@ fn startup_errors_are_one_actionable_line() {
     for (args, expected) in [
         (&["server", "--listen", "127.0.0.1:0", "--data-dir", below_file][..], "--data-dir"),
         (&["server", "--listen", "192.0.2.1:6443", "--data-dir", data], "pass an address of this host with --listen"),
-        (&["token", "list", "--data-dir", data], "there is no cluster in"),
-        (&["token", "list", "--kubeconfig", data], "say which cluster is meant"),
-        (&["node", "credentials", "n", "--output", data, "--data-dir", data], "there is no cluster in"),
-        (&["image", "list", "--data-dir", data], "is the cluster up"),
+        (&["token", "list", "--data-dir", data], "no cluster found in"),
+        (&["token", "list", "--kubeconfig", data], "select a cluster with --kubeconfig"),
+        (&["node", "credentials", "n", "--output", data, "--data-dir", data], "no cluster found in"),
+        (&["image", "list", "--data-dir", data], "check that the node is running"),
     ] {
         let error = stderr(&coracle().args(args).output().expect("run command"));
         assert!(

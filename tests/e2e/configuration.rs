@@ -57,9 +57,9 @@ fn server_uses_config_file_and_rejects_an_invalid_one() {
     };
     let valid = format!("data-dir: {}\nlisten: 127.0.0.1:{port}\n", data.display());
     for (invalid, parts) in [
-        ("lisen: 127.0.0.1:1", &["config.yaml:3", "\"lisen\"", "perhaps \"listen\" is meant"][..]),
-        ("tls-san: {a: b}", &["config.yaml:3", "a list of texts"]),
-        ("data-dir: again", &["config.yaml:3", "second time", "line 1"]),
+        ("lisen: 127.0.0.1:1", &["config.yaml:3", "\"lisen\"", "did you mean \"listen\"?"][..]),
+        ("tls-san: {a: b}", &["config.yaml:3", "a list of strings"]),
+        ("data-dir: again", &["config.yaml:3", "duplicate key", "line 1"]),
         ("etcd-listen: nowhere", &["'nowhere'", "etcd-listen is set at", "config.yaml:3"]),
         ("join: https://127.0.0.1:1", &["--token-file"]),
     ] {

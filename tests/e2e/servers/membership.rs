@@ -57,7 +57,7 @@ fn cluster_grows_from_one_to_five_servers_and_shrinks_back() {
     });
     for (server, is_even) in [(0, true), (1, false), (2, true), (3, false)] {
         let stderr = servers.change_membership(4, &["remove", &(server + 1).to_string()]);
-        assert_eq!(stderr.contains("add one, or remove another"), is_even, "{stderr}");
+        assert_eq!(stderr.contains("Add a server or remove another"), is_even, "{stderr}");
         servers.kill(server);
         servers.assert_all_exist(&["kept".to_owned()]);
     }

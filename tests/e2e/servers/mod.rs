@@ -329,9 +329,9 @@ fn server_with_invalid_token_cannot_join() {
     servers.processes.push(None);
     for (token, expected) in [
         ("nonsense", "invalid join token"),
-        (agent.trim(), "is none for servers"),
-        (&unknown.join("."), "the token is not known"),
-        (&other_cluster, "authority"),
+        (agent.trim(), "is not a server token"),
+        (&unknown.join("."), "the token is unknown"),
+        (&other_cluster, "expected a CA certificate with hash"),
     ] {
         let stderr = startup_error(servers.command(1, Some(token)));
         assert!(stderr.contains(expected), "{token}: {expected:?} is not in {stderr:?}");
@@ -346,7 +346,7 @@ fn server_with_invalid_token_cannot_join() {
     let mut command = other.command(0, None);
     command.args(["--join", &format!("https://127.0.0.1:{}", servers.ports[0]), "--token-file"]).arg(&file);
     let stderr = startup_error(command);
-    assert!(stderr.contains("of another cluster than the token"), "{stderr}");
+    assert!(stderr.contains("a different cluster than the token"), "{stderr}");
 }
 
 #[test]
@@ -363,7 +363,7 @@ fn member_reset_recovers_the_last_server_after_quorum_loss() {
     servers.kill(0);
     servers.kill(2);
     let (succeeded, message) = reset(&servers);
-    assert!(!succeeded && message.contains("s1") && message.contains("answers"), "{message}");
+    assert!(!succeeded && message.contains("s1") && message.contains("is reachable"), "{message}");
     servers.kill(1);
     let (succeeded, stderr) = reset(&servers);
     assert!(succeeded && stderr.contains("removed s0, s1"), "{stderr}");
@@ -376,7 +376,7 @@ fn member_reset_recovers_the_last_server_after_quorum_loss() {
         servers.kill(2);
         reset(&servers)
     };
-    assert!(!succeeded && message.contains("only one already"), "{message}");
+    assert!(!succeeded && message.contains("already the only member"), "{message}");
 }
 
 #[test]
@@ -409,7 +409,7 @@ fn member_add_token_is_single_use_and_bound_to_the_server_name() {
     assert!(added.status.success() && token.starts_with("coracle1.") && token.lines().count() == 1, "{added:?}");
     let join = format!("--join https://127.0.0.1:{}", servers.ports[0]);
     assert!(stderr.contains("coracle server --server-name s1") && stderr.contains(&join), "{stderr}");
-    assert!(stderr.contains("vote together with one more"), "{stderr}");
+    assert!(stderr.contains("until one more server joins"), "{stderr}");
     assert_eq!(servers.members(0).len(), 1, "membership must not change before the join");
 
     // A server with a different name cannot use the token, regardless of its address.
@@ -421,14 +421,14 @@ fn member_add_token_is_single_use_and_bound_to_the_server_name() {
         servers.ports.push(free_port());
         servers.processes.push(None);
     }
-    assert_rejected(&servers, 2, "start it with --server-name s1");
+    assert_rejected(&servers, 2, "start this server with --server-name s1");
     servers.start(1, Some(&token));
     servers.wait_for_members("the server has joined", |members| members.len() == 2);
-    assert_rejected(&servers, 2, "was used");
+    assert_rejected(&servers, 2, "already used");
     let again = servers.subcommand(0, &["member", "add", "s1"]);
-    assert!(String::from_utf8_lossy(&again.stderr).contains("there is a server \"s1\" already"), "{again:?}");
+    assert!(String::from_utf8_lossy(&again.stderr).contains("server \"s1\" already exists"), "{again:?}");
     let third = servers.subcommand(1, &["member", "add", "s2", "--ttl", "1h", "-o", "json"]);
-    assert!(String::from_utf8_lossy(&third.stderr).contains("3 servers do then"), "{third:?}");
+    assert!(String::from_utf8_lossy(&third.stderr).contains("a total of 3 voters"), "{third:?}");
     let result: Value = serde_json::from_slice(&third.stdout).expect("valid JSON");
     assert_eq!((&result["name"], result["servers"].as_array().map(Vec::len)), (&"s2".into(), Some(2)), "{result}");
     servers.start(2, Some(result["token"].as_str().expect("get token")));
@@ -486,6 +486,6 @@ fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
     wait_for_text(
         &servers,
         &|| String::from_utf8_lossy(&servers.subcommand(2, &["member", "list"]).stderr).into_owned(),
-        &|stderr| stderr.contains("knew last"),
+        &|stderr| stderr.contains("may be out of date"),
     );
 }
