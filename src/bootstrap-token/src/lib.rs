@@ -3,8 +3,6 @@
 //! `CAHASH` is the hex SHA-256 of the cluster CA certificate (DER). The joining host pins it, so it authenticates the
 //! server on first contact and never sends its secret to anyone else. The cluster stores a [`TokenRecord`] in a Secret
 //! in `kube-system`. The record holds only a salted hash of `SECRET`, so the token cannot be recovered from it.
-//! its first contact whom it speaks to, and gives its secret to nobody else. The cluster keeps a [`TokenRecord`] in a
-//! Secret of `kube-system`, of which the token cannot be made: only a salted hash of `SECRET` stands in it.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 

@@ -245,7 +245,7 @@ pub(crate) fn encode_status(result: &Result<i32, String>, protocol: &str) -> Str
 ///
 /// `Err` holds the reason the command did not run or its exit code is unknown.
 fn status(result: &Result<i32, String>) -> Value {
-    match error_stream {
+    match result {
         Ok(0) => json!({"metadata": {}, "status": "Success"}),
         Ok(code) => json!({
             "metadata": {}, "status": "Failure", "reason": "NonZeroExitCode",

@@ -6,7 +6,6 @@
 //! | framing | two channels and one connection per port | two streams per connection, with the same `requestID` |
 //!
 //! `kubectl` tunnels the SPDY protocol through WebSocket (`SPDY/3.1+portforward.k8s.io`), and the kubelet unwraps it.
-//! takes it out of.
 
 use std::{collections::HashMap, future::pending, io, sync::Arc};
 

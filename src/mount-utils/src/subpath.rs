@@ -4,7 +4,6 @@
 //! has checked it. A subPath is therefore never opened by path alone. Its host path marks where the volume ends, as in
 //! `/the/volume/./sub/path`, and the rest is resolved confined to the volume. Other software sees an ordinary path to
 //! the same location.
-//! `/the/volume/./the/part`, which for everybody else is the same place, and the part is opened as seen from the volume.
 
 use std::{
     ffi::OsStr,

@@ -1,7 +1,6 @@
 //! The `/coracle/v1/alarms` route: `GET` lists the store's active alarms, and `DELETE` disarms them.
 //!
 //! Servers clear alarms themselves, except when only an operator can decide which replica is correct.
-//! `DELETE` takes them back. Servers do so by themselves, but where nobody but a person can say whose copy is right.
 
 use apiserver::{fail, respond};
 use axum::{Router, body::Body, extract::State, routing::get};

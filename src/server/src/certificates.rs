@@ -112,7 +112,7 @@ impl RotatingCert {
         let now = self.clock.now();
         {
             // Nothing panics while the lock is held, and the value is only ever replaced whole.
-            let current = self.current.parsed().unwrap_or_else(PoisonError::into_inner);
+            let current = self.current.read().unwrap_or_else(PoisonError::into_inner);
             if current.period.contains(now) {
                 return read(&current);
             }
