@@ -234,7 +234,7 @@ fn voter_hint(voters: usize, learners: usize) -> String {
 fn print_table(members: &Members) {
     let name_width = members.members.iter().map(|member| member.server.name.len()).max().unwrap_or(0).max(4);
     let address = members.members.iter().map(|member| member.server.api_address.len()).max().unwrap_or(0).max(7);
-    print_line(&format!("{:<6}{:<wide$}  {:<address$}  ROLE", "ID", "NAME", "ADDRESS"));
+    print_line(&format!("{:<6}{:<name_width$}  {:<address$}  ROLE", "ID", "NAME", "ADDRESS"));
     for member in &members.members {
         let role = match (member.leader, member.voter) {
             _ if member.corrupt => "out of service: its replica is corrupt and being replaced",
@@ -244,7 +244,7 @@ fn print_table(members: &Members) {
         };
         let (name, at) = (&member.server.name, &member.server.api_address);
         let silent = if member.silent { ", unreachable" } else { "" };
-        print_line(&format!("{:<6}{name:<wide$}  {at:<address$}  {role}{silent}", member.id));
+        print_line(&format!("{:<6}{name:<name_width$}  {at:<address$}  {role}{silent}", member.id));
     }
 }
 
