@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use apimachinery::typed;
+use bootstrap_token::{JoinToken, ParseTokenError, RecordError, TokenRecord, VerifyError, constant_time_eq};
 use component_base::SharedClock;
-use bootstrap_token::{JoinToken, NotAToken, RecordError, Refusal, TokenRecord, same_secret};
 use k8s_openapi::{api::core::v1::Secret, apimachinery::pkg::apis::meta::v1::ObjectMeta};
 use x509_parser::{certificate::X509Certificate, oid_registry, prelude::FromDer};
 
@@ -257,7 +257,7 @@ impl Authenticator {
             let Some(expiry) = field("expiration") else { return false };
             expiry.parse::<jiff::Timestamp>().map_or(true, |expiry| self.clock.now() >= expiry)
         };
-        let is_valid = same_secret(field("token-secret")?.as_bytes(), secret.as_bytes())
+        let is_valid = constant_time_eq(field("token-secret")?.as_bytes(), secret.as_bytes())
             && field("usage-bootstrap-authentication").as_deref() == Some("true")
             && !expired();
         if !is_valid {

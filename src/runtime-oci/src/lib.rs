@@ -45,6 +45,7 @@ mod validation;
 pub use cgroup::Usage;
 pub use container::{Container, Exit};
 pub use exec::Output;
+use mount_utils::mounts;
 pub use pod::{ContainerSpec, Pod, SHARED_DIR};
 pub use service::{Config, LinuxError, LinuxRuntime};
 pub use shim::{ShimError, run as run_zygote};

@@ -10,8 +10,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mount_utils::trees::Tree;
 use cri::v1::{self, MountPropagation};
+use mount_utils::detached::DetachedMount;
 use nix::sched::{CloneFlags, setns};
 use rustix::mount::MountPropagationFlags;
 use serde::{Deserialize, Serialize};
@@ -81,13 +81,13 @@ impl MountFixups {
         let trees = self.late.iter().map(|late| {
             late.clone_tree().map(|tree| (late, tree)).map_err(context(format!("mount {}", late.host.display())))
         });
-        let trees: Vec<(&LateMount, Tree)> = trees.collect::<Result<_, _>>()?;
+        let trees: Vec<(&LateMount, DetachedMount)> = trees.collect::<Result<_, _>>()?;
         let namespace = File::open(format!("/proc/{process}/ns/mnt"))
             .map_err(context("open the container's mount namespace".to_owned()))?;
         setns(&namespace, CloneFlags::CLONE_NEWNS)
             .map_err(|errno| context("enter the container's mount namespace".to_owned())(errno.into()))?;
         for (late, tree) in trees {
-            tree.put(Path::new(&late.destination)).map_err(context(format!("mount {}", late.destination)))?;
+            tree.attach(Path::new(&late.destination)).map_err(context(format!("mount {}", late.destination)))?;
         }
         for (destination, mode) in &self.propagation {
             let change = match mode {
@@ -105,10 +105,10 @@ impl MountFixups {
 
 impl LateMount {
     /// Clones the mount tree at the source path.
-    fn clone_tree(&self) -> io::Result<Tree> {
-        let tree = Tree::at(&self.host)?;
+    fn clone_tree(&self) -> io::Result<DetachedMount> {
+        let tree = DetachedMount::open(&self.host)?;
         if self.read_only {
-            tree.read_only()?;
+            tree.set_read_only()?;
         }
         Ok(tree)
     }

@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use fs_utils::inside::{Folder, Links};
+use fs_utils::confined::{ConfinedDir, Symlinks};
 use rustix::{
     fs::{AtFlags, Gid, OFlags, Uid, chownat, fstat},
     io::Errno,
@@ -17,21 +17,22 @@ use crate::service::{LinuxError, syscall_error};
 /// Fails if the image is unsafe or a path cannot be created.
 pub fn create(root: &Path, working_dir: &Path, files: &[&str], owner: Option<u32>) -> Result<(), LinuxError> {
     reject_symlinked_system_dirs(root)?;
-    let root = Folder::open(root, Links::Inside).map_err(syscall_error("open the container's root file system"))?;
+    let root =
+        ConfinedDir::open(root, Symlinks::InRoot).map_err(syscall_error("open the container's root file system"))?;
     let created =
-        root.make_folder(working_dir, 0o755).map(drop).and_then(|()| chown_created(&root, working_dir, owner));
+        root.create_dir_all(working_dir, 0o755).map(drop).and_then(|()| chown_created(&root, working_dir, owner));
     created.map_err(syscall_error(format!("create working directory {}", working_dir.display())))?;
     files.iter().map(Path::new).try_for_each(|file| {
-        let created = root.make_file(file).and_then(|()| chown_created(&root, file, owner));
+        let created = root.ensure_file(file).and_then(|()| chown_created(&root, file, owner));
         created.map_err(syscall_error(format!("create {}", file.display())))
     })
 }
 
 /// Chowns the newly created components of `path`. In an ID-mapped root, nothing else is owned by host root.
-fn chown_created(root: &Folder, path: &Path, owner: Option<u32>) -> io::Result<()> {
+fn chown_created(root: &ConfinedDir, path: &Path, owner: Option<u32>) -> io::Result<()> {
     let Some(owner) = owner else { return Ok(()) };
     for ancestor in path.ancestors() {
-        let fd = match root.find(ancestor, OFlags::PATH) {
+        let fd = match root.open_at(ancestor, OFlags::PATH) {
             // A symlink redirected the path.
             Err(Errno::NOENT) => continue,
             fd => fd?,

@@ -60,8 +60,8 @@ pub fn check_pod(config: &v1::PodSandboxConfig) -> ValidationResult {
 pub fn user_range(config: &v1::PodSandboxConfig) -> Result<Option<Range<u32>>, UnsupportedField> {
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
     let options = security.and_then(|security| security.namespace_options.as_ref());
-    let users = options.map_or(Ok(None), own_users);
-    users.map_err(|reason| UnsupportedField { field: "hostUsers: false", reason })
+    let users = options.map_or(Ok(None), host_id_range);
+    users.map_err(|error| UnsupportedField { field: "hostUsers: false", reason: error.to_string() })
 }
 
 /// Validates a container config. `users` is the range of the Pod's user namespace, if it has one.

@@ -87,7 +87,7 @@ impl OfflineCache {
     /// # Errors
     /// If I/O fails.
     pub fn open(dir: &Path, client: Client, node: &str, clock: SharedClock, tasks: &Tasks) -> io::Result<Arc<Self>> {
-        files::make_private_folder(dir)?;
+        files::create_private_dir(dir)?;
         let (journal, records, unreadable) = Journal::open(&dir.join("answers"))?;
         if unreadable > 0 {
             let dir = dir.display();

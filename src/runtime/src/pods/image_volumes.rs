@@ -38,8 +38,10 @@ impl Pods {
                 (mount.uid_mappings, mount.gid_mappings) = Default::default();
             }
             // The subpath may be a symlink to a host file, so it must be resolved within the image.
-            let subpath =
-                image.annotations.get(labels::IMAGE_SUB_PATH).map(|subpath| subpath_host_path(&files, Path::new(subpath)));
+            let subpath = image
+                .annotations
+                .get(labels::IMAGE_SUB_PATH)
+                .map(|subpath| subpath_host_path(&files, Path::new(subpath)));
             mount.host_path = subpath.unwrap_or(files).to_string_lossy().into_owned();
             mount.readonly = true;
         }

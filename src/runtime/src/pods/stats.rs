@@ -93,7 +93,8 @@ impl Pods {
 
     fn to_cri_stats(&self, container: &Container, usage: Usage) -> v1::ContainerStats {
         let now = self.now();
-        let rate = container.cpu_samples.lock().get_or_insert(RateWindow::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
+        let rate =
+            container.cpu_samples.lock().get_or_insert(RateWindow::new(now, usage.cpu_ns)).rate(now, usage.cpu_ns);
         let limit = container.resources.lock().as_ref().map_or(0, |resources| resources.memory_limit_in_bytes);
         let limit = u64::try_from(limit).ok().filter(|limit| *limit > 0);
         let record = &container.record;
