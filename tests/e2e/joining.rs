@@ -120,7 +120,9 @@ fn rejected_join_reports_the_cause() {
     assert!(deleted.expect("run command").status.success());
     assert!(join_error_with(&good).contains("does not take the token"));
     let again = coracle().args(["token", "delete", &parts[1], "--data-dir"]).arg(cluster.data()).output();
-    assert!(String::from_utf8_lossy(&again.expect("run command").stderr).contains("not found; run `coracle token list`"));
+    assert!(
+        String::from_utf8_lossy(&again.expect("run command").stderr).contains("not found; run `coracle token list`")
+    );
     // The server logs the cause that it withholds from the client.
     let log = fs::read_to_string(cluster.data().join("coracle.log")).expect("open log");
     for expected in ["incorrect token secret", "it was deleted"] {
