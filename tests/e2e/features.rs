@@ -2,10 +2,19 @@
 
 use std::{collections::BTreeSet, process::Command};
 
-/// The lines of `cargo tree`, each `PACKAGE VERSION [FEATURES]`.
+/// The lines of `cargo tree`, each `PACKAGE VERSION [FEATURES]`. An explicit target keeps build dependencies apart.
 fn cargo_tree(arguments: &[&str]) -> BTreeSet<String> {
     let output = Command::new(env!("CARGO"))
-        .args(["tree", "--offline", "--prefix", "none", "--format", "{p} [{f}]"])
+        .args([
+            "tree",
+            "--offline",
+            "--target",
+            "x86_64-unknown-linux-gnu",
+            "--prefix",
+            "none",
+            "--format",
+            "{p} [{f}]",
+        ])
         .args(arguments)
         .current_dir(crate::cluster::root())
         .output()

@@ -95,7 +95,7 @@ fn generate(schema: &Schema, rng: &mut StdRng, depth: u32) -> Value {
         Kind::Bytes => json!(["", "YQ==", "YR==", "YW\nJj"]),
         Kind::Quantity => json!([0, 1.5, "0", "-1m", "8Ei", "1e30"]),
         Kind::IntOrString => json!([0, i32::MIN, "", "50%"]),
-        Kind::Time => json!(["0001-01-01T00:00:00Z", "0000-01-01T00:00:00+01:00", "9999-12-30T00:00:00.5Z"]),
+        Kind::Time => json!(["0001-01-01T00:00:00Z", "0000-01-01T01:00:00+01:00", "9999-12-30T00:00:00.5Z"]),
         Kind::MicroTime => json!(["0001-01-01T00:00:00.000000Z", "9999-12-30T00:00:00.999999-01:00"]),
         Kind::Any => json!([{}, [], "", 0, {"a": null}, [null]]),
         Kind::Union(_) => json!([{}, {"type": null}]),
