@@ -1,4 +1,4 @@
-//! Telling the API server: bindings, conditions, evictions, and the events that people read.
+//! Writes scheduling decisions to the API server: bindings, Pod conditions, preemptions and events.
 
 use std::sync::Arc;
 
@@ -18,71 +18,71 @@ use crate::{
         volumes::{Step, Volumes},
     },
     pod::PodInfo,
-    reserving,
+    resource_claims,
 };
 
-/// Requests at once; more would only wait in the API server.
-const AT_ONCE: usize = 64;
+/// Maximum concurrent requests; more would only queue in the API server.
+const MAX_CONCURRENT_REQUESTS: usize = 64;
 
-/// What did not go as it was decided.
+/// A decision that could not be applied.
 #[derive(Debug)]
-pub enum Outcome {
-    /// A binding; the pod is tried again.
-    Failed {
-        /// The pod.
+pub enum BindFailure {
+    /// Binding failed, and the Pod must be retried.
+    Binding {
+        /// The Pod's UID.
         uid: String,
     },
-    /// One that had to leave could not be sent away.
-    Stays {
-        /// The pod.
+    /// A preemption victim could not be deleted.
+    Preemption {
+        /// The victim's UID.
         uid: String,
     },
 }
 
-/// What is said of a pod that has no node.
+/// The status of a Pod that could not be scheduled.
 #[derive(Debug)]
-pub struct Unplaced {
+pub struct UnschedulableStatus {
     /// `Unschedulable`, or `SchedulerError`.
     pub reason: &'static str,
-    /// Why it has none.
+    /// The message of the `PodScheduled` condition.
     pub message: String,
-    /// Where room is being made for it.
+    /// The node on which victims are being preempted for the Pod.
     pub nominated: Option<String>,
 }
 
-/// Sends decisions to the API server without holding up the next.
+/// Applies decisions asynchronously, so that the next scheduling cycle does not wait.
 pub struct Binder {
     client: Client,
     recorder: Recorder,
-    outcomes: mpsc::UnboundedSender<Outcome>,
+    failures: mpsc::UnboundedSender<BindFailure>,
     permits: Arc<Semaphore>,
 }
 
 impl Binder {
-    /// A binder that tells `outcomes` what fails.
-    pub fn new(client: Client, outcomes: mpsc::UnboundedSender<Outcome>) -> Self {
+    /// Creates a binder that reports failures to `failures`.
+    pub fn new(client: Client, failures: mpsc::UnboundedSender<BindFailure>) -> Self {
         let reporter = Reporter { controller: "default-scheduler".to_owned(), instance: None };
         let recorder = Recorder::new(client.clone(), reporter);
-        Self { client, recorder, outcomes, permits: Arc::new(Semaphore::new(AT_ONCE)) }
+        Self { client, recorder, failures, permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)) }
     }
 
     fn pods(&self, pod: &PodInfo) -> Api<Pod> {
         Api::namespaced(self.client.clone(), &pod.namespace)
     }
 
-    /// Binds `pod` to `node`, when its claims of devices have what was decided for them.
+    /// Reserves the Pod's ResourceClaims, then binds it to `node`.
     pub fn bind(&self, pod: Arc<PodInfo>, node: String, devices: Vec<Reservation>) {
-        let (api, recorder, outcomes, permits) =
-            (self.pods(&pod), self.recorder.clone(), self.outcomes.clone(), self.permits.clone());
+        let (api, recorder, failures, permits) =
+            (self.pods(&pod), self.recorder.clone(), self.failures.clone(), self.permits.clone());
         let client = self.client.clone();
         tokio::spawn(async move {
             // The semaphore is never closed.
             let _permit = permits.acquire().await;
             for reservation in &devices {
-                if let Err(error) = reserving::reserve(&client, &pod, reservation).await {
-                    tracing::warn!(pod = %pod.key(), node, %error, "devices not reserved; the pod is tried again");
-                    // The receiver is only gone when the scheduler stops.
-                    let _ = outcomes.send(Outcome::Failed { uid: pod.uid.clone() });
+                if let Err(error) = resource_claims::reserve(&client, &pod, reservation).await {
+                    tracing::warn!(pod = %pod.key(), node, %error, "failed to reserve devices; retrying the Pod");
+                    // The receiver is dropped only when the scheduler stops.
+                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
                     return;
                 }
             }
@@ -113,29 +113,29 @@ impl Binder {
                     publish(&recorder, &pod, EventType::Normal, "Scheduled", "Binding", note).await;
                 }
                 Err(error) => {
-                    tracing::warn!(pod = %pod.key(), node, %error, "binding failed; the pod is tried again");
-                    let _ = outcomes.send(Outcome::Failed { uid: pod.uid.clone() });
+                    tracing::warn!(pod = %pod.key(), node, %error, "failed to bind the Pod; retrying");
+                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
                 }
             }
         });
     }
 
-    /// Has the volumes of `pod` bound for `node`: to volumes that are there, or by telling the provisioner the node.
+    /// Binds the Pod's PVCs to existing PVs, or selects `node` for dynamic provisioning.
     ///
-    /// Only what is still as it was `known` is changed: a decision for another pod may be on its way there.
-    pub fn prepare_volumes(&self, pod: Arc<PodInfo>, node: String, steps: &[Step], known: &Volumes) {
+    /// Patches are conditional on the `cached` resource versions, because a decision for another Pod may be in flight.
+    pub fn prepare_volumes(&self, pod: Arc<PodInfo>, node: String, steps: &[Step], cached: &Volumes) {
         for step in steps {
             let step = step.clone();
-            let (client, pod, node, outcomes) = (self.client.clone(), pod.clone(), node.clone(), self.outcomes.clone());
+            let (client, pod, node, failures) = (self.client.clone(), pod.clone(), node.clone(), self.failures.clone());
             let (Step::Bind { claim, .. } | Step::Provision { claim }) = &step;
-            let claim = known.claims.get(&(pod.namespace.clone(), claim.clone()));
+            let claim = cached.claims.get(&(pod.namespace.clone(), claim.clone()));
             let claim_uid = claim.and_then(ResourceExt::uid);
             let version = match &step {
                 Step::Provision { .. } => claim.and_then(ResourceExt::resource_version),
-                Step::Bind { volume, .. } => known.volumes.get(volume).and_then(ResourceExt::resource_version),
+                Step::Bind { volume, .. } => cached.volumes.get(volume).and_then(ResourceExt::resource_version),
             };
             tokio::spawn(async move {
-                let done = match &step {
+                let result = match &step {
                     Step::Provision { claim } => {
                         let annotations = json!({"volume.kubernetes.io/selected-node": node});
                         let patch = json!({"metadata": {"resourceVersion": version, "annotations": annotations}});
@@ -152,29 +152,29 @@ impl Binder {
                         api.patch(volume, &PatchParams::default(), &Patch::Merge(patch)).await.map(drop)
                     }
                 };
-                if let Err(error) = done {
-                    tracing::warn!(pod = %pod.key(), node, %error, "volumes are not bound; the pod is tried again");
-                    let _ = outcomes.send(Outcome::Failed { uid: pod.uid.clone() });
+                if let Err(error) = result {
+                    tracing::warn!(pod = %pod.key(), node, %error, "failed to bind volumes; retrying the Pod");
+                    let _ = failures.send(BindFailure::Binding { uid: pod.uid.clone() });
                 }
             });
         }
     }
 
-    /// Lets go the devices of a claim that only `pod` uses, and cannot.
+    /// Deallocates a claim that only `pod` has reserved, and whose devices it cannot use.
     pub fn release(&self, pod: Arc<PodInfo>, claim: String) {
         let client = self.client.clone();
         tokio::spawn(async move {
-            if let Err(error) = reserving::release(&client, &pod, &claim).await {
-                tracing::warn!(pod = %pod.key(), claim, %error, "devices that are out of reach are not let go");
+            if let Err(error) = resource_claims::release(&client, &pod, &claim).await {
+                tracing::warn!(pod = %pod.key(), claim, %error, "failed to deallocate the claim");
             }
         });
     }
 
-    /// Says in the pod's condition and in an event why it has no node.
-    pub fn report(&self, pod: Arc<PodInfo>, unplaced: Unplaced) {
+    /// Records why the Pod is unschedulable, in its `PodScheduled` condition and in an event.
+    pub fn report(&self, pod: Arc<PodInfo>, unschedulable: UnschedulableStatus) {
         let (api, recorder, permits) = (self.pods(&pod), self.recorder.clone(), self.permits.clone());
-        let Unplaced { reason, message, nominated } = unplaced;
-        if says_already(&pod, &message) && nominated.as_deref() == pod.nominated_node() {
+        let UnschedulableStatus { reason, message, nominated } = unschedulable;
+        if has_message(&pod, &message) && nominated.as_deref() == pod.nominated_node() {
             return;
         }
         tokio::spawn(async move {
@@ -185,23 +185,24 @@ impl Binder {
                 "observedGeneration": pod.pod.metadata.generation,
             }]});
             let patch = json!({"metadata": {"uid": pod.uid}, "status": status});
-            let sent = api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(patch)).await;
-            if let Err(error) = sent {
-                tracing::debug!(pod = %pod.key(), %error, "condition not written; the pod may be gone");
+            let result = api.patch_status(&pod.name, &PatchParams::default(), &Patch::Strategic(patch)).await;
+            if let Err(error) = result {
+                tracing::debug!(pod = %pod.key(), %error, "failed to update the Pod condition");
             }
             publish(&recorder, &pod, EventType::Warning, "FailedScheduling", "Scheduling", truncate_message(message))
                 .await;
         });
     }
 
-    /// Makes room for `pod`: deletes `victims`.
+    /// Deletes `victims` so that `pod` fits.
     pub fn preempt(&self, pod: Arc<PodInfo>, victims: Vec<Arc<PodInfo>>) {
         for victim in victims {
-            let (api, recorder, by) = (self.pods(&victim), self.recorder.clone(), pod.clone());
-            let outcomes = self.outcomes.clone();
+            let (api, recorder, preemptor) = (self.pods(&victim), self.recorder.clone(), pod.clone());
+            let failures = self.failures.clone();
             tokio::spawn(async move {
-                let who = by.pod.metadata.uid.as_deref().unwrap_or_default();
-                let note = format!("Preempted by pod {who} on node {}", victim.node_name().unwrap_or_default());
+                let preemptor_uid = preemptor.pod.metadata.uid.as_deref().unwrap_or_default();
+                let note =
+                    format!("Preempted by pod {preemptor_uid} on node {}", victim.node_name().unwrap_or_default());
                 let condition = json!({"metadata": {"uid": victim.uid}, "status": {"conditions": [{
                     "type": "DisruptionTarget", "status": "True", "reason": "PreemptionByScheduler",
                     "message": "default-scheduler: preempting to accommodate a higher priority pod",
@@ -209,18 +210,18 @@ impl Binder {
                 let marked =
                     api.patch_status(&victim.name, &PatchParams::default(), &Patch::Strategic(condition)).await;
                 if let Err(error) = marked {
-                    tracing::debug!(pod = %victim.key(), %error, "victim not marked; it may be gone");
+                    tracing::debug!(pod = %victim.key(), %error, "failed to mark the preemption victim");
                 }
-                let only_this = DeleteParams {
+                let params = DeleteParams {
                     preconditions: Some(kube::api::Preconditions {
                         uid: Some(victim.uid.clone()),
                         resource_version: None,
                     }),
                     ..DeleteParams::default()
                 };
-                if let Err(error) = api.delete(&victim.name, &only_this).await {
-                    tracing::warn!(pod = %victim.key(), %error, "victim of preemption not deleted");
-                    let _ = outcomes.send(Outcome::Stays { uid: victim.uid.clone() });
+                if let Err(error) = api.delete(&victim.name, &params).await {
+                    tracing::warn!(pod = %victim.key(), %error, "failed to delete the preemption victim");
+                    let _ = failures.send(BindFailure::Preemption { uid: victim.uid.clone() });
                 }
                 publish(&recorder, &victim, EventType::Normal, "Preempted", "Preempting", note).await;
             });
@@ -228,8 +229,8 @@ impl Binder {
     }
 }
 
-/// Whether the pod's condition has this message already.
-fn says_already(pod: &PodInfo, message: &str) -> bool {
+/// Whether the `PodScheduled` condition already has this message.
+fn has_message(pod: &PodInfo, message: &str) -> bool {
     scheduled_condition(pod).is_some_and(|condition| condition.message.as_deref() == Some(message))
 }
 
@@ -238,7 +239,7 @@ fn scheduled_condition(pod: &PodInfo) -> Option<&k8s_openapi::api::core::v1::Pod
     conditions.iter().find(|condition| condition.type_ == "PodScheduled")
 }
 
-/// When the pod became unschedulable: at its creation, or when its condition says.
+/// The condition's existing transition time, or else the Pod's creation time.
 fn transition_time(pod: &PodInfo) -> serde_json::Value {
     let since = scheduled_condition(pod).and_then(|condition| condition.last_transition_time.clone());
     json!(since.or_else(|| pod.pod.metadata.creation_timestamp.clone()))
@@ -248,6 +249,6 @@ async fn publish(recorder: &Recorder, pod: &PodInfo, type_: EventType, reason: &
     let event =
         Event { type_, reason: reason.to_owned(), note: Some(note), action: action.to_owned(), secondary: None };
     if let Err(error) = recorder.publish(&event, &pod.pod.object_ref(&())).await {
-        tracing::debug!(pod = %pod.key(), reason, %error, "event not recorded");
+        tracing::debug!(pod = %pod.key(), reason, %error, "failed to record the event");
     }
 }

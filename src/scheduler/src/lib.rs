@@ -14,8 +14,8 @@ pub mod plugins;
 pub mod pod;
 mod preemption;
 pub mod queue;
-mod reserving;
 mod resize;
+mod resource_claims;
 
 use std::{
     collections::{HashMap, HashSet},
@@ -30,7 +30,7 @@ use kube::{ResourceExt, runtime::watcher::Event};
 use tokio::sync::mpsc;
 
 use crate::{
-    binding::{Binder, Outcome, Unplaced},
+    binding::{BindFailure, Binder, UnschedulableStatus},
     cache::Cache,
     framework::Decision,
     informers::{ClusterEvent, InformerFactory, key_of, watch_all},
@@ -71,7 +71,7 @@ struct WaitingPod {
 struct Scheduler {
     client: kube::Client,
     binder: Binder,
-    outcomes: mpsc::UnboundedReceiver<Outcome>,
+    failures: mpsc::UnboundedReceiver<BindFailure>,
     cache: Cache,
     queue: Queue,
     round: usize,
@@ -87,11 +87,11 @@ struct Scheduler {
 
 impl Scheduler {
     fn new(client: kube::Client) -> Self {
-        let (sender, outcomes) = mpsc::unbounded_channel();
+        let (sender, failures) = mpsc::unbounded_channel();
         Self {
             binder: Binder::new(client.clone(), sender),
             client,
-            outcomes,
+            failures,
             cache: Cache::default(),
             queue: Queue::default(),
             round: 0,
@@ -111,8 +111,8 @@ impl Scheduler {
             while let Some(Some(event)) = events.next().now_or_never() {
                 self.handle_event(event);
             }
-            while let Ok(outcome) = self.outcomes.try_recv() {
-                self.handle_outcome(&outcome);
+            while let Ok(failure) = self.failures.try_recv() {
+                self.handle_failure(&failure);
             }
             if !informers.has_synced() {
                 let Some(event) = events.next().await else { return };
@@ -133,7 +133,7 @@ impl Scheduler {
                 .min();
             tokio::select! {
                 Some(event) = events.next() => self.handle_event(event),
-                Some(outcome) = self.outcomes.recv() => self.handle_outcome(&outcome),
+                Some(failure) = self.failures.recv() => self.handle_failure(&failure),
                 () = sleep_until(wake) => {}
             }
         }
@@ -163,7 +163,7 @@ impl Scheduler {
                     self.clear_nomination(pod);
                 }
                 self.queue.failed(&pod.uid, false, Instant::now());
-                self.binder.report(pod.clone(), Unplaced { reason: "Unschedulable", message, nominated });
+                self.binder.report(pod.clone(), UnschedulableStatus { reason: "Unschedulable", message, nominated });
             }
             Decision::Preempt { node, victims, message } => {
                 self.queue.failed(&pod.uid, false, Instant::now());
@@ -171,22 +171,26 @@ impl Scheduler {
                 let victim_pods: Vec<_> = victim_pods.filter(|other| victims.contains(&other.uid)).cloned().collect();
                 self.cache.record_preemption(&node, pod.clone(), &victims);
                 self.binder.preempt(pod.clone(), victim_pods);
-                self.binder.report(pod.clone(), Unplaced { reason: "Unschedulable", message, nominated: Some(node) });
+                self.binder.report(
+                    pod.clone(),
+                    UnschedulableStatus { reason: "Unschedulable", message, nominated: Some(node) },
+                );
             }
             Decision::Failed(message) => {
                 self.queue.failed(&pod.uid, true, Instant::now());
-                self.binder.report(pod.clone(), Unplaced { reason: "SchedulerError", message, nominated: None });
+                self.binder
+                    .report(pod.clone(), UnschedulableStatus { reason: "SchedulerError", message, nominated: None });
             }
         }
     }
 
     /// Handles a failed API request from the binder.
-    fn handle_outcome(&mut self, outcome: &Outcome) {
-        match outcome {
+    fn handle_failure(&mut self, failure: &BindFailure) {
+        match failure {
             // The response was lost, but the binding succeeded.
-            Outcome::Failed { uid } if self.cache.pod(uid).is_some_and(|pod| pod.node_name().is_some()) => {}
-            Outcome::Failed { uid } => self.unreserve(uid, Instant::now()),
-            Outcome::Stays { uid } => {
+            BindFailure::Binding { uid } if self.cache.pod(uid).is_some_and(|pod| pod.node_name().is_some()) => {}
+            BindFailure::Binding { uid } => self.unreserve(uid, Instant::now()),
+            BindFailure::Preemption { uid } => {
                 self.cache.unmark_victim(uid);
                 self.queue.on_cluster_change(Instant::now());
             }
