@@ -83,7 +83,10 @@ fn parse(text: &str, layout: &'static str) -> Result<Timestamp, String> {
     let datetime = DateTime::new(year, small(month), small(day), small(hour), small(minute), small(second), nanos)
         .map_err(|_| parser.range_error("day"))?;
     let offset = Offset::from_seconds(offset).map_err(|_| parser.range_error("time zone offset"))?;
-    offset.to_timestamp(datetime).map_err(|_| parser.range_error("year"))
+    // An offset can move the time before year 0, which RFC 3339 cannot express in UTC.
+    let timestamp =
+        offset.to_timestamp(datetime).ok().filter(|timestamp| Offset::UTC.to_datetime(*timestamp).year() >= 0);
+    timestamp.ok_or_else(|| parser.range_error("year"))
 }
 
 fn fraction(parser: &mut Parser<'_>) -> Result<i32, String> {
@@ -143,6 +146,7 @@ mod tests {
             ("", r#"parsing time "" as "2006-01-02T15:04:05Z07:00": cannot parse "" as "2006""#),
             ("2026-01-02", r#"parsing time "2026-01-02" as "2006-01-02T15:04:05Z07:00": cannot parse "" as "T""#),
             ("2026-13-02T00:00:00Z", r#"parsing time "2026-13-02T00:00:00Z": month out of range"#),
+            ("0000-01-01T00:00:00+01:00", r#"parsing time "0000-01-01T00:00:00+01:00": year out of range"#),
             ("2026-02-30T00:00:00Z", r#"parsing time "2026-02-30T00:00:00Z": day out of range"#),
             ("2026-02-03T00:00:00Zx", r#"parsing time "2026-02-03T00:00:00Zx": extra text: "x""#),
         ] {
