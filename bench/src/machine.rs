@@ -5,6 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 /// Returns the CPU model, core count, memory, kernel version and current time.
+#[expect(clippy::disallowed_methods, reason = "records when the run happened")]
 pub fn describe() -> Value {
     let read = |path: &str| fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {

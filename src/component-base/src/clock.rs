@@ -36,6 +36,7 @@ pub type SharedClock = Arc<dyn Clock>;
 pub struct SystemClock;
 
 impl Clock for SystemClock {
+    #[expect(clippy::disallowed_methods, reason = "this is the real clock")]
     fn now(&self) -> Timestamp {
         Timestamp::now()
     }

@@ -42,6 +42,7 @@ pub type SharedEntropy = Arc<dyn Entropy>;
 pub struct OsEntropy;
 
 impl Entropy for OsEntropy {
+    #[expect(clippy::disallowed_methods, reason = "this is the real entropy source")]
     fn fill(&self, buffer: &mut [u8]) {
         rand::rng().fill_bytes(buffer);
     }

@@ -37,6 +37,7 @@ struct Arguments {
     next_binary: Option<PathBuf>,
 }
 
+#[expect(clippy::disallowed_methods, reason = "picks the seed")]
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let seed = arguments.seed.unwrap_or_else(rand::random);

@@ -102,6 +102,7 @@ fn destination(frame: &[u8]) -> Option<Port> {
 }
 
 /// Passes on what comes in at a port, until that fails: why.
+#[expect(clippy::disallowed_methods, reason = "packet loss is not reproducible anyway")]
 fn forward(ports: &[(Port, OwnedFd)], index: usize, rules: &Rules, delayed: &Sender<Delayed>) -> String {
     let (from, socket) = &ports[index];
     let mut buffer = vec![0; FRAME];

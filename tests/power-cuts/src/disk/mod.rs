@@ -113,6 +113,7 @@ impl Written {
 }
 
 impl Default for Disk {
+    #[expect(clippy::disallowed_methods, reason = "modification times do not affect a run")]
     fn default() -> Self {
         let root = Node { kind: Kind::Folder(Folder::default()), mode: 0o700, modified: SystemTime::now() };
         Self { nodes: BTreeMap::from([(ROOT, root)]), renamings: Vec::new(), next: ROOT + 1, clock: 0 }
@@ -142,6 +143,7 @@ impl Disk {
         }
     }
 
+    #[expect(clippy::disallowed_methods, reason = "modification times do not affect a run")]
     fn file_mut(&mut self, number: u64) -> Result<&mut File, Errno> {
         let node = self.nodes.get_mut(&number).ok_or(Errno::ENOENT)?;
         node.modified = SystemTime::now();
@@ -187,6 +189,7 @@ impl Disk {
     ///
     /// # Errors
     /// When the name is taken, or its folder none.
+    #[expect(clippy::disallowed_methods, reason = "modification times do not affect a run")]
     pub fn make(&mut self, folder: u64, name: &OsStr, mode: u32, kind: Kind) -> Result<u64, Errno> {
         if self.folder(folder)?.now.contains_key(name) {
             return Err(Errno::EEXIST);
