@@ -80,7 +80,7 @@ fn builtin_kinds() -> Vec<BuiltinKind> {
 
 /// Returns the path relative to `src` and the non-test code of each source file.
 fn sources() -> Vec<(PathBuf, String)> {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let root = Path::new("src").to_owned();
     let (mut sources, mut pending) = (Vec::new(), vec![root.clone()]);
     while let Some(path) = pending.pop() {
         if path.is_dir() {

@@ -171,7 +171,7 @@ fn help(option: &Arg) -> String {
 /// Compares `docs/configuration.md` with the options. With `CORACLE_WRITE_DOCS` set, rewrites its table instead.
 #[test]
 fn documentation_matches_options() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/configuration.md");
+    let path = PathBuf::from("../../docs/configuration.md");
     let text = fs::read_to_string(&path).expect("the documentation");
     let (begin, end) = ("<!-- options -->\n", "<!-- end of options -->");
     let (before, rest) = text.split_once(begin).expect("start marker");

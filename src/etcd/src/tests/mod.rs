@@ -33,7 +33,7 @@ const RESERVED: &str = "/registry/";
 
 /// Returns the path of an etcd binary that `scripts/setup.sh test` downloads.
 fn tool(name: &str) -> PathBuf {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../.tools/bin").join(name);
+    let path = std::path::absolute("../../.tools/bin").expect("a working directory").join(name);
     assert!(path.exists(), "{} is missing: run scripts/setup.sh test", path.display());
     path
 }

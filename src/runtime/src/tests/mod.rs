@@ -281,7 +281,7 @@ impl Drop for Node {
 
 /// Returns the path of a guest in `wasm-examples/target/guests`.
 fn guest_file(name: &str) -> PathBuf {
-    let guests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../wasm-examples/target/guests");
+    let guests = std::path::absolute("../../wasm-examples/target/guests").expect("a working directory");
     let file = guests.join(format!("{name}.wasm"));
     assert!(file.exists(), "{} is missing: run scripts/guests.sh", file.display());
     file
