@@ -26,6 +26,7 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
             Ok::<Duration, kube::Error>(before.elapsed())
         }
     };
+
     let started = Instant::now();
     let times: Vec<Duration> = stream::iter(0..OBJECTS).map(create).buffer_unordered(CONCURRENCY).try_collect().await?;
     report.record("API creates", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
@@ -34,6 +35,7 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
         let api = api.clone();
         async move { api.get(&name(number)).await.map(|_| ()) }
     };
+
     let started = Instant::now();
     stream::iter(0..OBJECTS).map(get).buffer_unordered(CONCURRENCY).try_collect::<Vec<()>>().await?;
     report.record("API gets", "1/s", OBJECTS as f64 / started.elapsed().as_secs_f64());
@@ -41,6 +43,7 @@ pub async fn measure(_arguments: &Arguments, cluster: &Cluster, report: &mut Rep
     for _ in 0..LISTS {
         api.list(&ListParams::default()).await?;
     }
+
     report.record(format!("API lists of {OBJECTS} objects"), "1/s", LISTS as f64 / started.elapsed().as_secs_f64());
     let single: Vec<Duration> = stream::iter(OBJECTS..OBJECTS + 200).then(create).try_collect().await?;
     report.times("an API create, one at a time", &single);

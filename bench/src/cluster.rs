@@ -74,6 +74,7 @@ impl Cluster {
             .ok_or_else(|| BenchError::Other("failed to find a node with an InternalIP".to_owned()))?;
         let cluster = Self { client, node };
         cluster.clean_up().await?;
+
         let namespace = from_json(json!({"metadata": {"name": NAMESPACE}}))?;
         Api::<Namespace>::all(cluster.client.clone()).create(&PostParams::default(), &namespace).await?;
         cluster.wait_for_service_account().await?;
@@ -111,6 +112,7 @@ impl Cluster {
         if namespaces.get_opt(NAMESPACE).await?.is_none() {
             return Ok(());
         }
+
         let deleted =
             kube::runtime::wait::await_condition(namespaces.clone(), NAMESPACE, |namespace: Option<&Namespace>| {
                 namespace.is_none()
@@ -175,6 +177,7 @@ impl Cluster {
                     }
                 }
             }
+
             Err(BenchError::Other(format!("the watch ended with {} of {count} pods Ready", ready.len())))
         };
         with_deadline(&format!("{count} Ready pods"), all_ready).await

@@ -28,7 +28,9 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
             load::until_ok(address, "/").await?;
             times.push(started.elapsed());
         }
+
         report.times(title, &times);
     }
+
     Ok(())
 }

@@ -40,6 +40,7 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
         let failover = servers.kill_leader(round, &mut acknowledged);
         times.push(with_deadline("the next write", failover).await?);
     }
+
     let list = configmaps(servers.client(0).await?).list(&ListParams::default()).await?;
     let stored: BTreeSet<String> = list.items.into_iter().filter_map(|map| map.metadata.name).collect();
     let missing = acknowledged.iter().filter(|name| !stored.contains(*name)).count();
@@ -61,6 +62,7 @@ impl<'a> Servers<'a> {
         let mut servers = Self { arguments, dir, addresses, processes: Vec::new() };
         let first = servers.start(0, None).await?;
         servers.processes.push(Some(first));
+
         let token = servers.dir.path().join("token");
         let mut create_token = Command::new(&arguments.coracle);
         create_token.args(["token", "create", "--role", "server", "--data-dir"]).arg(servers.data_dir(0));
@@ -70,6 +72,7 @@ impl<'a> Servers<'a> {
             let process = servers.start(server, Some(&token)).await?;
             servers.processes.push(Some(process));
         }
+
         servers.wait_for_voters(0).await?;
         Ok(servers)
     }
@@ -88,6 +91,7 @@ impl<'a> Servers<'a> {
             &self.addresses[server],
             "--data-dir",
         ]);
+
         command.arg(self.data_dir(server));
         if let Some(token) = token {
             command.args(["--join", &format!("https://{}", self.addresses[0])]).arg("--token-file").arg(token);
@@ -141,9 +145,11 @@ impl<'a> Servers<'a> {
         for number in 0..WRITES {
             acknowledged.extend(write(number).await);
         }
+
         if let Some(mut process) = self.processes[leader].take() {
             process.kill().await.map_err(BenchError::file("coracle"))?;
         }
+
         let killed_at = Instant::now();
         let mut number = WRITES;
         let elapsed = loop {
@@ -153,6 +159,7 @@ impl<'a> Servers<'a> {
             }
             number += 1;
         };
+
         self.processes[leader] = Some(self.start(leader, None).await?);
         self.wait_for_voters(leader).await?;
         Ok(elapsed)

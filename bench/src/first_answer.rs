@@ -18,6 +18,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
             times.push(started.elapsed());
         }
     }
+
     report.times("apply to first 200 through the Service", &times);
     Ok(())
 }

@@ -20,6 +20,7 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
             arguments.process
         )));
     }
+
     let started = Instant::now();
     tokio::time::sleep(WINDOW).await;
     let after = usage(&arguments.process);

@@ -73,6 +73,7 @@ pub async fn run(address: SocketAddr, connections: usize, duration: Duration) ->
             Ok(times)
         })
     });
+
     let mut times = Vec::new();
     for client in futures::future::join_all(clients).await {
         let client = client.map_err(|error| BenchError::Other(error.to_string()))?;

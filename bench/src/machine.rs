@@ -12,6 +12,7 @@ pub fn describe() -> Value {
         let line = text.lines().find(|line| line.starts_with(name))?;
         Some(line.split_once(':')?.1.trim().to_owned())
     };
+
     json!({
         "processor": field(&read("/proc/cpuinfo"), "model name"),
         "cores": std::thread::available_parallelism().map(usize::from).ok(),

@@ -158,6 +158,7 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
             Benchmark::StoreServer => return store::serve(&arguments.store_dir).await,
             _ => {}
         }
+
         let cluster = Cluster::connect(arguments).await?;
         match measure {
             Benchmark::FirstAnswer => first_answer::measure(arguments, &cluster, &mut report).await?,
@@ -172,8 +173,10 @@ async fn run(arguments: &Arguments) -> Result<(), BenchError> {
             | Benchmark::Containers
             | Benchmark::StoreServer => {}
         }
+
         cluster.clean_up().await?;
     }
+
     report.print();
     report.save(&arguments.results)
 }

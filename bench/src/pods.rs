@@ -16,6 +16,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     let after = usage(&arguments.process);
     let count = arguments.pods as f64;
     report.record(format!("{} pods to Ready", arguments.pods), "s", elapsed.as_secs_f64());
+
     report.record(
         "memory a pod, all processes (PSS)",
         "kB",

@@ -32,6 +32,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
     cluster.deploy("load", &arguments.image, arguments.port, 1).await?;
     let service = cluster.expose("load", arguments.port).await?;
     load::until_ok(service, "/").await?;
+
     let wasmtime = free_address()?;
     let baseline = Command::new(&arguments.wasmtime)
         .args(["serve", "-Scli", "--addr", &wasmtime.to_string()])
@@ -41,6 +42,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
         .spawn();
     let _baseline = Baseline(baseline.map_err(BenchError::file(&arguments.wasmtime))?);
     load::until_ok(wasmtime, "/").await?;
+
     let (mut service_rates, mut wasmtime_rates, mut times) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..ROUNDS {
         let run = load::run(service, CONNECTIONS, DURATION).await?;
@@ -48,6 +50,7 @@ pub async fn measure(arguments: &Arguments, cluster: &Cluster, report: &mut Repo
         times.extend(run.times);
         wasmtime_rates.push(load::run(wasmtime, CONNECTIONS, DURATION).await?.per_second);
     }
+
     service_rates.sort_by(f64::total_cmp);
     wasmtime_rates.sort_by(f64::total_cmp);
     report.record("requests through a Service", "1/s", service_rates[ROUNDS / 2]);

@@ -41,6 +41,7 @@ async fn start_once(arguments: &Arguments) -> Result<std::time::Duration, BenchE
         .args(["--listen", &free_address()?.to_string()])
         .args(["--kubelet-listen", &free_address()?.to_string()])
         .args(["--cluster-cidr", "127.120.0.0/16", "--service-cidr", "127.121.0.0/16"]);
+
     let started = Instant::now();
     let mut child = spawn_server(command, &arguments.coracle).await?;
     let path = dir.path().join("admin.kubeconfig");
@@ -56,6 +57,7 @@ async fn start_once(arguments: &Arguments) -> Result<std::time::Duration, BenchE
             return Ok(elapsed);
         }
     }
+
     Err(BenchError::Other("the Node watch ended unexpectedly".to_owned()))
 }
 

@@ -66,6 +66,7 @@ impl<T: Clone + Send + 'static> Worker<T> {
                 }
                 std::mem::take(&mut state.waiting)
             };
+
             let result = query().await;
             for waiter in waiting {
                 // The caller may have been cancelled.
@@ -116,10 +117,12 @@ mod tests {
         while queries.load(Ordering::SeqCst) == 0 {
             tokio::task::yield_now().await;
         }
+
         let later: Vec<_> = (0..10).map(|_| tokio::spawn(call())).collect();
         tokio::task::yield_now().await;
         gate.add_permits(2);
         assert_eq!(first.await.unwrap(), Some(1));
+
         for result in join_all(later).await {
             assert_eq!(result.unwrap(), Some(2));
         }

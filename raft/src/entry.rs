@@ -53,6 +53,7 @@ pub(crate) fn encode_into(entry: &Entry, bytes: &mut Vec<u8>) {
     bytes.put_u64(entry.log_id.leader_id.term);
     bytes.put_u64(entry.log_id.leader_id.node_id);
     bytes.put_u8(kind);
+
     match &entry.payload {
         EntryPayload::Blank => {}
         EntryPayload::Normal(command) => command.encode_into(bytes),
@@ -74,6 +75,7 @@ pub(crate) fn size(entry: &Entry) -> usize {
         })
         .sum()
     }
+
     match &entry.payload {
         EntryPayload::Normal(Command::Txn(txn)) => HEADER + txn_size(txn),
         _ => HEADER,
@@ -88,6 +90,7 @@ pub(crate) fn decode(index: u64, mut bytes: &[u8]) -> Result<Entry, EntryError> 
         VERSION => {}
         found => return Err(EntryError::Version(found)),
     }
+
     let leader_id = LeaderId { term: bytes.get_u64(), node_id: bytes.get_u64() };
     let payload = match bytes.get_u8() {
         BLANK => EntryPayload::Blank,
@@ -117,6 +120,7 @@ mod tests {
         // The first release stored a server in this form.
         let legacy = crate::Server { level: 0, ..crate::Server::default() };
         assert_eq!(serde_json::from_str::<crate::Server>(r#"{"addr":""}"#).unwrap(), legacy);
+
         for payload in [
             EntryPayload::Blank,
             EntryPayload::Normal(Command::Compact { revision: 7 }),

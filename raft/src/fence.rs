@@ -28,6 +28,7 @@ impl FencedStore {
         self.store.local.service.check()?;
         self.store.keyspace.check_alarms(&command)?;
         self.store.check_feature_level(&command)?;
+
         let leader = LeaderId { term: self.term, node_id: self.store.id() };
         match self.store.propose_local(command, Some(leader)).await {
             Ok(Outcome::Rejected(rejection)) => Err(rejection.into()),

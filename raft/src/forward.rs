@@ -53,6 +53,7 @@ impl RaftStore {
         self.local.service.check()?;
         self.keyspace.check_alarms(&command)?;
         self.check_feature_level(&command)?;
+
         let outcome = if self.is_sole_voter() {
             // With a single voter there is nowhere to forward to.
             self.propose_local(command, None).await.map_err(|error| match error {
@@ -99,6 +100,7 @@ impl RaftStore {
         let (_awaiting, awaited) = oneshot::channel();
         let proposed = self.proposals.send((Proposal { command, leader, responder }, awaited)).await;
         proposed.map_err(|_| ProposeError::Failed(self.failure.get().unwrap_or_else(shutting_down)))?;
+
         let done = if self.is_sole_voter() {
             done.await
         } else {
@@ -108,6 +110,7 @@ impl RaftStore {
             };
             timeout(PROPOSAL_TIMEOUT, done).await.map_err(timed_out)?
         };
+
         match done {
             Ok(Ok(response)) => Ok(response.data),
             Ok(Err(ClientWriteError::ForwardToLeader(to))) => Err(ProposeError::NotLeader(to.leader_id)),
@@ -172,6 +175,7 @@ impl RaftStore {
         if crate::simulation::flawed(crate::simulation::Flaw::UncheckedRead) && self.is_leader() {
             return Ok(self.progress().committed);
         }
+
         match self.raft.get_read_linearizer(LinearizerOption::from(ReadPolicy::ReadIndex)).await {
             Ok(read) => Ok(read.read_log_id().index()),
             Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(to))) => {
@@ -251,6 +255,7 @@ impl RaftStore {
                     }
                 },
             };
+
             let failed = || self.failure.get();
             match done {
                 Ok(done) => return Ok(done),
@@ -261,6 +266,7 @@ impl RaftStore {
                 // Ignore a circular redirect: those two members do not know the leader yet.
                 Err(Response::NotLeader(other)) => hint = other.filter(|_| other != to && other != previous),
             }
+
             previous = to;
             if let Some(error) = failed() {
                 return Err(error);
@@ -268,6 +274,7 @@ impl RaftStore {
             if Instant::now() >= deadline {
                 return Err(StoreError::Unavailable(last_error));
             }
+
             if hint.is_none() {
                 tokio::select! {
                     changed = leader.changed() => if changed.is_err() {
@@ -306,6 +313,7 @@ impl RaftStore {
                 sleep(LEADER_WAIT).await;
             }
         };
+
         let timed_out = |_| CallError::Broken(format!("timed out after {} s", request.timeout.as_secs()));
         tokio::select! {
             response = timeout_at(deadline, connection.call(request.kind, (request.body)())) => response.map_err(timed_out)?,

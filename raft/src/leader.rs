@@ -73,6 +73,7 @@ pub(crate) async fn publish(
             let all = members(membership, server.current_leader);
             (leader_id.filter(|leader_id| leader_id.node_id == id), membership.voter_ids().eq([id]), leader, all)
         };
+
         // Learners are monitored too.
         let monitors_peers = leader_id.is_some() && (!alone || all.len() > 1);
         let quorum_lapsed = leader_id.is_some() && !alone && has_quorum_lapsed(&data);
@@ -80,6 +81,7 @@ pub(crate) async fn publish(
         if leader_id.is_some() && !quorum_lapsed {
             last_contact = Instant::now();
         }
+
         last_contact = last_contact.max(*leader_contact.borrow_and_update());
         let quorum_lost = !alone && last_contact.elapsed() >= CONTACT_TIMEOUT;
         if leader_id.is_some() {
@@ -87,11 +89,13 @@ pub(crate) async fn publish(
         }
         outage_log.observe_members(if leader_id.is_some() { &all } else { &[] });
         outage_log.observe_quorum(quorum_lost);
+
         // Publish the members first, so that the new leader's components do not send clients to the failed one.
         set(&to.members, all);
         set(&to.own, ready.map(|leader_id| leader_id.term));
         set(&to.leader, leader.filter(|_| !quorum_lapsed));
         set(&to.quorum_lost, quorum_lost);
+
         let awaits_apply = leader_id.is_some() && ready.is_none() && !quorum_lapsed;
         tokio::select! {
             changed = server.changed() => if changed.is_err() { break },
@@ -101,6 +105,7 @@ pub(crate) async fn publish(
             changed = leader_contact.changed(), if quorum_lost => if changed.is_err() { break },
         }
     }
+
     set(&to.own, None);
     set(&to.leader, None);
 }

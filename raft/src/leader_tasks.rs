@@ -88,10 +88,12 @@ impl LeaseTimers {
         if self.revoking.contains(&id) {
             return Err(Response::Unavailable(format!("lease {id} has expired and is being revoked")));
         }
+
         // A lease that was just granted may not have a timer yet.
         if op == LeaseOp::KeepAlive || !self.keys.contains_key(&id) {
             self.start(lease);
         }
+
         // `DelayQueue` rounds up to whole milliseconds.
         Ok(self.remaining(id).map(|remaining| remaining.min(Duration::from_secs(lease.ttl_seconds))))
     }
@@ -133,11 +135,13 @@ pub(crate) async fn run(
     let mut compaction_timer = interval_at(Instant::now() + limits.history, limits.history);
     compaction_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut compactable_revision, mut size) = (0, keyspace.size_changes());
+
     // An interval rather than a sleep: steady lease traffic would keep resetting a sleep.
     let mut membership_timer = interval(MEMBERSHIP_CHECK_INTERVAL);
     membership_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut server = raft.server_metrics();
     let mut timers = LeaseTimers::default();
+
     // This member's leader ID while it is the leader. Each leadership has a different one.
     let mut leader_id: Option<LeaderId> = None;
     loop {
@@ -153,6 +157,7 @@ pub(crate) async fn run(
             let needs_election = leader_id.is_none() && membership.voter_ids().any(|voter| voter == store.id());
             raft.runtime_config().tick(needs_election || membership.nodes().count() > 1);
         }
+
         if leader_id != previous_leader_id {
             timers.clear();
             match leader_id.map_or(Ok(Vec::new()), |_| keyspace.leases()) {
@@ -160,6 +165,7 @@ pub(crate) async fn run(
                 Err(error) => tracing::error!(%error, "failed to read leases; existing leases will not expire"),
             }
         }
+
         let mut checks = 0;
         loop {
             tokio::select! {

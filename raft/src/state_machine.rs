@@ -167,15 +167,18 @@ impl AppliedState {
         // Record a failure before the responders are dropped, because the proposers then look it up.
         let batch_result = self.write_entries(keyspace, entries).map_err(|error| failure.record(error))?;
         published.digests.add(&batch_result.digests);
+
         // Publish a removal before its proposer gets the response.
         if batch_result.membership_changed {
             published.publish(&self);
         }
+
         for (responder, outcome) in responders.into_iter().zip(batch_result.outcomes) {
             if let Some(responder) = responder {
                 responder.send(outcome);
             }
         }
+
         for change in batch_result.changes {
             // The receiver is gone while the store shuts down.
             let _ = leases.send(change);
@@ -190,6 +193,7 @@ impl AppliedState {
         let mut batch_result = BatchResult::default();
         #[cfg(test)]
         let applied_entries = entries.clone();
+
         for entry in entries {
             let outcome = match entry.payload {
                 EntryPayload::Blank => Outcome::Done { revision: session.revision() },
@@ -208,10 +212,12 @@ impl AppliedState {
                     Outcome::Done { revision: session.revision() }
                 }
             };
+
             self.last = Some(entry.log_id);
             batch_result.digests.push((entry.log_id.index, session.digest()));
             batch_result.outcomes.push(outcome);
         }
+
         records::put(database, session.batch(), APPLIED, &self.last);
         session.commit()?;
         #[cfg(test)]
@@ -262,9 +268,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 bytes += entry::size(&entry);
                 batch.push((entry, responder));
             }
+
             if batch.is_empty() {
                 return Ok(());
             }
+
             self.bytes_since_snapshot += bytes as u64;
             let (keyspace, leases, applied) = (self.keyspace.clone(), self.leases.clone(), self.applied.clone());
             let (published, failure) = (self.published.clone(), self.failure.clone());
@@ -298,6 +306,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             .await?;
         self.published.publish(&self.applied);
         self.published.digests.reset(self.applied.index(), self.keyspace.digest());
+
         // The cached snapshot shows the replaced keyspace, which may have been corrupt.
         self.published.snapshot_cache.clear();
         if self.published.service.out_of_service().is_some() {
@@ -333,11 +342,13 @@ fn install(keyspace: &Keyspace, meta: &SnapshotMeta, data: SnapshotData) -> Resu
         if &header.raft != meta {
             return Err(corrupt_snapshot(&format!("snapshot was taken at {}, expected {meta}", header.raft)));
         }
+
         removed = header.removed;
         records::put(database, batch, APPLIED, &meta.last_log_id);
         records::put(database, batch, INSTALLED, &meta.last_log_id);
         records::put(database, batch, MEMBERSHIP, &meta.last_membership);
         records::put(database, batch, REMOVED, &removed);
+
         // The snapshot comes from a member that is in service, so this replica is no longer corrupt.
         batch.delete_cf(database.family(RAFT), CORRUPT_REASON);
         Ok(())
@@ -346,6 +357,7 @@ fn install(keyspace: &Keyspace, meta: &SnapshotMeta, data: SnapshotData) -> Resu
     if restored.is_ok() {
         crate::simulation::installed(database.path(), meta.last_log_id);
     }
+
     match restored {
         Ok(()) => Ok(AppliedState { last: meta.last_log_id, membership: meta.last_membership.clone(), removed }),
         Err(SnapshotError::Store(error)) => Err(error),

@@ -157,6 +157,7 @@ impl RaftStore {
                     tracing::error!("still out of service: {reason}");
                     published.service.leave(&reason);
                 }
+
                 network::clear_incoming_dir(&incoming)
                     .map_err(|error| StoreError::Io(format!("{}: {error}", incoming.display())))?;
                 let keyspace = Keyspace::open(database.clone())?;
@@ -172,6 +173,7 @@ impl RaftStore {
             .await
             .map_err(|error| StoreError::Unavailable(format!("store open task failed: {error}")))??;
         published.snapshot_cache.set_max_lag(limits.retained_entries / 2);
+
         let local = Arc::new(LocalNode {
             identity,
             connect: options.connect,
@@ -220,6 +222,7 @@ impl RaftStore {
         let (server, data) = (store.raft.server_metrics(), store.raft.data_metrics());
         let leader_contact = store.local.leader_contact.subscribe();
         store.raft.runtime_config().elect(store.local.service.out_of_service().is_none());
+
         let publisher = leader::publish(options.id, server, data, leader_contact, store.leadership.clone());
         let (closing, store_failure) = (store.local.closing.clone(), store.failure.clone());
         store.tasks.spawn("raft-leader", async move {
@@ -229,10 +232,12 @@ impl RaftStore {
                 drop(store_failure.record(StoreError::Unavailable("Raft stopped unexpectedly".to_owned())));
             }
         });
+
         if let Err(error) = store.start(options.bootstrap.then_some(&options.server), limits).await {
             store.close().await;
             return Err(error);
         }
+
         store.tasks.spawn("raft-proposals", proposals::run(store.raft.clone(), proposal_queue));
         store.tasks.spawn("raft-duties", leader_tasks::run(store.clone(), lease_changes, lease_queue, limits));
         store.tasks.spawn("raft-reclaim", reclaim(store.clone()));
@@ -247,12 +252,14 @@ impl RaftStore {
     async fn start(&self, first: Option<&Server>, limits: Limits) -> Result<(), StoreError> {
         let stopped = |error: &dyn std::error::Error| self.failure.or(error);
         let initialized = self.raft.is_initialized().await.map_err(|error| stopped(&error))?;
+
         // Raft has now started and published its initial metrics.
         self.local.metrics.send_replace(Some((self.raft.server_metrics(), self.raft.data_metrics())));
         if let Some(first) = first.filter(|_| !initialized) {
             let members = BTreeMap::from([(self.id(), first.clone())]);
             self.raft.initialize(members).await.map_err(|error| stopped(&error))?;
         }
+
         let id = self.id();
         let alone = self.raft.with_raft_state(move |state| {
             let voters: Vec<u64> = state.membership_state.effective().voter_ids().collect();
@@ -265,6 +272,7 @@ impl RaftStore {
         if !is_leader {
             self.raft.trigger().elect(false).await.map_err(|error| stopped(&error))?;
         }
+
         let recovered = self.raft.wait_for_recovery(None).await.map_err(|error| stopped(&error))?;
         // openraft counts entries towards a snapshot from process start, so a frequently restarted server must purge
         // here.
@@ -340,6 +348,7 @@ impl RaftStore {
         if timeout(PEER_DRAIN_TIMEOUT, self.local.peer_requests.wait()).await.is_err() {
             tracing::warn!("shutting down with peer requests still in progress");
         }
+
         self.local.closing.cancel();
         self.local.inbound_connections.close();
         self.local.inbound_connections.wait().await;
@@ -348,6 +357,7 @@ impl RaftStore {
         if let Err(error) = self.raft.shutdown().await {
             tracing::error!(%error, "Raft panicked");
         }
+
         self.open.close();
         self.open.wait().await;
     }
@@ -418,6 +428,7 @@ fn check_identity(database: &Database, own: &Identity) -> Result<(), StoreError>
             (membership.is_some() || vote.is_some()).then(|| Identity { id: FIRST_SERVER, ..own.clone() })
         }
     };
+
     match found {
         Some(found) if found != *own => {
             let path = database.path().display();
@@ -482,6 +493,7 @@ async fn reclaim(store: RaftStore) {
                 }
             }
         }
+
         if compactions.changed().await.is_err() {
             return;
         }

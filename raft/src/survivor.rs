@@ -46,6 +46,7 @@ impl Survivor {
         if let Some(reason) = records::read::<String>(&database, CORRUPT_REASON)? {
             return Err(invalid(&format!("is out of service; recover from another server: {reason}")));
         }
+
         let identity: Option<Identity> = records::read(&database, IDENTITY)?;
         let applied: Option<LogId> = records::read(&database, APPLIED)?;
         let purged: Option<LogId> = records::read(&database, PURGED)?;
@@ -59,6 +60,7 @@ impl Survivor {
                 members = StoredMembership::new(end, membership);
             }
         })?;
+
         let (Some(Identity { id, .. }), Some(last)) = (identity, end.max(applied)) else {
             return Err(invalid("is empty"));
         };
@@ -89,11 +91,13 @@ impl Survivor {
             log_id: LogId { leader_id, index: self.last.index + 1 },
             payload: EntryPayload::Membership(membership),
         };
+
         let (mut batch, family) = (WriteBatch::default(), self.database.family(LOG));
         if self.log_is_behind {
             batch.delete_range_cf(family, log::key(0), log::key(u64::MAX));
             records::put(&self.database, &mut batch, PURGED, &self.last);
         }
+
         batch.put_cf(family, log::key(membership_entry.log_id.index), entry::encode(&membership_entry));
         records::put(&self.database, &mut batch, VOTE, &Vote::new(term, self.id));
         self.database.write_synced(batch)

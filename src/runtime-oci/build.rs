@@ -12,6 +12,7 @@ fn main() {
     let output = Command::new(compiler).arg(format!("-print-file-name={ARCHIVE}")).output();
     let path =
         output.ok().and_then(|output| String::from_utf8(output.stdout).ok()).map(|path| PathBuf::from(path.trim()));
+
     // The compiler echoes the bare name if it cannot find the file.
     let Some(archive) = path.filter(|path| path.is_absolute() && path.exists()) else { return };
     let dir = PathBuf::from(env::var_os("OUT_DIR").expect("cargo sets OUT_DIR"));

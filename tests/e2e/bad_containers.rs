@@ -68,6 +68,7 @@ fn raw_layer(headers: &[(EntryType, &str, &str)]) -> Vec<u8> {
         header.set_cksum();
         archive.append(&header, std::io::empty()).expect("append tar entry");
     }
+
     archive.into_inner().expect("finish archive")
 }
 
@@ -114,6 +115,7 @@ fn invalid_images_are_reported_and_leak_nothing() {
         change(&mut image);
         image
     };
+
     let cases = [
         ("corrupt", with(good(), |image| image.blob[1535] ^= 1), "expected sha256:"),
         ("truncated", with(good(), |image| image.blob.truncate(700)), "Invalid digest"),
@@ -130,6 +132,7 @@ fn invalid_images_are_reported_and_leak_nothing() {
     for (name, image, _) in cases {
         image.put(&registry, name);
     }
+
     let images = || {
         let mut files = cluster.host_resources().expect("runtime has started").files();
         files.retain(|path| path.starts_with(cluster.data().join("agent/runtime/images")));
@@ -140,6 +143,7 @@ fn invalid_images_are_reported_and_leak_nothing() {
     wait_for_failures(&cluster, &expected);
     let reason = cluster.field("pod/lying", ".status.containerStatuses[0].state.waiting.reason");
     assert!(["ErrImagePull", "ImagePullBackOff"].contains(&reason.as_str()), "{reason}");
+
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
     linux::wait_for_cleanup(&cluster);
     assert_eq!(images(), before);
@@ -154,6 +158,7 @@ fn containers_that_cannot_start_report_the_cause() {
     let busybox: Value = serde_json::from_slice(&registry.get(&path("manifests", &json!("v1")))).expect("valid JSON");
     let config = registry.get(&path("blobs", &busybox["config"]["digest"]));
     let config: Value = serde_json::from_slice(&config).expect("valid JSON");
+
     // Pod name, image config and expected error.
     let cases = [
         (
@@ -168,6 +173,7 @@ fn containers_that_cannot_start_report_the_cause() {
         ("nothing", json!({}), "no command specified"),
         ("stranger", json!({"Cmd": ["true"], "User": "stranger"}), "unable to find user stranger: no matching entries"),
     ];
+
     for (name, overrides, _) in &cases {
         let mut config = config.clone();
         config["config"] = overrides.clone();
@@ -177,8 +183,10 @@ fn containers_that_cannot_start_report_the_cause() {
         }
         put(&registry, name, &config, &busybox["layers"]);
     }
+
     let names = cases.iter().map(|(name, _, _)| *name).collect::<Vec<_>>();
     cluster.apply(&pods(&registry, &names));
+
     // An image that runs as root violates `runAsNonRoot`.
     let mut root_pod: Value = serde_json::from_str(&pods(&registry, &["busybox"])).expect("valid JSON");
     root_pod["items"][0]["spec"]["securityContext"] = json!({"runAsNonRoot": true});
@@ -200,6 +208,7 @@ fn image_pull_succeeds_after_disk_space_is_freed() {
     let dir = cluster.data().join("agent/runtime/images");
     let mount_point = dir.to_str().expect("valid string");
     let run = |args: &[&str]| assert!(Command::new(args[0]).args(&args[1..]).status().expect("run command").success());
+
     // The restarted runtime gets an image store too small for busybox.
     run(&["mount", "-t", "tmpfs", "-o", "size=512k", "none", mount_point]);
     run(&["kill", "-9", &cluster.runtime_pid().to_string()]);
@@ -208,6 +217,7 @@ fn image_pull_succeeds_after_disk_space_is_freed() {
     let left = std::fs::read_dir(dir.join("tmp")).expect("create directory").count();
     assert_eq!(left, 0, "partial downloads must be removed");
     run(&["mount", "-o", "remount,size=64m", mount_point]);
+
     // Re-create the Pod to skip the image pull backoff.
     cluster.kubectl(&["delete", "pod", "busybox", "--timeout=60s"]);
     cluster.apply(&pods(&registry, &["busybox"]));

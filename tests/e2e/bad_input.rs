@@ -61,6 +61,7 @@ fn invalid_options_are_rejected_before_any_data_is_written() {
         assert!(first.contains(args[1]) && first.contains(expected), "{args:?}: {error}");
         assert!(!data.exists());
     }
+
     let mut command = coracle();
     command.env("CORACLE_LISTEN", "6443").arg("server").arg("--data-dir").arg(&data);
     let error = stderr(&command.output().expect("run command"));
@@ -72,6 +73,7 @@ fn startup_errors_are_one_actionable_line() {
     let dir = tempfile::tempdir().expect("create directory");
     let (data, file) = (dir.path().join("data"), dir.path().join("file"));
     fs::write(&file, "").expect("write data");
+
     let (data, below_file) = (data.to_str().expect("valid string"), file.join("data"));
     let below_file = below_file.to_str().expect("valid string");
     for (args, expected) in [

@@ -122,6 +122,7 @@ impl Cluster {
         let mut cluster = Self::new(true);
         cluster.arguments = arguments.iter().map(|word| (*word).to_owned()).collect();
         cluster.start();
+
         let credentials = cluster.data().join("credentials");
         let output = coracle()
             .args(["node", "credentials", "node", "--data-dir"])
@@ -131,6 +132,7 @@ impl Cluster {
             .output()
             .expect("run command");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
         cluster.start_agent();
         cluster.wait_until_ready();
         cluster
@@ -173,11 +175,13 @@ impl Cluster {
             .args(["--log", "info", "--data-dir"])
             .arg(self.data())
             .args(["--listen", &format!("127.0.0.1:{}", self.port)]);
+
         for (flag, first) in [("--cluster-cidr", 64), ("--service-cidr", 96)] {
             if !self.arguments.iter().any(|word| word == flag) {
                 command.args([flag, &format!("127.{}.0.0/16", first + self.slot.number)]);
             }
         }
+
         if !self.split {
             command
                 .args(["--node-name", "node"])
@@ -405,9 +409,11 @@ impl Drop for Cluster {
             let _ = process.kill();
             let _ = process.wait();
         }
+
         if let Ok(pid) = fs::read_to_string(pid_file) {
             let _ = Command::new("kill").args(["-9", pid.trim()]).output();
         }
+
         // Linux containers outlive the runtime.
         if let Some(host_resources) = self.host_resources() {
             host_resources.clear();
@@ -434,6 +440,7 @@ pub fn start_and_wait(mut command: Command, log: &Path, line: &'static str) -> C
             let _ = sender.send(text);
         }
     });
+
     let started = Instant::now();
     let mut seen = Vec::new();
     while let Ok(text) = receiver.recv_timeout(TIMEOUT.saturating_sub(started.elapsed())) {
@@ -443,6 +450,7 @@ pub fn start_and_wait(mut command: Command, log: &Path, line: &'static str) -> C
             return child;
         }
     }
+
     // The process may already have exited. Its log is more useful than its exit status.
     let _ = child.kill();
     let _ = child.wait();

@@ -21,6 +21,7 @@ fn precedence_is_flag_then_environment_then_file_then_default() {
     let text =
         "listen: 127.0.0.1:1\nserver-name: of-the-file\ncluster-domain: file.local\nagent:\n  join: [https://a:1]\n";
     fs::write(&file, text).expect("write data");
+
     let show = |subcommand: &str, arguments: &[&str]| {
         let mut command = coracle();
         command.env("CORACLE_CONFIG", &file).env("CORACLE_LISTEN", "127.0.0.1:2");
@@ -36,11 +37,13 @@ fn precedence_is_flag_then_environment_then_file_then_default() {
         let one = all.iter().find(|option| option["name"] == name).unwrap_or_else(|| panic!("no {name} in {shown}"));
         (one["value"].clone(), one["source"].as_str().expect("valid string").to_owned())
     };
+
     let location = |line: u8| format!("{}:{line}", file.display());
     assert_eq!(option(&shown, "listen"), ("127.0.0.1:3".into(), "flag".to_owned()));
     assert_eq!(option(&shown, "server-name"), ("of-the-environment".into(), "env CORACLE_SERVER_NAME".to_owned()));
     assert_eq!(option(&shown, "cluster-domain"), ("file.local".into(), location(3)));
     assert_eq!(option(&shown, "service-cidr"), ("127.96.0.0/16".into(), "default".to_owned()));
+
     let shown = show("agent", &[]);
     assert_eq!(option(&shown, "join"), (vec!["https://a:1"].into(), location(5)));
     assert_eq!(shown["file"], file.to_str().expect("valid string"));
@@ -55,6 +58,7 @@ fn server_uses_config_file_and_rejects_an_invalid_one() {
         command.args(["server", "--config"]).arg(&file);
         command
     };
+
     let valid = format!("data-dir: {}\nlisten: 127.0.0.1:{port}\n", data.display());
     for (invalid, parts) in [
         ("lisen: 127.0.0.1:1", &["config.yaml:3", "\"lisen\"", "did you mean \"listen\"?"][..]),
@@ -70,10 +74,12 @@ fn server_uses_config_file_and_rejects_an_invalid_one() {
         }
         assert!(!data.exists(), "the data directory must not be created");
     }
+
     fs::write(&file, valid).expect("write data");
     let log = dir.path().join("log");
     let mut child = start_and_wait(server(), &log, "Coracle serves at https://127.0.0.1");
     assert!(data.join("admin.kubeconfig").exists());
+
     // The process may already have exited.
     let _ = child.kill();
     let _ = child.wait();

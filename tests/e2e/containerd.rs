@@ -90,6 +90,7 @@ conf_dir = {networks:?}
             host = registry.host(),
             networks = path("net.d"),
         );
+
         let network = json!({
             "cniVersion": "1.0.0", "name": "pods",
             "plugins": [{
@@ -100,9 +101,11 @@ conf_dir = {networks:?}
                 },
             }],
         });
+
         fs::create_dir(path("net.d")).expect("create directory");
         fs::write(path("net.d/pods.conflist"), network.to_string()).expect("access file");
         fs::write(path("config.toml"), config).expect("access file");
+
         let log = fs::File::create(path("log")).expect("access file");
         let process = Command::new("containerd")
             .arg("--config")
@@ -135,10 +138,12 @@ impl Drop for Containerd {
             let last = lines[lines.len().saturating_sub(40)..].join("\n");
             let _ = writeln!(std::io::stderr(), "--- containerd\n{last}");
         }
+
         // Containers would outlive containerd.
         if let Err(message) = cri_client::run("remove_pods.py", &self.socket(), &[]) {
             let _ = writeln!(std::io::stderr(), "failed to remove containerd's Pods: {message}");
         }
+
         // The process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -154,6 +159,7 @@ fn linux_container_tests_pass_on_containerd() {
     let containerd = Containerd::start();
     // Validate the CRI test suite itself against containerd.
     cri_client::run_lifecycle(&containerd.socket(), "linux", &containerd.registry.image(), &[]);
+
     containerd.run_tests(|| {
         linux::deployment_and_job_run_and_leak_nothing();
         linux::container_termination_state_is_reported();
@@ -204,6 +210,7 @@ fn check_pod_lifecycle(wasm: &str) {
          livenessProbe: {{exec: {{command: [test, -e, /shared/index.html]}}, periodSeconds: 1, timeoutSeconds: 30, \
          failureThreshold: 1}}\n"
     ));
+
     cluster.wait_for("condition=Ready", "pod/web");
     let script = "until wget -q -O - http://web/; do sleep 0.1; done";
     cluster.apply(&linux::pod("client", &image, "Never", script, ""));
@@ -215,12 +222,14 @@ fn check_pod_lifecycle(wasm: &str) {
     assert!(before.starts_with("containerd://"), "{before}");
     cluster.kill();
     cluster.start();
+
     // The restarted kubelet serves requests before it has synced its Pods.
     cluster.poll(|| {
         let output = cluster.try_kubectl(&["exec", "web", "--", "true"]);
         if output.status.success() { Ok(()) } else { Err(format!("failed to exec in the Pod: {output:?}")) }
     });
     assert_eq!(id(&cluster), before, "the container must survive the restart");
+
     // Fail the liveness probe to force a restart.
     cluster.kubectl(&["exec", "web", "--", "rm", "/shared/index.html"]);
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/web");
@@ -229,6 +238,7 @@ fn check_pod_lifecycle(wasm: &str) {
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: wasm}}\nspec:\n  containers: [{{name: c, image: '{wasm}'}}]\n"
     ));
     let cause = "the image is a WebAssembly module, which this node's container runtime cannot run";
+
     // containerd keeps the image that it failed to unpack, and tries to run it on the next attempt.
     cluster.wait_for("jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerError", "pod/wasm");
     let message = cluster.field("pod/wasm", ".status.containerStatuses[0].state.waiting.message");

@@ -45,6 +45,7 @@ fn pod_affinity_is_retried_when_other_pods_change() {
         json!({"requiredDuringSchedulingIgnoredDuringExecution": [
             {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": {"app": app}}}]})
     };
+
     create(&cluster, [node("a", 9, "True"), pod("first", json!({}))]);
     cluster.wait_for("condition=PodScheduled", "pod/first");
     create(&cluster, [pod("web", json!({"affinity": {"podAffinity": term("db")}}))]);
@@ -63,6 +64,7 @@ fn pods_scheduled_together_bind_distinct_volumes() {
     let names = ["one", "two", "three", "four"];
     let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": "disks"},
         "provisioner": "kubernetes.io/no-provisioner", "volumeBindingMode": "WaitForFirstConsumer"});
+
     let volume_and_claim = |name: &str| {
         let (size, modes) = (json!({"storage": "1Gi"}), json!(["ReadWriteOnce"]));
         [
@@ -73,6 +75,7 @@ fn pods_scheduled_together_bind_distinct_volumes() {
         ]
     };
     create(&cluster, [class].into_iter().chain(names.into_iter().flat_map(volume_and_claim)));
+
     let user = |name| pod(name, json!({"volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]}));
     create(&cluster, names.map(user));
     cluster.wait_for("condition=PodScheduled=False", "pod/four");
@@ -136,6 +139,7 @@ fn dependents_are_collected_when_crd_is_deleted_but_not_when_unserved() {
         );
         cluster.wait_for("condition=Established", &format!("crd/{plural}.example.test"));
     };
+
     let create_with_dependent = |kind: &str, name: &str| {
         create(&cluster, [json!({"apiVersion": "example.test/v1", "kind": kind, "metadata": {"name": name}})]);
         let uid = cluster.field(&format!("{kind}/{name}"), ".metadata.uid");
@@ -143,6 +147,7 @@ fn dependents_are_collected_when_crd_is_deleted_but_not_when_unserved() {
         let metadata = json!({"name": name, "ownerReferences": [owner]});
         create(&cluster, [json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata})]);
     };
+
     // Proves that the garbage collector has processed this kind and all earlier CRD changes.
     let assert_collected = |kind: &str| {
         create_with_dependent(kind, "goes");
@@ -152,6 +157,7 @@ fn dependents_are_collected_when_crd_is_deleted_but_not_when_unserved() {
     create_crd("things", "Thing");
     create_with_dependent("Thing", "stays");
     assert_collected("Thing");
+
     let unserved = json!([{"op": "replace", "path": "/spec/versions/0/served", "value": false}]).to_string();
     cluster.kubectl(&["patch", "crd/things.example.test", "--type=json", "--patch", &unserved]);
     create_crd("others", "Other");
@@ -171,6 +177,7 @@ fn recreated_node_gets_the_cidr_of_its_remaining_pods() {
     };
     let [_, cidr] = ["a", "b"].map(register_node);
     create(&cluster, [pod("p", json!({"nodeName": "b"}))]);
+
     let address = cidr.replace(".0/18", ".7");
     set_status(&cluster, "pod/p", &json!({"podIP": address, "podIPs": [{"ip": address}]}));
     cluster.kubectl(&["delete", "nodes", "a", "b"]);
@@ -196,6 +203,7 @@ fn pdb_is_recomputed_when_its_pods_are_adopted() {
     let selector = json!({"matchLabels": labels});
     create(&cluster, [node("a", 9, "True"), pod("web", spec.clone())]);
     set_status(&cluster, "pod/web", &json!({"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}));
+
     let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"name": "web"},
         "spec": {"selector": selector, "maxUnavailable": 1}});
     create(&cluster, [budget]);

@@ -47,9 +47,11 @@ fn acknowledged_writes_and_running_pods_survive_sigkill() {
                         return acknowledged;
                     }
                 }
+
                 acknowledged
             })
         };
+
         cluster.wait_for("create", &format!("configmap/w{round}-2"));
         cluster.kill();
         stop.store(true, Ordering::Relaxed);
@@ -69,6 +71,7 @@ fn pods_keep_serving_while_agent_is_killed() {
     cluster.import("hello-http.wasm", "coracle.local/hello-http:v1");
     cluster.apply(&demo());
     cluster.wait_for("condition=Available", "deployment/hello-http");
+
     let ips = cluster.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
     let addresses: Vec<SocketAddr> = ips.split(' ').map(|ip| format!("{ip}:8080").parse().expect("an IP")).collect();
     let runtime = cluster.runtime_pid();
@@ -87,15 +90,18 @@ fn pods_keep_serving_while_agent_is_killed() {
             requests
         })
     };
+
     cluster.kill_agent();
     cluster.start_agent();
     cluster.wait_for("condition=Ready", "node/node");
     stop.store(true, Ordering::Relaxed);
     assert!(client.join().expect("all requests succeed") > 0);
     assert_eq!(cluster.runtime_pid(), runtime, "the runtime must not restart");
+
     let restarts =
         cluster.kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.containerStatuses[0].restartCount}"]);
     assert_eq!(restarts, "0 0");
+
     // The restarted agent has adopted the Pods, so it can terminate and replace them.
     cluster.kubectl(&["delete", "pod", "--all", "--wait=true", "--timeout=60s"]);
     cluster.wait_for("condition=Available", "deployment/hello-http");
@@ -105,11 +111,13 @@ fn pods_keep_serving_while_agent_is_killed() {
 fn container_created_before_agent_crash_still_runs() {
     let mut cluster = Cluster::split();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
+
     // The missing ConfigMap keeps this agent from starting the container.
     cluster.apply(&probe("once", "Never", &["env"], "    envFrom: [{configMapRef: {name: late}}]\n"));
     let waiting = "jsonpath={.status.containerStatuses[0].state.waiting.reason}=CreateContainerConfigError";
     cluster.wait_for(waiting, "pod/once");
     cluster.kill_agent();
+
     let socket = cluster.data().join("agent/runtime/cri.sock");
     cri_client::run("create_container.py", &socket, &["once", "coracle.local/probe:v1"]).expect("create container");
     cluster.kubectl(&["create", "configmap", "late", "--from-literal=WORD=there"]);
@@ -123,6 +131,7 @@ fn container_created_before_agent_crash_still_runs() {
 fn node_deleted_while_agent_is_paused_registers_again_and_owns_its_lease() {
     let mut cluster = Cluster::split();
     cluster.signal_agent("-STOP");
+
     // Restart the server around the deletion, so that it appears neither on the agent's open watch nor in the watch
     // history.
     cluster.kill();
@@ -133,6 +142,7 @@ fn node_deleted_while_agent_is_paused_registers_again_and_owns_its_lease() {
     cluster.start();
     cluster.signal_agent("-CONT");
     cluster.wait_for("create", "node/node");
+
     let owner =
         format!("jsonpath={{.metadata.ownerReferences[0].uid}}={}", cluster.field("node/node", ".metadata.uid"));
     for condition in ["create", &owner] {
@@ -165,6 +175,7 @@ fn crashed_guest_is_restarted_and_reports_last_state() {
     let address: SocketAddr =
         format!("{}:8080", cluster.field("pod/p", ".status.podIP")).parse().expect("valid address");
     http::get_until_ok(address, "/");
+
     // The request that traps may or may not get a response. Only the next one matters.
     let _ = http::get(address, "/trap");
     let (_, took) = http::get_until_ok(address, "/");

@@ -34,6 +34,7 @@ pub fn run(script: &str, socket: &Path, arguments: &[&str]) -> Result<String, St
         .status()
         .expect("run protoc");
     assert!(generated.success());
+
     let path = std::env::join_paths([messages.path(), &root().join(".tools/python")]).expect("join paths");
     let output = Command::new("python3")
         .arg(root().join("tests/cri").join(script))

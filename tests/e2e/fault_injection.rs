@@ -33,6 +33,7 @@ fn run_in_namespaces(test: &str, nodes: usize, plan: Plan) -> Option<Summary> {
         assert!(status.success(), "the re-executed test failed, see its output above: {status}");
         return None;
     }
+
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_coracle"));
     let options = Options { binary, next_binary: None, guest: Some(guest("hello-http.wasm")), nodes, plan, seed: 1 };
     match run(&options, std::future::pending()) {

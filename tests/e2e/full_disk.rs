@@ -30,6 +30,7 @@ impl Disk {
             .stdout(Stdio::piped())
             .spawn()
             .expect("run unshare");
+
         let mut line = String::new();
         BufReader::new(namespace_process.stdout.take().expect("stdio is piped"))
             .read_line(&mut line)
@@ -55,6 +56,7 @@ impl Disk {
             &self.namespace_process.id().to_string(),
             "--",
         ]);
+
         entered.arg(command.get_program()).args(command.get_args());
         entered.envs(command.get_envs().filter_map(|(name, value)| Some((name, value?))));
         entered
@@ -132,6 +134,7 @@ fn full_disk_allows_reads_and_deletes_and_recovers_when_space_is_freed() {
     fill(&disk);
     let (mut acknowledged, error) = create_until_rejected(&disk, "c");
     assert!(error.contains("etcdserver: mvcc: database space exceeded"), "{error}");
+
     acknowledged.push("before".to_owned());
     assert_all_exist(&disk, &acknowledged);
     disk.kubectl(&["delete", "configmap", "before"]).expect("delete on a full disk");
@@ -146,6 +149,7 @@ fn full_disk_allows_reads_and_deletes_and_recovers_when_space_is_freed() {
     if let Some(last) = acknowledged.pop() {
         disk.kubectl(&["delete", "configmap", &last]).expect("delete on a full disk");
     }
+
     // Use up the space that the server has released in the meantime.
     fill(&disk);
     let (extra, error) = create_until_rejected(&disk, "d");

@@ -29,6 +29,7 @@ pub fn get(address: SocketAddr, path: &str) -> io::Result<Response> {
         text.split_once("\r\n\r\n").ok_or_else(|| io::Error::other(format!("incomplete response: {text:?}")))?;
     let code = head.split(' ').nth(1).and_then(|code| code.parse().ok());
     let code = code.ok_or_else(|| io::Error::other(format!("missing status code: {head:?}")))?;
+
     let body = if head.to_ascii_lowercase().contains("transfer-encoding: chunked") {
         decode_chunked(body)
     } else {

@@ -45,6 +45,7 @@ fn node_joins_with_token_and_restarts_without_it() {
     cluster.import("hello-http.wasm", "coracle.local/hello-http:v1");
     cluster.apply(&demo());
     cluster.wait_for("condition=Available", "deployment/hello-http");
+
     // Pod IPs come from the CIDR that the cluster assigned to the node.
     let (cidr, pod) = (
         cluster.field("node/node", ".spec.podCIDR"),
@@ -52,6 +53,7 @@ fn node_joins_with_token_and_restarts_without_it() {
     );
     let network = |address: &str| address.split('.').take(2).collect::<Vec<_>>().join(".");
     assert_eq!(network(&cidr), network(&pod), "{pod} must be in {cidr}");
+
     // The API server trusts the kubelet's serving certificate.
     cluster.kubectl(&["logs", "deployment/hello-http"]);
     let requests = cluster.kubectl(&["get", "csr", "-o", "jsonpath={.items[*].spec.username}"]);
@@ -60,6 +62,7 @@ fn node_joins_with_token_and_restarts_without_it() {
     let listed = coracle().args(["token", "list", "-o", "json", "--data-dir"]).arg(cluster.data()).output();
     let listed: serde_json::Value = serde_json::from_slice(&listed.expect("run command").stdout).expect("valid JSON");
     assert_eq!((&listed[0]["role"], &listed[0]["description"]), (&"agent".into(), &"rack 7".into()));
+
     let id = listed[0]["id"].as_str().expect("an ID");
     let secret = cluster.kubectl(&["get", "secret", "-n", "kube-system", &format!("coracle-token-{id}"), "-o", "json"]);
     let text = fs::read_to_string(&file).expect("read token file");
@@ -91,10 +94,12 @@ fn rejected_join_reports_the_cause() {
     fs::write(&wrong, format!("{}.{}.{}.{}", parts[0], parts[1], "a".repeat(32), parts[3])).expect("write data");
     let error = join_error(&cluster, &["--token-file", wrong.to_str().expect("valid path")]);
     assert!(error.contains("--join"), "{error}");
+
     let foreign = token(&other, "strange", &["--role", "agent"]);
     let server = token(&cluster, "for-servers", &["--role", "server"]);
     let garbage = cluster.data().join("garbage");
     fs::write(&garbage, "Bearer x").expect("write data");
+
     let short = token(&cluster, "short", &["--role", "agent", "--ttl", "1s"]);
     let id = &fs::read_to_string(&short).expect("read token file")[9..15];
     cluster.kubectl(&[
@@ -105,6 +110,7 @@ fn rejected_join_reports_the_cause() {
         "kube-system",
         "--timeout=60s",
     ]);
+
     for (file, expected) in [
         (&wrong, "does not take the token"),
         (&foreign, "is no server of the token's cluster"),
@@ -115,14 +121,17 @@ fn rejected_join_reports_the_cause() {
         let error = join_error_with(file);
         assert!(error.contains(expected), "{expected:?} is not in {error:?}");
     }
+
     // Deleting a token revokes it.
     let deleted = coracle().args(["token", "delete", &parts[1], "--data-dir"]).arg(cluster.data()).output();
     assert!(deleted.expect("run command").status.success());
     assert!(join_error_with(&good).contains("does not take the token"));
+
     let again = coracle().args(["token", "delete", &parts[1], "--data-dir"]).arg(cluster.data()).output();
     assert!(
         String::from_utf8_lossy(&again.expect("run command").stderr).contains("not found; run `coracle token list`")
     );
+
     // The server logs the cause that it withholds from the client.
     let log = fs::read_to_string(cluster.data().join("coracle.log")).expect("open log");
     for expected in ["incorrect token secret", "it was deleted"] {

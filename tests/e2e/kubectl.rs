@@ -22,16 +22,19 @@ fn get_describe_and_explain_show_running_workloads() {
     let cluster = with_demo();
     let wide = cluster.kubectl(&["get", "pods", "-o", "wide"]);
     assert!(wide.contains("NODE") && wide.contains("Running") && wide.contains("127."), "{wide}");
+
     let yaml = cluster.kubectl(&["get", "deployment", "hello-http", "-o", "yaml"]);
     assert!(yaml.contains("kind: Deployment") && yaml.contains("availableReplicas: 2"), "{yaml}");
     let pod = cluster.kubectl(&["get", "pods", "-o", "name"]).lines().next().expect("a pod").to_owned();
     let name = pod.trim_start_matches("pod/");
     cluster.wait_for_events(&[&format!("{name} Scheduled:"), &format!("{name} Started:"), "ScalingReplicaSet:"]);
+
     // `kubectl describe` omits events when it describes several objects.
     let described = cluster.kubectl(&["describe", &pod]);
     assert!(described.contains("Started") && described.contains("Successfully assigned"), "{described}");
     let described = cluster.kubectl(&["describe", "deployment", "hello-http"]);
     assert!(described.contains("ScalingReplicaSet"), "{described}");
+
     let explained = cluster.kubectl(&["explain", "pod.spec.containers.image"]);
     assert!(explained.contains("FIELD: image"), "{explained}");
     let resources = cluster.kubectl(&["api-resources"]);
@@ -47,6 +50,7 @@ fn resource_metrics_reach_kubectl_top_hpa_and_authorized_scrapers() {
     assert!(rows.len() == 2 && rows.iter().all(|row| row[1] == "hello" && row[3].ends_with("Mi")), "{top}");
     let top = cluster.kubectl(&["top", "node", "node", "--no-headers"]);
     assert!(top.starts_with("node ") && top.matches('%').count() == 2, "{top}");
+
     let shown = cluster.kubectl(&["get", "pods.metrics.k8s.io"]);
     assert!(shown.starts_with("NAME") && shown.contains("WINDOW"), "{shown}");
     let missing = cluster.try_kubectl(&["top", "pod", "missing"]);
@@ -66,8 +70,10 @@ fn resource_metrics_reach_kubectl_top_hpa_and_authorized_scrapers() {
     };
     let header = format!("Authorization: Bearer {}", token.trim());
     assert_eq!(scrape("Accept: */*"), "Unauthorized401");
+
     let forbidden = scrape(&header);
     assert!(forbidden.starts_with("Forbidden (user=system:serviceaccount:default:prometheus, verb=get"), "{forbidden}");
+
     cluster.kubectl(&["create", "clusterrole", "scrape", "--verb=get", "--resource=nodes/metrics"]);
     cluster.kubectl(&[
         "create",
@@ -76,6 +82,7 @@ fn resource_metrics_reach_kubectl_top_hpa_and_authorized_scrapers() {
         "--clusterrole=scrape",
         "--serviceaccount=default:prometheus",
     ]);
+
     let metrics = scrape(&header);
     assert!(
         metrics.contains("container_memory_working_set_bytes{container=\"hello\"") && metrics.ends_with("200"),
@@ -129,13 +136,16 @@ fn label_annotate_patch_edit_diff_and_delete_work() {
     let mut edit = cluster.kubectl_command(&["edit", "configmap", "c"]);
     let edited = edit.env("KUBE_EDITOR", "sed -i s/merge/edited/").output().expect("run kubectl");
     assert!(edited.status.success(), "{}", String::from_utf8_lossy(&edited.stderr));
+
     let data = cluster.field("configmap/c", ".data");
     assert_eq!(data, r#"{"a":"1","edited":"2","json":"3","strategic":"1"}"#);
     assert_eq!(cluster.kubectl(&["get", "configmap", "-l", "x=y", "-o", "name"]).trim(), "configmap/c");
+
     let other = "apiVersion: v1\nkind: ConfigMap\nmetadata: {name: c}\ndata: {a: \"2\"}\n";
     let diff = cluster.try_kubectl_with(&["diff", "--server-side=false", "-f", "-"], other);
     assert_eq!(diff.status.code(), Some(1), "{}", String::from_utf8_lossy(&diff.stderr));
     assert!(String::from_utf8_lossy(&diff.stdout).contains("+  a: \"2\""));
+
     cluster.kubectl(&["delete", "configmap", "c"]);
     let deleted = cluster.try_kubectl(&["get", "configmap", "c"]);
     assert_eq!(
@@ -162,6 +172,7 @@ fn watch_streams_changes() {
 fn service_account_token_is_authorized_by_rbac() {
     let cluster = Cluster::up();
     cluster.kubectl(&["create", "serviceaccount", "reader"]);
+
     let token = cluster.kubectl(&["create", "token", "reader"]);
     let with_token = |arguments: &[&str]| {
         let (server, token) = (cluster.url(), token.trim());
@@ -173,6 +184,7 @@ fn service_account_token_is_authorized_by_rbac() {
     assert!(String::from_utf8_lossy(&forbidden.stderr).contains(
         r#"User "system:serviceaccount:default:reader" cannot list resource "pods" in API group "" in the namespace "default""#
     ));
+
     cluster.kubectl(&["create", "rolebinding", "r", "--clusterrole=view", "--serviceaccount=default:reader"]);
     let allowed = with_token(&["get", "pods"]);
     assert!(allowed.status.success(), "{}", String::from_utf8_lossy(&allowed.stderr));

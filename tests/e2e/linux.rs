@@ -68,6 +68,7 @@ pub fn deployment_and_job_run_and_leak_nothing() {
          ports: [{{containerPort: {port}}}]\n        \
          readinessProbe: {{exec: {{command: [wget, -q, -O, '-', 'http://127.0.0.1:{port}/']}}, periodSeconds: 1}}\n"
     ));
+
     cluster.wait_for("condition=Available", "deployment/web");
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     let response = http::get(address, "/").expect("get response");
@@ -96,6 +97,7 @@ pub fn container_termination_state_is_reported() {
         "echo out; echo err >&2; echo why > /dev/termination-log; exit 3",
         "",
     ));
+
     let limit = "    resources: {limits: {memory: 24Mi}}\n";
     cluster.apply(&pod("hog", &image, "Never", "tail /dev/zero", limit));
     cluster.apply(&pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]"));
@@ -107,12 +109,14 @@ pub fn container_termination_state_is_reported() {
         [state("exits", "exitCode"), state("exits", "reason"), state("exits", "message")],
         ["3", "Error", "why\n"]
     );
+
     let logs = cluster.kubectl(&["logs", "exits"]);
     assert_eq!(logs.lines().collect::<BTreeSet<_>>(), BTreeSet::from(["err", "out"]));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/hog");
     assert_eq!([state("hog", "exitCode"), state("hog", "reason")], ["137", "OOMKilled"]);
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/absent");
     assert_eq!([state("absent", "exitCode"), state("absent", "reason")], ["128", "StartError"]);
+
     let message = state("absent", "message");
     assert!(message.contains("exec: \"fly\": executable file not found in $PATH"), "{message}");
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
@@ -131,6 +135,7 @@ fn wasm_and_linux_containers_share_a_pod_volume() {
     cluster.apply(&pod("mixed", &image, "Never", wait, extra));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/mixed");
     assert_eq!(cluster.kubectl(&["logs", "mixed", "-c", "c"]), "from-wasm\n");
+
     cluster.kubectl(&["delete", "pod", "mixed", "--timeout=60s"]);
     wait_for_cleanup(&cluster);
 }
@@ -148,6 +153,7 @@ fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
     let id = || cluster.field("pod/daemon", ".status.containerStatuses[0].containerID");
     let (container, processes, runtime) = (id(), host_resources(&cluster).processes(), cluster.runtime_pid());
     kill(runtime);
+
     // Only a restarted runtime can run this Pod.
     cluster.apply(&pod("next", &image, "Never", "true", ""));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/next");
@@ -165,6 +171,7 @@ fn container_survives_runtime_kill_and_restarts_after_shim_kill() {
     cluster.wait_for("condition=Ready", "pod/daemon");
     assert_ne!(id(), container);
     assert_eq!(cluster.kubectl(&["logs", "daemon", "--previous"]), "up\n");
+
     cluster.kubectl(&["delete", "pod", "daemon", "--timeout=60s"]);
     wait_for_cleanup(&cluster);
 }

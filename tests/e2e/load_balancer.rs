@@ -50,6 +50,7 @@ fn service_is_reachable_on_node_ip_from_host_and_pods() {
     expose(&cluster, "web", address.port());
     assert_serves(&cluster, "web", address);
     cluster.wait_for_events(&["web EnsuringLoadBalancer: ", "web EnsuredLoadBalancer: Ensured load balancer"]);
+
     // From inside a Pod, a loopback address refers to the Pod itself.
     if !node.is_loopback() {
         let pod = cluster.kubectl(&["get", "pod", "-l", "app=web", "-o", "jsonpath={.items[0].status.podIP}"]);
@@ -69,6 +70,7 @@ fn service_stays_pending_until_its_port_is_free() {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port()));
     expose(&cluster, "first", address.port());
     assert_serves(&cluster, "first", address);
+
     expose(&cluster, "second", address.port());
     let message = format!("port {}/TCP of the nodes belongs to the Service default/first", address.port());
     cluster.wait_for_events(&[&format!("second SyncLoadBalancerFailed: Error syncing load balancer: {message}")]);
@@ -83,6 +85,7 @@ fn service_stays_pending_until_its_port_is_free() {
     let message = format!("node node cannot listen on {}/TCP: address in use", address.port());
     cluster.wait_for_events(&[&format!("third SyncLoadBalancerFailed: Error syncing load balancer: {message}")]);
     assert_eq!(cluster.field("service/third", ".status.loadBalancer"), "{}");
+
     drop(other);
     assert_serves(&cluster, "third", address);
 }

@@ -41,6 +41,7 @@ fn provisioned_volume_outlives_pods_and_is_deleted_with_its_pvc() {
     cluster.kubectl(&["delete", "pod", "writes", "--timeout=60s"]);
     run(&cluster, "reads", &["cat", "/data/x"]);
     assert!(cluster.kubectl(&["logs", "reads"]).contains("kept"));
+
     let (volume, dir) = volume(&cluster);
     assert_eq!(std::fs::read_to_string(dir.join("x")).expect("read file").trim(), "kept");
     let events = ["data Provisioning: ", "data ProvisioningSucceeded: Successfully provisioned volume pvc-"];
@@ -79,6 +80,7 @@ fn released_volume_is_deleted_when_its_node_returns() {
     cluster.kubectl(&["delete", "pvc", "data", "--timeout=60s"]);
     cluster.wait_for_events(&[&format!("{} VolumeFailedDelete: ", volume.trim_start_matches("pv/"))]);
     assert_eq!((cluster.field(&volume, ".status.phase").as_str(), dir.exists()), ("Released", true));
+
     cluster.start_agent();
     cluster.wait_for("delete", &volume);
     assert!(!dir.exists());

@@ -62,6 +62,7 @@ impl Mesh {
         command.args(["agent", "--log", "info", "--node-name", &node, "--data-dir", &format!("{disk}/agent")]);
         command.args(["--insecure-registry", self.registry.host(), "--join", &self.cluster.url(0)]);
         command.arg("--token-file").arg(token);
+
         let log = self.cluster.folder().join(format!("{node}.log"));
         let agent = Process::start(command, &log, "The agent runs").expect("spawn process");
         agent.ready_within(PATIENCE).await.expect("process becomes ready");
@@ -140,6 +141,7 @@ fn pods(linux: Option<&str>) -> String {
              ports: [{{port: 80, targetPort: {port}}}]\n---\n"
         )
     };
+
     let wasm = format!("image: '{IMAGE}'");
     let mut all = pod("near", "n1", &wasm, 8080) + &pod("far", "n2", &wasm, 80);
     if let Some(image) = linux {
@@ -149,6 +151,7 @@ fn pods(linux: Option<&str>) -> String {
         let command = serde_json::to_string(&["sh", "-c", script]).expect("valid JSON");
         all += &pod("linux", "n1", &format!("image: '{image}', command: {command}"), 8080);
     }
+
     all
 }
 
@@ -166,6 +169,7 @@ fn pods_communicate_across_nodes_and_detect_node_loss() {
         assert!(status.success(), "the re-executed test failed, see its output above: {status}");
         return;
     }
+
     let dir = tempfile::tempdir().expect("create directory");
     let runtime = Runtime::new().expect("create Tokio runtime");
     let mesh = runtime.block_on(Mesh::start(dir.path()));
@@ -230,11 +234,13 @@ fn check_tunnel_requires_node_certificate(mesh: &Mesh, far: &str) {
         }
         run(curl.arg(format!("http://{far}/")), "")
     };
+
     let own = mesh.cluster.folder().join("node.crt");
     std::fs::copy(identity.join("kubelet-client.pem"), &own).expect("copy certificate");
     std::fs::copy(&own, own.with_extension("key")).expect("copy key");
     let response = connect(Some(own));
     assert_eq!(String::from_utf8_lossy(&response.stdout), "probe\n", "{response:?}");
+
     // A certificate signed by the etcd client CA, not the cluster CA.
     let foreign = mesh.cluster.data(0).join("etcd/client.crt");
     assert!(foreign.exists());
@@ -252,6 +258,7 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
     };
     let others = [server_port(0), agent_port(0), CLIENTS];
     let cut = || mesh.cluster.machines().lines().impair_both(&[agent_port(1)], &others, Link::CUT);
+
     // Check an established connection first, then a new one.
     let cut = in_network_of(mesh.machine(0), || {
         let mut pod = TcpStream::connect(far).expect("connect");
@@ -264,7 +271,9 @@ fn check_node_loss_is_detected(mesh: &Mesh, runtime: &Runtime, near: &str, far: 
         assert_eq!(broken.kind(), std::io::ErrorKind::ConnectionReset, "{broken}");
         cut
     });
+
     assert_fails_fast();
+
     drop(cut);
     poll(DETECTION_TIMEOUT, || match mesh.request(near, &format!("/fetch/http/{far}/")) {
         response if response.code == 200 => Ok(()),

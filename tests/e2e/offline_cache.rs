@@ -41,17 +41,20 @@ fn node_restarts_its_pods_without_a_server() {
     cluster.apply(&manifest(&dir));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/once");
     cluster.wait_for("condition=Available", "deployment/web");
+
     let address = cluster.field("service/web", ".spec.clusterIP");
     let service = SocketAddr::new(address.parse().expect("valid address"), 8080);
     let paths = ["/env/COLOR", "/cat/keys/key", "/cat/data/ran", "/resolve/web.default.svc.cluster.local"];
     let fetch_all = || paths.map(|path| http::get_until_ok(service, path).0.body);
     assert_eq!(fetch_all(), ["green", "hidden", "x", &format!("{address}\n")]);
+
     let token = "/cat/var/run/secrets/kubernetes.io/serviceaccount/token";
     let before = http::get_until_ok(service, token).0.body;
 
     cluster.kill();
     cluster.shut_down_node();
     fs::write(dir.join("ran"), "before").expect("write data");
+
     // Simulate a power loss: without the runtime's state, Pods are re-created with new IPs.
     let runtime = cluster.data().join("agent/runtime");
     fs::remove_dir_all(runtime.join("sandboxes")).expect("path exists");
@@ -67,6 +70,7 @@ fn node_restarts_its_pods_without_a_server() {
     cluster.kubectl(&["scale", "deployment/web", "--replicas=0"]);
     cluster.wait_for("delete", &pod);
     assert_eq!(cluster.field("pod/once", ".status.phase"), "Succeeded");
+
     let ran = fs::read_to_string(dir.join("ran")).expect("path exists");
     assert_eq!(ran, "before", "a completed Pod must not run again");
     assert!(http::get(service, "/").is_err(), "the Service must have no endpoints");
@@ -76,6 +80,7 @@ fn node_restarts_its_pods_without_a_server() {
 fn pods_missing_from_cache_keep_running_until_server_returns() {
     let mut cluster = Cluster::split();
     cluster.import("probe-server.wasm", "coracle.local/probe-server:v1");
+
     let [cached, uncached, exiting] = ["known", "forgotten", "forgotten-and-ends"].map(|name| {
         cluster.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  \
@@ -87,6 +92,7 @@ fn pods_missing_from_cache_keep_running_until_server_returns() {
         http::get_until_ok(address, "/");
         address
     });
+
     let container = |cluster: &Cluster| cluster.field("pod/forgotten", ".status.containerStatuses[0].containerID");
     let before = container(&cluster);
 
@@ -97,12 +103,15 @@ fn pods_missing_from_cache_keep_running_until_server_returns() {
     assert!(text.contains("\"default/forgotten\""));
     fs::write(&path, text.replace("\"default/forgotten", "\"default/forgottem")).expect("corrupt offline cache");
     cluster.start_agent();
+
     // The restarted agent manages the Pods that are still in its cache.
     assert!(http::get(cached, "/exit").is_err());
     http::get_until_ok(cached, "/");
     assert_eq!(http::get(uncached, "/").expect("get response").code, 200);
+
     // This Pod exits after the runtime listed it as running, while no Pod worker manages it.
     assert!(http::get(exiting, "/exit").is_err());
+
     cluster.start();
     cluster.wait_for("condition=Ready", "pod/forgotten");
     for pod in ["pod/known", "pod/forgotten-and-ends"] {
@@ -121,6 +130,7 @@ fn dns_and_services_work_immediately_after_offline_agent_restart() {
          - name: c\n    image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n    \
          readinessProbe: {httpGet: {path: /, port: 8080}, periodSeconds: 86400}\n",
     );
+
     cluster.wait_for("condition=Ready", "pod/web");
     let address_of = |object, path| SocketAddr::new(cluster.field(object, path).parse().expect("valid address"), 8080);
     let (pod, service) = (address_of("pod/web", ".status.podIP"), address_of("service/web", ".spec.clusterIP"));

@@ -15,11 +15,13 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
     let (cluster, image) = cluster();
     cluster.import("probe.wasm", "coracle.local/probe:v1");
     cluster.kubectl(&["create", "configmap", "words", "--from-literal=word=hello"]);
+
     let script = "stat -c '%n %a %g' /data /cache; stat -L -c '%n %a %g' /config/word; \
                   stat -L -c 'token %a %u %g' /var/run/secrets/kubernetes.io/serviceaccount/token; \
                   touch /data/own && stat -c 'own %u %g' /data/own; df -k /cache | awk 'END {print $2}'; \
                   grep remote /etc/hosts; cat /proc/1/comm; \
                   ls /image /part/stat; touch /image/x 2>&1; /part/true 2>&1; exit 0";
+
     let extra = format!(
         "    volumeMounts:\n    - {{name: data, mountPath: /data}}\n    - {{name: cache, mountPath: /cache}}\n    \
          - {{name: config, mountPath: /config}}\n    - {{name: image, mountPath: /image}}\n    \
@@ -36,6 +38,7 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
     cluster.apply(&pod("files", &image, "Never", script, &extra));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/files");
     let logs = cluster.kubectl(&["logs", "files", "-c", "c"]);
+
     let expected = [
         "/data 2777 2000",
         "/cache 2777 2000",
@@ -68,6 +71,7 @@ fn fs_group_host_aliases_image_volumes_and_user_namespaces_work() {
     cluster.apply(&pod("users", &image, "Never", script, own));
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/users");
     assert_eq!(cluster.kubectl(&["logs", "users"]), "0 65536\n0 0\n0 0\n0 0\n");
+
     let feature_path = "jsonpath={.items[0].status.runtimeHandlers[0].features.userNamespaces}";
     assert_eq!(cluster.kubectl(&["get", "nodes", "-o", feature_path]), "true");
     cluster.kubectl(&["delete", "pod", "--all", "--timeout=60s"]);
@@ -84,6 +88,7 @@ fn pod_exceeding_ephemeral_storage_limit_is_evicted() {
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/p");
     let status = ["reason", "message"].map(|field| cluster.field("pod/p", &format!(".status.{field}")));
     assert_eq!(status, ["Evicted", "Usage of EmptyDir volume \"data\" exceeds the limit \"1Mi\". "]);
+
     let limit = "    resources: {limits: {ephemeral-storage: 1Mi}}\n";
     cluster.apply(&pod("own", &image, "Always", "head -c 3000000 /dev/zero > /tmp/file; exec sleep 100000", limit));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/own");
@@ -96,6 +101,7 @@ fn pod_exceeding_ephemeral_storage_limit_is_evicted() {
 fn wasm_pod_resolves_host_aliases_and_unsafe_sysctl_is_rejected() {
     let cluster = Cluster::up();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
     let pod = |name: &str, extra: &str| {
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  {extra}\n  containers:\n  \
@@ -105,6 +111,7 @@ fn wasm_pod_resolves_host_aliases_and_unsafe_sysctl_is_rejected() {
     cluster.apply(&pod("named", "hostAliases: [{ip: 10.1.2.3, hostnames: [foo.remote]}]"));
     cluster.apply(&pod("greedy", "securityContext: {sysctls: [{name: kernel.msgmax, value: '65536'}]}"));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/greedy");
+
     let status = ["reason", "message"].map(|field| cluster.field("pod/greedy", &format!(".status.{field}")));
     let message = "forbidden sysctl: \"kernel.msgmax\" not allowlisted";
     assert_eq!(status, ["SysctlForbidden".to_owned(), format!("Pod was rejected: {message}")]);

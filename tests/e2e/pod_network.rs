@@ -9,6 +9,7 @@ fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
     let port = free_port();
     cluster.apply(&format!(
         "apiVersion: apps/v1\nkind: Deployment\nmetadata: {{name: linux}}\nspec:\n  \
@@ -25,8 +26,10 @@ fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
          ---\napiVersion: v1\nkind: Service\nmetadata: {{name: web}}\nspec:\n  selector: {{app: web}}\n  \
          ports: [{{port: 80, targetPort: 8080}}]\n"
     ));
+
     cluster.wait_for("condition=Available", "deployment/linux");
     cluster.wait_for("condition=Available", "deployment/wasm");
+
     // From a Linux container, by Service name.
     cluster.apply(&linux::pod(
         "client",
@@ -38,12 +41,14 @@ fn service_balances_across_linux_and_wasm_pods_and_resolves_by_name() {
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/client");
     let seen = cluster.kubectl(&["logs", "client"]);
     assert_eq!(seen.lines().collect::<BTreeSet<_>>(), BTreeSet::from(["linux", "probe"]), "{seen}");
+
     // From a Wasm guest, by Service name.
     let guest = cluster.kubectl(&["get", "pod", "-l", "kind=wasm", "-o", "jsonpath={.items[0].status.podIP}"]);
     let guest: SocketAddr = format!("{guest}:8080").parse().expect("valid address");
     let seen: BTreeSet<String> =
         (0..8).map(|_| http::get(guest, "/fetch/http/web/").expect("get response").body).collect();
     assert_eq!(seen, BTreeSet::from(["linux\n".to_owned(), "probe\n".to_owned()]));
+
     // From the node, through the host port.
     let response = http::get(SocketAddr::from(([127, 0, 0, 1], port)), "/").expect("get response");
     assert_eq!(response.body, "linux\n");
@@ -56,6 +61,7 @@ fn wasm_guest_and_linux_sidecar_share_localhost() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
     // The sidecar becomes ready once it reaches the guest.
     let extra = "    readinessProbe: {exec: {command: [wget, -q, -O, '-', 'http://localhost:8080/']}, \
                 periodSeconds: 1, timeoutSeconds: 20}\n  \
@@ -66,6 +72,7 @@ fn wasm_guest_and_linux_sidecar_share_localhost() {
     let address: SocketAddr =
         format!("{}:8080", cluster.field("pod/mixed", ".status.podIP")).parse().expect("valid address");
     assert_eq!(http::get_until_ok(address, "/fetch/http/localhost:9090/").0.body, "sidecar\n");
+
     cluster.kubectl(&["delete", "pod", "mixed", "--timeout=60s"]);
     linux::wait_for_cleanup(&cluster);
 }

@@ -46,9 +46,11 @@ fn running_pod_supports_debug_resize_and_image_update() {
     resize("200m", "96Mi");
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=96Mi"), "pod/p");
     assert_eq!(memory_limit(&cluster), (96 << 20).to_string());
+
     resize("1000", "96Mi");
     cluster.wait_for("condition=PodResizePending", "pod/p");
     assert_eq!(cluster.field("pod/p", &format!("{STATUS}.allocatedResources.cpu")), "200m", "allocation is unchanged");
+
     resize("100m", "96Mi");
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.cpu}}=100m"), "pod/p");
     cluster
@@ -72,6 +74,7 @@ fn pod_level_resources_are_enforced_and_resized() {
     cluster.apply(&pod("p", &image, "Never", "exec sleep 100000", pod_resources));
     cluster.wait_for("condition=Ready", "pod/p");
     assert_eq!(cluster.field("pod/p", ".status.resources.limits.memory"), "64Mi");
+
     let patch = r#"{"spec":{"resources":{"limits":{"cpu":"200m","memory":"96Mi"}}}}"#;
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
     cluster.wait_for("jsonpath={.status.resources.limits.memory}=96Mi", "pod/p");
@@ -93,12 +96,14 @@ fn wasm_pod_supports_wasm_ephemeral_containers_and_resize() {
          resources: {limits: {memory: 64Mi}}\n    \
          readinessProbe: {grpc: {port: 8081}, periodSeconds: 1, failureThreshold: 1}\n",
     );
+
     cluster.wait_for(&format!("jsonpath={{{STATUS}.started}}=true"), "pod/p");
     cluster.kubectl(&["debug", "p", "--image=coracle.local/probe:v1", "--container=like", "--", "probe", "exit", "0"]);
     cluster.kubectl(&["debug", "p", "--image", &image, "--container=linux", "--", "true"]);
     cluster.wait_for(&format!("jsonpath={{{}.terminated.exitCode}}=0", ephemeral_state("like")), "pod/p");
     cluster
         .wait_for(&format!("jsonpath={{{}.waiting.reason}}=CreateContainerError", ephemeral_state("linux")), "pod/p");
+
     let patch = r#"{"spec":{"containers":[{"name":"c","resources":{"limits":{"memory":"80Mi"}, "requests":{"memory":"80Mi"}}}]}}"#;
     cluster.kubectl(&["patch", "pod", "p", "--subresource=resize", "--patch", patch]);
     cluster.wait_for(&format!("jsonpath={{{STATUS}.resources.limits.memory}}=80Mi"), "pod/p");
@@ -114,6 +119,7 @@ fn short_lived_containers_still_emit_start_events() {
     let (cluster, image) = linux::cluster();
     let absent = pod("absent", &image, "Never", "", "").replace(r#"["sh","-c",""]"#, "[fly]");
     cluster.apply(&[pod("quick", &image, "Never", "true", ""), absent].join("---\n"));
+
     let pod_event = |pod: &str, event: &str| format!("{pod} {event}");
     let expected = [
         pod_event("quick", "Pulled: "),

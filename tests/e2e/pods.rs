@@ -53,6 +53,7 @@ fn oom_kill_affects_only_the_offending_container() {
     cluster.wait_for("condition=Ready", "pod/quiet");
     cluster.apply(&probe("hog", "Never", &["hog", "64"], limit));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/hog");
+
     let state = cluster.field("pod/hog", ".status.containerStatuses[0].state.terminated.reason");
     assert_eq!(state, "OOMKilled");
     assert_eq!(cluster.field("pod/hog", ".status.containerStatuses[0].state.terminated.exitCode"), "137");
@@ -66,6 +67,7 @@ fn logs_can_be_followed() {
                image: coracle.local/probe-http:v1\n    ports: [{containerPort: 8080}]\n";
     cluster.apply(pod);
     cluster.wait_for("condition=Ready", "pod/p");
+
     let mut following =
         cluster.kubectl_command(&["logs", "-f", "p"]).stdout(Stdio::piped()).spawn().expect("run kubectl");
     let mut lines = BufReader::new(following.stdout.take().expect("stdio is piped")).lines();
@@ -74,6 +76,7 @@ fn logs_can_be_followed() {
         crate::http::get_until_ok(address, &format!("/log/{word}"));
         assert_eq!(lines.next().expect("read line").expect("valid string"), word);
     }
+
     following.kill().expect("kill process");
     following.wait().expect("wait for process");
 }
@@ -89,6 +92,7 @@ fn config_maps_and_secrets_work_as_volumes_and_env_vars() {
                 volumes: [{name: v, configMap: {name: settings}}]\n";
     cluster.apply(&probe("file", "Never", &["cat", "/settings/color"], extra));
     cluster.apply(&probe("variable", "Never", &["env"], extra));
+
     for (pod, expected) in [("file", "green"), ("variable", "hidden")] {
         cluster.wait_for("jsonpath={.status.phase}=Succeeded", &format!("pod/{pod}"));
         let logs = cluster.kubectl(&["logs", pod]);
@@ -109,6 +113,7 @@ fn persistent_volume_outlives_its_pod() {
          spec: {{resources: {{requests: {{storage: 1Mi}}}}, {access}}}\n",
         dir.display()
     ));
+
     let extra = "    volumeMounts: [{name: d, mountPath: /data}]\n  \
                 volumes: [{name: d, persistentVolumeClaim: {claimName: c}}]\n";
     cluster.apply(&probe("writes", "Never", &["write", "/data/x", "kept"], extra));
@@ -154,9 +159,11 @@ fn cpu_limits_throttle_busy_loops() {
     for name in ["one", "two"] {
         cluster.apply(&probe(name, "Never", &["spin"], limit));
     }
+
     for name in ["one", "two"] {
         cluster.wait_for("jsonpath={.status.phase}=Running", &format!("pod/{name}"));
     }
+
     let pid = cluster.runtime_pid();
     let measure = || {
         let (before, started) = (cpu_ticks(pid), std::time::Instant::now());
@@ -164,6 +171,7 @@ fn cpu_limits_throttle_busy_loops() {
         std::thread::sleep(std::time::Duration::from_secs(3));
         (cpu_ticks(pid) - before) as f64 / 100.0 / started.elapsed().as_secs_f64()
     };
+
     // CPU time lost to a stalled host is not made up later, so allow three attempts.
     let cores =
         std::iter::repeat_with(measure).take(3).find(|cores| *cores >= 0.1).expect("the loops use at least 0.1 cores");
@@ -179,6 +187,7 @@ fn probes_control_readiness_and_restarts() {
              image: coracle.local/probe-http:v1\n    ports: [{{containerPort: 8080}}]\n{probes}"
         )
     };
+
     let unready = "    readinessProbe: {httpGet: {path: /status/503, port: 8080}, periodSeconds: 1}\n";
     let dead = "    livenessProbe: {httpGet: {path: /status/500, port: 8080}, periodSeconds: 1, failureThreshold: 1}\n";
     let ready = "    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}\n    \
@@ -186,9 +195,11 @@ fn probes_control_readiness_and_restarts() {
     for (name, probes) in [("unready", unready), ("dead", dead), ("ready", ready)] {
         cluster.apply(&pod(name, probes));
     }
+
     cluster.wait_for("condition=Ready", "pod/ready");
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/dead");
     assert_eq!(cluster.field("pod/unready", ".status.containerStatuses[0].ready"), "false");
+
     cluster.wait_for_events(&[
         "Unhealthy: Readiness probe failed: HTTP probe failed with statuscode: 503",
         "Unhealthy: Liveness probe failed: HTTP probe failed with statuscode: 500",

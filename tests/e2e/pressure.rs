@@ -43,8 +43,10 @@ fn memory_pressure_taints_node_and_rejects_or_evicts_pods() {
 fn disk_pressure_rejects_pods_and_removes_unused_images() {
     let cluster = Cluster::up_with(&["--eviction-hard=imagefs.available<1000Ti", "--image-minimum-gc-age=0"]);
     cluster.import("probe.wasm", "coracle.local/probe-http:v1");
+
     // This untags the first image. The tagged one is kept because it could not be pulled again.
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
     let names = cluster.poll(|| {
         let mut list = coracle();
         let list =
@@ -56,6 +58,7 @@ fn disk_pressure_rejects_pods_and_removes_unused_images() {
         }
     });
     assert_eq!(names, serde_json::json!(["coracle.local/probe-http:v1"]));
+
     cluster.wait_for("condition=DiskPressure", "node/node");
     cluster.apply(&pod("p", ", resources: {requests: {memory: 1Mi}}}\n  nodeName: node"));
     assert_eq!(

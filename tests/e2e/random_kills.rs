@@ -64,11 +64,13 @@ fn run_rounds(seed: u64, count: u64) {
         let first = kill_at_random(&mut cluster, &mut random, CREATE_DURATION);
         println!("seed {seed}: while creating Pods, {first}");
         assert_success(&cluster, creating);
+
         wait_until_serving(&cluster);
         let deleting = delete(&cluster);
         let second = kill_at_random(&mut cluster, &mut random, CREATE_DURATION / 2);
         println!("seed {seed}: while deleting Pods, {second}");
         assert_success(&cluster, deleting);
+
         linux::wait_for_cleanup(&cluster);
         let left = || &cluster.host_resources().expect("runtime has started").files() - &files;
         wait_until(&cluster, "all Pod files are removed", || {
@@ -114,8 +116,10 @@ fn kill_at_random(cluster: &mut Cluster, random: &mut StdRng, within: Duration) 
         4 => [true, true, false],
         _ => [true, true, true],
     };
+
     let choice: u32 = random.random();
     thread::sleep(pause);
+
     let host_resources = cluster.host_resources().expect("runtime has started");
     let shims = if kill_shim { host_resources.shims() } else { Vec::new() };
     let shim = (!shims.is_empty()).then(|| shims[choice as usize % shims.len()]);
@@ -126,15 +130,18 @@ fn kill_at_random(cluster: &mut Cluster, random: &mut StdRng, within: Duration) 
         // Ignore the exit status: a process may have exited on its own.
         Command::new("kill").arg("-9").args(&victims).output().expect("run kill");
     }
+
     if kill_agent {
         cluster.kill_agent();
         cluster.start_agent();
     }
+
     wait_until(cluster, "containers exit after their shim is killed", || {
         let alive = host_resources.processes();
         let left: Vec<_> = pod_processes.iter().filter(|pid| alive.contains(pid)).collect();
         left.is_empty().then_some(()).ok_or_else(|| format!("{left:?}"))
     });
+
     let killed = [(shim.is_some(), "a shim"), (kill_runtime, "the runtime"), (kill_agent, "the agent")];
     let killed: Vec<_> = killed.into_iter().filter(|(is_killed, _)| *is_killed).map(|(_, name)| name).collect();
     format!("after {pause:?}, killed: {}", killed.join(", "))

@@ -56,6 +56,7 @@ impl Registry {
                 registry.put(format!("/v2/busybox/manifests/{reference}"), MANIFEST, manifest.clone());
             }
         }
+
         Self(registry)
     }
 
@@ -83,6 +84,7 @@ fn layer() -> Vec<u8> {
     for name in names.lines().filter(|name| *name != "busybox") {
         symlink("busybox", bin.join(name)).expect("create symlink");
     }
+
     let mut layer = tar::Builder::new(Vec::new());
     layer.follow_symlinks(false);
     layer.append_dir_all(".", dir.path()).expect("append to archive");

@@ -36,6 +36,7 @@ fn cluster_ip_balances_across_pods() {
     cluster.wait_for("condition=Available", "deployment/hello-http");
     let address = format!("{}:8080", cluster.field("service/hello-http", ".spec.clusterIP"));
     let address = address.parse().expect("valid address");
+
     // kube-proxy may see the second endpoint later than kubectl does.
     let mut bodies = BTreeSet::new();
     cluster.poll(|| {

@@ -27,6 +27,7 @@ fn static_pods_run_without_a_server_and_get_mirror_pods() {
     cluster.wait_for("condition=Ready", "pod/web-node");
     http::get_until_ok(web, "/log/hello");
     assert!(cluster.kubectl(&["logs", "web-node"]).contains("hello"));
+
     let mirror_field = |path: &str| cluster.field("pod/web-node", path);
     let hash = mirror_field(".metadata.annotations.kubernetes\\.io/config\\.hash");
     assert!(!hash.is_empty() && mirror_field(".metadata.annotations.kubernetes\\.io/config\\.mirror") == hash);
@@ -62,6 +63,7 @@ fn static_pods_run_without_a_server_and_get_mirror_pods() {
 fn kubelet_rejects_pods_that_do_not_fit_and_preempts_for_critical_pods() {
     let mut cluster = Cluster::up();
     cluster.import("probe-http.wasm", "coracle.local/probe-http:v1");
+
     let pod = |name: &str, cpu: &str, extra: &str| {
         format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  nodeName: node\n  \
@@ -72,6 +74,7 @@ fn kubelet_rejects_pods_that_do_not_fit_and_preempts_for_critical_pods() {
     let cpus = cluster.field("node/node", ".status.allocatable.cpu");
     cluster.apply(&pod("full", &cpus, ""));
     cluster.wait_for("condition=Ready", "pod/full");
+
     // Running Pods do not go through admission again after a restart.
     cluster.kill();
     cluster.start();
@@ -79,12 +82,14 @@ fn kubelet_rejects_pods_that_do_not_fit_and_preempts_for_critical_pods() {
         cluster.wait_for("jsonpath={.status.phase}=Failed", name);
         [".status.reason", ".status.message"].map(|field| cluster.field(name, field))
     };
+
     cluster.apply(&pod("more", "1", ""));
     let used = cpus.parse::<u64>().expect("parse CPU count") * 1_000;
     let message = format!(
         "Pod was rejected: Node didn't have enough resource: cpu, requested: 1000, used: {used}, capacity: {used}"
     );
     assert_eq!(wait_for_failure("pod/more"), ["OutOfcpu", &*message]);
+
     cluster.apply(&pod("elsewhere", "0", "  nodeSelector: {disk: tape}\n"));
     let message = "Pod was rejected: Predicate NodeAffinity failed: node(s) didn't match Pod's node affinity/selector";
     assert_eq!(wait_for_failure("pod/elsewhere"), ["NodeAffinity", message]);

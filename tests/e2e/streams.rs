@@ -57,6 +57,7 @@ fn invalid_stream_requests_return_upstream_errors() {
     };
     let err = stderr_of_failure(&["exec", "p", "-c", "missing", "--", "true"]);
     assert!(err.contains("container missing is not valid for pod p") || err.contains("container not found"), "{err}");
+
     let all = "/api/v1/namespaces/default/pods/p/exec?command=true&stdout=true";
     let err = stderr_of_failure(&["get", "--raw", all]);
     assert!(err.contains("a container name must be specified for pod p, choose one of: [c other]"), "{err}");
@@ -89,6 +90,7 @@ pub fn exec_tty_has_the_client_terminal_size() {
     ]);
     let args = std::iter::once(command.get_program()).chain(command.get_args());
     let args: Vec<_> = args.map(|arg| arg.to_string_lossy().into_owned()).collect();
+
     // `script` runs kubectl on a pseudo-terminal.
     let output = std::process::Command::new("script")
         .args(["-qefc", &format!("stty rows 33 cols 99; {}", args.join(" ")), "/dev/null"])
@@ -126,6 +128,7 @@ pub fn kubectl_cp_copies_both_ways_and_contains_hostile_archives() {
     cluster.try_kubectl(&["cp", "-c", "c", "p:/tmp/copied", &safe.join("inner/deep/back").to_string_lossy()]);
     let escaped = || ["up", "linked", "absolute"].map(|name| dir.path().join(name).exists());
     assert_eq!(escaped(), [false; 3]);
+
     // Control: extracting the same archive without checks does escape.
     let file = dir.path().join("hostile.tar");
     std::fs::write(&file, archive).expect("write data");
@@ -155,6 +158,7 @@ fn hostile_archive(outside: &std::path::Path) -> String {
         header.set_cksum();
         archive.append(&header, std::io::empty()).expect("append to archive");
     }
+
     String::from_utf8(archive.into_inner().expect("finish archive")).expect("the archive is ASCII")
 }
 
@@ -169,6 +173,7 @@ pub fn attach_connects_to_the_main_process() {
     let output = cluster.try_kubectl_with(&["attach", "-i", "p"], "one\ntwo\n");
     let (out, err) = stdout_and_stderr(&output);
     assert!(out.contains("received one\nreceived two\n") && err.contains("aside"), "{out}{err}{}", cluster.last_logs());
+
     // With `stdinOnce`, stdin closes when the first client disconnects.
     cluster.wait_for("jsonpath={.status.phase}=Succeeded", "pod/p");
     assert_eq!(cluster.kubectl(&["logs", "p"]).lines().filter(|line| line.starts_with("received")).count(), 2);
@@ -204,6 +209,7 @@ fn wasm_container_supports_attach_but_not_exec() {
     cluster.wait_for("condition=Ready", "pod/p");
     let (_, err) = stdout_and_stderr(&cluster.try_kubectl(&["exec", "p", "--", "sh"]));
     assert!(err.contains("a WebAssembly container has no programs beside its own"), "{err}");
+
     let long = "x".repeat(200_000);
     let (out, err) = stdout_and_stderr(&cluster.try_kubectl_with(&["attach", "-i", "p"], &long));
     assert!(out.contains("200000 bytes"), "{out}{err}{}", cluster.last_logs());
@@ -250,8 +256,10 @@ fn port_forward_works_for_linux_and_wasm_pods() {
         "apiVersion: v1\nkind: Pod\nmetadata: {name: wasm}\nspec:\n  containers:\n  \
          - {name: c, image: 'coracle.local/probe-http:v1', ports: [{containerPort: 8080}]}\n",
     );
+
     cluster.wait_for("condition=Ready", "pod/wasm");
     let forward = PortForward::start(&cluster, "pod/wasm", 8080);
+
     // Both concurrent and sequential connections.
     let clients: Vec<_> = (0..4)
         .map(|_| {
@@ -317,6 +325,7 @@ print(event["type"], event["object"]["metadata"]["name"])
 pub fn python_client_can_exec_forward_and_stream_logs() {
     let packages = root().join(".tools/python");
     assert!(packages.join("kubernetes").exists(), "`scripts/setup.sh test` fetches Python's client");
+
     test_support::require_root!();
     let cluster = cluster_with_pod();
     let output = std::process::Command::new("python3")

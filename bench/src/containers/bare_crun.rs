@@ -21,6 +21,7 @@ pub async fn measure(rounds: usize, dir: &Path, registry: &Registry, report: &mu
     let dir = dir.join("alone");
     let root = dir.join("rootfs");
     tar::Archive::new(registry.files.as_slice()).unpack(&root).map_err(BenchError::file(&root))?;
+
     let (mut starts, mut execs, mut deletes) = (Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         let id = format!("bench-{}-{round}", std::process::id());
@@ -34,6 +35,7 @@ pub async fn measure(rounds: usize, dir: &Path, registry: &Registry, report: &mu
         execs.push(timed(crun(&dir, &["exec", &id, "/bin/true"])).await?.1);
         deletes.push(timed(crun(&dir, &["delete", "--force", &id])).await?.1);
     }
+
     report.times("crun alone: creation to running", &starts);
     report.times("crun alone: exec", &execs);
     report.times("crun alone: deletion", &deletes);
@@ -46,6 +48,7 @@ async fn write_spec(dir: &Path, fifo_dir: &Path) -> Result<(), BenchError> {
     // `crun spec` does not overwrite an existing file.
     let _ = fs::remove_file(&path);
     crun(dir, &["spec"]).await?;
+
     let text = fs::read(&path).map_err(BenchError::file(&path))?;
     let mut config: Value = serde_json::from_slice(&text).map_err(|error| BenchError::Other(error.to_string()))?;
     config["process"]["terminal"] = json!(false);

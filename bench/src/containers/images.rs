@@ -138,6 +138,7 @@ fn busybox() -> io::Result<Vec<u8>> {
     for name in String::from_utf8_lossy(&names).lines().filter(|name| *name != "busybox") {
         symlink("busybox", bin.join(name))?;
     }
+
     let mut archive = tar::Builder::new(Vec::new());
     archive.follow_symlinks(false);
     archive.append_dir_all(".", dir.path())?;
@@ -152,6 +153,7 @@ fn archive_host_files(dir: &Path) -> io::Result<Vec<u8>> {
         let entries = fs::read_dir(&dir)?.map(|entry| entry.map(|entry| entry.path()));
         let mut entries = entries.collect::<io::Result<Vec<PathBuf>>>()?;
         entries.sort_unstable();
+
         for path in entries {
             let metadata = fs::symlink_metadata(&path)?;
             if metadata.is_dir() {
@@ -162,5 +164,6 @@ fn archive_host_files(dir: &Path) -> io::Result<Vec<u8>> {
             }
         }
     }
+
     archive.into_inner()
 }

@@ -87,6 +87,7 @@ async fn measure_runtime(
         execs.push(timed(pod.exec(runtime)).await?.1);
         deletes.push(timed(pod.delete(runtime)).await?.1);
     }
+
     report.times(format!("{name}: creation to running"), &starts);
     report.times(format!("{name}: exec"), &execs);
     report.times(format!("{name}: deletion"), &deletes);
@@ -97,6 +98,7 @@ async fn measure_runtime(
     let starting = stream::iter(0..count).map(|_| Pod::start(runtime, registry)).buffer_unordered(CONCURRENCY);
     let (pods, elapsed) = timed(starting.try_collect::<Vec<_>>()).await?;
     report.record(format!("{name}: {count} pods to running"), "s", elapsed.as_secs_f64());
+
     let grown = processes::usage_of_all().memory.saturating_sub(before.memory) as f64;
     report.record(format!("{name}: memory a pod"), "kB", grown / 1e3 / count as f64);
     let shims = processes::usage(runtime.shim);
@@ -112,6 +114,7 @@ async fn measure_runtime(
         times.push(timed(runtime.pull(&registry.large())).await?.1);
         runtime.remove_image(&registry.large()).await?;
     }
+
     times.sort_unstable();
     let rate = registry.large_bytes as f64 / 1e6 / times[PULLS / 2].as_secs_f64();
     report.record(format!("{name}: pull and unpack"), "MB/s", rate);

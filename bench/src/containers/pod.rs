@@ -54,6 +54,7 @@ impl Pod {
         let signal = StartSignal::new(dir.join("word"))?;
         let logs = dir.join("c");
         fs::create_dir(&logs).map_err(BenchError::file(logs))?;
+
         let namespaces = v1::NamespaceOption {
             network: v1::NamespaceMode::Node as i32,
             pid: v1::NamespaceMode::Container as i32,
@@ -65,6 +66,7 @@ impl Pod {
             seccomp: Some(runtime_default.clone()),
             ..Default::default()
         };
+
         let sandbox_config = v1::PodSandboxConfig {
             metadata: Some(v1::PodSandboxMetadata {
                 name: name.clone(),
@@ -76,11 +78,13 @@ impl Pod {
             linux: Some(v1::LinuxPodSandboxConfig { security_context: Some(security), ..Default::default() }),
             ..Default::default()
         };
+
         let security = v1::LinuxContainerSecurityContext {
             namespace_options: Some(namespaces),
             seccomp: Some(runtime_default),
             ..Default::default()
         };
+
         let container_config = v1::ContainerConfig {
             metadata: Some(v1::ContainerMetadata { name: "c".to_owned(), attempt: 0 }),
             image: Some(v1::ImageSpec { image: registry.busybox(), ..Default::default() }),
@@ -94,6 +98,7 @@ impl Pod {
             linux: Some(v1::LinuxContainerConfig { security_context: Some(security), ..Default::default() }),
             ..Default::default()
         };
+
         let mut client = runtime.cri.runtime.clone();
         let request = v1::RunPodSandboxRequest {
             config: Some(sandbox_config.clone()),

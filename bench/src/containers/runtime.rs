@@ -46,6 +46,7 @@ impl Runtime {
             "containerd with runc" => ("runc", "containerd-shim"),
             _ => ("crun", "containerd-shim"),
         };
+
         let mut command = if handler.is_empty() {
             let mut command = Command::new(&arguments.coracle);
             command.args(["runtime", "serve", "--root"]).arg(dir.join("root")).arg("--socket").arg(&socket);
@@ -58,12 +59,14 @@ impl Runtime {
             command.arg("--config").arg(config);
             command
         };
+
         let log = dir.join("log");
         let log = fs::File::create(&log).map_err(BenchError::file(log))?;
         let binary = PathBuf::from(command.as_std().get_program());
         let process = command.stdout(Stdio::null()).stderr(log).kill_on_drop(true).spawn();
         let mut process = process.map_err(BenchError::file(binary))?;
         let cri = cri::connect(socket);
+
         // Neither runtime signals readiness, so poll.
         while cri.runtime.clone().version(v1::VersionRequest::default()).await.is_err() {
             if let Ok(Some(status)) = process.try_wait() {
@@ -101,6 +104,7 @@ impl Runtime {
             runtime.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: pod_sandbox_id.clone() }).await?;
             runtime.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id }).await?;
         }
+
         let pid = self.process.id().and_then(|pid| rustix::process::Pid::from_raw(i32::try_from(pid).ok()?));
         if let Some(process) = pid {
             // It may already have exited.

@@ -84,6 +84,7 @@ async fn connect(client: &ClientConfig, port: u16) -> Channel {
             connector.connect(name, stream).await.map(CoalescingStream::new).map(TokioIo::new)
         }
     });
+
     loop {
         match Endpoint::from_static("http://localhost").connect_with_connector(connect.clone()).await {
             Ok(channel) => return channel,
@@ -99,6 +100,7 @@ impl StoreClient {
         let ports = members.ports.iter().cycle().take(CONNECTIONS);
         let store = Self { channels: join_all(ports.map(|port| connect(&members.client, *port))).await };
         store.wait_for_voters(members.ports.len()).await;
+
         let mut kv = store.kv(0);
         for number in 0..READ_KEYS {
             let put = put(format!("read/{number:08}"));
@@ -177,9 +179,11 @@ impl StoreClient {
                 let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
                 requests.try_send(request).map_err(|error| BenchError::Other(error.to_string()))?;
             }
+
             let stream = tokio_stream::wrappers::ReceiverStream::new(stream);
             let mut responses = WatchClient::new(channel.clone()).watch(stream).await.map_err(rpc_error)?.into_inner();
             request_senders.push(requests);
+
             let event_tx = event_tx.clone();
             tokio::spawn(async move {
                 while let Ok(Some(response)) = responses.message().await {
@@ -190,6 +194,7 @@ impl StoreClient {
                 }
             });
         }
+
         let mut wait = async || {
             let all = async {
                 let mut count = 0;
@@ -201,6 +206,7 @@ impl StoreClient {
             with_deadline("all watchers to receive the event", all).await
         };
         wait().await?;
+
         let mut kv = self.kv(0);
         let mut times = Vec::new();
         for _ in 0..rounds {
@@ -209,6 +215,7 @@ impl StoreClient {
             wait().await?;
             times.push(before.elapsed());
         }
+
         Ok(times)
     }
 }

@@ -89,8 +89,10 @@ async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Resul
         } else {
             command.args(["--join", &first]).arg("--token-file").arg(&token);
         }
+
         processes.push(spawn_server(command, &arguments.coracle).await?);
         ports.push(etcd_address.port());
+
         if server == 0 {
             let mut create = Command::new(&arguments.coracle);
             create.args(["token", "create", "--role", "server", "--data-dir"]).arg(data_dir(0));
@@ -104,6 +106,7 @@ async fn start_servers(arguments: &Arguments, dir: &Path, count: usize) -> Resul
             fs::write(&token, created.stdout).map_err(BenchError::file(&token))?;
         }
     }
+
     let read = |name: &str| -> Result<String, BenchError> {
         let path: PathBuf = data_dir(0).join("etcd").join(name);
         fs::read_to_string(&path).map_err(BenchError::file(path))

@@ -30,6 +30,7 @@ pub async fn measure(arguments: &Arguments, report: &mut Report) -> Result<(), B
     let dir = tempfile::tempdir_in(&arguments.store_dir).map_err(BenchError::file(&arguments.store_dir))?;
     let certificates = Certificates::new()?;
     certificates.write(dir.path())?;
+
     for name in ["ours", "etcd"] {
         let starting = Members::start(name, arguments, dir.path(), &certificates);
         let members = with_deadline(&format!("{name} to start"), starting).await?;
@@ -62,17 +63,20 @@ async fn measure_store(
             report.record(format!("{name}: written for a put of 1 KiB"), "bytes", written);
         }
     }
+
     if members.ports.len() > 1 {
         progress(&format!("{name}: puts from 256 clients to the leader"));
         let leader = StoreClient::connect_to_leader(members).await?;
         record_result(report, name, "put at the leader", 256, &leader.load(Workload::Put, 256, duration).await?);
     }
+
     for (load, what, clients) in
         [(Workload::Get, "get", 32), (Workload::List, "list of 100", 32), (Workload::Create, "create transaction", 32)]
     {
         progress(&format!("{name}: {what}"));
         record_result(report, name, what, clients, &store.load(load, clients, duration).await?);
     }
+
     progress(&format!("{name}: watchers"));
     report.times(format!("{name}: put to the last of {WATCHERS} watchers"), &store.watch(WATCHERS, 50).await?);
     report.record(format!("{name}: memory after all"), "MiB", mebibytes(members.usage().memory));

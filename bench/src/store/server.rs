@@ -27,6 +27,7 @@ pub async fn serve(dir: &Path) -> Result<(), BenchError> {
     let store = RaftStore::open(&dir.join("ours"), options).await.map_err(|error| other(&error))?;
     let listener = TcpListener::bind("127.0.0.1:0").await.map_err(BenchError::file("127.0.0.1"))?;
     let port = listener.local_addr().map_err(BenchError::file("127.0.0.1"))?.port();
+
     let standing = {
         let store = store.clone();
         move || {

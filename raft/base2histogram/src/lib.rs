@@ -83,6 +83,7 @@ impl<T> Histogram<T> {
             });
             found.map_or(0, lower_bound)
         };
+
         PercentileStats {
             samples: self.samples,
             p0_1: at(1),

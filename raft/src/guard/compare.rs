@@ -52,6 +52,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let mut service = local.service.changes();
     // Compare immediately at startup, and whenever a peer reports that this member has diverged.
     let mut fast_retries = FAST_RETRIES;
+
     // The log index up to which the replicas are known to match.
     let mut verified_index = None;
     loop {
@@ -62,6 +63,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
             // A single member is its own majority.
             disarm_resolved(&store, &BTreeSet::from([store.id()])).await;
         }
+
         if alone || out_of_service || verified_index == Some(index) {
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() { return },
@@ -72,6 +74,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
             }
             continue;
         }
+
         if fast_retries == 0 {
             tokio::select! {
                 () = sleep(guard.compare_interval) => {}
@@ -79,6 +82,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
                 () = local.closing.cancelled() => return,
             }
         }
+
         let index = *applied.borrow();
         if compare_until_conclusive(&store).await {
             (fast_retries, verified_index) = (0, Some(index));
@@ -97,6 +101,7 @@ async fn compare_until_conclusive(store: &RaftStore) -> bool {
     for attempt in 0..ROUNDS {
         let comparison = compare(store).await;
         store.local.stats.record_comparison();
+
         match comparison.verdict {
             Verdict::Consistent { diverged } if diverged.is_empty() => {
                 return disarm_resolved(store, &comparison.matching).await;
@@ -116,8 +121,10 @@ async fn compare_until_conclusive(store: &RaftStore) -> bool {
             Verdict::Diverged { .. } | Verdict::NoMajority => {}
             Verdict::Inconclusive => return false,
         }
+
         sleep(RETRY_DELAY).await;
     }
+
     false
 }
 
@@ -150,6 +157,7 @@ async fn compare(store: &RaftStore) -> Comparison {
             break;
         }
     }
+
     if let Verdict::Consistent { diverged } = &last.verdict {
         for member in members.iter().filter(|member| diverged.contains(&member.id)) {
             // This only notifies the peer; its digest is already known.
@@ -202,6 +210,7 @@ async fn disarm_resolved(store: &RaftStore, matching: &BTreeSet<u64>) -> bool {
     if !store.is_leader() {
         return true;
     }
+
     let mut all = true;
     let members: BTreeMap<u64, bool> = store.members().into_iter().map(|member| (member.id, member.voter)).collect();
     for alarm in store.keyspace.alarms() {
@@ -218,6 +227,7 @@ async fn disarm_resolved(store: &RaftStore, matching: &BTreeSet<u64>) -> bool {
         };
         all &= resolved && update_alarm(store, alarm, false).await;
     }
+
     all
 }
 
@@ -240,16 +250,19 @@ impl RaftStore {
         if request.indexes.is_empty() && !self.local.leaving.is_empty() {
             return Response::Unavailable("this server is about to leave service".to_owned());
         }
+
         if request.suspect {
             self.local.compare_now.notify_one();
             self.local.stats.request_scrub();
         }
+
         let digests = &self.local.digests;
         if let Some(index) = request.indexes.iter().max() {
             let mut last = digests.last();
             // On timeout, the digest is reported as unknown.
             let _ = timeout(APPLY_TIMEOUT, last.wait_for(|last| last >= index)).await;
         }
+
         let responses: DigestResponse = request.indexes.iter().map(|index| self.trusted_digest(*index)).collect();
         Response::json(&responses)
     }

@@ -91,6 +91,7 @@ impl Collector for StoreCollector {
             let gauge = ConstGauge::new(value);
             gauge.encode(encoder.encode_descriptor(name, help, None, gauge.metric_type())?)?;
         }
+
         let counts = &self.counts;
         let counters = [
             ("comparisons", "Digest comparisons with other servers", &counts.comparisons),

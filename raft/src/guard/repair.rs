@@ -50,10 +50,12 @@ impl RaftStore {
             if self.leadership.own.borrow().is_none() || self.local.service.out_of_service().is_some() {
                 return;
             }
+
             let alarm = Alarm { member: id, kind: AlarmKind::Corrupt };
             if !self.keyspace.is_alarmed(alarm) {
                 update_alarm(self, alarm, true).await;
             }
+
             match self.repair(member).await {
                 Ok(()) => {
                     tracing::warn!(server = id, "replaced the server's replica; it is back in service");
@@ -69,8 +71,10 @@ impl RaftStore {
     async fn repair(&self, member: &Member) -> Result<(), String> {
         let committed = timeout(COMMIT_TIMEOUT, self.raft.write_blank()).await;
         committed.map_err(|_| "timed out waiting for a quorum".to_owned())?.map_err(|error| error.to_string())?;
+
         // Discard any cached snapshot, which predates the blank entry.
         self.local.snapshot_cache.clear();
+
         let snapshot = self.raft.get_snapshot().await.map_err(|error| error.to_string())?;
         let snapshot = snapshot.ok_or_else(|| "there is no snapshot".to_owned())?;
         let vote = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(|error| error.to_string())?;
@@ -92,6 +96,7 @@ impl RaftStore {
                 // The next attempt skips the part that has already arrived.
                 Err(error) => tracing::warn!(server = member.id, %error, "snapshot transfer was interrupted; resuming"),
             }
+
             resumes_left -= 1;
             sleep(RETRY_DELAY).await;
         }

@@ -34,12 +34,14 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
         if in_service && let Some(corruption) = scrub(&store, guard.scrub_bytes_per_second).await {
             handle_corruption(&store, corruption, &service).await;
         }
+
         let due = async {
             sleep(guard.scrub_interval).await;
             if *applied.borrow() == scrubbed_index {
                 let _ = timeout(guard.scrub_interval.saturating_mul(IDLE_FACTOR - 1), applied.changed()).await;
             }
         };
+
         let scrub_requested = async {
             sleep(guard.compare_interval).await;
             store.local.stats.scrub_requested().await;
@@ -71,6 +73,7 @@ async fn scrub(store: &RaftStore, bytes_per_second: u64) -> Option<Corruption> {
         }
         !closing.is_cancelled()
     };
+
     match store.blocking(move || keyspace.scrub(pace)).await {
         Ok(None) => {}
         Ok(Some(Ok(stats))) => {
@@ -84,6 +87,7 @@ async fn scrub(store: &RaftStore, bytes_per_second: u64) -> Option<Corruption> {
         }
         Err(error) => tracing::warn!(%error, "failed to scrub the store"),
     }
+
     None
 }
 
@@ -102,16 +106,19 @@ async fn handle_corruption(store: &RaftStore, corruption: Corruption, service: &
         if permit.is_some() {
             return store.leave_service(&reason).await;
         }
+
         if !quarantined {
             quarantine(store, &reason).await;
             quarantined = true;
         }
+
         if alarm_raised && !store.keyspace.is_alarmed(Alarm::CLUSTER_CORRUPT) {
             break;
         }
         alarm_raised = alarm_raised || update_alarm(store, Alarm::CLUSTER_CORRUPT, true).await;
         sleep(RETRY_DELAY).await;
     }
+
     let alone = store.members().iter().all(|member| !member.voter || member.id == store.id());
     if alone && readable {
         let keyspace = store.keyspace.clone();

@@ -75,6 +75,7 @@ impl RaftStore {
             records::put(&database, &mut batch, CORRUPT_REASON, &reason);
             database.write_synced(batch)
         };
+
         match self.blocking(persist).await {
             Ok(()) => {}
             Err(error) => {
@@ -83,6 +84,7 @@ impl RaftStore {
                 tracing::error!(%error, "failed to persist the out-of-service state");
             }
         }
+
         self.resign().await;
     }
 

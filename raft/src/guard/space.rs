@@ -34,6 +34,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
     let mut term = store.leadership();
     let own = Alarm { member: store.id(), kind: AlarmKind::NoSpace };
     let mut cleanup = Cleanup::default();
+
     // The next times to poll the disk and to free space.
     let (mut next_poll, mut next_cleanup) = (Instant::now(), Instant::now());
     loop {
@@ -46,6 +47,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
         if !any_raised {
             cleanup = Cleanup::default();
         }
+
         let over_quota = guard.quota_bytes > 0 && size > guard.quota_bytes;
         let has_headroom = guard.quota_bytes == 0 || size <= guard.quota_bytes - guard.quota_bytes / HEADROOM_DIVISOR;
         let should_raise = over_quota || full_now || (raised && !has_headroom);
@@ -65,6 +67,7 @@ pub(super) async fn run(store: RaftStore, guard: GuardOptions) {
                 }
             }
         }
+
         tokio::select! {
             changed = bytes.changed() => if changed.is_err() { return },
             changed = full.changed() => if changed.is_err() { return },
@@ -112,6 +115,7 @@ impl Cleanup {
         {
             tracing::warn!(%error, "failed to compact history to free space");
         }
+
         self.index = store.progress().applied;
         let retained = if store.members().len() > 1 { RETAINED_ENTRIES } else { 0 };
         let purge = async {
@@ -124,6 +128,7 @@ impl Cleanup {
         if let Err(error) = purge.await {
             tracing::warn!(%error, "failed to purge the Raft log to free space");
         }
+
         self.compacted = keyspace.compacted_revision();
         let (keyspace, before) = (keyspace.clone(), self.size);
         let defragment = store.blocking(move || {

@@ -30,6 +30,7 @@ pub(super) fn judge(own: u64, voters: &BTreeSet<u64>, digests: &BTreeMap<u64, Di
     for (_, digest) in digests.iter().filter(|(id, _)| voters.contains(id)) {
         *votes.entry(*digest).or_default() += 1;
     }
+
     let majority_digest = votes.iter().find(|(_, count)| **count > voters.len() / 2).map(|(digest, _)| *digest);
     match majority_digest {
         Some(majority) if majority == *local => {

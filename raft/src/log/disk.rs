@@ -57,6 +57,7 @@ pub(crate) fn scan(database: &Database, range: Range<u64>, mut visit: impl FnMut
     options.set_iterate_upper_bound(key(range.end));
     let mut cursor = database.raw().raw_iterator_cf_opt(database.family(LOG), options);
     cursor.seek(key(range.start));
+
     let mut next = range.start;
     while let Some((key, value)) = cursor.item() {
         let index = <[u8; 8]>::try_from(key)
@@ -69,6 +70,7 @@ pub(crate) fn scan(database: &Database, range: Range<u64>, mut visit: impl FnMut
         next = index + 1;
         cursor.next();
     }
+
     cursor.status().map_err(|error| database.map_error(&error))?;
     Ok(next)
 }

@@ -105,6 +105,7 @@ impl LogStore {
             log_end,
         };
         state.publish_end();
+
         #[cfg(test)]
         crate::simulation::opened(
             database.path(),
@@ -112,6 +113,7 @@ impl LogStore {
             state.purged,
             disk::ids(&database, state.first, state.last)?,
         );
+
         let (state, written) = (Mutex::new(state), watch::Sender::new(0));
         let shared = Arc::new(Shared { database, disk, failure, state, written, _open: open });
         let writer = Writer::start(shared.clone())?;
@@ -202,6 +204,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             state.cache.purge(upto.index);
             state.publish_end();
         }
+
         #[cfg(test)]
         crate::simulation::purged(self.shared.database.path(), upto);
         self.writer.send(Write::Purge { upto })

@@ -57,6 +57,7 @@ impl LogReader {
         if older.is_empty() {
             return Ok(entries);
         }
+
         let shared = self.shared.clone();
         let wanted = older.clone();
         let read = self.shared.disk.run(move || disk::read(&shared.database, wanted)).await;

@@ -51,6 +51,7 @@ impl Writer {
             tokio::spawn(run_simulated(shared.clone(), receiver, disk.clone()));
             return Ok(Self { sender: Some(Sender::Task(sender)), thread: None, shared });
         }
+
         let (sender, receiver) = mpsc::channel();
         let thread_shared = shared.clone();
         let thread = thread::Builder::new()
@@ -183,6 +184,7 @@ impl WriteGroup {
         for flushed in self.flushed {
             flushed.io_completed(io_result());
         }
+
         for saved in self.saved {
             // The caller may have been cancelled.
             let _ = saved.send(io_result());

@@ -119,11 +119,13 @@ impl RaftStore {
         if self.cluster().is_some() && !matches!(change, Change::Transfer { .. }) {
             self.finish_pending_change().await?;
         }
+
         let Some(cluster) = self.cluster() else { return Err(Response::NotLeader(None)) };
         if cluster.is_satisfied(change) {
             return Ok(());
         }
         cluster.check(change).map_err(Response::Invalid)?;
+
         let changes = match change {
             Change::Add { id, server } => ChangeMembers::AddNodes([(*id, server.clone())].into()),
             Change::Update { id, server } => ChangeMembers::SetNodes([(*id, server.clone())].into()),
@@ -158,6 +160,7 @@ impl RaftStore {
         if self.members().iter().all(|member| member.id != self.id()) {
             return Err(Response::NotLeader(None));
         }
+
         // `false`: a removed voter is not retained as a learner.
         let changed = timeout(CHANGE_TIMEOUT, self.raft.change_membership(changes, false)).await;
         let changed = changed.map_err(|_| {
@@ -186,6 +189,7 @@ impl RaftStore {
             // Without a quorum, no member can take over.
             return;
         }
+
         // A newly elected leader needs a moment to learn which followers are reachable.
         let mut own = self.leadership.own.subscribe();
         let deposed = async {
@@ -195,14 +199,17 @@ impl RaftStore {
             _ = timeout(TRANSFER_TIMEOUT, own.wait_for(Option::is_some)) => {}
             _ = deposed => {}
         }
+
         let Some(cluster) = self.cluster().filter(|_| self.is_leader()) else { return };
         let others = cluster.voters.iter().copied().filter(|id| *id != self.id() && cluster.alive.contains(id));
+
         // The follower with the longest log can take over fastest.
         let progress = self.raft.data_metrics().borrow_watched().replication.clone().unwrap_or_default();
         let Some(successor) = others.max_by_key(|id| progress.get(id).copied().flatten()) else { return };
         if let Err(response) = self.transfer_to(successor).await {
             tracing::warn!(?response, successor, "failed to transfer leadership");
         }
+
         // The new leader's read index covers every proposal that this member accepted.
         if !self.is_leader()
             && let Err(error) = self.read_barrier().await
@@ -216,8 +223,10 @@ impl RaftStore {
         if id == self.id() {
             return Ok(());
         }
+
         let failed = |error: &dyn std::error::Error| Response::Unavailable(self.failure.or(error).to_string());
         self.raft.trigger().transfer_leader(id).await.map_err(|error| failed(&error))?;
+
         let another = |leader: &u64| *leader != self.id();
         let transferred = self.raft.wait(Some(TRANSFER_TIMEOUT));
         let transferred =
@@ -235,6 +244,7 @@ impl RaftStore {
     pub(crate) fn cluster(&self) -> Option<ClusterView> {
         let server = self.raft.server_metrics().borrow_watched().clone();
         let data = self.raft.data_metrics().borrow_watched().clone();
+
         // A leader knows the removed members only after it has applied the entries of earlier terms.
         let ready = self.leadership.own.borrow().is_some();
         let (heartbeats, progress) = (data.heartbeat.filter(|_| ready)?, data.replication?);
@@ -295,6 +305,7 @@ impl RaftStore {
                 tracing::warn!(%error, "failed to update this server's addresses in the membership");
                 failed = true;
             }
+
             tokio::select! {
                 _ = leader.changed() => {}
                 _ = members.changed() => {}

@@ -74,12 +74,14 @@ impl ClusterView {
         if let Some(other) = self.nodes.get(&id) {
             return Err(format!("server {id} is already a member: {:?} at {}", other.name, other.peer_address));
         }
+
         if self.nodes.values().all(|member| member.level > server.level) {
             return Err(
                 "its version is older than that of every server in the cluster: run the same version as they do"
                     .to_owned(),
             );
         }
+
         let same = |other: &Server| other.peer_address == server.peer_address;
         if let Some((other, _)) = self.nodes.iter().find(|(_, other)| same(other)) {
             return Err(format!(
@@ -87,6 +89,7 @@ impl ClusterView {
                 server.peer_address
             ));
         }
+
         // Hosts of the same model often share a name. But if no member with this name is reachable, this is probably
         // the same host with a new address. It would stay a learner forever, next to a voter that never returns.
         let same_name: BTreeSet<u64> =
@@ -120,10 +123,12 @@ impl ClusterView {
                 ));
             }
         }
+
         let after: BTreeSet<u64> = self.voters.union(ids).copied().collect();
         if after.len() > MAX_VOTERS {
             return Err(format!("there would be {} voters, but the limit is {MAX_VOTERS}", after.len()));
         }
+
         self.check_quorum(&after)?;
         if after.len().is_multiple_of(2) && !force {
             return Err(format!(
@@ -132,6 +137,7 @@ impl ClusterView {
                 after.len() - 1
             ));
         }
+
         Ok(())
     }
 
@@ -262,6 +268,7 @@ mod tests {
         ] {
             assert_eq!(three.check(&change).err().as_deref(), error, "{change:?}");
         }
+
         let behind = cluster(&[1], &[2], &[1]);
         assert!(behind.check(&promote(&[2], true)).unwrap_err().starts_with("server 2 has not caught up"));
         assert_eq!(behind.check(&Change::Remove { id: 1 }).unwrap_err(), "server 1 is the last voter");

@@ -193,6 +193,7 @@ impl Connection {
             state: Mutex::new(state),
             wake_watchdog: Notify::new(),
         });
+
         let stop = closing.child_token();
         tokio::spawn(run(stream, queued, queue.downgrade(), shared.clone(), stop.clone()));
         Self { queue, shared, _running: Arc::new(stop.drop_guard()) }
@@ -385,6 +386,7 @@ async fn transmit(to: WriteHalf<Box<dyn PeerStream>>, mut queued: mpsc::Receiver
             }
             to.flush().await?;
         }
+
         Ok::<_, io::Error>(())
     };
     match send().await {
@@ -421,6 +423,7 @@ async fn watchdog(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
             }
             continue;
         }
+
         let inactive = shared.inactive_for();
         if inactive >= RESPONSE_TIMEOUT {
             return format!("no response from peer for {} ms", inactive.as_millis());
@@ -428,6 +431,7 @@ async fn watchdog(queue: mpsc::WeakSender<Frame>, shared: &Shared) -> String {
         if inactive >= PING_AFTER {
             ping();
         }
+
         let next =
             if inactive < PING_AFTER { PING_AFTER - inactive } else { PING_AFTER.min(RESPONSE_TIMEOUT - inactive) };
         tokio::time::sleep(next.max(Duration::from_millis(10))).await;
@@ -479,6 +483,7 @@ mod tests {
         for _ in 0..100 {
             assert!(timeout(Duration::from_millis(100), connection.call(kind::VOTE, Bytes::new())).await.is_err());
         }
+
         sleep(4 * KEEPALIVE_INTERVAL).await;
         assert!(connection.is_open());
     }

@@ -54,11 +54,13 @@ pub(super) async fn read(from: &mut (impl AsyncRead + Unpin), limit: usize) -> R
     if from.read(&mut header[..1]).await? == 0 {
         return Ok(None);
     }
+
     from.read_exact(&mut header[1..]).await?;
     let length = u32::from_be_bytes(header) as usize;
     if length < HEADER || length > limit {
         return Err(FrameError::Length { length, limit });
     }
+
     let kind = from.read_u8().await?;
     let request_id = from.read_u64().await?;
     let length = length - HEADER;
@@ -119,6 +121,7 @@ mod tests {
                 prop_assert_eq!(&run(read(&mut whole, MAX_FRAME_BYTES)).unwrap().unwrap(), frame);
             }
             prop_assert!(run(read(&mut whole, MAX_FRAME_BYTES)).unwrap().is_none());
+
             let mut short = &bytes[..cut.index(bytes.len())];
             let mut frames_read = 0;
             while let Ok(Some(_)) = run(read(&mut short, MAX_FRAME_BYTES)) {

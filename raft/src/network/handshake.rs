@@ -238,6 +238,7 @@ impl LocalNode {
             let data = data.borrow_watched();
             data.replication.as_ref().and_then(|progress| progress.get(&id).copied().flatten()).map(|log| log.index)
         };
+
         write_message(stream, HELLO, VERSION, &self.hello(id, repair)).await?;
         let response = read_message(stream).await?;
         match response.kind {
@@ -261,6 +262,7 @@ impl LocalNode {
         if first.kind != HELLO {
             return Err(PeerError::Protocol(format!("unexpected handshake frame of kind {}", first.kind)));
         }
+
         let checked = if first.request_id < VERSION {
             let message =
                 format!("server {} no longer supports protocol version {}", self.identity.id, first.request_id);
@@ -270,6 +272,7 @@ impl LocalNode {
             let checked = self.check(&hello, from, None).await;
             if hello.repair { checked } else { checked.and_then(|()| self.check_in_service()) }
         };
+
         match checked {
             Ok(()) => write_message(stream, WELCOME, VERSION, &self.hello(from, false)).await,
             Err(rejection) => {
@@ -299,17 +302,20 @@ impl LocalNode {
                 format!("server {own} belongs to cluster {cluster:?}, not to {:?}", hello.cluster),
             );
         }
+
         if hello.to != *own {
             return reject(RejectReason::Identity, format!("this is server {own}, not server {}", hello.to));
         }
         if hello.from != id {
             return reject(RejectReason::Identity, format!("server {id} claims to be server {}", hello.from));
         }
+
         self.check_not_removed(id)?;
         let voter = match self.metrics().await {
             Ok((server, _)) => server.borrow_watched().membership_config.voter_ids().any(|voter| voter == id),
             Err(_) => false,
         };
+
         if hello.last < acknowledged || (voter && hello.last.is_none()) {
             let end = |last: Option<u64>| last.map_or("no entries".to_owned(), |last| format!("entries up to {last}"));
             return reject(
@@ -321,6 +327,7 @@ impl LocalNode {
                 ),
             );
         }
+
         Ok(())
     }
 }

@@ -158,6 +158,7 @@ pub(super) fn encode_append(append: &Append) -> Vec<u8> {
     put_log_id(&mut bytes, append.prev_log_id);
     put_log_id(&mut bytes, append.leader_commit);
     bytes.put_u32(u32::try_from(append.entries.len()).expect("batch size fits in u32"));
+
     for entry in &append.entries {
         bytes.put_u64(entry.log_id.index);
         let length = bytes.len();
@@ -166,6 +167,7 @@ pub(super) fn encode_append(append: &Append) -> Vec<u8> {
         let encoded = u32::try_from(bytes.len() - length - 4).expect("commands are bounded far below 4 GiB");
         bytes[length..length + 4].copy_from_slice(&encoded.to_be_bytes());
     }
+
     bytes
 }
 
@@ -183,6 +185,7 @@ pub(super) fn decode_append(mut bytes: &[u8]) -> Result<Append, MessageError> {
         entries.push(entry::decode(index, entry).map_err(|error| MessageError::Entry(index, error))?);
         bytes = rest;
     }
+
     ensure_consumed(bytes)?;
     Ok(Append { vote, prev_log_id, entries, leader_commit })
 }
@@ -203,6 +206,7 @@ pub(super) fn encode_appended(appended: &Appended) -> Vec<u8> {
             put_vote(&mut bytes, vote);
         }
     }
+
     bytes
 }
 
@@ -298,6 +302,7 @@ mod tests {
             for appended in [Ok(matching), Err(StreamAppendError::Conflict(id)), Err(StreamAppendError::HigherVote(vote))] {
                 prop_assert_eq!(decode_appended(&encode_appended(&appended)).unwrap(), appended);
             }
+
             for response in [
                 Response::Done(text.clone().into()),
                 Response::NotLeader(None),

@@ -125,6 +125,7 @@ impl Peer {
             Some(PeerError::Rejected { .. }) => self.back_off(REJECTION_BACKOFF).await,
             Some(_) => self.back_off(FAILURE_BACKOFF).await,
         }
+
         *self.state(channel).lock() = match &dialled {
             Ok(connection) => State::Up(connection.clone()),
             Err(_) => State::Down,
@@ -146,6 +147,7 @@ impl Peer {
             dialled = Connection::dial(&self.local, self.id, &self.server, repair) => dialled,
             () = self.local.closing.cancelled() => Err(PeerError::Closing),
         };
+
         match &dialled {
             Ok(_) => {
                 *self.logged_rejection.lock() = None;
@@ -164,6 +166,7 @@ impl Peer {
             }
             Err(error) => tracing::debug!(server = self.id, %error, "failed to connect to peer"),
         }
+
         dialled
     }
 }

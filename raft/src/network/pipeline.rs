@@ -69,6 +69,7 @@ impl<S: Stream<Item = Append> + Unpin> Pipeline<S> {
                 self.send(Some(batch)).await;
                 return self.in_flight.pop_front().map(|end| Ok(Ok(end)));
             }
+
             let response = tokio::select! {
                 biased;
                 response = self.responses.recv() => response,
@@ -77,6 +78,7 @@ impl<S: Stream<Item = Append> + Unpin> Pipeline<S> {
                     continue;
                 }
             };
+
             let reply = match response {
                 Some(frame) if frame.kind == kind::APPEND_DONE => return None,
                 Some(frame) => message::decode_appended(&frame.body).map_err(NetworkError::from_string),

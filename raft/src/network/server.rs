@@ -42,6 +42,7 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
         handshake = local.server_handshake(from, &mut stream) => handshake?,
         () = local.closing.cancelled() => return Err(PeerError::Closing),
     }
+
     let (reader, writer) = split(stream);
     let mut reader = BufReader::new(reader);
     let (responses, queued) = mpsc::channel(QUEUE_CAPACITY);
@@ -55,12 +56,14 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
         tasks: JoinSet::new(),
         permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
     };
+
     let mut sending = std::pin::pin!(send(writer, queued));
     let result = tokio::select! {
         result = inbound.read_loop(&mut reader) => result,
         sent = &mut sending => return sent.map_err(PeerError::Io),
         () = local.closing.cancelled() => Err(PeerError::Closing),
     };
+
     // On shutdown, finish the accepted requests, then send `GOODBYE` to signal that the others were not processed.
     let shutting_down = matches!(result, Err(PeerError::Closing));
     let drain = async move {
@@ -69,6 +72,7 @@ pub(crate) async fn serve(store: RaftStore, mut stream: Box<dyn PeerStream>, fro
             inbound.send_frame(Frame::new(kind::GOODBYE, 0, Bytes::new())).await;
         }
     };
+
     match timeout(DRAIN_TIMEOUT, join(drain, sending)).await {
         Ok(((), Err(error))) => return result.and(Err(error.into())),
         // The peer closes once it has read `GOODBYE`. Closing first, with unread input, would reset the connection,
@@ -129,6 +133,7 @@ impl InboundConnection<'_> {
         ) {
             self.store.local.check_in_service()?;
         }
+
         match kind {
             kind::PING => self.send_frame(Frame::new(kind::PONG, request_id, Bytes::new())).await,
             kind::APPEND => self.append(request_id, message::decode_append(&body)?).await,
@@ -194,6 +199,7 @@ impl InboundConnection<'_> {
             },
             kind => return Err(PeerError::Protocol(format!("unknown frame kind {kind}"))),
         }
+
         Ok(())
     }
 
@@ -228,6 +234,7 @@ impl InboundConnection<'_> {
             let _ = responses.send(Frame::new(kind::RESPONSE, request_id, body)).await;
             drop(permit);
         };
+
         let local = &self.store.local;
         self.tasks.spawn(local.open.track_future(local.peer_requests.track_future(work)));
     }
@@ -252,11 +259,13 @@ impl InboundConnection<'_> {
                         return;
                     }
                 }
+
                 let _ = responses.send(Frame::new(kind::APPEND_DONE, request_id, Bytes::new())).await;
             };
             self.append_tasks.spawn(self.store.open.track_future(work));
             to
         });
+
         // After a conflict the stream is closed, and the sender expects no further responses.
         let _ = stream.send(append).await;
     }

@@ -94,6 +94,7 @@ pub(crate) async fn send(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bo
             drop(pinned);
         });
     }
+
     if let Err(SendError::Rejected(_)) = &sent {
         // The local replica may be corrupt, so scrub it ahead of schedule.
         peer.local.stats.request_scrub();
@@ -104,6 +105,7 @@ pub(crate) async fn send(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bo
 async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> Result<Vote, SendError> {
     let Snapshot { meta, snapshot: data } = snapshot;
     let connection = peer.dial_dedicated(repair).await?;
+
     // Register only after connecting, so that no log is retained for an unreachable peer.
     let _transfer = peer.local.snapshot_cache.begin_transfer();
     let mut resume = ResumePoint::default();
@@ -112,6 +114,7 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
     {
         resume = message::from_json(&body).map_err(PeerError::from)?;
     }
+
     let (requests, mut response) = connection.client_stream()?;
     let sending = async {
         let (mut started, mut skipping) = (false, data.pinned().filter(|_| resume.length > 0));
@@ -127,11 +130,13 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
             };
             let chunk = chunk.map_err(SendError::Read)?;
             checksum.update(&chunk);
+
             if skipping.is_some() && length + chunk.len() as u64 <= resume.length {
                 length += chunk.len() as u64;
                 if length < resume.length {
                     continue;
                 }
+
                 if resume.checksum == *checksum.clone().finalize() {
                     tracing::info!(server = peer.id, resume.length, "resuming snapshot transfer");
                     requests
@@ -141,18 +146,21 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
                     continue;
                 }
             }
+
             if let Some(pinned) = skipping.take() {
                 // The receiver's data is not a prefix of this snapshot. Start over.
                 chunks = read_chunks(peer, SnapshotData::Pinned(pinned));
                 (checksum, length) = (Sha256::new(), 0);
                 continue;
             }
+
             if !started {
                 requests
                     .send(kind::SNAPSHOT, message::json(&SnapshotBegin { vote, meta: meta.clone(), from: 0 }))
                     .await?;
                 started = true;
             }
+
             let mut body = BytesMut::with_capacity(8 + chunk.len());
             body.put_u64(length);
             body.extend_from_slice(&chunk);
@@ -163,10 +171,12 @@ async fn transfer(peer: &Peer, vote: Vote, snapshot: Snapshot, repair: bool) -> 
                 sleep_until(begin + Duration::from_micros(due)).await;
             }
         }
+
         let checksum = checksum.finalize().into();
         requests.send(kind::SNAPSHOT_END, message::json(&SnapshotEnd { length, checksum })).await?;
         Ok::<_, SendError>(())
     };
+
     // The receiver may reject the snapshot before it has been sent completely.
     let response = tokio::select! {
         biased;
@@ -194,6 +204,7 @@ fn read_chunks(peer: &Peer, data: SnapshotData) -> mpsc::Receiver<Result<Bytes, 
         crate::simulation::read_snapshot(data, to);
         return chunks;
     }
+
     // The store does not close until the snapshot is released.
     peer.local.open.spawn_blocking(move || {
         let mut writer = ChunkWriter { to: to.clone(), chunk: Vec::with_capacity(CHUNK_BYTES) };

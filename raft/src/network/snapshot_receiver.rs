@@ -104,6 +104,7 @@ impl SnapshotReceiver {
         let SnapshotBegin { vote, meta, from: length } = message::from_json(body)?;
         let mut state = self.state.lock();
         state.owner.cancel();
+
         let same = |part: &PartialSnapshot| part.from == from && part.meta == meta && part.length == length;
         if length == 0 {
             fs::create_dir_all(&local.incoming)?;
@@ -114,6 +115,7 @@ impl SnapshotReceiver {
         } else if !state.part.as_ref().is_some_and(same) {
             return Err(PeerError::Protocol(format!("no partial snapshot to resume at offset {length}")));
         }
+
         let claim = CancellationToken::new();
         state.owner = claim.clone();
         Ok(Transfer { request_id, vote, claim })
@@ -169,6 +171,7 @@ impl Transfer {
             state.part.take()
         };
         let Some(part) = part else { return Response::Unavailable("no snapshot data was received".to_owned()) };
+
         // `verify` returns an open handle, which stays readable after dropping `part` has unlinked the file.
         let verified = local.disk.run(move || part.verify(&body)).await;
         let (meta, file) = match verified {
@@ -196,6 +199,7 @@ impl PartialSnapshot {
         if *self.checksum.clone().finalize() != checksum {
             return Err("checksum mismatch".to_owned());
         }
+
         let mut file = self.file.try_clone().map_err(|error| describe(&error))?;
         file.rewind().map_err(|error| describe(&error))?;
         let meta = verify_snapshot(BufReader::new(&file)).map_err(|error| describe(&error))?;
@@ -203,6 +207,7 @@ impl PartialSnapshot {
         if meta.raft != self.meta {
             return Err(format!("snapshot was taken at {}, expected {}", meta.raft, self.meta));
         }
+
         self.file.rewind().map_err(|error| describe(&error))?;
         Ok((meta.raft, file))
     }

@@ -106,12 +106,15 @@ impl Client {
             } else if !server_lost && now < pending.deadline {
                 return;
             }
+
             self.pending = None;
             self.next = now + random.random_range(0..40);
         }
+
         if !send_requests || now < self.next {
             return;
         }
+
         let serving: Vec<&Host> = hosts.iter().filter(|host| host.is_running()).collect();
         let Some(host) = serving.choose(random) else { return };
         let number = calls.len() as u64 + 1;
@@ -125,6 +128,7 @@ impl Client {
         if !sent {
             return;
         }
+
         calls.push(Call { number, request, invoked: now, returned: None });
         let (call, deadline) = (calls.len() - 1, now + TIMEOUT_MS);
         self.pending = Some(PendingCall { call, host: host.index, incarnation: host.incarnation, slot, deadline });
@@ -189,6 +193,7 @@ impl ClientKnowledge {
             compare.push(tag(number));
             Request::Txn(Txn { compare, success, failure })
         };
+
         let read = |range: KeyRange| RangeRequest::new(range);
         match random.random_range(0..100) {
             0..25 => txn(vec![], vec![put(any, 0)], vec![]),
@@ -266,6 +271,7 @@ impl Watcher {
                 (std::mem::take(&mut buffer.batches), buffer.ended.take())
             };
             self.segments.last_mut().expect("there is always a segment").batches.extend(batches);
+
             match ended {
                 Some(Err(StoreError::Compacted { compacted, .. })) => {
                     if self.next() >= compacted {
@@ -281,8 +287,10 @@ impl Watcher {
                 None if random.random_range(0..2000) == 0 => {}
                 None => return Ok(()),
             }
+
             self.running = None;
         }
+
         let serving: Vec<&Host> = hosts.iter().filter(|host| host.is_serving()).collect();
         let Some(host) = serving.choose(random) else { return Ok(()) };
         let buffer: Arc<Mutex<WatchBuffer>> = Arc::default();
@@ -297,6 +305,7 @@ impl Watcher {
                     return;
                 }
             };
+
             loop {
                 match watch.next().await {
                     Some(Ok(batch)) => to.lock().batches.push(batch),
@@ -311,6 +320,7 @@ impl Watcher {
                 }
             }
         });
+
         self.running = Some((host.index, host.incarnation, buffer));
         Ok(())
     }

@@ -88,6 +88,7 @@ impl SlowDisk {
     pub(super) fn cut(&self) {
         let logs = self.logs();
         let mut state = self.state.lock();
+
         // Only the newest WAL can lose data: RocksDB syncs a closed WAL, and records its length, before relying on an
         // SST file.
         for (name, length) in logs.iter().rev().take(1) {
@@ -100,6 +101,7 @@ impl SlowDisk {
             let file = File::options().write(true).open(self.dir.join(name)).expect("the file was just listed");
             file.set_len(surviving).expect("truncating a temporary file succeeds");
         }
+
         drop(state);
         self.mark_all_durable();
     }

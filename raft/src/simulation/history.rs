@@ -35,10 +35,12 @@ pub(super) fn check(observer: &Observer, calls: &[Call], watchers: &[Watcher]) -
             return Err(format!("call {number} was applied twice, by entries {before} and {index}"));
         }
     }
+
     for call in calls {
         check_call(observer, &model, &committed, call)
             .map_err(|reason| format!("call {}: {reason}: {call:?}", call.number))?;
     }
+
     check_order(observer, &committed, calls)?;
     check_lease_expiry(observer, calls)?;
     for watcher in watchers {
@@ -108,13 +110,16 @@ fn check_order(observer: &Observer, committed: &CommittedCalls, calls: &[Call]) 
         .filter_map(|call| Some((call.returned.as_ref()?.0, observed_revision(call)?, call.number)))
         .collect();
     returns.sort_unstable();
+
     let mut floor = (0, 0);
     let mut known = returns.into_iter().peekable();
+
     // `calls` is ordered by invocation time.
     for call in calls {
         while let Some((_, revision, number)) = known.next_if(|(at, ..)| *at < call.invoked) {
             floor = floor.max((revision, number));
         }
+
         if let Some(revision) = observed_revision(call)
             && revision < floor.0
         {
@@ -123,12 +128,14 @@ fn check_order(observer: &Observer, committed: &CommittedCalls, calls: &[Call]) 
                 call.number, floor.1, floor.0
             ));
         }
+
         if let Some(index) = committed.get(&call.number)
             && observer.applied[index].at < call.invoked
         {
             return Err(format!("call {} was applied before it was invoked", call.number));
         }
     }
+
     Ok(())
 }
 
@@ -150,6 +157,7 @@ fn check_lease_expiry(observer: &Observer, calls: &[Call]) -> Result<(), String>
             _ => {}
         }
     }
+
     for (index, applied) in &observer.applied {
         match (&applied.command, &applied.outcome) {
             (Some(Command::LeaseGrant { id, ttl_seconds }), Outcome::Granted(_)) => {
@@ -163,6 +171,7 @@ fn check_lease_expiry(observer: &Observer, calls: &[Call]) -> Result<(), String>
                     renewals.iter().filter(|(lease, returned, _)| lease == id && *returned < applied.at);
                 let earliest =
                     earlier_renewals.map(|(.., until)| *until).chain(until.get(id).copied()).max().unwrap_or(0);
+
                 // Allow for the granularity of simulated time.
                 if applied.at + 2 * super::host::STEP < earliest {
                     return Err(format!(
@@ -174,6 +183,7 @@ fn check_lease_expiry(observer: &Observer, calls: &[Call]) -> Result<(), String>
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -186,6 +196,7 @@ fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
             if !events.is_empty() && upto < next {
                 return Err(format!("revision {upto} arrived after all revisions before {next} were delivered"));
             }
+
             let expected_at = |revision: u64| -> Vec<_> {
                 let changes = model.changes.get(&revision).into_iter().flatten();
                 changes.filter(|(key, _)| watcher.range.contains(key)).collect()
@@ -194,6 +205,7 @@ fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
             if let Some(missed) = (next..before).find(|revision| !expected_at(*revision).is_empty()) {
                 return Err(format!("revision {missed} was not delivered before {upto}: {:?}", expected_at(missed)));
             }
+
             if !events.is_empty() {
                 let found: Vec<_> = events
                     .iter()
@@ -202,6 +214,7 @@ fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
                         (event.kv.key.clone(), put.then(|| event.kv.clone()))
                     })
                     .collect();
+
                 if !expected_at(upto).into_iter().eq(&found) {
                     return Err(format!(
                         "revision {upto} was delivered as {found:?}, expected {:?}",
@@ -209,8 +222,10 @@ fn check_watch(model: &Model, watcher: &Watcher) -> Result<(), String> {
                     ));
                 }
             }
+
             next = next.max(upto + 1);
         }
     }
+
     Ok(())
 }

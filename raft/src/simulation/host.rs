@@ -81,6 +81,7 @@ impl Host {
         let Some(id) = self.id.filter(|_| self.running.is_none()) else { return };
         self.incarnation += 1;
         self.invariants.restarted();
+
         let runtime = Builder::new_current_thread().enable_time().start_paused(true).build();
         let runtime = runtime.expect("a runtime without I/O needs nothing of the system");
         let mut incoming = net.listen(self.index, id);
@@ -94,6 +95,7 @@ impl Host {
             bootstrap,
             guard: GuardOptions::default(),
         };
+
         let (slot, dir, disk) = (process.clone(), self.dir.clone(), Disk::Simulated(self.disk.clone()));
         runtime.spawn(async move {
             let store = match RaftStore::open_with_disk(&dir, options, limits, disk).await {
@@ -104,6 +106,7 @@ impl Host {
                 }
             };
             slot.lock().store = Some(store.clone());
+
             let serving = async {
                 while let Some((stream, from)) = incoming.recv().await {
                     let store = store.clone();
@@ -120,6 +123,7 @@ impl Host {
             };
             slot.lock().ended = Some(failed.to_string());
         });
+
         self.running = Some(Running { runtime, process });
     }
 

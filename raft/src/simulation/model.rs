@@ -121,6 +121,7 @@ impl Model {
                 Op::Update { .. } | Op::Txn(_) => {}
             }
         }
+
         if !draft.changes.is_empty() {
             self.commit(draft);
         }

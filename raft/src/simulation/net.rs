@@ -168,15 +168,18 @@ impl Net {
     pub(super) fn deliver(&self, now: u64) {
         let mut state = self.0.lock();
         state.now = now;
+
         let State { pipes, blocked, hosts, .. } = &mut *state;
         pipes.retain(|pipe| {
             let mut pipe = pipe.lock();
             if blocked.contains(&(pipe.from, pipe.to)) {
                 return true;
             }
+
             let is_current =
                 |host: usize, incarnation: u64| hosts.get(&host).is_some_and(|now| now.incarnation == incarnation);
             let receiver = hosts.get(&pipe.to);
+
             // A rebooted host does not know the connection, and resets it when data arrives.
             if !is_current(pipe.to, pipe.incarnations.1)
                 && receiver.is_some_and(|host| host.on)
@@ -184,6 +187,7 @@ impl Net {
             {
                 pipe.reset();
             }
+
             let mut delivered = false;
             while pipe.in_flight.front().is_some_and(|(at, _)| *at <= now) && is_current(pipe.to, pipe.incarnations.1) {
                 delivered = true;
@@ -192,6 +196,7 @@ impl Net {
                     _ => pipe.ended = true,
                 }
             }
+
             if delivered && let Some(reader) = pipe.reader.take() {
                 reader.wake();
             }
@@ -249,6 +254,7 @@ impl Dialer {
         if state.blocked.contains(&(self.host, to)) || state.blocked.contains(&(to, self.host)) {
             return DialResult::NoResponse;
         }
+
         let listener = match state.hosts.get(&to) {
             Some(host) if host.on => host.listener.clone(),
             _ => return DialResult::NoResponse,
@@ -275,6 +281,7 @@ impl Connect for Dialer {
             (state.delay(self.host, host), state.delay(host, self.host))
         };
         sleep(Duration::from_millis(outbound)).await;
+
         match self.dial(host, id) {
             DialResult::Stream(stream) => {
                 sleep(Duration::from_millis(inbound)).await;
@@ -321,6 +328,7 @@ impl AsyncRead for NetStream {
             }
             return Poll::Ready(Ok(()));
         }
+
         let count = buffer.remaining().min(pipe.arrived.len());
         let bytes: Vec<u8> = pipe.arrived.drain(..count).collect();
         buffer.put_slice(&bytes);
@@ -368,10 +376,12 @@ impl Drop for NetStream {
             let pipe = self.writes.lock();
             state.hosts.get(&pipe.from).is_none_or(|host| host.incarnation != pipe.incarnations.0)
         };
+
         // A host that lost power sends no FIN.
         if !powered_off {
             self.send(Item::End);
         }
+
         self.writes.lock().writer_open = false;
         let mut reads = self.reads.lock();
         reads.reader_open = powered_off;

@@ -184,6 +184,7 @@ pub(crate) fn applied(database: &Path, entry: &Entry, outcome: &Outcome) {
         log.applied = Some(id);
         let committed_by = log.vote.map_or(id.leader_id, |vote| vote.max(id.leader_id));
         observer.digest(&(server, id.index, hash));
+
         let at = observer.now;
         observer.applied.entry(id.index).or_insert_with(|| Applied {
             id,

@@ -97,6 +97,7 @@ impl Plan {
             history: Duration::from_millis(random.random_range(500..5000)),
             revisions: 100,
         };
+
         Self {
             servers,
             hosts: servers + random.random_range(0..=2),

@@ -92,6 +92,7 @@ impl Scenario {
                 self.call(0, |store| async move { store.add_learner(id, server).await }).expect("the learner is added");
             }
         }
+
         let odd = (self.hosts.len() - 1) / 2 * 2 + 1;
         self.until("learners are promoted", |hosts| {
             let store = hosts[0].store()?;
@@ -108,12 +109,14 @@ fn member_id_is_not_reused_while_its_removal_is_unapplied() {
         scenario.form();
         // The followers commit the removal while the leader's disk stalls, and the caller times out.
         scenario.hosts[0].disk.stall(Duration::from_secs(1));
+
         let removed = scenario.call(0, |store| async move {
             timeout(Duration::from_millis(200), store.remove(4))
                 .await
                 .map_err(|_| StoreError::UnknownOutcome("late".into()))?
         });
         assert!(matches!(removed, Err(StoreError::UnknownOutcome(_))), "{removed:?}");
+
         let server = scenario.hosts[3].server(4);
         let again = scenario.call(0, |store| async move { store.add_learner(4, server).await });
         let reason = again.expect_err("a removed ID must not rejoin").to_string();
@@ -136,6 +139,7 @@ fn abandoned_joint_configuration_is_finished_before_the_next_change() {
             }
         });
         assert!(left.expect("no fault is injected"), "the removal skipped the joint configuration");
+
         // This may fail: the next leader can reject a request from the removed server.
         let _ = scenario.call(0, |store| async move { store.remove(2).await });
         scenario.until("the first change completes", |hosts| {
@@ -167,6 +171,7 @@ fn resigning_leader_picks_the_follower_with_the_longest_log() {
         scenario.hosts[1].disk.stall(Duration::from_secs(5));
         let granted = scenario.call(0, |store| async move { store.lease_grant(Duration::from_secs(1000)).await });
         granted.expect("there is a quorum");
+
         let start = scenario.now;
         let resigned = scenario.call(0, |store| async move {
             store.resign().await;
@@ -209,6 +214,7 @@ fn stale_read_after_delayed_responses(mut scenario: Scenario) -> bool {
     };
     scenario.form();
     scenario.step_to(scenario.now + 1000);
+
     // The first response commits the entry. An empty batch carries that commit to the other follower just before its
     // response arrives.
     scenario.net.slow_down(1, 0, DELAY_MS);
@@ -218,6 +224,7 @@ fn stale_read_after_delayed_responses(mut scenario: Scenario) -> bool {
     scenario.step_to(start + 20);
     scenario.net.block(0, 1);
     scenario.net.block(0, 2);
+
     let successor = scenario.until("a new leader is elected", |hosts| {
         (1..3).find(|host| hosts[*host].store().is_some_and(|store| store.is_leader()))
     });

@@ -30,6 +30,7 @@ const MAX_SEEDS_PER_FLAW: u64 = 200;
 fn one() {
     let seed = env::var(SEED).ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(|| panic!("set {SEED}"));
     let flaw = env::var(FLAW).ok().and_then(|name| Flaw::from_name(&name));
+
     // Use a fresh thread, which has not drawn any randomness yet.
     let ran = thread::spawn(move || {
         random::seed(seed);
@@ -77,6 +78,7 @@ fn first_failure(seeds: std::ops::Range<u64>, flaw: Option<Flaw>) -> Option<(u64
             });
         }
     });
+
     failed.into_inner()
 }
 

@@ -90,6 +90,7 @@ impl World {
         let mut world = Self::new(seed);
         tracing::info!(plan = ?world.plan, "starting simulation");
         world.form()?;
+
         let end = world.now + world.plan.fault_duration;
         let mut next = world.now;
         while world.now < end {
@@ -99,6 +100,7 @@ impl World {
             }
             world.step(true)?;
         }
+
         world.heal()?;
         let model = observer::with(|observer| history::check(observer, &world.calls, &world.watchers))?;
         world.check_replicas(&model)?;
@@ -114,6 +116,7 @@ impl World {
     fn new(seed: u64) -> Self {
         let plan = Plan::from_seed(seed);
         let mut random = StdRng::seed_from_u64(!seed);
+
         // Prefer tmpfs: durability is simulated, so real disk I/O would only cost time.
         let shared = std::path::Path::new("/dev/shm");
         let dir = if shared.is_dir() { tempfile::tempdir_in(shared) } else { tempfile::tempdir() };
@@ -121,6 +124,7 @@ impl World {
         let net = Net::new(random.random(), plan.latency);
         let hosts: Vec<Host> = (0..plan.hosts).map(|index| Host::new(index, dir.path(), random.random())).collect();
         hosts.iter().for_each(|host| host.disk.set_max_latency(plan.max_write_latency));
+
         let ranges = [KeyRange::all(), KeyRange::prefix("c/"), KeyRange::key("a")];
         let watchers = (0..plan.watchers).filter_map(|n| ranges.get(n).cloned()).map(Watcher::new).collect();
         Self {
@@ -150,6 +154,7 @@ impl World {
         for client in &mut self.clients {
             client.step(now, send_requests, &self.hosts, &mut self.random, &mut self.calls, &mut self.known);
         }
+
         for watcher in &mut self.watchers {
             watcher.step(&self.hosts, &mut self.random, &self.known)?;
         }
@@ -157,6 +162,7 @@ impl World {
         for host in &mut self.hosts {
             host.step();
         }
+
         observer::with(|observer| {
             if let Some(violation) = observer.violation.take() {
                 return Err(violation);
@@ -235,6 +241,7 @@ impl World {
                 })?;
             }
         }
+
         // Learners are promoted in pairs.
         self.wait("all servers vote", |world| world.voters().len() == world.plan.servers)
     }
@@ -287,6 +294,7 @@ impl World {
             _ => host.server(0),
         };
         tracing::debug!(?member_op, host = host.index, "requested membership change");
+
         let sent = host.spawn(|store| async move {
             let result = match member_op {
                 MemberOp::Join { id, .. } => store.add_learner(id, server).await,
@@ -295,6 +303,7 @@ impl World {
             };
             *response.lock() = Some(result);
         });
+
         if sent {
             let until = self.now + 15_000;
             self.change =
@@ -323,6 +332,7 @@ impl World {
             }
             (response, member_op) => tracing::debug!(?member_op, ?response, "membership change returned"),
         }
+
         self.change = None;
     }
 
@@ -331,6 +341,7 @@ impl World {
         if self.change.is_some() {
             return;
         }
+
         let members: BTreeSet<u64> = self.members().iter().map(|member| member.id).collect();
         let outside =
             self.hosts.iter().find_map(|host| Some((host.index, host.id.filter(|id| !members.contains(id))?)));
@@ -352,10 +363,12 @@ impl World {
         else {
             return;
         };
+
         let duration = self.random.random_range(50..4000);
         let end = self.now + duration;
         let others: Vec<usize> = (0..self.hosts.len()).filter(|other| *other != host).collect();
         tracing::debug!(?fault, host, duration, now = self.now, "injecting fault");
+
         match fault {
             Fault::Kill | Fault::PowerCut => {
                 self.hosts[host].end(&self.net, fault == Fault::PowerCut);
@@ -427,6 +440,7 @@ impl World {
         if self.change.is_some() {
             return;
         }
+
         let free = self.hosts.iter().find(|host| host.id.is_none()).map(|host| host.index);
         if let Some(host) = free {
             let id = self.new_server(host);
@@ -434,6 +448,7 @@ impl World {
             self.request_change(MemberOp::Join { host, id });
             return;
         }
+
         let members = self.hosts.iter().filter_map(|host| Some((host.index, host.id?)));
         let members: Vec<(usize, u64)> = members.collect();
         if let Some((host, id)) = members.choose(&mut self.random).copied()
@@ -454,6 +469,7 @@ impl World {
             host.disk.set_fault(None);
             host.disk.stall(std::time::Duration::ZERO);
         }
+
         self.wait("every server serves", |world| {
             for index in 0..world.hosts.len() {
                 let bootstrap = world.hosts[index].id == Some(1);
@@ -465,6 +481,7 @@ impl World {
             let shutting_down = world.scheduled.iter().any(|(_, scheduled)| matches!(scheduled, Action::Closed(..)));
             !shutting_down && world.change.is_none() && ids == members && world.clients.iter().all(Client::is_idle)
         })?;
+
         for index in 0..self.hosts.len() {
             if self.hosts[index].id.is_some() {
                 self.check_read_write(index)?;
@@ -481,10 +498,12 @@ impl World {
                 world.finish_changes();
                 world.applied_by_all().is_some()
             })?;
+
             let applied = self.applied_by_all();
             for _ in 0..50 {
                 self.step(false)?;
             }
+
             // A lease may have expired in the meantime.
             if self.applied_by_all() == applied {
                 return Ok(());
@@ -509,12 +528,14 @@ impl World {
             if world.hosts[index].id.is_none() {
                 return true;
             }
+
             if let Some(response) = slot.lock().take() {
                 if response.is_ok() {
                     return true;
                 }
                 in_flight = false;
             }
+
             if !in_flight {
                 slot = Arc::default();
                 let response = slot.clone();
@@ -529,6 +550,7 @@ impl World {
                     *response.lock() = Some(both);
                 });
             }
+
             false
         })
     }
@@ -551,6 +573,7 @@ impl World {
                 ));
             }
         }
+
         Ok(())
     }
 }

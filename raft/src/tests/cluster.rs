@@ -108,6 +108,7 @@ impl Connect for TestConnector {
             let way = (self.id, id);
             (store, broken, state.next_limit.remove(&way).or(state.limit_bytes.get(&way).copied()))
         };
+
         let (near, outer) = duplex(64 << 10);
         let (inner, far) = duplex(64 << 10);
         tokio::spawn(relay(outer, inner, broken, limit));

@@ -37,11 +37,13 @@ async fn write_with_lost_response_is_unknown_and_not_retried() {
     let cluster = TestCluster::three().await;
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
+
     // Measure the write latency first, so that the cuts hit every stage of a write even on a busy host.
     let started = Instant::now();
     for n in 0..CALIBRATION_WRITES {
         put(&cluster.stores[&follower], format!("usual/{n}"), "x").await.unwrap();
     }
+
     let latency = started.elapsed() / CALIBRATION_WRITES;
     let (mut unknown, mut applied) = (0, 0);
     for n in 0.. {
@@ -49,15 +51,18 @@ async fn write_with_lost_response_is_unknown_and_not_retried() {
             break;
         }
         assert!(n < 20 * ROUNDS, "no response was ever lost");
+
         let (store, key) = (cluster.stores[&follower].clone(), format!("key/{n}"));
         let writing = tokio::spawn({
             let key = key.clone();
             async move { put(&store, key, "x").await }
         });
+
         tokio::time::sleep(latency * (n % ROUNDS) / 20).await;
         cluster.network.cut(follower, leader);
         let written = timeout(DEADLINE, writing).await.unwrap().unwrap();
         cluster.network.heal();
+
         let found = eventually(|| all(&cluster.stores[&leader])).await;
         let found: Vec<_> = found.into_iter().filter(|(found, ..)| *found == key).collect();
         match written {
@@ -71,6 +76,7 @@ async fn write_with_lost_response_is_unknown_and_not_retried() {
             Err(error) => panic!("{error}"),
         }
     }
+
     assert!(applied <= unknown);
     cluster.close().await;
 }
@@ -81,10 +87,12 @@ async fn write_forwarded_to_unresponsive_leader_is_unknown() {
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
     put(&cluster.stores[&follower], "before", "x").await.unwrap();
+
     // The leader cannot connect to its followers, but they can still connect to it.
     for id in [1, 2, 3].into_iter().filter(|id| *id != leader) {
         cluster.network.cut(leader, id);
     }
+
     let written = put(&cluster.stores[&follower], "lost", "x").await;
     assert!(is_unknown(&written) || written.is_ok(), "{written:?}");
     cluster.network.heal();
@@ -103,6 +111,7 @@ async fn interrupted_snapshot_is_resent_without_data_loss() {
     for n in 0..5 * SMALL_LIMITS.entries_per_snapshot {
         put(&cluster.stores[&leader], format!("{n}"), "x".repeat(2000)).await.unwrap();
     }
+
     let store = {
         // Break one of the first connections at an arbitrary offset.
         for bytes in [200_000, 70_000, 300] {
@@ -110,12 +119,14 @@ async fn interrupted_snapshot_is_resent_without_data_loss() {
         }
         cluster.start(away).await
     };
+
     for bytes in [150_000, 250_000, 5_000] {
         cluster.network.break_after(leader, away, bytes);
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
     cluster.assert_consistent().await;
     assert!(all(&store).await.unwrap().iter().any(|(key, ..)| key == "old"));
+
     // No partial snapshot file remains.
     let left = std::fs::read_dir(cluster.dir(away).join("incoming")).map_or(0, Iterator::count);
     assert_eq!(left, 0);
@@ -135,12 +146,14 @@ async fn snapshot_resumes_across_short_lived_connections() {
             (0..40_000_u32).map(|at| char::from(b'a' + (at.wrapping_mul(n as u32 + 7) % 26) as u8)).collect();
         put(&cluster.stores[&leader], format!("{n}"), value).await.unwrap();
     }
+
     let mut data = Vec::new();
     cluster.stores[&leader].raft.get_snapshot().await.unwrap().unwrap().snapshot.write_to(&mut data).unwrap();
     assert!(data.len() > 4_500_000, "{}", data.len());
     cluster.network.limit_bytes(leader, away, 1_500_000);
     let store = cluster.start(away).await;
     assert_eq!(eventually(|| all(&store)).await.len() as u64, 3 * SMALL_LIMITS.entries_per_snapshot);
+
     cluster.network.heal();
     cluster.assert_consistent().await;
     assert_eq!(std::fs::read_dir(cluster.dir(away).join("incoming")).map_or(0, Iterator::count), 0);
@@ -170,16 +183,19 @@ async fn learner_catches_up_when_writes_during_snapshot_exceed_log_retention() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
+
     // A read succeeds only once the learner has all acknowledged writes.
     tokio::select! {
         _ = eventually(|| all(&learner)) => {}
         _ = writing => {}
     }
+
     // Log purging resumes.
     let reached = leader.progress().applied;
     for _ in 0..2 * SMALL_LIMITS.entries_per_snapshot {
         put(&leader, "busy", "x").await.unwrap();
     }
+
     let waiting = leader.raft.wait(Some(DEADLINE));
     waiting.metrics(|now| now.purged.is_some_and(|purged| purged.index >= reached), "purging").await.unwrap();
     cluster.close().await;
@@ -197,6 +213,7 @@ async fn snapshot_is_rate_limited_and_does_not_block_writes() {
     })
     .await
     .unwrap();
+
     put(&leader, "meanwhile", "x").await.unwrap();
     assert_eq!(learner.keyspace().revision(), 1, "the snapshot is still in transit");
     assert_eq!(eventually(|| all(&learner)).await.len(), 201);
@@ -212,6 +229,7 @@ async fn partial_snapshot_is_reported_with_checksum_and_resumed() {
     let snapshot = store.raft.get_snapshot().await.unwrap().unwrap();
     let mut data = Vec::new();
     snapshot.snapshot.write_to(&mut data).unwrap();
+
     let vote = store.raft.with_raft_state(|state| *state.vote_ref()).await.unwrap();
     let sum = |bytes: &[u8]| -> [u8; 32] { <sha2::Sha256 as sha2::Digest>::digest(bytes).into() };
     let meta = serde_json::json!(snapshot.meta).to_string();
@@ -220,6 +238,7 @@ async fn partial_snapshot_is_reported_with_checksum_and_resumed() {
     let none = serde_json::json!({"length": 0, "sum": vec![0; 32]}).to_string();
     let chunk_frame =
         |from: usize, to: usize| frame(23, 5, &[&(from as u64).to_be_bytes()[..], &data[from..to]].concat());
+
     // A leader installs no snapshot, so announce a wrong length and expect that error.
     let end = serde_json::json!({"length": data.len() + 1, "sum": sum(&data)}).to_string();
     let length_error = format!("received {} of {} bytes", data.len(), data.len() + 1);
@@ -274,6 +293,7 @@ async fn partial_snapshot_is_reported_with_checksum_and_resumed() {
         let _ = near.shutdown().await;
         let _ = serving.await.unwrap();
     }
+
     cluster.close().await;
 }
 
@@ -302,6 +322,7 @@ async fn closing_server_rejects_proposals_sends_goodbye_and_waits_for_peer() {
     });
     near.write_all(&frame(1, 1, br#"{"cluster":"test","from":2,"to":1,"last":null}"#)).await.unwrap();
     assert_eq!(read_frame(&mut near).await.0, 2, "the handshake succeeds");
+
     let propose = |request_id: u64, key: &str| {
         let command = Command::Txn(Txn { success: vec![put_op(key, "x", 0)], ..Txn::default() });
         frame(19, request_id, &command.encode())
@@ -309,6 +330,7 @@ async fn closing_server_rejects_proposals_sends_goodbye_and_waits_for_peer() {
     near.write_all(&propose(5, "before")).await.unwrap();
     let (kind, request_id, body) = read_frame(&mut near).await;
     assert_eq!((kind, request_id, body[0]), (26, 5, 0), "the proposal succeeds");
+
     // This is the first step of a shutdown.
     store.local.peer_requests.close();
     near.write_all(&propose(6, "after")).await.unwrap();
@@ -318,6 +340,7 @@ async fn closing_server_rejects_proposals_sends_goodbye_and_waits_for_peer() {
         "not-leader response without a hint"
     );
     assert_eq!(all(&store).await.unwrap().len(), 1);
+
     let closing = tokio::spawn(async move { store.close().await });
     assert_eq!(read_frame(&mut near).await.0, 28, "the server sends GOODBYE");
     assert!(timeout(Duration::from_millis(100), &mut serving).await.is_err(), "the server does not close first");
@@ -335,12 +358,14 @@ async fn corrupt_snapshot_is_rejected_before_installation() {
     let mut data = Vec::new();
     snapshot.snapshot.write_to(&mut data).unwrap();
     verify_snapshot(&data[..]).unwrap();
+
     let vote = store.raft.with_raft_state(|state| *state.vote_ref()).await.unwrap();
     let begin = serde_json::json!({"vote": vote, "meta": snapshot.meta}).to_string();
     let sum = |bytes: &[u8]| -> [u8; 32] { <sha2::Sha256 as sha2::Digest>::digest(bytes).into() };
     let middle = data.len() / 2;
     let mut flipped = data.clone();
     flipped[middle] ^= 1;
+
     for (sent, length, sum, reason) in [
         (&data[..middle], data.len(), sum(&data), format!("received {middle} of {} bytes", data.len())),
         (&flipped[..], data.len(), sum(&data), "checksum mismatch".to_owned()),
@@ -373,6 +398,7 @@ async fn corrupt_snapshot_is_rejected_before_installation() {
         let _ = serving.await.unwrap();
         assert_eq!(all(store).await.unwrap(), [("a".to_owned(), "1".to_owned(), 2)]);
     }
+
     put(store, "b", "2").await.unwrap();
     cluster.close().await;
 }
@@ -385,6 +411,7 @@ async fn server_advertises_its_new_address() {
     let server = Server { peer_address: "elsewhere:1".to_owned(), ..super::cluster::server(moved) };
     let options = crate::Options { server: server.clone(), ..cluster.options(moved) };
     cluster.start_as(options).await;
+
     let knows_address = |store: &crate::RaftStore| {
         store.members().into_iter().find(|member| member.id == moved).unwrap().server == server
     };
@@ -399,6 +426,7 @@ async fn server_advertises_its_new_address() {
         })
         .await;
     }
+
     cluster.close().await;
 }
 
@@ -422,6 +450,7 @@ impl Connect for RedirectingPeer {
             }
             Ok::<_, io::Error>(())
         });
+
         Ok(Box::new(near))
     }
 }
@@ -433,6 +462,7 @@ async fn circular_redirects_are_retried_with_a_delay() {
     let store = crate::RaftStore::open_with_limits(dir.path(), options, SMALL_LIMITS).await.unwrap();
     store.add_learner(2, super::cluster::server(2)).await.unwrap();
     let attempts = AtomicU64::new(0);
+
     let request = Request {
         channel: Channel::Control,
         kind: kind::READ_INDEX,
@@ -441,11 +471,13 @@ async fn circular_redirects_are_retried_with_a_delay() {
         timeout: DEADLINE,
         retry: Retry::Always,
     };
+
     let here = async || {
         attempts.fetch_add(1, Ordering::Relaxed);
         Err(Response::NotLeader(Some(2)))
     };
     assert!(store.at_leader(here, request).await.is_err());
+
     let attempts = attempts.into_inner();
     assert!((2..500).contains(&attempts), "{attempts} attempts");
     store.close().await;

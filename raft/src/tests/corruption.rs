@@ -78,6 +78,7 @@ async fn flip_bits(dir: &Path, file: &Path, bit: u8, expected: &[(String, String
             Err(error) => panic!("{} flipped at {at}: {error}", corrupted.display()),
         }
     }
+
     harmless
 }
 
@@ -133,6 +134,7 @@ async fn bit_flip_in_sst_is_harmless_or_fails_with_the_file_name() {
     assert_eq!(reopen_and_read(dir.path()).await.unwrap(), expected);
     let tables = files(dir.path(), |name| name.ends_with(".sst"));
     assert!(!tables.is_empty());
+
     let mut errors = 0;
     for table in tables {
         let length = fs::metadata(&table).unwrap().len() as usize;
@@ -147,6 +149,7 @@ async fn bit_flip_in_sst_is_harmless_or_fails_with_the_file_name() {
             }
         }
     }
+
     assert!(errors > 0, "no corruption was detected");
 }
 
@@ -202,6 +205,7 @@ async fn fatal_error_is_reported_to_waiters_and_later_writes() {
     // may create a file concurrently.
     let removed = (0..100).any(|_| fs::remove_dir_all(dir.path()).is_ok());
     assert!(removed, "failed to delete the directory");
+
     let mut written = 0;
     let first = loop {
         match put(&store, format!("more/{written}"), "x".repeat(1 << 20)).await {
@@ -210,6 +214,7 @@ async fn fatal_error_is_reported_to_waiters_and_later_writes() {
         }
         assert!(written < 200, "nothing failed");
     };
+
     let failure =
         tokio::time::timeout(Duration::from_secs(20), store.failed()).await.expect("the store reports the failure");
     assert_eq!(failure.to_string(), first);

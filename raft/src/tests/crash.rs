@@ -70,6 +70,7 @@ fn round(dir: &Path, count: usize) -> Vec<(String, u64)> {
             child.kill().unwrap();
         }
     }
+
     child.wait().unwrap();
     assert!(acknowledged.len() >= count, "the writer exited after {} writes", acknowledged.len());
     acknowledged
@@ -85,6 +86,7 @@ fn sigkill_loses_no_acknowledged_write_and_reuses_no_revision() {
     for number in 0..ROUNDS {
         let mut random = [0; 2];
         entropy.fill(&mut random);
+
         // Also kill it during startup.
         let mut opening = start(dir.path());
         std::thread::sleep(Duration::from_millis(random[1].into()) / 4);
@@ -94,6 +96,7 @@ fn sigkill_loses_no_acknowledged_write_and_reuses_no_revision() {
             assert!(revisions.insert(revision), "round {number}: revision {revision} was used twice");
             assert_eq!(acknowledged.insert(key, revision), None);
         }
+
         runtime.block_on(async {
             let store = open(dir.path()).await;
             let found: BTreeMap<String, (String, u64)> =

@@ -47,12 +47,14 @@ fn flip(store: &RaftStore, key: &str) {
                 last = Some((position, value.to_vec()));
             }
         }
+
         if let Some((position, mut value)) = last {
             *value.last_mut().unwrap() ^= 1;
             database.raw().put_cf(family, position, value).unwrap();
             flipped += 1;
         }
     }
+
     assert!(flipped > 0, "{key} was not found");
 }
 
@@ -113,6 +115,7 @@ async fn assert_detected_and_repaired(guard: GuardOptions, on_leader: bool, over
     for n in 0..10 {
         put(cluster.any(), format!("key/{n}"), "value").await.unwrap();
     }
+
     wait_converged(&cluster).await;
     let store = cluster.stores[&bad].clone();
     let good = cluster.stores.values().find(|other| other.id() != bad).unwrap().clone();
@@ -122,8 +125,10 @@ async fn assert_detected_and_repaired(guard: GuardOptions, on_leader: bool, over
     if overwrite {
         put_with_retry(&good, "key/3", "new").await;
     }
+
     let reason = wait_out_of_service(&store).await;
     assert!(reason.starts_with("this server's replica of the store is corrupt"), "{reason}");
+
     // The server rejects both writes and reads.
     for response in [put(&store, "refused", "x").await.map(drop), all(&store).await.map(drop)] {
         match response {
@@ -133,6 +138,7 @@ async fn assert_detected_and_repaired(guard: GuardOptions, on_leader: bool, over
         }
     }
     assert!(!served_while_corrupt, "the server served a request while out of service");
+
     // The alarm is visible on the other servers.
     let raised = timeout(DEADLINE, alarm_changes.wait_for(|alarms| alarms.contains(&corrupt(bad)))).await;
     raised.expect("an alarm").unwrap();
@@ -144,10 +150,12 @@ async fn assert_detected_and_repaired(guard: GuardOptions, on_leader: bool, over
     assert_eq!(eventually(|| all(&store)).await, expected);
     assert!(!expected.iter().any(|(key, ..)| key == "refused"));
     store.keyspace().scrub(|_| true).unwrap().unwrap().unwrap();
+
     // The server keeps its ID and can become the leader.
     cluster.voters(&[1, 2, 3]).await;
     eventually(|| good.transfer_leader(bad)).await;
     put_with_retry(&store, "after", "x").await;
+
     // It is still in service after a restart.
     drop((store, good));
     cluster.stop(bad).await;
@@ -184,6 +192,7 @@ async fn out_of_service_state_survives_restart_until_repair() {
     let bad = leader % 3 + 1;
     put(cluster.any(), "a", "1").await.unwrap();
     wait_converged(&cluster).await;
+
     // Isolate the server, so that it cannot be repaired yet.
     let others: Vec<u64> = cluster.stores.keys().copied().filter(|id| *id != bad).collect();
     let store = cluster.stores[&bad].clone();
@@ -194,6 +203,7 @@ async fn out_of_service_state_survives_restart_until_repair() {
     let store = cluster.start(bad).await;
     assert!(wait_out_of_service(&store).await.ends_with("forced by test"));
     assert!(matches!(put(&store, "b", "2").await, Err(StoreError::Unavailable(_))));
+
     cluster.network.heal();
     wait_in_service(&store).await;
     wait_converged(&cluster).await;
@@ -210,12 +220,14 @@ async fn two_diverged_voters_block_all_writes() {
     wait_converged(&cluster).await;
     flip(&cluster.stores[&2], "a");
     put(cluster.any(), "a", "2").await.unwrap();
+
     for store in cluster.stores.values() {
         alarms(store, &[Alarm::CLUSTER_CORRUPT]).await;
         assert!(matches!(put(store, "b", "x").await, Err(StoreError::ClusterCorrupt)));
         assert_eq!(all(store).await.unwrap().len(), 1, "reads still work");
         assert!(store.out_of_service().borrow().is_none());
     }
+
     cluster.close().await;
 }
 
@@ -228,6 +240,7 @@ async fn corrupt_disk_on_one_of_two_voters_blocks_writes_despite_equal_digests()
     put(cluster.any(), "a", "1").await.unwrap();
     wait_converged(&cluster).await;
     flip(&cluster.stores[&2], "a");
+
     // A restart triggers a scrub.
     cluster.stop(2).await;
     cluster.start(2).await;
@@ -250,8 +263,10 @@ async fn corrupt_single_server_blocks_writes_until_disarmed() {
     alarms(&store, &[Alarm::CLUSTER_CORRUPT]).await;
     assert!(matches!(put(&store, "b", "x").await, Err(StoreError::ClusterCorrupt)));
     assert_eq!(all(&store).await.unwrap(), [("a".to_owned(), "0".to_owned(), 2)]);
+
     store.set_alarm(Alarm::CLUSTER_CORRUPT, false).await.unwrap();
     put(&store, "b", "2").await.unwrap();
+
     // The data is accepted as is, and later scrubs pass.
     wait_scrub_clean(&store).await;
     let scrubs = store.local.stats.scrubs();
@@ -288,12 +303,14 @@ async fn corrupt_server_stays_in_service_until_peers_have_a_majority() {
     wait_converged(&cluster).await;
     flip(&cluster.stores[&bad], "a");
     cluster.stop(away).await;
+
     // A restart triggers a scrub.
     cluster.stop(bad).await;
     let store = cluster.start(bad).await;
     alarms(&store, &[Alarm::CLUSTER_CORRUPT]).await;
     assert!(store.out_of_service().borrow().is_none());
     assert!(matches!(put(&store, "b", "x").await, Err(StoreError::ClusterCorrupt)));
+
     cluster.start(away).await;
     alarms(&store, &[]).await;
     wait_scrub_clean(&store).await;
@@ -322,6 +339,7 @@ async fn requested_scrub_runs_ahead_of_schedule() {
             .await
             .unwrap();
     put(&store, "a", "1").await.unwrap();
+
     eventually(async || {
         tokio::time::sleep(Duration::from_millis(10)).await;
         if store.local.stats.scrubs() > 0 { Ok(()) } else { Err("no scrub has finished") }
@@ -340,6 +358,7 @@ async fn no_false_corruption_under_load_compaction_snapshots_and_membership_chan
         scrub_interval: Duration::from_millis(50),
         ..FAST_CHECKS
     };
+
     let limits = Limits { history: Duration::from_millis(150), ..SMALL_LIMITS };
     let mut cluster = TestCluster::three_with_guard(limits, guard).await;
     let stop = CancellationToken::new();
@@ -359,10 +378,12 @@ async fn no_false_corruption_under_load_compaction_snapshots_and_membership_chan
                     n += 1;
                     tokio::task::yield_now().await;
                 }
+
                 n
             })
         })
         .collect();
+
     for round in 0..2 {
         // Catch one server up by snapshot, add a new one, and remove it again.
         let leader = cluster.leader().await;
@@ -373,17 +394,20 @@ async fn no_false_corruption_under_load_compaction_snapshots_and_membership_chan
         tokio::time::sleep(Duration::from_millis(400)).await;
         cluster.start(away).await;
         cluster.add_server(10 + round).await;
+
         let store = cluster.any().clone();
         eventually(|| store.remove(10 + round)).await;
         let removed = cluster.stores.remove(&(10 + round)).unwrap();
         removed.close().await;
     }
+
     stop.cancel();
     let mut written = 0;
     for writer in writers {
         written += writer.await.unwrap();
     }
     assert!(written > 200, "{written} writes");
+
     wait_converged(&cluster).await;
     for store in cluster.stores.values() {
         assert!(store.out_of_service().borrow().is_none());
@@ -404,6 +428,7 @@ async fn idle_cluster_runs_no_comparisons() {
     put(cluster.any(), "a", "1").await.unwrap();
     wait_converged(&cluster).await;
     let counts = || cluster.stores.values().map(|store| store.local.stats.comparisons()).sum::<u64>();
+
     // Comparisons continue only until the replicas are known to match.
     let before = AtomicU64::new(0);
     eventually(async || {
@@ -434,12 +459,15 @@ async fn exceeding_quota_rejects_puts_until_space_is_freed() {
     };
     assert_eq!(error.to_string(), "mvcc: database space exceeded");
     assert!(written.len() >= 38, "{}", written.len());
+
     alarms(&store, &[alarm]).await;
     assert!(matches!(store.lease_grant(Duration::from_secs(9)).await, Err(StoreError::NoSpace)));
+
     // A disarmed alarm is raised again while the quota is still exceeded.
     store.set_alarm(alarm, false).await.unwrap();
     alarms(&store, &[alarm]).await;
     assert_eq!(store.range(RangeRequest::new(KeyRange::all())).await.unwrap().count, written.len() as u64);
+
     let half = KeyRange { start: "0".into(), end: Some("2".into()) };
     let delete = Txn { success: vec![Op::DeleteRange { range: half }], ..Txn::default() };
     store.txn(delete).await.unwrap();
@@ -460,6 +488,7 @@ async fn nospace_alarm_applies_to_all_servers() {
         written += 1;
         assert!(written < 500, "the quota is not enforced");
     }
+
     for store in cluster.stores.values() {
         let raised = || store.keyspace().alarms().iter().any(|alarm| alarm.kind == AlarmKind::NoSpace);
         let mut changes = store.keyspace().alarm_changes();
@@ -467,11 +496,13 @@ async fn nospace_alarm_applies_to_all_servers() {
             timeout(DEADLINE, changes.changed()).await.expect("an alarm").unwrap();
         }
     }
+
     let delete = Txn { success: vec![Op::DeleteRange { range: KeyRange::all() }], ..Txn::default() };
     store.txn(delete).await.unwrap();
     for store in cluster.stores.values() {
         alarms(store, &[]).await;
     }
+
     put(store, "after", "x").await.unwrap();
     wait_converged(&cluster).await;
     cluster.close().await;
@@ -489,10 +520,12 @@ async fn removing_a_server_clears_its_alarms() {
     let removed = leader % 3 + 1;
     wait_converged(&cluster).await;
     cluster.stop(removed).await;
+
     let store = &cluster.stores[&leader];
     for alarm in [Alarm { member: removed, kind: AlarmKind::NoSpace }, corrupt(removed)] {
         store.set_alarm(alarm, true).await.unwrap();
     }
+
     assert!(matches!(put(store, "a", "1").await, Err(StoreError::NoSpace)));
     store.remove(removed).await.unwrap();
     alarms(store, &[]).await;
@@ -509,6 +542,7 @@ async fn server_offline_during_nospace_catches_up_from_the_log() {
     cluster.kill(away).await;
     let store = &cluster.stores[&leader];
     put(store, "a", "1").await.unwrap();
+
     // Only that server can disarm this alarm.
     store.set_alarm(Alarm { member: away, kind: AlarmKind::NoSpace }, true).await.unwrap();
     let waiter = store.raft.wait(Some(DEADLINE));
@@ -536,18 +570,21 @@ async fn full_store_does_not_defragment_after_every_small_delete() {
     for key in ["small", "tiny"] {
         put(&store, key, "x").await.unwrap();
     }
+
     let mut random = 1_u64;
     // Incompressible data.
     let mut noise = || {
         random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
         char::from(b'0' + (random >> 58) as u8)
     };
+
     for n in 0.. {
         let value: String = (0..1 << 20).map(|_| noise()).collect();
         if put(&store, format!("{n}"), value).await.is_err() {
             break;
         }
     }
+
     let mut written = Vec::new();
     for key in ["small", "tiny"] {
         let delete = Txn { success: vec![Op::DeleteRange { range: KeyRange::key(key) }], ..Txn::default() };
@@ -558,6 +595,7 @@ async fn full_store_does_not_defragment_after_every_small_delete() {
         tokio::time::sleep(Duration::from_secs(1)).await;
         written.push(tables(&store));
     }
+
     assert!(!written[0].is_empty());
     assert_eq!(written[0], written[1]);
     store.close().await;

@@ -57,6 +57,7 @@ async fn invalid_handshake_is_rejected_with_a_reason() {
         // The peer receives the reason.
         assert!(String::from_utf8_lossy(&response).contains(&reason.replace('"', "\\\"")), "{message}");
     }
+
     cluster.close().await;
 }
 
@@ -80,6 +81,7 @@ async fn protocol_error_only_closes_the_connection() {
         let (error, _) = send_as_peer(store, 2, &bytes).await;
         assert!(matches!(&error, PeerError::Protocol(_)) && error.to_string().contains(reason), "{error}");
     }
+
     let (error, _) = send_as_peer(store, 2, &after_hello(vec![0, 0])).await;
     assert!(matches!(error, PeerError::Io(_)), "{error}");
     put(store, "a", "still").await.unwrap();
@@ -94,6 +96,7 @@ async fn wiped_server_is_detected_and_must_rejoin_with_a_new_id() {
     cluster.wipe(wiped).await;
     let empty = cluster.start(wiped).await;
     let leader = cluster.leader_of(if wiped == 1 { 2 } else { 1 }, |leader| leader.id != wiped).await.id;
+
     // The wiped server receives no entries and counts as unreachable.
     let error = eventually(async || match cluster.stores[&leader].transfer_leader(wiped).await {
         Err(error) if error.to_string().ends_with("is unreachable") => Ok(error),
@@ -101,15 +104,18 @@ async fn wiped_server_is_detected_and_must_rejoin_with_a_new_id() {
     })
     .await;
     assert!(error.to_string().contains(&format!("server {wiped} is unreachable")), "{error}");
+
     put(&cluster.stores[&leader], "b", "2").await.unwrap();
     assert!(put(&empty, "c", "3").await.is_err());
     assert_eq!(empty.raft.data_metrics().borrow_watched().last_log, None);
+
     let address_error = cluster.stores[&leader].add_learner(4, server(wiped)).await.unwrap_err().to_string();
     assert!(
         address_error
             .ends_with(&format!("is the address of server {wiped}: if that server was wiped, remove it first")),
         "{address_error}"
     );
+
     cluster.stores[&leader].remove(wiped).await.unwrap();
     cluster.wipe(wiped).await;
     cluster.add_server(4).await;
@@ -127,12 +133,15 @@ async fn removed_server_stays_rejected_across_restarts_and_snapshots() {
     cluster.stores[&leader].remove(removed).await.unwrap();
     let removed_store = cluster.stores.remove(&removed).unwrap();
     assert!(put(&removed_store, "a", "1").await.is_err());
+
     cluster.stores.insert(removed, removed_store);
     cluster.kill(removed).await;
+
     // The next member learns of the removal from a snapshot.
     for n in 0..3 * SMALL_LIMITS.entries_per_snapshot {
         put(&cluster.stores[&leader], format!("{n}"), "x").await.unwrap();
     }
+
     cluster.add_server(4).await;
     let mut left: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != removed).collect();
     cluster.voters(&left).await;
@@ -141,8 +150,10 @@ async fn removed_server_stays_rejected_across_restarts_and_snapshots() {
         cluster.start(id).await;
         put_with_retry(cluster.any(), "between", "x").await;
     }
+
     // Retry until the leader reaches server 4 again.
     eventually(|| cluster.stores[&4].transfer_leader(4)).await;
+
     let again = eventually(async || match cluster.stores[&left[0]].add_learner(removed, server(9)).await {
         Err(error) if error.to_string().contains("was removed") => Ok(error),
         other => Err(format!("{other:?}")),
@@ -150,6 +161,7 @@ async fn removed_server_stays_rejected_across_restarts_and_snapshots() {
     .await;
     assert!(again.to_string().ends_with(&format!("server {removed} was removed: its ID cannot be reused")), "{again}");
     assert_eq!(cluster.stores[&4].free_id(), 5);
+
     // With its old data, the removed server is still rejected and causes no election.
     let term = *cluster.stores[&4].leadership().borrow();
     cluster.start(removed).await;
@@ -157,6 +169,7 @@ async fn removed_server_stays_rejected_across_restarts_and_snapshots() {
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert!(put(&ghost, "ghost", "x").await.is_err());
     assert_eq!(*cluster.stores[&4].leadership().borrow(), term);
+
     left.sort_unstable();
     cluster.voters(&left).await;
     assert!(!all(cluster.any()).await.unwrap().iter().any(|(key, ..)| key == "ghost"));

@@ -32,6 +32,7 @@ fn txn() -> impl Strategy<Value = Txn> {
         1 => key().prop_map(|key| Op::DeleteRange { range: KeyRange::prefix(key) }),
         1 => key().prop_map(|key| Op::Range(RangeRequest::new(KeyRange::prefix(key)))),
     ];
+
     (vec(compare, 0..2), vec(op.clone(), 1..4), vec(op, 0..2)).prop_map(|(compare, success, failure)| Txn {
         compare,
         success,
@@ -114,6 +115,7 @@ async fn assert_same_history(steps: Vec<Step>) {
             }
         }
     }
+
     assert_eq!(store.revision(), keyspace.revision());
     assert_eq!(store.compacted_revision(), keyspace.compacted_revision());
     for revision in keyspace.compacted_revision().max(1)..=keyspace.revision() {

@@ -12,6 +12,7 @@ async fn store_of_another_member_or_cluster_is_rejected() {
     put(&store, "a", "1").await.unwrap();
     store.close().await;
     drop(store);
+
     for (options, identity) in [
         (Options { id: 2, ..single_server() }, r#"server 2 of cluster "test""#),
         (Options { cluster: "other".to_owned(), ..single_server() }, r#"server 1 of cluster "other""#),
@@ -23,6 +24,7 @@ async fn store_of_another_member_or_cluster_is_rejected() {
         );
         assert!(matches!(&error, StoreError::Invalid(reason) if *reason == expected), "{error}");
     }
+
     open(dir.path()).await.close().await;
 }
 
@@ -30,6 +32,7 @@ async fn store_of_another_member_or_cluster_is_rejected() {
 async fn store_without_identity_belongs_to_server_1() {
     let dir = tempfile::tempdir().unwrap();
     open(dir.path()).await.close().await;
+
     let delete_identity = || {
         let database = storage::open_database(dir.path(), &[crate::log::LOG, crate::records::RAFT]).unwrap();
         let family = database.family(crate::records::RAFT);

@@ -55,6 +55,7 @@ async fn lease_expiry_does_not_affect_other_leases() {
         store.txn(Txn { success: vec![put_op(key, "1", lease)], ..Txn::default() }).await.unwrap();
         leases.push(lease);
     }
+
     store.lease_revoke(leases[0]).await.unwrap();
     assert_eq!(next_expiry(&store).await, ["short"]);
     let left: Vec<_> = all(&store).await.unwrap().into_iter().map(|(key, ..)| key).collect();
@@ -70,10 +71,12 @@ async fn keep_alive_resets_the_full_ttl() {
     let lease = store.lease_grant_with_id(4711, ttl).await.unwrap().id;
     assert_eq!(lease, 4711);
     assert!(matches!(store.lease_grant_with_id(4711, ttl).await, Err(StoreError::LeaseExists(4711))));
+
     store.txn(Txn { success: vec![put_op("a", "1", lease)], ..Txn::default() }).await.unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     let remaining = store.lease_remaining(lease).await.unwrap();
     assert!(remaining <= ttl - Duration::from_millis(900), "{remaining:?}");
+
     let renewal = Instant::now();
     let granted = store.lease_keep_alive(lease).await.unwrap();
     assert!(granted > remaining && granted <= ttl, "{granted:?}");
@@ -107,6 +110,7 @@ async fn lease_renewed_by_another_leader_survives_reelection_of_the_first() {
     let (first, second) = (cluster.stores[&1].clone(), cluster.stores[&2].clone());
     let (granted, ttl) = (Instant::now(), Duration::from_secs(4));
     let lease = first.lease_grant(ttl).await.unwrap();
+
     // The first server's task misses both transfers and only sees that it is the leader again.
     let busy = busy(&first, &mut cluster, 3, lease).await;
     first.transfer_to(2).await.unwrap();
@@ -114,6 +118,7 @@ async fn lease_renewed_by_another_leader_survives_reelection_of_the_first() {
         eventually(|| second.lease_keep_alive(lease)).await;
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     second.transfer_to(1).await.unwrap();
     drop(busy);
     tokio::time::sleep(Duration::from_secs(1)).await;
@@ -130,6 +135,7 @@ async fn keep_alives_queued_while_leader_is_busy_are_handled_before_expiry() {
     for _ in 0..10 {
         leases.push(store.lease_grant(ttl).await.unwrap());
     }
+
     let busy = busy(&store, &mut cluster, 3, leases[0]).await;
     let renewal = leases.into_iter().map(|lease| {
         let store = store.clone();
@@ -155,6 +161,7 @@ async fn learners_are_promoted_under_constant_lease_traffic() {
             let _ = store.lease_remaining(lease).await;
         }
     });
+
     cluster.add_server(2).await;
     cluster.add_server(3).await;
     cluster.voters(&[1, 2, 3]).await;

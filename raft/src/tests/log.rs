@@ -16,6 +16,7 @@ async fn log_is_purged_after_snapshots_under_load() {
     for n in 0..5 * SMALL_LIMITS.entries_per_snapshot {
         put(&store, format!("{n}"), "x").await.unwrap();
     }
+
     let far = 3 * SMALL_LIMITS.entries_per_snapshot;
     let purged = store.raft.wait(Some(Duration::from_secs(20)));
     purged.metrics(|metrics| metrics.purged.is_some_and(|last| last.index >= far), "purged").await.unwrap();
@@ -84,12 +85,14 @@ async fn old_history_is_compacted_once() {
     for value in ["1", "2", "3"] {
         put(&store, "a", value).await.unwrap();
     }
+
     let mut compactions = store.keyspace.compactions();
     let compaction = compactions.wait_for(|compacted| *compacted == store.revision());
     tokio::time::timeout(Duration::from_secs(30), compaction).await.expect("history is compacted").unwrap();
     let request = RangeRequest { revision: Some(2), ..RangeRequest::new(KeyRange::all()) };
     assert!(matches!(store.range(request).await, Err(StoreError::Compacted { .. })));
     assert_eq!(all(&store).await.unwrap(), [("a".to_owned(), "3".to_owned(), 4)]);
+
     let last = store.raft.metrics().borrow_watched().last_log_index;
     tokio::time::sleep(3 * limits.history).await;
     assert_eq!(store.raft.metrics().borrow_watched().last_log_index, last);
@@ -113,6 +116,7 @@ async fn long_history_is_compacted_regardless_of_age() {
             .unwrap();
         assert_eq!(*compactions.borrow_and_update(), compaction);
     }
+
     store.close().await;
 }
 
@@ -126,6 +130,7 @@ async fn frequently_restarted_server_purges_its_log() {
         }
         store.close().await;
     }
+
     let store = open(dir.path()).await;
     let purged = store.raft.wait(Some(Duration::from_secs(20)));
     purged.metrics(|metrics| metrics.purged.is_some(), "purged").await.unwrap();

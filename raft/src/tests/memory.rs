@@ -41,6 +41,7 @@ async fn apply_large_log() {
         // Saving a vote waits until all earlier appends are on disk.
         log.save_vote(&Vote::new(1, 1)).await.unwrap();
     }
+
     let mut reader = log.get_log_reader().await;
     let entries = reader.entries_stream(0..ENTRIES).await;
     let entries = entries.map_ok(|entry| -> EntryResponder<TypeConfig> { (entry, None) });

@@ -19,13 +19,16 @@ async fn three_servers_form_a_cluster_and_all_serve_requests() {
     let mut cluster = TestCluster::single(SMALL_LIMITS).await;
     put(&cluster.stores[&1], "before", "1").await.unwrap();
     cluster.add_server(2).await;
+
     // The second server stays a learner, because two voters tolerate no failure.
     let members = cluster.stores[&1].members();
     assert_eq!(members.iter().map(|member| (member.id, member.voter)).collect::<Vec<_>>(), [(1, true), (2, false)]);
+
     cluster.add_server(3).await;
     cluster.voters(&[1, 2, 3]).await;
     let mut watch =
         cluster.stores[&3].watch(WatchRequest { range: KeyRange::prefix("from/"), start_revision: Some(2) }).unwrap();
+
     for (id, store) in &cluster.stores {
         let written = put(store, format!("from/{id}"), "x").await.unwrap().revision;
         for other in cluster.stores.values() {
@@ -34,12 +37,14 @@ async fn three_servers_form_a_cluster_and_all_serve_requests() {
             assert!(other.current_revision().await.unwrap() >= written);
         }
     }
+
     let mut seen = Vec::new();
     while seen.len() < 3 {
         let batch = timeout(DEADLINE, watch.next()).await.unwrap().unwrap().unwrap();
         seen.extend(batch.events.iter().map(|event| String::from_utf8_lossy(&event.kv.key).into_owned()));
     }
     assert_eq!(seen, ["from/1", "from/2", "from/3"]);
+
     let member = cluster.stores[&2].members().into_iter().find(|member| member.id == 3).unwrap();
     assert_eq!((member.server, member.leader), (server(3), false));
     cluster.assert_consistent().await;
@@ -70,16 +75,19 @@ async fn lagging_server_catches_up_by_log_or_snapshot() {
         for n in 0..writes {
             put_with_retry(cluster.any(), &format!("{round}/{n}"), &"x".repeat(100)).await;
         }
+
         let store = cluster.start(away).await;
         cluster.assert_consistent().await;
         let snapshot = store.raft.metrics().borrow_watched().purged;
         assert!(round == 0 || snapshot.is_some_and(|last| last.index > writes / 2), "{snapshot:?}");
         drop(store);
+
         // The caught-up state is durable across a restart.
         cluster.kill(away).await;
         cluster.start(away).await;
         cluster.assert_consistent().await;
     }
+
     cluster.close().await;
 }
 
@@ -95,25 +103,30 @@ async fn partitioned_server_is_unavailable_and_marked_unreachable_until_healed()
         members.iter().filter(|member| member.silent).map(|member| member.id).collect()
     };
     assert!(store.check_serving().is_ok() && !token.is_cancelled());
+
     cluster.network.isolate(away, &others);
     timeout(DEADLINE, token.cancelled()).await.expect("watchers are cancelled");
     assert!(matches!(store.check_serving(), Err(StoreError::Unavailable(_))));
+
     timeout(DEADLINE, members.wait_for(|members| silent(members) == [away]))
         .await
         .expect("the member is marked unreachable")
         .unwrap();
     assert!(cluster.stores[&leader].check_serving().is_ok());
+
     cluster.network.heal();
     timeout(DEADLINE, members.wait_for(|members| silent(members).is_empty()))
         .await
         .expect("the member is reachable again")
         .unwrap();
+
     let mut quorum_lost = store.leadership.quorum_lost.subscribe();
     timeout(DEADLINE, quorum_lost.wait_for(|quorum_lost| !quorum_lost))
         .await
         .expect("the member regains the quorum")
         .unwrap();
     assert!(store.check_serving().is_ok());
+
     eventually(async || if store.serving().is_cancelled() { Err("not yet") } else { Ok(()) }).await;
     cluster.close().await;
 }
@@ -127,6 +140,7 @@ async fn sole_voter_tracks_learner_reachability() {
         let seen = members.wait_for(|members| members.iter().any(|member| member.id == 2 && member.silent == silent));
         timeout(DEADLINE, seen).await.unwrap_or_else(|_| panic!("silent: {silent}")).unwrap();
     };
+
     cluster.kill(2).await;
     learner(true).await;
     cluster.start(2).await;
@@ -152,6 +166,7 @@ async fn new_commands_are_rejected_until_all_servers_are_upgraded() {
     let alarm = Alarm { member: 9, kind: AlarmKind::Corrupt };
     let leader = cluster.stores[&cluster.leader().await].clone();
     let id = leader.id() % 3 + 1;
+
     // Fake a version that predates feature levels. The server must be down, or it would advertise its real level.
     cluster.kill(id).await;
     leader.change(Change::Update { id, server: Server { level: 0, ..server(id) } }).await.unwrap();
@@ -160,6 +175,7 @@ async fn new_commands_are_rejected_until_all_servers_are_upgraded() {
     timeout(DEADLINE, known).await.unwrap().unwrap();
     let error = leader.set_alarm(alarm, true).await.unwrap_err();
     assert!(error.to_string().contains(&format!("server {id} runs an older version")), "{error}");
+
     cluster.start(id).await;
     eventually(|| leader.set_alarm(alarm, true)).await;
     assert!(leader.members().iter().all(|member| member.server.level == crate::LEVEL));
@@ -172,6 +188,7 @@ async fn partitioned_leader_serves_no_writes_or_reads() {
     let old = cluster.leader().await;
     let others: Vec<u64> = [1, 2, 3].into_iter().filter(|id| *id != old).collect();
     put(&cluster.stores[&old], "a", "1").await.unwrap();
+
     let mut own = cluster.stores[&old].leadership();
     let term = own.borrow().expect("the server is the leader");
     let fenced = cluster.stores[&old].fenced(term);
@@ -180,17 +197,20 @@ async fn partitioned_leader_serves_no_writes_or_reads() {
     cluster.network.isolate(old, &others);
     let lost = put(&cluster.stores[&old], "lost", "x").await.unwrap_err();
     assert!(matches!(lost, StoreError::UnknownOutcome(_) | StoreError::Unavailable(_)), "{lost}");
+
     timeout(DEADLINE, own.wait_for(Option::is_none)).await.unwrap().unwrap();
     cluster.leader_of(others[0], |leader| leader.id != old).await;
     put_with_retry(&cluster.stores[&others[0]], "a", "2").await;
     let stale = all(&cluster.stores[&old]).await.unwrap_err();
     assert!(matches!(stale, StoreError::Unavailable(_)), "{stale}");
     assert!(fenced_put("later").await.is_err());
+
     cluster.network.heal();
     eventually(|| all(&cluster.stores[&old])).await;
     cluster.assert_consistent().await;
     let error = fenced_put("much later").await.unwrap_err();
     assert!(matches!(error, StoreError::Unavailable(_)), "{error}");
+
     let keys: Vec<_> =
         all(&cluster.stores[&old]).await.unwrap().into_iter().map(|(key, value, _)| (key, value)).collect();
     assert!(
@@ -206,14 +226,17 @@ async fn one_way_partitioned_follower_does_not_disrupt_the_leader() {
     let leader = cluster.leader().await;
     let follower = leader % 3 + 1;
     let term = cluster.stores[&leader].leadership().borrow().unwrap();
+
     // No server can connect to this follower, but it can connect to all of them.
     for id in [1, 2, 3].into_iter().filter(|id| *id != follower) {
         cluster.network.cut(id, follower);
     }
+
     for n in 0..20 {
         put(&cluster.stores[&leader], format!("{n}"), "x").await.unwrap();
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
+
     assert_eq!(*cluster.stores[&leader].leadership().borrow(), Some(term), "the term is unchanged");
     cluster.network.heal();
     cluster.assert_consistent().await;
@@ -236,12 +259,14 @@ async fn leadership_transfer_and_graceful_stop_fail_no_write() {
             written
         })
     };
+
     cluster.leader().await;
     for to in [2, 3, 1] {
         // Retry, because a new leader may not have heard from the target yet.
         eventually(|| cluster.stores[&2].transfer_leader(to)).await;
         cluster.leader_of(3, |leader| leader.id == to).await;
     }
+
     // A graceful stop transfers leadership first.
     cluster.stop(1).await;
     cluster.leader_of(2, |leader| leader.id != 1).await;
@@ -264,6 +289,7 @@ async fn newly_elected_leader_can_resign() {
 async fn cluster_grows_to_five_and_shrinks_to_one() {
     let mut cluster = TestCluster::three().await;
     cluster.add_server(4).await;
+
     // Add a server while another is down.
     cluster.kill(2).await;
     put_with_retry(cluster.any(), "a", "1").await;
@@ -273,6 +299,7 @@ async fn cluster_grows_to_five_and_shrinks_to_one() {
     cluster.assert_consistent().await;
     let leader = cluster.leader().await;
     let mut left: Vec<u64> = cluster.stores.keys().copied().collect();
+
     // The leader is removed too.
     for id_to_stop in [leader, leader % 5 + 1, (leader + 1) % 5 + 1, (leader + 2) % 5 + 1] {
         left.retain(|id| *id != id_to_stop);
@@ -281,6 +308,7 @@ async fn cluster_grows_to_five_and_shrinks_to_one() {
         put_with_retry(cluster.any(), &format!("without {id_to_stop}"), "x").await;
         cluster.voters(&left).await;
     }
+
     let last = cluster.any();
     let error = last.remove(last.id()).await.unwrap_err().to_string();
     assert!(error.ends_with("is the last voter"), "{error}");
@@ -294,10 +322,12 @@ async fn force_new_cluster_recovers_from_quorum_loss_and_rejects_old_members() {
     for number in 0..100 {
         put_with_retry(cluster.any(), &format!("before/{number}"), "x").await;
     }
+
     cluster.assert_consistent().await;
     for id_to_stop in [1, 3, 2] {
         cluster.kill(id_to_stop).await;
     }
+
     // A peer connection may hold the database a moment longer.
     let survivor = eventually(async || Survivor::open(cluster.dir(2))).await;
     assert_eq!(survivor.others().iter().map(|member| member.id).collect::<Vec<_>>(), [1, 3]);
@@ -308,6 +338,7 @@ async fn force_new_cluster_recovers_from_quorum_loss_and_rejects_old_members() {
     assert_eq!(all(&survivor_store).await.unwrap().len(), 101);
     cluster.voters(&[2]).await;
     assert_eq!((survivor_store.members().len(), survivor_store.free_id()), (1, 4));
+
     let lost = cluster.start(3).await;
     assert!(put(&lost, "lost", "x").await.is_err());
     cluster.stop(3).await;
@@ -324,12 +355,14 @@ async fn restarted_leader_does_not_act_as_leader_without_a_quorum() {
     put_with_retry(cluster.any(), "a", "1").await;
     let others: Vec<u64> = cluster.stores.keys().copied().collect();
     cluster.network.isolate(old, &others);
+
     let store = cluster.start(old).await;
     let mut own = store.leadership();
     // Wait longer than an election takes.
     let led = timeout(Duration::from_secs(1), own.wait_for(Option::is_some)).await;
     assert!(led.is_err(), "{led:?}");
     assert!(all(&store).await.is_err());
+
     cluster.network.heal();
     eventually(|| all(&store)).await;
     cluster.close().await;
@@ -354,6 +387,7 @@ async fn measure_failover_latency() {
         cluster.start(lost).await;
         cluster.assert_consistent().await;
     }
+
     latencies.sort_unstable();
     eprintln!(
         "{} failovers: median {:?}, p99 {:?}, max {:?}",
@@ -384,6 +418,7 @@ async fn rolling_restart_fails_no_write_on_running_servers() {
                 written
             }
         });
+
         cluster.stop(id).await;
         cluster.start(id).await;
         all(&cluster.stores[&id]).await.unwrap();
@@ -391,5 +426,6 @@ async fn rolling_restart_fails_no_write_on_running_servers() {
         assert!(writer.await.unwrap() > 0);
         cluster.assert_consistent().await;
     }
+
     cluster.close().await;
 }

@@ -34,6 +34,7 @@ async fn snapshot_replaces_state_unless_corrupt() {
     for n in 0..20 {
         put(&store, format!("key/{}", n % 7), format!("{n}")).await.unwrap();
     }
+
     let snapshot = store.raft.get_snapshot().await.unwrap().expect("a snapshot is always available");
     // Later writes are not part of the snapshot.
     let expected = store.keyspace.range(&RangeRequest::new(KeyRange::all())).unwrap();
@@ -53,6 +54,7 @@ async fn snapshot_replaces_state_unless_corrupt() {
         tracker.token(),
     )
     .unwrap();
+
     for at in (0..bytes.len()).step_by(bytes.len() / 23) {
         let mut corrupted = bytes.clone();
         corrupted[at] ^= 4;
@@ -60,6 +62,7 @@ async fn snapshot_replaces_state_unless_corrupt() {
         assert!(error.starts_with("the snapshot from the leader is corrupt: "), "flipped at {at}: {error}");
         assert_eq!((keyspace.revision(), machine.applied_state().await.unwrap().0), (1, None));
     }
+
     machine.install_snapshot(&snapshot.meta, received(&bytes)).await.unwrap();
     assert_eq!(keyspace.range(&RangeRequest::new(KeyRange::all())).unwrap(), expected);
     let applied = machine.applied_state().await.unwrap();

@@ -15,6 +15,7 @@ async fn puts_per_second() {
     let dir = tempfile::tempdir_in(".").unwrap();
     let store = RaftStore::open(dir.path(), single_server()).await.unwrap();
     eprintln!("opened, {} MB resident", resident() >> 20);
+
     let value = "x".repeat(1024);
     for writers in [1_usize, 32, 256] {
         let started = Instant::now();
@@ -33,6 +34,7 @@ async fn puts_per_second() {
         let mut latencies: Vec<Duration> =
             futures::future::join_all(runs).await.into_iter().flat_map(Result::unwrap).collect();
         latencies.sort_unstable();
+
         let rate = latencies.len() as f64 / started.elapsed().as_secs_f64();
         let at = |quantile: usize| latencies[latencies.len() * quantile / 100];
         eprintln!(
@@ -42,6 +44,7 @@ async fn puts_per_second() {
             resident() >> 20
         );
     }
+
     store.close().await;
     drop(store);
     let started = Instant::now();

@@ -10,12 +10,14 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     if !creates || (request.group, request.resource) != ("networking.k8s.io", "ingresses") {
         return;
     }
+
     let Some(ingress) = request.object.as_deref_mut() else { return };
     let has_class = !ingress["spec"]["ingressClassName"].is_null()
         || !ingress["metadata"]["annotations"]["kubernetes.io/ingress.class"].is_null();
     if has_class || !ingress["spec"].is_object() {
         return;
     }
+
     let classes = reader.list("networking.k8s.io", "ingressclasses", None);
     if let Some(class) = default_class(classes, &["ingressclass.kubernetes.io/is-default-class"]) {
         ingress["spec"]["ingressClassName"] = class["metadata"]["name"].clone();

@@ -31,6 +31,7 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     if !request.creates("pods") {
         return;
     }
+
     let ranges = reader.list("", "limitranges", Some(request.namespace));
     let Some(pod) = request.object.as_deref_mut() else { return };
     for range in ranges {
@@ -43,6 +44,7 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
                 }
             }
         }
+
         if !applied.is_empty() && pod["metadata"].is_object() {
             if !pod["metadata"]["annotations"].is_object() {
                 pod["metadata"]["annotations"] = json!({});
@@ -74,6 +76,7 @@ fn apply_defaults(container: &mut Value, limit: &Value, container_kind: &str, ap
                 defaulted.push(resource.as_str());
             }
         }
+
         if !defaulted.is_empty() {
             defaulted.sort_unstable();
             applied.push(format!("{} {noun} for {container_kind} {name}", defaulted.join(", ")));
@@ -86,6 +89,7 @@ pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), 
     if !applies_to(request) {
         return Ok(());
     }
+
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     for range in reader.list("", "limitranges", Some(request.namespace)) {
         let violations =
@@ -122,6 +126,7 @@ fn check_pod(pod: &Value, range: &Value) -> Vec<String> {
             _ => {}
         }
     }
+
     violations
 }
 
@@ -208,6 +213,7 @@ fn check_claim(claim: &Value, range: &Value) -> Vec<String> {
             }
         }
     }
+
     violations
 }
 

@@ -18,16 +18,19 @@ pub fn admit(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), Sta
     if is_namespace || request.namespace.is_empty() || request.operation != Operation::Create {
         return Ok(());
     }
+
     // Access reviews are not persisted.
     if request.group == "authorization.k8s.io" {
         return Ok(());
     }
+
     let Some(namespace) = reader.get("", "namespaces", "", request.namespace) else {
         return Err(Status::not_found(&GroupResource::new("", "namespaces"), request.namespace));
     };
     if request.decode(&namespace, typed::decode_metadata)?.deletion_timestamp.is_none() {
         return Ok(());
     }
+
     let reason =
         format!("unable to create new content in namespace {} because it is being terminated", request.namespace);
     let mut status = request.forbidden(&reason);

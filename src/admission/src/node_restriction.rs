@@ -133,9 +133,11 @@ fn validate_mirror_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Re
             "pod does not have \"kubernetes.io/config.mirror\" annotation, node {node:?} can only create mirror pods"
         ));
     }
+
     if !is_bound_to(pod, node) {
         return reject(format!("node {node:?} can only create pods with spec.nodeName set to itself"));
     }
+
     match pod.metadata.owner_references.as_deref().unwrap_or_default() {
         [] => {}
         [owner] => {
@@ -153,6 +155,7 @@ fn validate_mirror_pod(request: &Request<'_>, pods: &PodCache, node: &str) -> Re
         }
         _ => return reject(format!("node {node:?} can only create pods with a single owner reference set to itself")),
     }
+
     if let Some(resource) = apis::object_reference(pod_json) {
         return reject(format!("node {node:?} can not create pods that reference {resource}"));
     }
@@ -173,6 +176,7 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
             if spec.is_some_and(|spec| spec.config_source.is_some()) {
                 return reject(format!("node {node:?} is not allowed to create pods with a non-nil configSource"));
             }
+
             let labels = forbidden_labels(changed_labels(&metadata, &ObjectMeta::default()));
             if !labels.is_empty() {
                 return reject(format!(
@@ -195,12 +199,14 @@ fn validate_node(request: &Request<'_>, node: &str) -> Result<(), Status> {
                     "node {node:?} is not allowed to update configSource to a new non-nil configSource"
                 ));
             }
+
             if new_spec.taints.unwrap_or_default() != old_spec.taints.unwrap_or_default() {
                 return reject(format!("node {node:?} is not allowed to modify taints"));
             }
             if new.metadata.owner_references != old.metadata.owner_references {
                 return reject(format!("node {node:?} is not allowed to modify ownerReferences"));
             }
+
             let labels = forbidden_labels(changed_labels(&new.metadata, &old.metadata));
             if !labels.is_empty() {
                 return reject(format!("is not allowed to modify labels: {}", labels.join(", ")));
@@ -264,6 +270,7 @@ fn validate_token_request(request: &Request<'_>, node: &str, reader: &dyn Object
             "the UID in the bound object reference does not match the UID in record. The object might have been deleted and then recreated",
         );
     }
+
     if !is_bound_to(&pod, node) {
         return reject("node requested token bound to a pod scheduled on a different node");
     }

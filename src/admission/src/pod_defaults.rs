@@ -17,10 +17,12 @@ pub fn admit(request: &mut Request<'_>) {
     {
         append_to_spec(node, "taints", &json!({"key": "node.kubernetes.io/not-ready", "effect": "NoSchedule"}));
     }
+
     let changes_pod = request.group.is_empty() && request.resource == "pods" && request.subresource.is_empty();
     if !changes_pod {
         return;
     }
+
     let Some(pod) = request.object.as_deref_mut() else { return };
     for key in ["node.kubernetes.io/not-ready", "node.kubernetes.io/unreachable"] {
         let tolerated = pod["spec"]["tolerations"].as_array().into_iter().flatten().any(|toleration| {

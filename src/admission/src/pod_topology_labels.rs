@@ -15,11 +15,13 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     if !request.creates("pods") {
         return;
     }
+
     let Some(pod) = request.object.as_deref_mut() else { return };
     let name = str_at(pod, "/spec/nodeName");
     if name.is_empty() {
         return;
     }
+
     let Some(node) = reader.get("", "nodes", "", name) else { return };
     let labels = node.pointer("/metadata/labels").and_then(Value::as_object);
     let topology = labels.into_iter().flatten().filter(|(key, _)| TOPOLOGY_LABELS.contains(&key.as_str()));
@@ -79,11 +81,13 @@ mod tests {
             admit(&mut request, &nodes);
             pod["metadata"]["labels"].take()
         };
+
         let pod_labels = json!({"app": "a", "topology.kubernetes.io/zone": "mine"});
         assert_eq!(
             labels_after_admission(Operation::Create, "n"),
             json!({"app": "a", "topology.kubernetes.io/zone": "z1", "topology.kubernetes.io/region": "r"})
         );
+
         assert_eq!(
             labels_after_admission(Operation::Create, ""),
             pod_labels,

@@ -23,6 +23,7 @@ pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), 
     if !writes || (request.group, request.resource) != (GROUP, "priorityclasses") {
         return Ok(());
     }
+
     let Some(object) = request.object.as_deref() else { return Ok(()) };
     let class: PriorityClass = request.decode(object, typed::decode)?;
     if class.global_default != Some(true) {
@@ -76,6 +77,7 @@ pub fn admit(request: &mut Request<'_>, pods: &PodCache, reader: &dyn ObjectRead
         );
         return Err(request.forbidden(&reason));
     }
+
     if let Some(given) = spec.preemption_policy.as_deref().filter(|given| !given.is_empty() && *given != policy) {
         let reason = format!(
             "the string value of PreemptionPolicy ({given}) must not be provided in pod spec; priority admission controller computed {policy} from the given PriorityClass name"

@@ -40,22 +40,26 @@ pub fn charges(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<Vec<C
     if request.namespace.is_empty() || !can_increase_usage(request) {
         return Ok(Vec::new());
     }
+
     let quotas = reader.list("", "resourcequotas", Some(request.namespace));
     if quotas.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut delta = usage(request.group, request.resource, object);
     if let Some(old) = request.old.filter(|_| request.operation == Operation::Update) {
         for (name, before) in usage(request.group, request.resource, old) {
             delta.entry(name).or_insert_with(Quantity::zero).sub(&before);
         }
     }
+
     if let Some(negative) =
         join_names(delta.iter().filter(|(_, quantity)| quantity.sign() < 0).map(|(name, _)| name.as_str()))
         && request.operation == Operation::Create
     {
         return Err(request.forbidden(&format!("quota usage is negative for resource(s): {negative}")));
     }
+
     let mut charges = Vec::new();
     for quota in quotas {
         if let Some(charge) = charge(request, object, &quota, &delta)? {
@@ -100,6 +104,7 @@ fn charge(
     if matching.is_empty() || !in_scope(request.group, request.resource, object, quota) {
         return Ok(None);
     }
+
     let name = meta::name(quota);
     if request.group.is_empty()
         && request.resource == "pods"
@@ -107,12 +112,14 @@ fn charge(
     {
         return Err(request.forbidden(&format!("failed quota: {name}: must specify {missing}")));
     }
+
     let mut used = pod_resources::read(quota.pointer("/status/used"));
     if let Some(unknown) =
         join_names(matching.iter().filter(|name| !used.contains_key(**name)).map(|name| name.as_str()))
     {
         return Err(request.forbidden(&format!("status unknown for quota: {name}, resources: {unknown}")));
     }
+
     let requested: Resources = delta
         .iter()
         .filter(|(name, quantity)| hard.contains_key(*name) && !quantity.is_zero())
@@ -121,8 +128,10 @@ fn charge(
     if requested.is_empty() {
         return Ok(None);
     }
+
     let before = used.clone();
     pod_resources::add(&mut used, &requested);
+
     let exceeded: Vec<&String> =
         requested.keys().filter(|name| requested[*name].sign() > 0 && used[*name] > hard[*name]).collect();
     if !exceeded.is_empty() {
@@ -134,6 +143,7 @@ fn charge(
         );
         return Err(request.forbidden(&reason));
     }
+
     let mut quota = (**quota).clone();
     for name in requested.keys() {
         quota["status"]["used"][name.as_str()] = used[name].canonical().into();
@@ -151,6 +161,7 @@ fn applies_to(request: &Request<'_>, name: &str) -> bool {
     if name == object_count_name(request) {
         return true;
     }
+
     match (request.group, request.resource) {
         ("", "pods") => {
             matches!(name, "pods" | "cpu" | "memory" | "ephemeral-storage")
@@ -184,6 +195,7 @@ fn missing_requirements(pod: &Value, limited: &[&String]) -> Option<String> {
             }
         }
     }
+
     let parts: Vec<String> = missing
         .into_iter()
         .map(|(name, mut containers)| {
@@ -219,6 +231,7 @@ mod tests {
                 "hard": {"configmaps": "3", "requests.cpu": "1", "services.nodeports": "0", "pods": "1"},
                 "used": {"configmaps": used, "requests.cpu": "0", "services.nodeports": "0", "pods": "0"}}}))
         };
+
         let user = UserInfo::default();
         let admit = |resource: &'static str, mut object: Value, used: &str| {
             let request = Request {
@@ -240,6 +253,7 @@ mod tests {
         };
         let charged = admit("configmaps", json!({}), "2").unwrap();
         assert_eq!(charged[0].quota["status"]["used"]["configmaps"], "3");
+
         let container =
             |requests: Value| json!({"spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]}});
         for (resource, object, reason) in [
@@ -267,6 +281,7 @@ mod tests {
         ] {
             assert_eq!(admit(resource, object, "3").unwrap_err(), format!("{resource} \"x\" is forbidden: {reason}"));
         }
+
         assert_eq!(admit("secrets", json!({}), "3").unwrap(), []);
     }
 }

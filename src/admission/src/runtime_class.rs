@@ -48,6 +48,7 @@ pub fn admit(request: &mut Request<'_>, pods: &PodCache, reader: &dyn ObjectRead
     {
         return Err(request.forbidden("pod rejected: Pod's Overhead doesn't match RuntimeClass's defined Overhead"));
     }
+
     for (key, expected) in node_selector.iter().flatten() {
         if let Some(actual) = spec.node_selector.as_ref().and_then(|selector| selector.get(key))
             && actual != expected
@@ -66,6 +67,7 @@ pub fn admit(request: &mut Request<'_>, pods: &PodCache, reader: &dyn ObjectRead
     for (key, value) in node_selector.into_iter().flatten() {
         pod["spec"]["nodeSelector"][key] = value.into();
     }
+
     for toleration in tolerations.iter().flatten().map(|toleration| json!(toleration)) {
         match pod["spec"]["tolerations"].as_array_mut() {
             Some(existing) if existing.contains(&toleration) => {}

@@ -172,15 +172,18 @@ fn mount_token(pod: &mut Value, entropy: &SharedEntropy) {
             }
         }
     }
+
     if !mounted || existing_name.is_some() {
         return;
     }
+
     let source = json!({"name": volume, "projected": {"defaultMode": 0o644, "sources": [
         {"serviceAccountToken": {"expirationSeconds": TOKEN_EXPIRATION_SECONDS, "path": "token"}},
         {"configMap": {"name": "kube-root-ca.crt", "items": [{"key": "ca.crt", "path": "ca.crt"}]}},
         {"downwardAPI": {"items": [
             {"path": "namespace", "fieldRef": {"apiVersion": "v1", "fieldPath": "metadata.namespace"}}]}},
     ]}});
+
     if pod["spec"]["volumes"].is_null() {
         pod["spec"]["volumes"] = json!([]);
     }
@@ -210,6 +213,7 @@ mod tests {
         let check = |spec: Value| check_pod_secrets(&pod_spec(spec), &account);
         let variable = |secret: &str| json!({"containers": [{"name": "c", "env": [{"name": "V", "valueFrom": {"secretKeyRef": {"name": secret}}}]}]});
         assert_eq!(check(variable("own")), Ok(()));
+
         let expected = "container c with envVar V referencing secret.secretName=\"x\" is not allowed because service account \
                       sa does not reference that secret";
         assert_eq!(check(variable("x")), Err(expected.to_owned()));
@@ -241,8 +245,10 @@ mod tests {
         let once = pod.clone();
         mount_token(&mut pod, &entropy);
         assert_eq!(pod, once);
+
         let volume = str_at(&pod, "/spec/volumes/0/name").to_owned();
         assert!(volume.starts_with("kube-api-access-"));
+
         for container in pod["spec"]["containers"].as_array().expect("containers is an array") {
             assert_eq!(
                 container["volumeMounts"],

@@ -31,12 +31,14 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     if request.operation != Operation::Create || !request.subresource.is_empty() {
         return;
     }
+
     let finalizer = match (request.group, request.resource) {
         ("", "persistentvolumeclaims") => "kubernetes.io/pvc-protection",
         ("", "persistentvolumes") => "kubernetes.io/pv-protection",
         ("storage.k8s.io", "volumeattributesclasses") => "kubernetes.io/vac-protection",
         _ => return,
     };
+
     let is_claim = request.resource == "persistentvolumeclaims";
     let Some(object) = request.object.as_deref_mut() else { return };
     let annotated = !object["metadata"]["annotations"]["volume.beta.kubernetes.io/storage-class"].is_null();
@@ -48,10 +50,12 @@ pub fn admit(request: &mut Request<'_>, reader: &dyn ObjectReader) {
     {
         object["spec"]["storageClassName"] = class["metadata"]["name"].clone();
     }
+
     let metadata = &mut object["metadata"];
     if !metadata.is_object() {
         return;
     }
+
     match metadata["finalizers"].as_array_mut() {
         Some(finalizers) if finalizers.iter().any(|existing| existing == finalizer) => {}
         Some(finalizers) => finalizers.push(finalizer.into()),
@@ -65,6 +69,7 @@ pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), 
     if !is_update || (request.group, request.resource) != ("", "persistentvolumeclaims") {
         return Ok(());
     }
+
     let (Some(new), Some(old)) = (request.object.as_deref(), request.old) else { return Ok(()) };
     let size = |claim: &Value| {
         claim.pointer("/spec/resources/requests/storage").and_then(|size| Quantity::from_json(size).ok())
@@ -76,6 +81,7 @@ pub fn validate(request: &Request<'_>, reader: &dyn ObjectReader) -> Result<(), 
     if str_at(old, "/status/phase") != "Bound" {
         return Err(request.forbidden("Only bound persistent volume claims can be expanded"));
     }
+
     let class = reader.get("storage.k8s.io", "storageclasses", "", str_at(new, "/spec/storageClassName"));
     if class.is_some_and(|class| class["allowVolumeExpansion"] == true) {
         return Ok(());

@@ -137,6 +137,7 @@ fn every_object_that_matches_its_schema_decodes() {
             check_canonical_objects::<$kind>(|object| typed::decode::<$kind>(object).map(drop));
         )*};
     }
+
     fn check_canonical_objects<K: k8s_openapi::Resource>(check: fn(&Value) -> Result<(), DecodeError>) {
         let schema = builtin::of(K::GROUP, K::VERSION, K::KIND).unwrap();
         for object in [json!({}), populate(&schema, false), populate(&schema, true)] {

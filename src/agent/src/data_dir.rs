@@ -61,6 +61,7 @@ impl DataDir {
         if dir.join(LONGEST_SOCKET).as_os_str().len() > SOCKET_PATH_MAX {
             return Err(DataDirError::PathTooLong { path: dir });
         }
+
         fs::create_dir_all(&dir).map_err(failed)?;
         match PidFile::acquire(&path) {
             Ok(lock) => Ok(Self { path: dir, _lock: lock }),

@@ -140,6 +140,7 @@ impl Agent {
         config.identity.spawn_maintenance(tasks);
         let runtime_root = config.data_dir.path().join("runtime");
         mesh.run(client.clone(), runtime_root.join(runtime_ipc::mesh::SOCKET), tasks);
+
         let (cri_socket, handoff_socket) = match config.runtime_endpoint.clone() {
             Some(endpoint) => (endpoint, None),
             None => {
@@ -158,22 +159,26 @@ impl Agent {
                 (socket, Some(handoff))
             }
         };
+
         // The proxy and DNS listen on Service IPs.
         if let Some(range) = config.service_cidr.as_deref().and_then(cni::Range::parse)
             && let Err(error) = cni::network::own(range)
         {
             tracing::error!(%error, "failed to route the Service CIDR to this node: run as root, or use a --service-cidr in 127.64.0.0/10");
         }
+
         let dns = dns::Config {
             client: client.clone(),
             listen: cni::dial_address(SocketAddr::new(config.dns_address, 53)),
             domain: config.cluster_domain.clone(),
             upstream: config.upstream_dns.clone(),
         };
+
         // If several agents share a host, as in tests, the first one serves DNS for all.
         if let Err(error) = dns::run(dns, tasks).await {
             tracing::warn!(%error, "failed to start DNS; relying on another agent on this host");
         }
+
         let load_balancer = config.load_balancer.then(|| offer.subscribe());
         let proxy = kube_proxy::Config {
             client: client.clone(),
@@ -185,6 +190,7 @@ impl Agent {
             hold: CONNECTION_HOLD_TIMEOUT,
         };
         kube_proxy::run(proxy, tasks).await;
+
         let kubelet = kubelet::Config {
             node_name,
             node_ip: config.node_ip,

@@ -93,6 +93,7 @@ impl RuntimeProcess {
                 tracing::info!(pid, "adopted the running runtime");
                 return Ok(Self { command, process, pid, since: Instant::now() });
             }
+
             // A runtime that a previous agent was starting is about to become ready or exit.
             let is_starting = || started_at.elapsed() < START_TIMEOUT && has_runtime(&command.root);
             if !is_starting() {
@@ -112,6 +113,7 @@ impl RuntimeProcess {
         let (ready, ready_fd) = pipe2(OFlag::O_CLOEXEC).map_err(|error| failed("create a pipe")(error.into()))?;
         let pid = spawn(&command, log, &ready_fd).map_err(failed(format!("start {}", command.executable.display())))?;
         drop(ready_fd);
+
         let process = open_pidfd(pid).map_err(failed(format!("watch process {pid}")))?;
         let not_ready = |what: &str| RuntimeProcessError::NotReady { what: what.to_owned(), log: log_path.clone() };
         let mut ready = tokio::net::unix::pipe::Receiver::from_owned_fd(ready).map_err(failed("watch a pipe"))?;
@@ -121,6 +123,7 @@ impl RuntimeProcess {
             Ok(_) => return Err(not_ready("exited before it was ready")),
             Err(_) => return Err(not_ready("did not become ready in time")),
         }
+
         tracing::info!(pid, "started the runtime");
         Ok(Self { command, process, pid, since: Instant::now() })
     }
@@ -142,6 +145,7 @@ impl RuntimeProcess {
                 }
                 _ = self.process.ready(Interest::READABLE) => {}
             }
+
             tracing::error!(pid = self.pid, "the runtime exited; restarting it");
             let mut backoff =
                 if self.since.elapsed() < STABLE_UPTIME { Duration::from_millis(50) } else { Duration::ZERO };
@@ -220,7 +224,9 @@ fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
+
     let inherit = ready_fd.as_raw_fd();
+
     // SAFETY: only async-signal-safe syscalls run between fork and exec, on a descriptor that stays open.
     unsafe {
         std::os::unix::process::CommandExt::pre_exec(&mut process, move || {
@@ -230,8 +236,10 @@ fn spawn(command: &RuntimeCommand, log: File, ready_fd: &OwnedFd) -> io::Result<
             Ok(())
         });
     }
+
     let mut child = process.spawn()?;
     let pid = i32::try_from(child.id()).map_err(io::Error::other)?;
+
     // Reaps the child; the pidfd only observes its exit.
     std::thread::Builder::new().name("runtime-reaper".to_owned()).stack_size(64 * 1024).spawn(move || {
         let _ = child.wait();

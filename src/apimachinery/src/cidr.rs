@@ -71,6 +71,7 @@ mod tests {
         ] {
             assert_eq!((parse(cidr), parse_sloppy(cidr)), (None, None), "{cidr}");
         }
+
         assert_eq!(parse_v4("::/8"), None);
         assert_eq!(parse_sloppy("10.0.0.0/+8"), None);
     }

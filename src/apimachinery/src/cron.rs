@@ -151,6 +151,7 @@ impl Field {
             [start, end] => (self.parse_value(start)?, self.parse_value(end)?),
             _ => return error("too many hyphens"),
         };
+
         let step = match parts[..] {
             [_] => 1,
             [_, step] => parse_number(step)?,
@@ -220,6 +221,7 @@ impl Calendar {
                 return Some(at.timestamp());
             }
         }
+
         None
     }
 
@@ -281,6 +283,7 @@ mod tests {
             ("30 2 * * *", "America/New_York", "2024-03-10T00:00:00-05:00", "2024-03-11T02:30:00-04:00"),
             ("30 1 * * *", "America/New_York", "2024-11-03T01:30:00-04:00", "2024-11-03T01:30:00-05:00"),
         ];
+
         for (text, zone, from, expected) in cases {
             let schedule = Schedule::parse(text).expect(text);
             let zone = time_zone(zone).expect(zone);
@@ -321,6 +324,7 @@ mod tests {
         ] {
             assert!(Schedule::parse(text).is_err(), "{text}");
         }
+
         assert!(time_zone("Middle/Earth").is_none());
     }
 
@@ -329,6 +333,7 @@ mod tests {
         for good in ["* * * * *", "*/5 0-6,12 1 jan-MAR ?", "@daily", "@every 1h30m", "5/15 * * * sun"] {
             assert_eq!(Schedule::parse(good).err(), None, "{good}");
         }
+
         for (bad, message) in [
             ("", "empty spec string"),
             ("x", "expected exactly 5 fields, found 1: [x]"),

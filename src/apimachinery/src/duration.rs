@@ -12,6 +12,7 @@ pub fn human(seconds: i64) -> String {
         0..120 => return format!("{seconds}s"),
         _ => {}
     }
+
     let two_units = |large: i64, unit: char, small: i64, small_unit: char| {
         if small == 0 { format!("{large}{unit}") } else { format!("{large}{unit}{small}{small_unit}") }
     };
@@ -62,6 +63,7 @@ pub fn format_go(nanos: i64) -> String {
         let fraction = format!("{rest:0width$}");
         format!("{whole}.{}{suffix}", fraction.trim_end_matches('0'))
     };
+
     let text = match size {
         0 => "0s".into(),
         1..1_000 => format!("{size}ns"),
@@ -92,11 +94,13 @@ pub fn parse_go(text: &str) -> Option<i64> {
     if rest.is_empty() {
         return None;
     }
+
     let mut total = 0f64;
     while !rest.is_empty() {
         let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let number: f64 = rest[..digits].parse().ok()?;
         rest = &rest[digits..];
+
         let length = rest.find(|c: char| c.is_ascii_digit() || c == '.').unwrap_or(rest.len());
         let unit = match &rest[..length] {
             "ns" => 1f64,
@@ -107,9 +111,11 @@ pub fn parse_go(text: &str) -> Option<i64> {
             "h" => 3600e9,
             _ => return None,
         };
+
         rest = &rest[length..];
         total += number * unit;
     }
+
     if total > 9.2e18 {
         return None;
     }

@@ -365,6 +365,7 @@ mod tests {
         assert_eq!(message(&FieldError::invalid(&path, "a\"b", "no")), "f: Invalid value: \"a\\\"b\": no");
         assert_eq!(message(&FieldError::invalid(&path, 5, "no")), "f: Invalid value: 5: no");
         assert_eq!(message(&FieldError::invalid(&path, Value::Null, "no")), "f: Invalid value: null: no");
+
         let supported = FieldError::not_supported(&path, json!(["Some"]), &["All"]);
         assert_eq!(message(&supported), "f: Unsupported value: [\"Some\"]: supported values: \"All\"");
         assert_eq!(message(&FieldError::duplicate(&path, json!({"Name": ""}))), "f: Duplicate value: {\"Name\":\"\"}");

@@ -9,6 +9,7 @@ use serde_json::Value;
 pub fn quote(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
+
     for c in text.chars() {
         match c {
             '"' => out.push_str("\\\""),
@@ -32,6 +33,7 @@ pub fn quote(text: &str) -> String {
             }
         }
     }
+
     out.push('"');
     out
 }
@@ -48,6 +50,7 @@ pub fn json(value: &Value) -> String {
     if !plain.contains(['<', '>', '&', '\u{2028}', '\u{2029}']) {
         return plain;
     }
+
     let mut out = String::with_capacity(plain.len() + 16);
     for c in plain.chars() {
         match c {

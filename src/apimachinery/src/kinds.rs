@@ -172,6 +172,7 @@ impl Registry {
                 resources.extend(version.resources.into_iter().map(info));
             }
         }
+
         let mut by_resource = HashMap::new();
         let mut by_kind = HashMap::new();
         for (index, info) in resources.iter().enumerate() {

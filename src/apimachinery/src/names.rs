@@ -106,6 +106,7 @@ pub fn is_dns1123_label(value: &str) -> Vec<String> {
     if value.len() > LABEL_MAX {
         errors.push(max_length_message(LABEL_MAX));
     }
+
     if !LABEL_RE.is_match(value) {
         if SUBDOMAIN_RE.is_match(value) {
             errors.push("must not contain dots".into());
@@ -165,11 +166,13 @@ pub fn is_qualified_name(value: &str) -> Vec<String> {
             return vec![format!("a valid label key {message} {optional}")];
         }
     };
+
     if name.is_empty() {
         errors.push("name part must be non-empty".into());
     } else if name.len() > LABEL_MAX {
         errors.push(format!("name part {}", max_bytes_message(LABEL_MAX)));
     }
+
     if !KEY_RE.is_match(name) {
         errors.push(format!("name part {}", regex_message(KEY_MESSAGE, KEY, EXAMPLES)));
     }
@@ -334,6 +337,7 @@ mod tests {
                 "a valid config key must consist of alphanumeric characters, '-', '_' or '.' (e.g. 'key.name',  or 'KEY_NAME',  or 'key-name', regex used for validation is '[-._a-zA-Z0-9]+')"
             ]
         );
+
         assert_eq!(is_qualified_name("/x"), ["prefix part must be non-empty"]);
         assert_eq!(is_qualified_name("a/b/c").len(), 1);
         assert_eq!(is_label_value(&"a".repeat(64)), ["must be no more than 63 bytes"]);

@@ -65,6 +65,7 @@ pub fn peak_usage<A: Clone + Default>(
             sidecars = with_sidecars;
         }
     }
+
     max(&mut sum, &init_peak);
     sum
 }
@@ -96,6 +97,7 @@ pub fn qos_class(spec: &Value) -> &'static str {
         let lists = ["containers", "initContainers"].map(|name| spec.get(name).and_then(Value::as_array));
         lists.into_iter().flatten().flatten().map(|container| requirements(&container["resources"])).collect()
     };
+
     let (mut any, mut guaranteed) = (false, true);
     for [requests, limits] in &all {
         for name in ["cpu", "memory"] {
@@ -105,6 +107,7 @@ pub fn qos_class(spec: &Value) -> &'static str {
             guaranteed &= limit.is_some() && (request.is_none() || request == limit);
         }
     }
+
     match (any, guaranteed) {
         (false, _) => "BestEffort",
         (true, true) => "Guaranteed",

@@ -105,6 +105,7 @@ fn volume_secret_names(volume: &Volume) -> impl Iterator<Item = &str> {
         volume.scale_io.as_ref().map(|source| &source.secret_ref).filter(|secret| !secret.name.is_empty()),
         volume.storageos.as_ref().and_then(|source| source.secret_ref.as_ref()),
     ];
+
     let mounted = volume.secret.as_ref().map(|source| source.secret_name.as_deref().unwrap_or_default());
     mounted.into_iter().chain(plugin_refs.into_iter().flatten().map(|secret| secret.name.as_str()))
 }

@@ -179,6 +179,7 @@ impl Quantity {
         if self.is_zero() {
             return "0".into();
         }
+
         let mut format = self.format;
         if format == Format::BinarySi {
             let small = self.cmp_i64(-1024) == Ordering::Greater && self.cmp_i64(1024) == Ordering::Less;
@@ -198,15 +199,18 @@ impl Quantity {
             mantissa /= 10;
             exponent += 1;
         }
+
         let excess = exponent.rem_euclid(3);
         // Align the exponent to a multiple of three. If the wider mantissa would overflow, keep the exponent as it is.
         if let Some(wider) = mantissa.checked_mul(10i128.pow(excess.unsigned_abs())) {
             mantissa = wider;
             exponent -= excess;
         }
+
         if exponent == 0 {
             return mantissa.to_string();
         }
+
         let suffix = match (format, exponent) {
             (Format::DecimalSi, -9) => "n",
             (Format::DecimalSi, -6) => "u",
@@ -236,6 +240,7 @@ impl Quantity {
                 None => (limit, false),
             };
         }
+
         let shift = scale.saturating_sub(self.scale).unsigned_abs();
         let Some(divisor) = 10i128.checked_pow(shift) else {
             return (self.mantissa.signum(), self.mantissa == 0);
@@ -349,11 +354,13 @@ impl FromStr for Quantity {
         if text == "0" {
             return Ok(Self { text: Some(text.into()), ..Self::default() });
         }
+
         let parts = split(text)?;
         let (base, mut format) = parse_suffix(parts.suffix)?;
         if !text.bytes().any(|byte| byte.is_ascii_digit()) {
             return Err(ParseError::Numeric);
         }
+
         let digits = format!("{}{}", parts.integer, parts.fraction);
         let fraction = i32::try_from(parts.fraction.len()).map_err(|_| ParseError::Numeric)?;
         let is_canonical = is_canonical_input(&parts, &base, &digits, fraction);
@@ -371,10 +378,12 @@ impl FromStr for Quantity {
                 mantissa <<= exponent;
             }
         }
+
         let mut quantity = Self { mantissa, scale, format, text: None };
         if quantity.scale < NANO {
             quantity.round_up(NANO);
         }
+
         if format == Format::BinarySi {
             if quantity.cmp_i64(i64::MAX) == Ordering::Greater {
                 quantity = Self::from_i64(i64::MAX, format);
@@ -383,6 +392,7 @@ impl FromStr for Quantity {
                 format = Format::DecimalSi;
             }
         }
+
         quantity.format = format;
         if !parts.positive {
             quantity.mantissa = -quantity.mantissa;
@@ -440,6 +450,7 @@ impl Ord for Quantity {
         if signs != Ordering::Equal || self.is_zero() {
             return signs;
         }
+
         let scale = self.scale.min(other.scale);
         let left = shifted(self.mantissa, self.scale.abs_diff(scale));
         let right = shifted(other.mantissa, other.scale.abs_diff(scale));

@@ -23,6 +23,7 @@ fn matches_scope(group: &str, plural: &str, object: &Value, scope: &Value) -> bo
         "DoesNotExist" => value.is_empty(),
         _ => !value.is_empty(),
     };
+
     let name = str_at(scope, "/scopeName");
     if (group, plural) == ("", "persistentvolumeclaims") {
         return name == "VolumeAttributesClass" && compare(str_at(object, "/spec/volumeAttributesClassName"));
@@ -30,6 +31,7 @@ fn matches_scope(group: &str, plural: &str, object: &Value, scope: &Value) -> bo
     if (group, plural) != ("", "pods") {
         return false;
     }
+
     let terminating =
         object.pointer("/spec/activeDeadlineSeconds").and_then(Value::as_i64).is_some_and(|seconds| seconds >= 0);
     let best_effort = || {
@@ -38,6 +40,7 @@ fn matches_scope(group: &str, plural: &str, object: &Value, scope: &Value) -> bo
             ["cpu", "memory"].iter().all(|name| total.get(*name).is_none_or(Quantity::is_zero))
         })
     };
+
     match name {
         "Terminating" => terminating,
         "NotTerminating" => !terminating,

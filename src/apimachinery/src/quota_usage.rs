@@ -23,6 +23,7 @@ pub fn usage(group: &str, plural: &str, object: &Value) -> Resources {
                 // A terminal Pod counts only towards `count/pods`.
                 return used;
             }
+
             used.insert("pods".to_owned(), count(1));
             for (name, quantity) in total(object, "requests") {
                 if matches!(name.as_str(), "cpu" | "memory" | "ephemeral-storage") || name.starts_with("hugepages-") {
@@ -30,6 +31,7 @@ pub fn usage(group: &str, plural: &str, object: &Value) -> Resources {
                 }
                 used.insert(format!("requests.{name}"), quantity);
             }
+
             used.extend(
                 total(object, "limits").into_iter().map(|(name, quantity)| (format!("limits.{name}"), quantity)),
             );
@@ -64,6 +66,7 @@ pub fn usage(group: &str, plural: &str, object: &Value) -> Resources {
             used.insert(plural.to_owned(), count(1));
         }
     }
+
     used
 }
 
@@ -102,6 +105,7 @@ mod tests {
         ] {
             assert_eq!(used[limit].canonical(), quantity, "{limit}");
         }
+
         assert!(!used.contains_key("limits.cpu"), "overhead must not create a limit");
         pod["status"] = json!({"phase": "Failed"});
         assert_eq!(usage("", "pods", &pod).into_keys().collect::<Vec<_>>(), ["count/pods"]);

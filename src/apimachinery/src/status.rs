@@ -244,6 +244,7 @@ impl Status {
             None => format!("{kind} {quoted} is invalid"),
             Some(all) => format!("{kind} {quoted} is invalid: {all}"),
         };
+
         let causes = errors
             .iter()
             .map(|error| StatusCause {
@@ -252,6 +253,7 @@ impl Status {
                 field: error.field.clone(),
             })
             .collect();
+
         Self::failure(422, "Invalid", message).with_details(StatusDetails {
             name: name.into(),
             group: kind.group.clone(),

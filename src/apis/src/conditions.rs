@@ -29,15 +29,18 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, conditions: &[Value]) {
         if !seen.insert(kind) {
             errors.push(FieldError::duplicate(&path.child("type"), kind));
         }
+
         checks::label_name(errors, &path.child("type"), kind);
         checks::one_of(errors, &path.child("status"), text(condition, "status"), STATES);
         if let Some(generation) = int(condition, "observedGeneration").filter(|generation| *generation < 0) {
             let detail = "must be greater than or equal to zero";
             errors.push(FieldError::invalid(&path.child("observedGeneration"), generation, detail));
         }
+
         if !has(condition, "lastTransitionTime") {
             errors.push(FieldError::required(&path.child("lastTransitionTime"), ""));
         }
+
         let reason = text(condition, "reason");
         let field_path = path.child("reason");
         if checks::required(errors, &field_path, reason) {
@@ -53,6 +56,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, conditions: &[Value]) {
                 ));
             }
         }
+
         if text(condition, "message").len() > MESSAGE_MAX {
             errors.push(FieldError::too_long(&path.child("message"), MESSAGE_MAX));
         }
@@ -83,6 +87,7 @@ mod tests {
         assert_eq!(count(std::slice::from_ref(&valid)), 0);
         assert_eq!(count(&[valid.clone(), valid.clone()]), 1);
         assert_eq!(count(&[json!({"type": "Ready"})]), 3);
+
         let mut invalid = valid;
         invalid["reason"] = "a-b".into();
         assert_eq!(count(&[invalid]), 1);

@@ -21,6 +21,7 @@ fn indent(compact: &str) -> String {
         out.push('\n');
         out.extend(std::iter::repeat_n(' ', depth));
     };
+
     let mut chars = compact.chars().peekable();
     while let Some(c) = chars.next() {
         if quoted {
@@ -28,6 +29,7 @@ fn indent(compact: &str) -> String {
             (escaped, quoted) = (c == '\\' && !escaped, c != '"' || escaped);
             continue;
         }
+
         match c {
             '{' | '[' => {
                 out.push(c);
@@ -55,6 +57,7 @@ fn indent(compact: &str) -> String {
             }
         }
     }
+
     out
 }
 
@@ -77,6 +80,7 @@ fn unified(old: &str, new: &str) -> String {
             0 => format!("{},0", range.start),
             length => format!("{},{length}", range.start + 1),
         };
+
         let (before, after) = (first.old.start..last.old.end, first.new.start..last.new.end);
         let _ = writeln!(out, "@@ -{} +{} @@", hunk_range(before), hunk_range(after));
         for run in &hunk {
@@ -86,6 +90,7 @@ fn unified(old: &str, new: &str) -> String {
                 }
                 continue;
             }
+
             for line in &old[run.old.clone()] {
                 let _ = writeln!(out, "-{line}");
             }
@@ -94,6 +99,7 @@ fn unified(old: &str, new: &str) -> String {
             }
         }
     }
+
     out
 }
 
@@ -103,6 +109,7 @@ fn diff_runs(old: &[&str], new: &[&str]) -> Vec<Run> {
     for (index, line) in new.iter().enumerate() {
         positions.entry(line).or_default().push(index);
     }
+
     let mut matches = Vec::new();
     let mut pending = vec![(0..old.len(), 0..new.len())];
     while let Some((left, right)) = pending.pop() {
@@ -113,14 +120,17 @@ fn diff_runs(old: &[&str], new: &[&str]) -> Vec<Run> {
             pending.push((old_index + length..left.end, new_index + length..right.end));
         }
     }
+
     matches.sort_unstable();
     matches.push((old.len(), new.len(), 0));
+
     let mut runs: Vec<Run> = Vec::new();
     let (mut old_index, mut new_index) = (0, 0);
     for (start, new_start, length) in matches {
         if old_index < start || new_index < new_start {
             runs.push(Run { equal: false, old: old_index..start, new: new_index..new_start });
         }
+
         (old_index, new_index) = (start + length, new_start + length);
         match runs.last_mut() {
             Some(last) if last.equal && last.old.end == start && last.new.end == new_start => {
@@ -131,6 +141,7 @@ fn diff_runs(old: &[&str], new: &[&str]) -> Vec<Run> {
             _ => {}
         }
     }
+
     runs
 }
 
@@ -157,6 +168,7 @@ fn longest_match(
         }
         lengths = next;
     }
+
     best
 }
 
@@ -166,10 +178,12 @@ fn hunks(mut runs: Vec<Run>) -> Vec<Vec<Run>> {
         first.old.start = first.old.start.max(first.old.end.saturating_sub(CONTEXT));
         first.new.start = first.new.start.max(first.new.end.saturating_sub(CONTEXT));
     }
+
     if let Some(last) = runs.last_mut().filter(|last| last.equal) {
         last.old.end = last.old.end.min(last.old.start + CONTEXT);
         last.new.end = last.new.end.min(last.new.start + CONTEXT);
     }
+
     let mut hunks = Vec::new();
     let mut hunk: Vec<Run> = Vec::new();
     for mut run in runs {
@@ -184,6 +198,7 @@ fn hunks(mut runs: Vec<Run>) -> Vec<Vec<Run>> {
         }
         hunk.push(run);
     }
+
     if !hunk.is_empty() && !matches!(hunk.as_slice(), [only] if only.equal) {
         hunks.push(hunk);
     }

@@ -76,9 +76,11 @@ impl Struct {
                 Shape::Fixed(_) => (&Value::Null, shape),
                 shape => (json::field(value, wire), shape),
             };
+
             if !std::mem::take(first) {
                 out.push(',');
             }
+
             let _ = write!(out, "\"{name}\":");
             shape.write(out, field);
         }
@@ -179,6 +181,7 @@ mod tests {
             ("W", "w", Shape::Bool),
             ("V", "v", Shape::Any),
         ]);
+
         assert_eq!(
             OUTER.render(&json!({"z": [{"a": "<"}], "v": ["t"], "q": "1.0Gi"})),
             r#"{"Z":[{"B":0,"A":"\u003c"}],"Y":null,"X":{"B":0,"A":""},"Q":"1Gi","W":false,"V":["t"]}"#

@@ -34,10 +34,12 @@ pub(crate) fn check_legacy(errors: &mut ErrorList, path: &Path, value: &str, sto
     if stored.contains(&value) {
         return;
     }
+
     let Some(address) = cidr::parse_ip_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, INVALID_IP));
         return;
     };
+
     if has_leading_zeros(value) {
         errors.push(FieldError::invalid(path, value, "must not have leading 0s"));
     }
@@ -66,10 +68,12 @@ pub(crate) fn check_cidr_legacy(errors: &mut ErrorList, path: &Path, value: &str
     if stored.contains(&value) {
         return;
     }
+
     let Some(net) = cidr::parse_sloppy(value) else {
         errors.push(FieldError::invalid(path, value, INVALID_CIDR));
         return;
     };
+
     if cidr_has_leading_zeros(value) {
         errors.push(FieldError::invalid(path, value, "must not have leading 0s in IP or prefix length"));
     }
@@ -88,6 +92,7 @@ pub(crate) fn check_cidr(errors: &mut ErrorList, path: &Path, value: &str) {
     if errors.len() > before {
         return;
     }
+
     if let Some(net) = cidr::parse_sloppy(value) {
         let canonical = net.trunc().to_string();
         if canonical != value {
@@ -122,6 +127,7 @@ pub(crate) fn check_not_special(errors: &mut ErrorList, path: &Path, value: &str
         IpAddr::V4(address) => (address.is_link_local(), address.octets()[..3] == [224, 0, 0]),
         IpAddr::V6(address) => (address.is_unicast_link_local(), address.segments()[0] & 0xff0f == 0xff02),
     };
+
     let mut reject = |detail: &str| errors.push(FieldError::invalid(path, value, detail));
     if address.is_unspecified() {
         reject("may not be unspecified (0.0.0.0 or ::)");
@@ -243,6 +249,7 @@ mod tests {
             ("10.0.0.1/8", r#"(should be "10.0.0.0/8" or "10.0.0.1/32"?)"#),
             ("2001:DB8::/64", r#"canonical format ("2001:db8::/64")"#),
         ];
+
         for (value, ending) in cases {
             let mut warnings = Vec::new();
             warn_cidr(&Path::new("f"), value, &mut warnings);

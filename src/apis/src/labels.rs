@@ -53,6 +53,7 @@ fn check_expression(errors: &mut ErrorList, path: &Path, expression: &Value, str
         "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
         other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
     }
+
     checks::label_name(errors, &path.child("key"), json::text(expression, "key"));
     if strict == Values::Checked {
         for (index, value) in values.iter().enumerate() {
@@ -89,6 +90,7 @@ mod tests {
             errors_for(&json!({"matchLabels": {"a": ""}, "matchExpressions": [{"key": "a", "operator": "Exists"}]}))
                 .is_empty()
         );
+
         let invalid_selector = json!({"matchExpressions": [{"key": "a b", "operator": "x", "values": ["!"]}, {"key": "a", "operator": "In"}]});
         let errors = errors_for(&invalid_selector);
         assert_eq!(errors[0], "s.matchExpressions[0].operator: Invalid value: \"x\": not a va");

@@ -132,6 +132,7 @@ fn check_object_meta(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, p
         let problems = check_name(&names::mask_trailing_dash(prefix)).into_iter();
         errors.extend(problems.map(|problem| FieldError::invalid(&path.child("generateName"), prefix, problem)));
     }
+
     let name = text(metadata, "name");
     if name.is_empty() {
         errors.push(FieldError::required(&path.child("name"), "name or generateName is required"));
@@ -139,11 +140,13 @@ fn check_object_meta(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, p
         let problems = check_name(name).into_iter();
         errors.extend(problems.map(|problem| FieldError::invalid(&path.child("name"), name, problem)));
     }
+
     let generation = int(metadata, "generation").unwrap_or_default();
     if generation < 0 {
         let detail = "must be greater than or equal to 0";
         errors.push(FieldError::invalid(&path.child("generation"), generation, detail));
     }
+
     check_labels_annotations_and_owners(metadata, path, errors);
     let path = path.child("finalizers");
     let finalizers = list(metadata, "finalizers");
@@ -151,6 +154,7 @@ fn check_object_meta(check_name: &dyn Fn(&str) -> Vec<String>, object: &Value, p
         let problems = names::is_qualified_name(finalizer).into_iter();
         errors.extend(problems.map(|problem| FieldError::invalid(&path, finalizer, problem)));
     }
+
     if ["orphan", "foregroundDeletion"].iter().all(|name| finalizers.iter().any(|finalizer| finalizer == name)) {
         let detail = "finalizer orphan and foregroundDeletion cannot be both set";
         errors.push(FieldError::invalid(&path, finalizers.to_vec(), detail));
@@ -199,15 +203,18 @@ fn check_owner_references(metadata: &Value, path: &Path, errors: &mut ErrorList)
         if version.is_empty() {
             reject("apiVersion", "version must not be empty");
         }
+
         for name in ["kind", "name", "uid"] {
             if text(owner, name).is_empty() {
                 reject(name, "must not be empty");
             }
         }
+
         if (text(owner, "apiVersion"), text(owner, "kind")) == ("v1", "Event") {
             let detail = "/v1, Kind=Event is disallowed from being an owner";
             errors.push(invalid_rendered(path, &render_owner(owner), detail));
         }
+
         if flag(owner, "controller") {
             let owner_name = format!("{}/{}", text(owner, "kind"), text(owner, "name"));
             if let Some(first) = &controller {
@@ -259,11 +266,13 @@ fn check_change(new: &Value, old: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::forbidden(&path.child("finalizers"), detail));
         }
     }
+
     let (generation, old_generation) =
         (int(new, "generation").unwrap_or_default(), int(old, "generation").unwrap_or_default());
     if generation < old_generation {
         errors.push(FieldError::invalid(&path.child("generation"), generation, "must not be decremented"));
     }
+
     for name in ["name", "namespace", "uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"] {
         immutable(field(new, name), field(old, name), &path.child(name), errors);
     }
@@ -290,9 +299,11 @@ mod tests {
         new["status"]["replicas"] = 5.into();
         prepare_for_update("apps", "Deployment", None, &mut new, &old);
         assert_eq!(new, old, "a main update cannot change the status");
+
         new["spec"]["replicas"] = 2.into();
         prepare_for_update("apps", "Deployment", None, &mut new, &old);
         assert_eq!(new["metadata"]["generation"], 2);
+
         let mut status = old.clone();
         status["spec"]["replicas"] = 9.into();
         status["status"]["replicas"] = 3.into();

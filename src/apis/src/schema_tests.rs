@@ -91,6 +91,7 @@ fn sources() -> Vec<(PathBuf, String)> {
             sources.push((path.strip_prefix(&root).unwrap().to_owned(), code.to_owned()));
         }
     }
+
     sources.sort();
     sources
 }
@@ -134,6 +135,7 @@ impl KeyScanner {
     fn new() -> Self {
         let accessors = "field|non_null|has|text|int|flag|list|entries|map|default|default_string|default_int|object_at|\
                          with_field|for_each_item|set|remove_field|copy_field|immutable|immutable_string|str_field|array_field";
+
         let other = [
             r#"\.get(?:_mut)?\("([^"]+)"\)"#,
             r#"[\w)\]]\["([^"]+)"\]"#,
@@ -180,6 +182,7 @@ fn literal_key_argument(arguments: &str) -> Option<&str> {
             _ => {}
         }
     }
+
     None
 }
 
@@ -208,6 +211,7 @@ impl Generator {
                     2..9 => *[2.0 / (definition.fields.len() as f64 + 2.0), 0.5, 1.0].choose(&mut self.rng).unwrap(),
                     _ => 0.0,
                 };
+
                 let mut object = Map::from_iter([(TYPE_KEY.to_owned(), json!(definition.name))]);
                 for field in &definition.fields {
                     let is_recursive = definition.short_name() == "JSONSchemaProps" && depth > 5;
@@ -215,6 +219,7 @@ impl Generator {
                         object.insert(field.name.to_string(), self.value(&field.schema, depth + 1));
                     }
                 }
+
                 object.into()
             }
             _ => self.strings.choose(&mut self.rng).unwrap().as_str().into(),
@@ -241,6 +246,7 @@ fn run_all_entry_points(kind: &BuiltinKind, mut object: Value, old: &Value) {
         "finalize" => name == "Namespace",
         _ => name == "Pod",
     };
+
     for subresource in SUBRESOURCES.iter().filter(served).copied().map(Some).chain([None]) {
         let mut new = object.clone();
         crate::prepare_for_update(group, name, subresource, &mut new, old);

@@ -21,6 +21,7 @@ pub(crate) fn check(url: &str, path: &Path, errors: &mut ErrorList) {
         scheme.starts_with(|c: char| c.is_ascii_alphabetic())
             && scheme.bytes().all(|c| c.is_ascii_alphanumeric() || matches!(c, b'+' | b'-' | b'.'))
     };
+
     let (scheme, rest) = match rest.split_once(':') {
         Some((scheme, rest)) if is_scheme(scheme) => (scheme, rest),
         Some((scheme, _)) if !scheme.contains('/') => {
@@ -61,12 +62,14 @@ pub(crate) fn check_service(service: &Value, path: &Path, errors: &mut ErrorList
     for (name, error_name) in [("namespace", "name"), ("name", "namespace")] {
         checks::required(errors, &path.child(error_name), text(service, name));
     }
+
     let port = int(service, "port").unwrap_or_default();
     let problems = names::is_valid_port_number(port);
     if !problems.is_empty() {
         let detail = format!("port is not valid: {}", problems.join(", "));
         errors.push(FieldError::invalid(&path.child("port"), port, detail));
     }
+
     if has(service, "path") {
         check_path(text(service, "path"), &path.child("path"), errors);
     }
@@ -76,14 +79,17 @@ fn check_path(url_path: &str, path: &Path, errors: &mut ErrorList) {
     if matches!(url_path, "" | "/") {
         return;
     }
+
     let mut reject = |value: &str, detail: String| errors.push(FieldError::invalid(path, value, detail));
     if url_path == "//" {
         reject(url_path, "segment[0] may not be empty".into());
         return;
     }
+
     if !url_path.starts_with('/') {
         reject(url_path, "must start with a '/'".into());
     }
+
     let trimmed = url_path.get(1..).unwrap_or_default();
     let trimmed = trimmed.strip_suffix('/').unwrap_or(trimmed);
     for (index, segment) in trimmed.split('/').enumerate() {
@@ -108,6 +114,7 @@ mod tests {
             check(url, &Path::new("u"), &mut errors);
             errors.len()
         };
+
         for (url, expected) in [
             ("https://a.example", 0),
             ("https://a.example:8443/b/c", 0),

@@ -51,6 +51,7 @@ pub async fn bootstrap(core: &Arc<Core>) -> Result<(), StoreError> {
         }
         created => created?,
     }
+
     core.cacher.sync().await.map_err(|reason| StoreError::Unavailable(reason.to_string()))?;
     core.bootstrapped.store(true, Ordering::Release);
     Ok(())
@@ -64,13 +65,16 @@ async fn create(core: &Arc<Core>) -> Result<(), StoreError> {
     for batch in desired.chunks(BATCH_SIZE) {
         create_missing(core, batch).await?;
     }
+
     for object in auth::bootstrap::objects() {
         reconcile(core, &object).await?;
     }
+
     // A ConfigMap written by an older release may lack keys.
     for object in apiserver_objects(core).into_iter().filter(|object| object["kind"] == "ConfigMap") {
         create_or_update(core, object).await?;
     }
+
     for repair in services::repairs(core) {
         repair.commit(&core.store).await?;
     }
@@ -109,13 +113,16 @@ pub async fn advertise(core: &Core, servers: &[SocketAddr]) -> Result<(), StoreE
             name.starts_with(EXTRA_SLICE_PREFIX) && desired.iter().all(|object| object["metadata"]["name"] != **name)
         })
         .collect();
+
     for object in desired {
         create_or_update(core, object).await?;
     }
+
     let mut mutation = Mutation::default();
     for name in &stale {
         mutation.delete(keys::full("discovery.k8s.io", "endpointslices", "default", name));
     }
+
     if !stale.is_empty() {
         mutation.commit(&core.store).await?;
     }
@@ -216,6 +223,7 @@ fn api_services(core: &Core) -> Vec<Value> {
             if !group.is_empty() {
                 spec["group"] = (*group).into();
             }
+
             services.push(json!({
                 "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService",
                 "metadata": {
@@ -229,6 +237,7 @@ fn api_services(core: &Core) -> Vec<Value> {
             }));
         }
     }
+
     services
 }
 
@@ -239,11 +248,13 @@ fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
     for server in servers {
         by_port.entry(server.port()).or_default().push(server.ip().to_string());
     }
+
     let port = |port: &u16| json!([{"name": "https", "port": port, "protocol": "TCP"}]);
     let subset = |(number, hosts): (&u16, &Vec<String>)| {
         let addresses: Vec<Value> = hosts.iter().map(|host| json!({"ip": host})).collect();
         json!({"addresses": addresses, "ports": port(number)})
     };
+
     let mut objects = vec![json!({
         "apiVersion": "v1", "kind": "Endpoints",
         "metadata": {"name": "kubernetes", "namespace": "default", "labels": {
@@ -251,6 +262,7 @@ fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
         }},
         "subsets": by_port.iter().map(subset).collect::<Vec<Value>>(),
     })];
+
     let most_common = by_port.iter().max_by_key(|(_, hosts)| hosts.len()).map(|(number, _)| *number);
     for (number, hosts) in &by_port {
         let name = if Some(*number) == most_common {
@@ -258,6 +270,7 @@ fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
         } else {
             format!("{EXTRA_SLICE_PREFIX}{number}")
         };
+
         let endpoints: Vec<Value> =
             hosts.iter().map(|host| json!({"addresses": [host], "conditions": {"ready": true}})).collect();
         objects.push(json!({
@@ -266,6 +279,7 @@ fn endpoints(servers: &[SocketAddr]) -> Vec<Value> {
             "addressType": "IPv4", "endpoints": endpoints, "ports": port(number),
         }));
     }
+
     objects
 }
 
@@ -301,12 +315,14 @@ async fn create_missing(core: &Core, objects: &[Value]) -> Result<(), StoreError
         if core.cacher.resource(&group, &resource).is_some_and(|cache| cache.get(&key).is_some()) {
             continue;
         }
+
         any = true;
         let store_key = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
         mutation
             .absent(store_key.clone())
             .put(store_key, encoding::encode(&with_system_metadata(core, object)).stored().clone());
     }
+
     if any && mutation.commit(&core.store).await? == Outcome::Conflict {
         // Another server is bootstrapping concurrently, so create the remaining objects one by one.
         core.cacher.sync().await.ok();
@@ -320,6 +336,7 @@ async fn create_missing(core: &Core, objects: &[Value]) -> Result<(), StoreError
             single.commit(&core.store).await?;
         }
     }
+
     Ok(())
 }
 
@@ -335,6 +352,7 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
             if annotation("rbac.authorization.kubernetes.io/autoupdate").is_none_or(|value| value != "true") {
                 return Ok(());
             }
+
             add_missing(&mut object["metadata"]["labels"], &desired["metadata"]["labels"]);
             let lists = ["rules", "subjects"].into_iter().filter(|list| {
                 // The rules of an aggregated ClusterRole are collected from other roles.
@@ -349,6 +367,7 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
                     })
                     .cloned()
                     .collect();
+
                 if !missing.is_empty() {
                     let mut all: Vec<Value> = array_field(&object, list).iter().cloned().collect();
                     all.extend(missing);
@@ -364,10 +383,12 @@ async fn reconcile(core: &Core, desired: &Value) -> Result<(), StoreError> {
         }
         _ => return Ok(()),
     }
+
     let encoded = encoding::encode(&object);
     if encoded.stored() == entry.encoded.stored() {
         return Ok(());
     }
+
     let store_key = bytes::Bytes::from(keys::prefix(&group, &resource) + &key);
     let mut mutation = Mutation::default();
     mutation.unchanged(store_key.clone(), entry.revision).put(store_key, encoded.stored().clone());
@@ -414,6 +435,7 @@ async fn create_or_update(core: &Core, object: Value) -> Result<(), StoreError> 
             mutation.unchanged(store_key.clone(), entry.revision).put(store_key, encoded.stored().clone());
         }
     }
+
     mutation.commit(&core.store).await?;
     Ok(())
 }

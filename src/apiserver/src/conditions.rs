@@ -22,16 +22,19 @@ pub async fn update_condition(
     if !object["status"].is_object() {
         object["status"] = json!({});
     }
+
     let mut conditions = object["status"]["conditions"].as_array().into_iter().flatten();
     let existing = conditions.find(|existing| existing["type"] == kind);
     // Ignore message-only changes: messages can vary between checks, and every write triggers the next check.
     if existing.is_some_and(|existing| existing["status"] == condition.0 && existing["reason"] == condition.1) {
         return;
     }
+
     set_condition(&mut object["status"], kind, condition, &meta::time(core.clock.now()));
     let key = keys::full(group, resource, "", entry.name());
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision).put(key, encoding::encode(&object).stored().clone());
+
     // A conflict needs no retry, since the conflicting write triggers another reconcile.
     if let Err(error) = mutation.commit(&core.store).await {
         tracing::warn!(%error, resource, name = entry.name(), condition = kind, "failed to update condition");

@@ -114,9 +114,11 @@ fn from_storage(resource: &Resource, mut object: Value) -> Value {
         object["apiVersion"] = resource.api_version().into();
         return object;
     }
+
     if !needs_conversion(resource) {
         return object;
     }
+
     match resource.name.as_str() {
         "events" => rename(&mut object, |(core, new)| (core, new)),
         _ => autoscaler::to_v1(&mut object),
@@ -155,6 +157,7 @@ fn to_storage(resource: &Resource, object: Value) -> Value {
         object["apiVersion"] = format!("{}/{}", resource.group, custom.storage_version).into();
         return object;
     }
+
     let mut target = Target::for_resource(resource);
     if is_v1_autoscaler(resource) {
         object = to_internal(resource, object);
@@ -200,6 +203,7 @@ mod tests {
         let stored = to_storage(events, event.clone());
         assert_eq!(stored["message"], "n");
         assert_eq!(stored["apiVersion"], "v1");
+
         let round_tripped = from_storage(events, stored);
         assert_eq!(
             (&round_tripped["note"], &round_tripped["regarding"]["name"]),

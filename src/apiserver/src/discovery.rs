@@ -48,11 +48,13 @@ pub fn resources(table: &Table, group: &str, version: &str) -> Option<Value> {
     if served.is_empty() {
         return None;
     }
+
     let mut list = Vec::new();
     for resource in served {
         list.push(entry(resource));
         list.extend(resource.subresources.iter().map(|sub| subentry(resource, sub)));
     }
+
     list.sort_by(|a, b| a["name"].as_str().cmp(&b["name"].as_str()));
     let mut body = json!({"kind": "APIResourceList", "groupVersion": api_version(group, version), "resources": list});
     if !group.is_empty() {
@@ -144,6 +146,7 @@ fn aggregated_entry(resource: &Resource) -> Value {
     if !resource.categories.is_empty() {
         body["categories"] = json!(resource.categories);
     }
+
     if !resource.subresources.is_empty() {
         body["subresources"] = resource
             .subresources
@@ -160,6 +163,7 @@ fn aggregated_entry(resource: &Resource) -> Value {
             })
             .collect();
     }
+
     body
 }
 

@@ -99,6 +99,7 @@ pub fn encode(object: &Value) -> Encoded {
     write(&mut out, fields.get("kind").unwrap_or(&Value::Null));
     out.push(b',');
     out.extend_from_slice(METADATA);
+
     let tail = out.len();
     let mut first = true;
     if let Some(metadata) = fields.get("metadata").and_then(Value::as_object) {
@@ -106,12 +107,14 @@ pub fn encode(object: &Value) -> Encoded {
             write_field(&mut out, name, value, &mut first);
         }
     }
+
     out.push(b'}');
     let mut first = false;
     for (name, value) in fields.iter().filter(|(name, _)| !matches!(name.as_str(), "apiVersion" | "kind" | "metadata"))
     {
         write_field(&mut out, name, value, &mut first);
     }
+
     out.push(b'}');
     Encoded { value: Bytes::from(out), tail }
 }

@@ -49,6 +49,7 @@ pub async fn expire_events(core: Arc<Core>) {
                 tracing::warn!(%error, "failed to delete expired events");
             }
         }
+
         let next = live.iter().map(|(_, expiry)| *expiry).min();
         drop(live);
         match next {

@@ -23,6 +23,7 @@ pub async fn run(core: Arc<Core>) {
             update_condition(&core, (GROUP, SCHEMAS), entry, "Dangling", dangling(level, exists))
         }))
         .await;
+
         tokio::select! {
             () = schema_changes.changed() => {}
             () = level_changes.changed() => {}

@@ -26,9 +26,7 @@ fn store(core: &Core) -> Result<(), &'static str> {
 
 fn store_serving(core: &Core) -> Result<(), &'static str> {
     store(core)?;
-    core.store
-        .check_serving()
-        .map_err(|_| "this server has lost quorum or its store replica is being replaced")
+    core.store.check_serving().map_err(|_| "this server has lost quorum or its store replica is being replaced")
 }
 
 fn cache(core: &Core) -> Result<(), &'static str> {
@@ -56,6 +54,7 @@ pub fn handle(core: &Core, context: &Context, kind: &str, check: Option<&str>) -
             Err(msg) => respond::text(StatusCode::INTERNAL_SERVER_ERROR, format!("internal server error: {msg}\n")),
         };
     }
+
     let excluded = query.all("exclude");
     let mut lines = String::new();
     let mut healthy = true;
@@ -72,6 +71,7 @@ pub fn handle(core: &Core, context: &Context, kind: &str, check: Option<&str>) -
             }
         }
     }
+
     if !healthy {
         return respond::text(StatusCode::INTERNAL_SERVER_ERROR, format!("{lines}{kind} check failed\n"));
     }

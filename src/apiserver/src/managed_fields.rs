@@ -47,6 +47,7 @@ pub fn on_update(
         }
         return;
     }
+
     let api_version = resource.api_version();
     let request = Request { schema: &schema, api_version: &api_version, subresource, manager, now };
     structured::update(&request, object, old);
@@ -104,6 +105,7 @@ mod tests {
         let failure = apply(resource, None, Some(&live), &config("2"), "two", false, now).unwrap_err();
         assert_eq!(fail::code_of(&failure), 409);
         assert_eq!(failure.message, "Apply failed with 1 conflict: conflict with \"one\": .data.a");
+
         let invalid = json!({"metadata": {"name": "c"}, "nope": 1});
         let failure = apply(resource, None, None, &invalid, "one", false, now).unwrap_err();
         assert_eq!(

@@ -82,6 +82,7 @@ impl ServerMetrics {
             registry.register("storage_objects", "Stored objects per resource", registered.objects);
             registry.register("watch_cache_revision", "Current revision of the watch cache", registered.revision);
         });
+
         metrics
     }
 
@@ -110,6 +111,7 @@ impl ServerMetrics {
             labels.version.clear();
             labels.subresource.clear();
         }
+
         if labels.verb != "WATCH" {
             let verb = VerbLabels { verb: labels.verb.clone(), resource: labels.resource.clone() };
             self.durations.get_or_create(&verb).observe(elapsed.as_secs_f64());

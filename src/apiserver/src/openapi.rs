@@ -32,6 +32,7 @@ pub fn v2(core: &Core, context: &Context) -> Response<Body> {
     if !protobuf && !["*/*", "application/*", "application/json"].iter().any(|media| accepted.contains(media)) {
         return respond::status(&fail::not_acceptable());
     }
+
     let table = core.table();
     let all: Vec<ResourceSpec> = versions(&table)
         .iter()
@@ -42,6 +43,7 @@ pub fn v2(core: &Core, context: &Context) -> Response<Body> {
     if !protobuf {
         return respond::json(StatusCode::OK, &document);
     }
+
     let mut response = Response::new(Body::from(to_protobuf(&document)));
     response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(PROTOBUF));
     response
@@ -77,6 +79,7 @@ pub fn document(core: &Core, context: &Context, path: &str) -> Option<Response<B
     if resources.is_empty() {
         return None;
     }
+
     let etag = format!("\"{}\"", hash(&table, group, version));
     let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|value| value.as_bytes() == etag.as_bytes());
     let mut response = if matches {
@@ -123,6 +126,7 @@ fn describe(resource: &Resource) -> ResourceSpec {
         verbs: sub.verbs.clone(),
         accepted_types: Vec::new(),
     });
+
     ResourceSpec {
         info: kinds::ResourceInfo {
             group: resource.group.clone(),

@@ -22,6 +22,7 @@ pub fn is_requested(request: &Request<Body>) -> bool {
     if path.starts_with("/openapi/") || path.starts_with("/.well-known/") {
         return false;
     }
+
     if request.uri().query().is_some_and(|query| query.contains("pretty"))
         && let Some(value) = Query::from_uri(request.uri()).text("pretty")
     {
@@ -55,6 +56,7 @@ fn indented(json: &[u8]) -> Vec<u8> {
             escaped = !escaped && byte == b'\\';
             continue;
         }
+
         match byte {
             b'{' | b'[' => {
                 out.push(byte);
@@ -82,6 +84,7 @@ fn indented(json: &[u8]) -> Vec<u8> {
             }
         }
     }
+
     out
 }
 

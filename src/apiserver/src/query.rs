@@ -86,8 +86,10 @@ fn decode(text: &str, plus_is_space: bool) -> String {
             b'+' if plus_is_space => out.push(b' '),
             byte => out.push(byte),
         }
+
         offset += 1;
     }
+
     String::from_utf8_lossy(&out).into_owned()
 }
 

@@ -60,12 +60,14 @@ pub async fn enable_when_ready(core: Arc<Core>) {
         let port = "/status/daemonEndpoints/kubeletEndpoint/Port";
         node.object().pointer(port).and_then(Value::as_u64).is_some_and(|port| port > 0)
     };
+
     while nodes.list(&Scope::All, None, has_kubelet).0.is_empty() {
         tokio::select! {
             () = changes.changed() => {}
             () = stopping.cancelled() => return,
         }
     }
+
     core.tables.rcu(|table| Table::with(table.cloned_custom(), table.api_services().cloned().collect(), true));
 }
 
@@ -87,6 +89,7 @@ pub fn schema(kind: &str) -> Value {
         "timestamp": {"type": "string", "format": "date-time", "description": "Timestamp is the end of the measurement window."},
         "window": {"type": "string", "description": "Window is the duration of the measurement."},
     });
+
     if kind == "PodMetrics" {
         properties["containers"] = json!({"type": "array", "items": container, "description": "Containers holds the metrics of each running container."});
     } else {
@@ -105,6 +108,7 @@ pub async fn handle(core: &Arc<Core>, context: &Context, resource: &Arc<Resource
     let table = core.table();
     let core_resource = table.find("", "v1", &resource.name).ok_or_else(|| Box::new(fail::no_resource()))?;
     core.cacher.sync().await?;
+
     let cache = core_resource.cache(&core.cacher);
     if info.verb == "get" {
         let key = keys::object(resource.namespace_of(info), &info.name);
@@ -114,6 +118,7 @@ pub async fn handle(core: &Arc<Core>, context: &Context, resource: &Arc<Resource
         let unknown = || Box::new(fail::not_found(GROUP, &resource.kind.to_lowercase(), &key));
         return renderer.object(StatusCode::OK, metrics.ok_or_else(unknown)?);
     }
+
     let options = ListOptions::parse(&context.uri, false)?;
     let selection = Selection::new(core_resource, &options)?;
     let (entries, _) = cache.list(&resource.scope_of(info), None, |entry| selection.selects(entry));
@@ -131,6 +136,7 @@ async fn collect_metrics(core: &Core, resource: &Resource, entries: Vec<Arc<Entr
             by_node.entry(node).or_default().push(entry);
         }
     }
+
     let scrapes = by_node.into_iter().map(|(node, entries)| async move { (summary(core, &node).await, entries) });
     let summaries: Vec<_> = stream::iter(scrapes).buffered(SCRAPE_CONCURRENCY).collect().await;
     let now = core.clock.now();
@@ -141,6 +147,7 @@ async fn collect_metrics(core: &Core, resource: &Resource, entries: Vec<Arc<Entr
             items.extend(entries.iter().filter_map(|node| node_metrics(node, &summary["node"], now)));
             continue;
         }
+
         let pods: HashMap<&str, &Value> = summary["pods"]
             .as_array()
             .into_iter()
@@ -152,6 +159,7 @@ async fn collect_metrics(core: &Core, resource: &Resource, entries: Vec<Arc<Entr
             pod_metrics(pod, pods.get(meta::str_field(&object, "uid"))?, now)
         }));
     }
+
     for item in &mut items {
         item["apiVersion"] = resource.api_version().into();
         item["kind"] = resource.kind.clone().into();

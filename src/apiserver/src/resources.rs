@@ -157,6 +157,7 @@ impl Table {
                 is_aggregated: false,
             });
         }
+
         table
     }
 
@@ -287,12 +288,14 @@ mod tests {
         assert_eq!(table.find("apps", "v1", "deployments").unwrap().kind, "Deployment");
         assert_eq!(table.versions("autoscaling"), ["v2", "v1"]);
         assert!(table.versions("nope").is_empty());
+
         let stored = table.stored();
         assert!(stored.contains(&(String::new(), "events".into())));
         assert!(!stored.contains(&("events.k8s.io".into(), "events".into())), "events are stored once");
         assert!(
             !stored.iter().any(|(_, name)| name == "tokenreviews" || name == "bindings" || name == "componentstatuses")
         );
+
         let metrics_stored =
             |table: &Table| table.find("metrics.k8s.io", "v1beta1", "pods").map(|pods| pods.is_stored());
         assert_eq!(metrics_stored(&table), None);

@@ -61,8 +61,10 @@ pub(crate) async fn connection(core: Arc<Core>, stream: TlsStream<TcpStream>) ->
         }
         async move { Ok::<_, std::convert::Infallible>(chain::handle(core, request).await) }
     });
+
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(PROTOCOLS[0]);
     let stream = TokioIo::new(stream);
+
     // Choose by ALPN rather than by sniffing the preface, so that a client that has sent nothing yet also gets a
     // graceful shutdown.
     if is_http2 {

@@ -92,6 +92,7 @@ impl ApiServer {
             node: auth::NodeAuthorizer::new(reader.clone()),
             rbac: auth::RbacAuthorizer::new(reader.clone()),
         });
+
         let core = Arc::new(Core {
             authenticator: Arc::new(auth::Authenticator::new(tokens.clone(), reader.clone(), clock.clone(), client_ca)),
             admission: Arc::new(admission::Chain::new(reader, entropy.clone(), authorizers.clone())),
@@ -113,6 +114,7 @@ impl ApiServer {
             tokens,
         });
         custom::sync_table(&core).await;
+
         let crds = core.clone();
         core.tasks.spawn("custom resources", async move { custom::run(crds).await });
         let nodes = core.clone();
@@ -121,6 +123,7 @@ impl ApiServer {
         core.tasks.spawn("flow schemas", async move { flow_schemas::run(schemas).await });
         let services = core.clone();
         core.tasks.spawn("aggregator", async move { aggregator::run(services).await });
+
         // Bootstrap is idempotent, so it is safe to retry whatever the outcome of an earlier attempt.
         retry_while_unavailable(|| bootstrap::bootstrap(&core)).await?;
         Ok(Self { core })

@@ -43,6 +43,7 @@ impl Cluster {
         let entropy: SharedEntropy = Arc::new(OsEntropy);
         let issuer = "https://kubernetes.default.svc.cluster.local";
         let tokens = auth::TokenSigner::open_or_create(&dir.path().join("sa.key"), issuer, entropy.clone()).unwrap();
+
         let options = raft::Options {
             id: 1,
             cluster: "test".into(),
@@ -55,6 +56,7 @@ impl Cluster {
         for alarm in alarms {
             store.set_alarm(*alarm, true).await.unwrap();
         }
+
         let tasks = Tasks::new();
         let config = Config {
             advertised: "127.0.0.1:6443".parse().unwrap(),
@@ -65,6 +67,7 @@ impl Cluster {
             front_proxy: None,
             cluster_ca: String::new(),
         };
+
         let server = ApiServer::start(Parts {
             config,
             store: Arc::new(store.clone()),
@@ -133,10 +136,12 @@ async fn create_get_list_patch_delete() {
     assert_eq!((status, again["reason"].as_str()), (StatusCode::CONFLICT, Some("AlreadyExists")));
     let (_, read) = cluster.call("GET", &format!("{CONFIG_MAPS}/a"), None).await;
     assert_eq!(read, created);
+
     let (_, list) = cluster.call("GET", &format!("{CONFIG_MAPS}?labelSelector=app%3Dx"), None).await;
     assert_eq!(list["items"][0]["data"], json!({"k": "v"}));
     let (_, patched) = cluster.call("PATCH", &format!("{CONFIG_MAPS}/a"), Some(json!({"data": {"k": "w"}}))).await;
     assert_eq!(patched["data"]["k"], "w");
+
     let (status, stale) = cluster.call("PUT", &format!("{CONFIG_MAPS}/a"), Some(created)).await;
     assert_eq!((status, stale["reason"].as_str()), (StatusCode::CONFLICT, Some("Conflict")), "{stale}");
     let (_, deleted) = cluster.call("DELETE", &format!("{CONFIG_MAPS}/a"), None).await;
@@ -151,6 +156,7 @@ async fn bootstrap_completes_after_alarm_is_disarmed() {
     let namespace = "/api/v1/namespaces/kube-system";
     assert_eq!(cluster.call("GET", namespace, None).await.0, StatusCode::NOT_FOUND);
     cluster.store.set_alarm(Alarm::CLUSTER_CORRUPT, false).await.unwrap();
+
     let bootstrapped = async {
         while cluster.call("GET", namespace, None).await.0 != StatusCode::OK {
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
@@ -199,14 +205,17 @@ async fn invalid_bodies_are_rejected_without_side_effects() {
         ("application/vnd.kubernetes.protobuf", b"k8s\0\x0a\xff".to_vec(), 400),
         ("application/json", b"{\"kind\":\"Wrong\",\"apiVersion\":\"v1\"}".to_vec(), 400),
     ];
+
     for (media, body, want) in cases {
         let preview = String::from_utf8_lossy(&body[..body.len().min(40)]).into_owned();
         let (status, reply) = cluster.call_as(&admin(), "POST", CONFIG_MAPS, media, Some(body)).await;
         assert_eq!(status.as_u16(), want, "{media} {preview}: {reply}");
         assert_eq!(reply["kind"], "Status");
     }
+
     let patch = format!("{CONFIG_MAPS}/a");
     cluster.call("POST", CONFIG_MAPS, Some(config_map("a"))).await;
+
     for (media, body, want) in [
         ("application/apply-patch+yaml", "a: b", 422),
         ("application/unknown", "{}", 415),
@@ -217,6 +226,7 @@ async fn invalid_bodies_are_rejected_without_side_effects() {
         let (status, reply) = cluster.call_as(&admin(), "PATCH", &patch, media, Some(body.into())).await;
         assert_eq!(status.as_u16(), want, "{media} {body}: {reply}");
     }
+
     let (_, list) = cluster.call("GET", CONFIG_MAPS, None).await;
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
     cluster.stop().await;
@@ -228,8 +238,10 @@ async fn list_pages_share_one_revision() {
     for name in ["a", "b", "c", "d"] {
         cluster.call("POST", CONFIG_MAPS, Some(config_map(name))).await;
     }
+
     let (_, first) = cluster.call("GET", &format!("{CONFIG_MAPS}?limit=2"), None).await;
     assert_eq!(first["metadata"]["remainingItemCount"], 2);
+
     cluster.call("POST", CONFIG_MAPS, Some(config_map("bb"))).await;
     cluster.call("DELETE", &format!("{CONFIG_MAPS}/d"), None).await;
     let token = first["metadata"]["continue"].as_str().unwrap();
@@ -251,10 +263,12 @@ async fn watch_resumes_from_resource_version() {
     let mut events = response.into_body().into_data_stream();
     cluster.call("PATCH", &format!("{CONFIG_MAPS}/a"), Some(json!({"data": {"k": "w"}}))).await;
     cluster.call("DELETE", &format!("{CONFIG_MAPS}/a"), None).await;
+
     let mut text = Vec::new();
     while text.iter().filter(|byte| **byte == b'\n').count() < 2 {
         text.extend_from_slice(&events.next().await.unwrap().unwrap());
     }
+
     let received: Vec<Value> = text
         .split(|byte| *byte == b'\n')
         .filter(|line| !line.is_empty())
@@ -277,6 +291,7 @@ async fn bookmark_is_not_older_than_sent_events() {
         format!("{CONFIG_MAPS}?watch=true&resourceVersion={}&allowWatchBookmarks=true&timeoutSeconds=1", next - 1);
     let response = cluster.send(&admin(), Request::get(&path).body(Body::empty()).unwrap()).await;
     let mut events = response.into_body().into_data_stream();
+
     // Simulate a multi-resource write in progress: this resource has its event, but the cache revision has not
     // advanced.
     let cache = cacher.resource("", "configmaps").unwrap();
@@ -285,6 +300,7 @@ async fn bookmark_is_not_older_than_sent_events() {
     while let Some(chunk) = events.next().await {
         text.extend_from_slice(&chunk.unwrap());
     }
+
     let last = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap();
     let last: Value = serde_json::from_slice(last).unwrap();
     let revision = last["object"]["metadata"]["resourceVersion"].as_str().unwrap().parse::<u64>().unwrap();
@@ -343,11 +359,13 @@ async fn concurrent_services_get_distinct_ips_and_ports() {
         addresses.push(service["spec"]["clusterIP"].as_str().unwrap().to_owned());
         ports.push(service["spec"]["ports"][0]["nodePort"].as_u64().unwrap());
     }
+
     ports.sort_unstable();
     assert_eq!(ports, [30000, 30001, 30002, 30003]);
     addresses.sort();
     addresses.dedup();
     assert_eq!(addresses.len(), 4);
+
     let (status, full) = transform("s9".into()).await;
     assert_eq!(status, StatusCode::INTERNAL_SERVER_ERROR, "{full}");
     cluster.call("DELETE", &format!("{services}/s0"), None).await;
@@ -364,11 +382,13 @@ async fn requests_without_rbac_permission_are_forbidden() {
         denial["message"],
         "configmaps is forbidden: User \"bob\" cannot list resource \"configmaps\" in API group \"\" in the namespace \"default\""
     );
+
     let request = Request::get(CONFIG_MAPS).header("Impersonate-User", "bob").body(Body::empty()).unwrap();
     assert_eq!(cluster.send(&admin(), request).await.status(), StatusCode::FORBIDDEN);
     let router = cluster.server.router();
     let anonymous = router.clone().oneshot(Request::get("/healthz").body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(anonymous.status(), StatusCode::OK);
+
     let anonymous = router.oneshot(Request::get(CONFIG_MAPS).body(Body::empty()).unwrap()).await.unwrap();
     assert_eq!(anonymous.status(), StatusCode::FORBIDDEN);
     cluster.stop().await;
@@ -381,6 +401,7 @@ async fn generated_names_differ_and_every_resource_can_be_listed() {
     let (_, one) = cluster.call("POST", CONFIG_MAPS, Some(object.clone())).await;
     let (_, other) = cluster.call("POST", CONFIG_MAPS, Some(object)).await;
     assert_ne!(one["metadata"]["name"], other["metadata"]["name"]);
+
     for group in crate::resources::Table::builtin().groups().map(str::to_owned).collect::<Vec<_>>() {
         let table = crate::resources::Table::builtin();
         for version in table.versions(&group) {
@@ -430,6 +451,7 @@ async fn custom_resource_lifecycle_follows_crd() {
     });
     let widgets = "/apis/example.test/v1/namespaces/default/widgets";
     assert_eq!(cluster.call("GET", widgets, None).await.0, StatusCode::NOT_FOUND);
+
     let (status, created) = cluster.call("POST", CRDS, Some(crd)).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
     let established = |event: &Value| {
@@ -437,6 +459,7 @@ async fn custom_resource_lifecycle_follows_crd() {
         conditions.into_iter().flatten().any(|one| one["type"] == "Established" && one["status"] == "True")
     };
     until(&cluster, &format!("{CRDS}?watch=1"), established).await;
+
     // The resource table is updated after the condition, so poll until the resource is served.
     let widget =
         json!({"apiVersion": "example.test/v1", "kind": "Widget", "metadata": {"name": "w"}, "spec": {"size": 2}});
@@ -450,24 +473,29 @@ async fn custom_resource_lifecycle_follows_crd() {
         tokio::task::yield_now().await;
     };
     assert_eq!((created["kind"].as_str(), created["metadata"]["generation"].as_i64()), (Some("Widget"), Some(1)));
+
     let (_, changed) = cluster.call("PATCH", &format!("{widgets}/w/status"), Some(json!({"status": {"a": 1}}))).await;
     assert_eq!((&changed["status"], &changed["metadata"]["generation"]), (&json!({"a": 1}), &json!(1)));
     let (_, changed) =
         cluster.call("PATCH", &format!("{widgets}/w"), Some(json!({"spec": {"size": 3}, "status": null}))).await;
     assert_eq!((&changed["status"], &changed["metadata"]["generation"]), (&json!({"a": 1}), &json!(2)));
+
     let (_, list) = cluster.call("GET", widgets, None).await;
     assert_eq!((list["kind"].as_str(), list["items"][0]["spec"]["size"].as_i64()), (Some("WidgetList"), Some(3)));
     assert_eq!((&list["items"][0]["kind"], &list["metadata"]["continue"]), (&json!("Widget"), &json!("")));
+
     let other = json!({"apiVersion": "example.test/v1", "kind": "Gadget", "metadata": {"name": "g"}});
     let (_, denial) = cluster.call("POST", widgets, Some(other)).await;
     assert_eq!(
         denial["message"],
         "Gadget.example.test \"g\" is invalid: kind: Invalid value: \"Gadget\": must be Widget"
     );
+
     let (_, discovered) = cluster.call("GET", "/apis/example.test/v1", None).await;
     assert_eq!(discovered["resources"][0]["name"], "widgets");
     let (_, terminating) = cluster.call("DELETE", &format!("{CRDS}/widgets.example.test"), None).await;
     assert!(terminating["metadata"]["deletionTimestamp"].is_string(), "{terminating}");
+
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(10);
     while cluster.call("GET", &format!("{CRDS}/widgets.example.test"), None).await.0 != StatusCode::NOT_FOUND {
         assert!(tokio::time::Instant::now() < deadline, "the CRD is deleted before the deadline");
@@ -486,6 +514,7 @@ async fn concurrent_creates_do_not_exceed_quota() {
     let status = json!({"status": {"hard": hard, "used": {"count/configmaps": "0"}}});
     let (_, quota) = cluster.call("PATCH", &format!("{quotas}/q/status"), Some(status)).await;
     assert_eq!(quota["status"]["used"]["count/configmaps"], "0", "{quota}");
+
     let transform = |number: usize| {
         let cluster = cluster.clone();
         async move { cluster.call("POST", CONFIG_MAPS, Some(config_map(&format!("c{number}")))).await }
@@ -493,6 +522,7 @@ async fn concurrent_creates_do_not_exceed_quota() {
     let results = futures::future::join_all((0..8).map(transform)).await;
     let created = results.iter().filter(|(status, _)| *status == StatusCode::CREATED).count();
     assert_eq!(created, 3, "{results:?}");
+
     let (_, quota) = cluster.call("GET", &format!("{quotas}/q"), None).await;
     assert_eq!(quota["status"]["used"]["count/configmaps"], "3");
 }
@@ -502,6 +532,7 @@ async fn accepts_protobuf_body() {
     let cluster = Cluster::start().await;
     let field = |number: u8, bytes: &[u8]| [&[number << 3 | 2, u8::try_from(bytes.len()).unwrap()][..], bytes].concat();
     let meta = [field(1, b"v1"), field(2, b"ConfigMap")].concat();
+
     // Go clients also encode empty fields.
     let metadata = [field(1, b"p"), field(3, b""), field(8, b"")].concat();
     let object = [field(1, &metadata), field(2, &[field(1, b"k"), field(2, b"v")].concat())].concat();
@@ -522,12 +553,14 @@ async fn rbac_escalation_is_forbidden() {
             "rules": [{"apiGroups": ["rbac.authorization.k8s.io"], "resources": [resource], "verbs": ["create"]}]})
     };
     cluster.call("POST", roles, Some(role("maker", "roles"))).await;
+
     let binding = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "RoleBinding", "metadata": {"name": "b"},
         "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "Role", "name": "maker"},
         "subjects": [{"apiGroup": "rbac.authorization.k8s.io", "kind": "User", "name": "bob"}]});
     let bindings = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/rolebindings";
     let (status, bound) = cluster.call("POST", bindings, Some(binding)).await;
     assert_eq!(status, StatusCode::CREATED, "{bound}");
+
     let bob = UserInfo { name: "bob".into(), groups: vec!["system:authenticated".into()], ..UserInfo::default() };
     for (resource, want) in [("roles", StatusCode::CREATED), ("rolebindings", StatusCode::FORBIDDEN)] {
         let body = Some(role(resource, resource).to_string().into_bytes());
@@ -542,6 +575,7 @@ async fn service_proxy_forwards_to_endpoint() {
     let cluster = Cluster::start().await;
     let listener = tokio::net::TcpListener::bind("127.64.0.9:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
+
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
             let service = hyper::service::service_fn(async |request: Request<hyper::body::Incoming>| {
@@ -555,18 +589,21 @@ async fn service_proxy_forwards_to_endpoint() {
             let _ = connection.serve_connection(hyper_util::rt::TokioIo::new(stream), service).await;
         }
     });
+
     let service = json!({"apiVersion": "v1", "kind": "Service", "metadata": {"name": "s"}, "spec": {"ports": [{"name": "web", "port": 80}]}});
     let slice = json!({"apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice", "addressType": "IPv4",
         "metadata": {"name": "s-1", "labels": {"kubernetes.io/service-name": "s"}},
         "endpoints": [{"addresses": ["127.64.0.9"], "conditions": {"ready": true}}], "ports": [{"name": "web", "port": port}]});
     let (status, created) = cluster.call("POST", "/api/v1/namespaces/default/services", Some(service)).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let proxy_path = "/api/v1/namespaces/default/services/s:web/proxy/a/b?c=d";
     let (status, none) = cluster.call("GET", proxy_path, None).await;
     assert_eq!(
         (status, none["message"].as_str()),
         (StatusCode::SERVICE_UNAVAILABLE, Some("no endpoints available for service \"s\""))
     );
+
     let slices = "/apis/discovery.k8s.io/v1/namespaces/default/endpointslices";
     let (status, created) = cluster.call("POST", slices, Some(slice)).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
@@ -583,6 +620,7 @@ async fn compacted_revision_returns_expired() {
         let (_, created) = cluster.call("POST", CONFIG_MAPS, Some(config_map(name))).await;
         created["metadata"]["resourceVersion"].as_str().unwrap().clone_into(&mut last);
     }
+
     let (_, first) = cluster.call("GET", &format!("{CONFIG_MAPS}?limit=1"), None).await;
     let token = first["metadata"]["continue"].as_str().unwrap().to_owned();
     cluster.call("POST", CONFIG_MAPS, Some(config_map("d"))).await;
@@ -592,8 +630,10 @@ async fn compacted_revision_returns_expired() {
     let (status, expired) = cluster.call("GET", &exact, None).await;
     assert_eq!((status, expired["reason"].as_str()), (StatusCode::GONE, Some("Expired")), "{expired}");
     assert_eq!(expired["message"], "The resourceVersion for the provided list is too old.");
+
     let (status, expired) = cluster.call("GET", &format!("{CONFIG_MAPS}?limit=1&continue={token}"), None).await;
     assert_eq!(status, StatusCode::GONE, "{expired}");
+
     // The replacement token resumes from the same key at the latest revision.
     let token = expired["metadata"]["continue"].as_str().expect("the 410 has a continue token");
     let (status, rest) = cluster.call("GET", &format!("{CONFIG_MAPS}?continue={token}"), None).await;
@@ -622,17 +662,20 @@ async fn admission_policies_mutate_and_deny_bound_resources() {
                 {"expression": "!has(object.data) || object.data.a != 'secret'", "message": "no secrets", "reason": "Forbidden"},
                 {"expression": "!has(object.data) || authorizer.requestResource.check(object.data.a).allowed()"}]}),
     );
+
     let binding = object(
         "ValidatingAdmissionPolicyBinding",
         json!({"policyName": "p", "validationActions": ["Deny"], "paramRef": {"name": "limits", "parameterNotFoundAction": "Deny"},
             "matchResources": {"objectSelector": {"matchExpressions": [{"key": "loose", "operator": "DoesNotExist"}]}}}),
     );
+
     let mutating = object(
         "MutatingAdmissionPolicy",
         json!({"matchConstraints": constraints, "reinvocationPolicy": "Never", "mutations": [
             {"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{metadata: Object.metadata{labels: {'by': 'policy'}}}"}},
             {"patchType": "JSONPatch", "jsonPatch": {"expression": "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: object.metadata.labels.by}]"}}]}),
     );
+
     let bound = object("MutatingAdmissionPolicyBinding", json!({"policyName": "p"}));
     for (resource, body) in [
         ("validatingadmissionpolicies", policy),
@@ -643,6 +686,7 @@ async fn admission_policies_mutate_and_deny_bound_resources() {
         let (status, created) = cluster.call("POST", &format!("{group}/{resource}"), Some(body)).await;
         assert_eq!(status, StatusCode::CREATED, "{created}");
     }
+
     let map = |name: &str, data: Value, labels: Value| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name, "labels": labels}, "data": data});
     let denied = |msg: &str| {
         format!("configmaps \"x\" is forbidden: ValidatingAdmissionPolicy 'p' with binding 'p' denied request: {msg}")
@@ -650,9 +694,11 @@ async fn admission_policies_mutate_and_deny_bound_resources() {
     let (status, denial) = cluster.call("POST", CONFIG_MAPS, Some(map("x", json!({}), json!({})))).await;
     let msg = "failed to configure binding: no params found for policy binding with `Deny` parameterNotFoundAction";
     assert_eq!((status.as_u16(), denial["message"].as_str()), (422, Some(denied(msg).as_str())));
+
     let (status, created) =
         cluster.call("POST", CONFIG_MAPS, Some(map("limits", json!({"most": "1"}), json!({})))).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let authorizer = "!has(object.data) || authorizer.requestResource.check(object.data.a).allowed()";
     for (data, code, reason, msg) in [
         (json!({"a": "get", "b": "2"}), 422, "Invalid", "at most 1".to_owned()),
@@ -669,6 +715,7 @@ async fn admission_policies_mutate_and_deny_bound_resources() {
         assert_eq!(denial["message"], denied(&msg));
         assert_eq!(denial["details"]["causes"][0]["message"], denied(&msg)["configmaps \"x\" is forbidden: ".len()..]);
     }
+
     let bob = UserInfo { name: "bob".into(), groups: vec!["system:authenticated".into()], ..UserInfo::default() };
     let role = json!({"apiVersion": "rbac.authorization.k8s.io/v1", "kind": "Role", "metadata": {"name": "r"},
         "rules": [{"apiGroups": [""], "resources": ["configmaps"], "verbs": ["create", "get"]}]});
@@ -679,6 +726,7 @@ async fn admission_policies_mutate_and_deny_bound_resources() {
         let path = format!("/apis/rbac.authorization.k8s.io/v1/namespaces/default/{resource}");
         cluster.call("POST", &path, Some(body)).await;
     }
+
     for (verb, want) in [("delete", 422), ("get", 201)] {
         let body = Some(map("x", json!({"a": verb}), json!({})).to_string().into_bytes());
         let (status, reply) = cluster.call_as(&bob, "POST", CONFIG_MAPS, "application/json", body).await;
@@ -689,6 +737,7 @@ async fn admission_policies_mutate_and_deny_bound_resources() {
             assert_eq!(reply["metadata"]["labels"], json!({"by": "policy", "a/b": "policy"}));
         }
     }
+
     for (name, labels) in [("free", json!({})), ("y", json!({"loose": "yes"}))] {
         let (status, created) = cluster.call("POST", CONFIG_MAPS, Some(map(name, json!({"b": "1"}), labels))).await;
         assert_eq!(status, StatusCode::CREATED, "{created}");

@@ -132,6 +132,7 @@ impl Authenticator {
         if !allows_client_auth {
             return Err(AuthError::Certificate("missing the clientAuth extended key usage".to_owned()));
         }
+
         let subject = certificate.subject();
         let values = |oid: &oid_registry::Oid<'_>| -> Vec<String> {
             subject.iter_by_oid(oid).filter_map(|value| value.as_str().ok().map(str::to_owned)).collect()
@@ -142,6 +143,7 @@ impl Authenticator {
         let user = UserInfo { name, groups, ..UserInfo::default() };
         let (not_before, not_after) =
             (certificate.validity().not_before.timestamp(), certificate.validity().not_after.timestamp());
+
         // `notBefore` is deliberately not checked. The CA has already signed the certificate, so a `notBefore` in the
         // future means that the local clock is wrong, as after a boot without an RTC battery or a network.
         if self.clock.now().as_second() <= not_after {
@@ -190,6 +192,7 @@ impl Authenticator {
     fn authenticate_service_account(&self, token: &str, audiences: &[String]) -> Result<(UserInfo, Claims), AuthError> {
         let claims = self.tokens.verify(token, audiences, self.clock.now())?;
         let bound = &claims.kubernetes;
+
         let require_exists = |kind, resource: &str, namespace: &str, reference: &crate::tokens::Reference| {
             let exists = self
                 .metadata(resource, namespace, &reference.name)
@@ -206,6 +209,7 @@ impl Authenticator {
         if let Some(node) = bound.node.as_ref().filter(|_| bound.pod.is_none()) {
             require_exists("node", "nodes", "", node)?;
         }
+
         let mut user = service_account_user(&bound.namespace, &bound.serviceaccount.name, &bound.serviceaccount.uid);
         let mut set_extra =
             |key: &str, value: String| user.extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value]);
@@ -225,12 +229,14 @@ impl Authenticator {
         if !token.matches_ca(&self.ca_der) {
             return Err(reject(JoinError::OtherCluster));
         }
+
         let name = format!("{}{}", bootstrap_token::SECRET_PREFIX, token.id());
         let object = self.secret(bootstrap_token::NAMESPACE, &name, bootstrap_token::SECRET_TYPE);
         let object = object.ok_or_else(|| reject(JoinError::Unknown))?;
         let record =
             TokenRecord::from_fields(|field| secret_field(&object, field)).map_err(|error| reject(error.into()))?;
         record.verify(token, self.clock.now()).map_err(|error| reject(error.into()))?;
+
         Ok(UserInfo {
             name: format!("system:bootstrap:{}", token.id()),
             groups: vec![
@@ -251,6 +257,7 @@ impl Authenticator {
         if !is_well_formed(id, 6) || !is_well_formed(secret, 16) {
             return None;
         }
+
         let object = self.secret("kube-system", &format!("bootstrap-token-{id}"), "bootstrap.kubernetes.io/token")?;
         let field = |key: &str| secret_field(&object, key);
         let expired = || {
@@ -263,6 +270,7 @@ impl Authenticator {
         if !is_valid {
             return None;
         }
+
         let mut groups = vec!["system:bootstrappers".to_owned()];
         groups.extend(parse_extra_groups(&field("auth-extra-groups").unwrap_or_default())?);
         groups.push("system:authenticated".to_owned());
@@ -280,6 +288,7 @@ fn parse_extra_groups(list: &str) -> Option<Vec<String>> {
             && suffix.bytes().all(|byte| is_alphanumeric(byte) || matches!(byte, b':' | b'-'))
             && suffix.bytes().next_back().is_some_and(is_alphanumeric)
     };
+
     let mut groups: Vec<_> =
         list.split(',').map(str::trim).filter(|group| !group.is_empty()).map(str::to_owned).collect();
     groups.sort_unstable();
@@ -354,14 +363,17 @@ mod tests {
             .expect("authenticate")
             .expect("authenticated user");
         assert_eq!((user.name.as_str(), user.groups[0].as_str()), ("eve", "team"));
+
         let foreign = other_ca.client("eve", &["system:masters"], now).expect("sign");
         let result = authenticator.authenticate(Some(&der(&foreign.certificate)), None);
         assert!(matches!(result, Err(AuthError::UnknownCa)));
+
         let server = ca.server("x", &["localhost".to_owned()], now).expect("sign");
         assert!(
             authenticator.authenticate(Some(&der(&server.certificate)), None).is_err(),
             "serving certificate must be rejected"
         );
+
         let sign = |uid: &str| {
             let account = crate::tokens::ServiceAccountRef { namespace: "n".into(), name: "a".into(), uid: uid.into() };
             tokens.sign(&account, None, &["me".to_owned()], 600, now).expect("sign")
@@ -373,6 +385,7 @@ mod tests {
             authenticator.authenticate(None, Some(&sign("2"))),
             Err(AuthError::BoundObjectDeleted { .. })
         ));
+
         assert!(authenticator.authenticate(None, Some("nonsense")).is_err());
         assert_eq!(authenticator.authenticate(None, None).expect("anonymous request"), None);
     }
@@ -392,6 +405,7 @@ mod tests {
         let signed = |name: &str, group: &str, now: &str| {
             der(&ca.client(&format!("system:node:{name}"), &[group], at(now)).expect("sign").certificate)
         };
+
         let groups = |certificate: &[u8]| match authenticator.authenticate(Some(certificate), None) {
             Ok(user) => Some(user.expect("authenticated user").groups),
             Err(AuthError::Expired) => None,
@@ -402,6 +416,7 @@ mod tests {
         let (old, early) =
             (signed("old", "system:nodes", issued_at), signed("young", "system:nodes", "1970-01-01T00:01:00Z"));
         assert_eq!(groups(&old).as_deref(), Some(&node_groups[..]));
+
         clock.set(at("1970-01-01T00:01:00Z"));
         assert_eq!(groups(&old).as_deref(), Some(&node_groups[..]), "the clock was set back");
         assert_eq!(groups(&early).as_deref(), Some(&node_groups[..]));
@@ -409,6 +424,7 @@ mod tests {
         let renewing = Some(vec![RENEWING_NODES_GROUP.to_owned()]);
         assert_eq!(groups(&old), renewing, "the node was powered off for 400 days");
         assert_eq!(groups(&early), renewing, "the clock was corrected before the Node was registered");
+
         for (name, group, reason) in [
             ("deleted", "system:nodes", "the Node was deleted"),
             ("reused", "system:nodes", "another host now has the name"),
@@ -450,6 +466,7 @@ mod tests {
             let name = format!("coracle-token-{}", token.id());
             ("secrets", json!({"metadata": {"name": name}, "type": kind, "data": data}))
         };
+
         let authenticate = |objects: Vec<(&'static str, Value)>, token: &str| {
             Authenticator::new(signer.clone(), Arc::new(FakeReader(objects)), clock.clone(), ca_der.clone())
                 .authenticate(None, Some(token))
@@ -459,6 +476,7 @@ mod tests {
         let user = authenticate(stored(), &token.to_string()).expect("authenticate").expect("authenticated user");
         assert_eq!(user.name, format!("system:bootstrap:{}", token.id()));
         assert_eq!(user.groups, ["system:bootstrappers", "system:bootstrappers:coracle:agent", "system:authenticated"]);
+
         let [_, id, _, hash] = &token.to_string().split('.').map(str::to_owned).collect::<Vec<_>>()[..] else {
             panic!("four parts")
         };
@@ -473,6 +491,7 @@ mod tests {
             let error = authenticate(objects, &token).expect_err("must be rejected");
             assert!(error.contains(reason), "{reason}: {error}");
         }
+
         clock.set(end);
         assert!(
             authenticate(stored(), &token.to_string()).expect_err("must be rejected").contains("expired"),

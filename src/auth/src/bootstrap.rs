@@ -34,6 +34,7 @@ pub fn objects() -> Vec<Value> {
             }));
         }
     }
+
     objects
 }
 

@@ -40,6 +40,7 @@ impl NodeAuthorizer {
         if !attributes.resource_request {
             return Decision::NoOpinion(String::new());
         }
+
         let allowed = match (attributes.api_group.as_str(), attributes.resource.as_str()) {
             ("", "secrets" | "configmaps" | "persistentvolumeclaims" | "serviceaccounts") => {
                 return self.authorize_referenced_object(node, attributes);
@@ -169,6 +170,7 @@ mod tests {
         ] {
             assert!(references(&pod, resource, name), "{resource} {name}");
         }
+
         assert!(!references(&pod, "secrets", "settings") && !references(&pod, "configmaps", "keys"));
     }
 
@@ -191,6 +193,7 @@ mod tests {
             groups: vec!["system:nodes".into()],
             ..crate::UserInfo::default()
         };
+
         for (verb, group, resource, name, expected) in [
             ("patch", "", "nodes", "a", true),
             ("patch", "", "nodes", "b", false),

@@ -77,6 +77,7 @@ impl ClusterCa {
     pub fn open_or_create(dir: &Path, clock: &dyn Clock) -> Result<Self, PkiError> {
         let (certificate_path, key_path) = (dir.join("ca.crt"), dir.join("ca.key"));
         create_private_dir(dir)?;
+
         if !certificate_path.exists() {
             let key = KeyPair::generate()?;
             let mut params = CertificateParams::default();
@@ -85,6 +86,7 @@ impl ClusterCa {
             params.key_usages =
                 vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign, KeyUsagePurpose::DigitalSignature];
             set_validity(&mut params, clock.now().max(EARLIEST_PLAUSIBLE_TIME), CA_VALIDITY_DAYS);
+
             // Valid from the Unix epoch, because the clock may also be set back.
             params.not_before = rcgen::date_time_ymd(1970, 1, 1);
             let certificate = params.self_signed(&key)?;
@@ -92,6 +94,7 @@ impl ClusterCa {
             write_private(&key_path, key.serialize_pem().as_bytes())?;
             write_private(&certificate_path, certificate.pem().as_bytes())?;
         }
+
         let certificate = read(&certificate_path)?;
         let corrupt =
             |path: &Path, error: rcgen::Error| PkiError::Corrupt { path: path.to_owned(), reason: error.to_string() };
@@ -165,6 +168,7 @@ impl ClusterCa {
         let mut request = CertificateSigningRequestParams::from_pem(request)?;
         let params = &mut request.params;
         set_validity(params, now, LEAF_VALIDITY_DAYS);
+
         // Use second rather than day precision: clients that renew at a fraction of the lifetime depend on both bounds.
         let from_unix = |second: i64| {
             let second = u64::try_from(second).unwrap_or_default();
@@ -174,8 +178,10 @@ impl ClusterCa {
             params.not_before = from_unix(now.as_second().saturating_sub(BACKDATE.as_secs()));
             params.not_after = params.not_after.min(from_unix(now.as_second().saturating_add(seconds)));
         }
+
         params.is_ca = IsCa::NoCa;
         (params.key_usages, params.extended_key_usages) = (Vec::new(), Vec::new());
+
         for usage in usages {
             match usage.as_str() {
                 "digital signature" | "signing" => params.key_usages.push(KeyUsagePurpose::DigitalSignature),
@@ -293,6 +299,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("create temp dir");
         let clock = ManualClock::new(Timestamp::UNIX_EPOCH + SignedDuration::from_mins(1));
         let ca = ClusterCa::open_or_create(dir.path(), &clock).expect("create CA");
+
         let validity_bounds = |pem: &str| {
             let (_, pem) = x509_parser::pem::parse_x509_pem(pem.as_bytes()).expect("PEM");
             let certificate = pem.parse_x509().expect("parse certificate");
@@ -314,6 +321,7 @@ mod tests {
         let mut params = CertificateParams::default();
         params.distinguished_name = distinguished_name("system:node:n", &["system:nodes"]);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+
         let request = params.serialize_request(&key).and_then(|request| request.pem()).expect("create CSR");
         let now: Timestamp = "2026-01-01T00:00:00Z".parse().expect("valid timestamp");
         let usages = |usages: &[&str]| usages.iter().map(|usage| (*usage).to_owned()).collect::<Vec<_>>();
@@ -324,6 +332,7 @@ mod tests {
         assert_eq!(certificate.validity().not_before.timestamp(), now.as_second() - 300);
         assert_eq!(certificate.validity().not_after.timestamp(), now.as_second() + 600);
         assert!(!certificate.is_ca());
+
         let extended = certificate.extended_key_usage().expect("parse extension").expect("must exist").value;
         assert!(extended.client_auth && !extended.server_auth);
         let signed = ca.sign_request(&request, &usages(&["server auth"]), None, now).expect("sign");

@@ -192,6 +192,7 @@ pub fn rule_allows(rule: &PolicyRule, attributes: &Attributes) -> bool {
     } else {
         format!("{}/{}", attributes.resource, attributes.subresource)
     };
+
     let resource_matches = |resource: &String| {
         resource == "*"
             || *resource == combined
@@ -225,10 +226,12 @@ fn break_down(rule: &PolicyRule) -> Vec<PolicyRule> {
                 }
             }
         }
+
         for url in items(&rule.non_resource_urls) {
             subrules.push(PolicyRule { non_resource_urls: only(url), ..base.clone() });
         }
     }
+
     subrules
 }
 

@@ -124,6 +124,7 @@ impl TokenSigner {
         if !path.exists() {
             pki::write_private(path, KeyPair::generate()?.serialize_pem().as_bytes())?;
         }
+
         let corrupt = |reason: String| PkiError::Corrupt { path: path.to_owned(), reason };
         let pem = std::fs::read_to_string(path).map_err(|source| PkiError::File { path: path.to_owned(), source })?;
         let key = KeyPair::from_pem(&pem).map_err(|error| corrupt(error.to_string()))?;
@@ -166,6 +167,7 @@ impl TokenSigner {
             let bound = bound.filter(|bound| bound.kind == kind)?;
             Some(Reference { name: bound.name.clone(), uid: bound.uid.clone() })
         };
+
         let pod_node = bound.and_then(|bound| bound.node.clone()).map(|(name, uid)| Reference { name, uid });
         let now = now.as_second();
         let claims = Claims {
@@ -184,6 +186,7 @@ impl TokenSigner {
             nbf: now,
             sub: format!("system:serviceaccount:{}:{}", account.namespace, account.name),
         };
+
         let header = Header { kid: Some(self.key_id.clone()), ..Header::new(Algorithm::ES256) };
         Ok(jsonwebtoken::encode(&header, &claims, &self.signing)?)
     }
@@ -196,10 +199,12 @@ impl TokenSigner {
     pub fn verify(&self, token: &str, audiences: &[String], now: Timestamp) -> Result<Claims, TokenError> {
         let mut validation = Validation::new(Algorithm::ES256);
         validation.set_issuer(&[&self.issuer]);
+
         // Expiry is checked below against the injected clock. Audiences are checked below so that the error can list
         // both sides.
         validation.validate_exp = false;
         validation.validate_aud = false;
+
         let claims = jsonwebtoken::decode::<Claims>(token, &self.verifying, &validation)?.claims;
         let now = now.as_second();
         if now >= claims.exp || now < claims.nbf {

@@ -92,6 +92,7 @@ impl FromStr for JoinToken {
         if !(SECRET_LENGTH..=SECRET_LENGTH_MAX).contains(&secret.len()) || !in_alphabet(secret) {
             return Err(ParseTokenError("secret must be 32 to 256 characters from a-z and 0-9"));
         }
+
         let mut hash = [0; 32];
         if !in_alphabet(hex_hash) || hex::decode_to_slice(hex_hash, &mut hash).is_err() {
             return Err(ParseTokenError("CA hash must be a SHA-256 in lowercase hex"));
@@ -301,11 +302,13 @@ mod tests {
         record.used_by = Some("10.0.0.2:6443".to_owned());
         let data = record.data();
         assert!(data.values().all(|value| !value.contains(&token.secret)));
+
         let read = TokenRecord::from_fields(|field| data.get(field).cloned()).expect("record round-trips");
         assert_eq!(read, record);
         assert_eq!(read.verify(&token, at(99)), Ok(()));
         assert_eq!(read.verify(&token, at(100)), Err(VerifyError::Expired(at(100))));
         assert_eq!(read.verify(&other, at(99)), Err(VerifyError::WrongSecret));
+
         let non_expiring = TokenRecord::new(&token, JoinRole::Server, None, String::new(), &entropy);
         assert_eq!(non_expiring.verify(&token, Timestamp::MAX), Ok(()));
         for field in ["role", "salt", "token-hash"] {

@@ -26,6 +26,7 @@ pub(crate) fn check(expr: &mut Expr, nodes: u32, env: &Environment) -> Result<Ty
         checker.issues.sort_by_key(|issue| issue.offset);
         return Err(checker.issues);
     }
+
     let Checker { mut type_info, substitutions, .. } = checker;
     for ty in type_info.types.iter_mut().flatten() {
         *ty = substitutions.resolve(ty, true);
@@ -116,6 +117,7 @@ impl Checker<'_> {
                     }
                     values = Some(self.join(entry.value.offset, values, ty));
                 }
+
                 let keys = keys.unwrap_or_else(|| self.substitutions.fresh());
                 let values = values.unwrap_or_else(|| self.substitutions.fresh());
                 Type::map(keys, values)
@@ -155,12 +157,14 @@ impl Checker<'_> {
             expr.kind = Kind::Ident(name.into());
             return ty;
         }
+
         if let Some(name) = Self::qualified_name(expr)
             && let Some(ty) = self.env.type_named(&name).filter(|_| self.env.message(&name).is_none())
         {
             expr.kind = Kind::Literal(Value::Type(ty.clone()));
             return Type::Type(Arc::new(ty));
         }
+
         let Kind::Select { operand, field, test } = &mut expr.kind else { return Type::Error };
         let (field, test) = (field.clone(), *test);
         let ty = self.field(expr.offset, operand, &field, false);
@@ -174,6 +178,7 @@ impl Checker<'_> {
             Some(inner) => (inner.clone(), true),
             None => (ty, false),
         };
+
         let field_type = match &target {
             Type::Map(_, value) => (**value).clone(),
             Type::Struct(inner) => match inner.fields.get(field) {
@@ -236,6 +241,7 @@ impl Checker<'_> {
         if &*call.function == operators::OPTIONAL_SELECT {
             return self.optional_select(offset, call);
         }
+
         let mut types: Vec<Type> = call.args.iter_mut().map(|arg| self.check(arg)).collect();
         let Some(target) = &mut call.target else {
             let Some(function) = self.function(&call.function) else {
@@ -243,6 +249,7 @@ impl Checker<'_> {
             };
             return self.resolve(id, offset, call, function, &types);
         };
+
         // `a.b.f()` may be a call of the namespaced function `a.b.f`.
         if let Some(prefix) = Self::qualified_name(target)
             && let Some(function) = self.function(&format!("{prefix}.{}", call.function))
@@ -250,6 +257,7 @@ impl Checker<'_> {
             call.target = None;
             return self.resolve(id, offset, call, function, &types);
         }
+
         types.insert(0, self.check(target));
         let Some(function) = self.function(&call.function) else {
             return self.report_undeclared(offset, &call.function.clone());
@@ -270,6 +278,7 @@ impl Checker<'_> {
         call.run = Some(function);
         call.function = function.name.into();
         let is_method = call.target.is_some();
+
         if matches!(function.name, operators::AND | operators::OR) {
             let mut is_valid = true;
             for (arg, ty) in call.args.iter().zip(types) {
@@ -281,16 +290,19 @@ impl Checker<'_> {
             self.type_info.overloads[id as usize] = vec![0];
             return if is_valid { Type::Bool } else { Type::Error };
         }
+
         let mut result: Option<Type> = None;
         for (index, overload) in function.overloads.iter().enumerate() {
             if overload.is_method != is_method {
                 continue;
             }
+
             let type_vars: Vec<Type> = (0..overload.type_param_count).map(|_| self.substitutions.fresh()).collect();
             let params: Vec<Type> = overload.params.iter().map(|param| instantiate(param, &type_vars)).collect();
             if !self.substitutions.assign_all(types, &params) {
                 continue;
             }
+
             self.type_info.overloads[id as usize].push(index);
             let result_type = self.substitutions.resolve(&instantiate(&overload.result, &type_vars), false);
             result = Some(match result {
@@ -299,6 +311,7 @@ impl Checker<'_> {
                 Some(previous) => previous,
             });
         }
+
         result.unwrap_or_else(|| {
             let mut names: Vec<String> =
                 types.iter().map(|ty| self.substitutions.resolve(ty, true).to_string()).collect();
@@ -318,6 +331,7 @@ impl Checker<'_> {
             }
             None => return self.report_undeclared(offset, name),
         };
+
         for field in fields {
             let mut actual = self.check(&mut field.value);
             let expected = match &ty {
@@ -331,9 +345,11 @@ impl Checker<'_> {
                 },
                 _ => Type::Error,
             };
+
             if field.optional {
                 actual = self.unwrap_optional(field.value.offset, actual);
             }
+
             if !self.substitutions.assign(&expected, &actual) {
                 let actual = self.substitutions.resolve(&actual, false);
                 let name = &field.name;
@@ -343,6 +359,7 @@ impl Checker<'_> {
                 );
             }
         }
+
         ty
     }
 
@@ -366,11 +383,13 @@ impl Checker<'_> {
                 (Type::Error, Type::Error)
             }
         };
+
         self.declare(&comprehension.accumulator, accumulator.clone());
         self.declare(&comprehension.var, first);
         if let Some(name) = &comprehension.second {
             self.declare(name, second);
         }
+
         let condition = self.check(&mut comprehension.condition);
         self.expect_type(comprehension.condition.offset, &Type::Bool, &condition);
         let step = self.check(&mut comprehension.step);
@@ -379,6 +398,7 @@ impl Checker<'_> {
         if let Some(name) = &comprehension.second {
             self.undeclare(name);
         }
+
         let result = self.check(&mut comprehension.result);
         self.undeclare(&comprehension.accumulator);
         self.substitutions.resolve(&result, false)

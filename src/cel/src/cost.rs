@@ -211,6 +211,7 @@ impl Estimator<'_> {
         if let Some(size) = self.node_sizes.get(&expr.id) {
             return Some(*size);
         }
+
         match &expr.kind {
             Kind::Literal(Value::String(text)) => return Some(Bounds::fixed(text.chars().count() as u64)),
             Kind::Literal(Value::Bytes(bytes)) => return Some(Bounds::fixed(bytes.len() as u64)),
@@ -219,10 +220,12 @@ impl Estimator<'_> {
             Kind::Map(entries) => return Some(Bounds::fixed(entries.len() as u64)),
             _ => {}
         }
+
         if let Some(size) = self.declared_size(&self.path(expr)) {
             self.node_sizes.insert(expr.id, size);
             return Some(size);
         }
+
         if is_scalar(self.type_info.type_of(expr)) {
             return Some(ONE);
         }
@@ -260,11 +263,13 @@ impl Estimator<'_> {
             entries: self.entries(&comprehension.init),
         };
         self.push(&comprehension.accumulator, accumulator);
+
         let entries = self.entries(&comprehension.range);
         let is_list = entries.map_or_else(
             || matches!(self.type_info.type_of(&comprehension.range), Type::List(_)),
             |entries| entries.is_list,
         );
+
         let (key, value) = (entries.map(|entries| entries.key), entries.map(|entries| entries.value));
         let (keys, values) = if is_list { ("@indices", "@items") } else { ("@keys", "@values") };
         if let Some(second) = &comprehension.second {
@@ -279,13 +284,16 @@ impl Estimator<'_> {
             let local = self.loop_variable(&comprehension.range, part, size);
             self.push(&comprehension.var, local);
         }
+
         let per_iteration = self.cost(&comprehension.condition).plus(self.cost(&comprehension.step));
         self.pop(&comprehension.var);
         if let Some(second) = &comprehension.second {
             self.pop(second);
         }
+
         cost = cost.plus(self.cost(&comprehension.result));
         self.pop(&comprehension.accumulator);
+
         let count = self.size_or_unknown(&comprehension.range);
         match &comprehension.init.kind {
             Kind::Literal(_) => {
@@ -301,6 +309,7 @@ impl Estimator<'_> {
             }
             _ => {}
         }
+
         cost.plus(count.times(per_iteration))
     }
 
@@ -312,6 +321,7 @@ impl Estimator<'_> {
             entries: self.entries(&comprehension.init),
         };
         self.push(&comprehension.accumulator, local);
+
         let cost = cost.plus(self.cost(&comprehension.result));
         if let Some(size) = self.size(&comprehension.result) {
             self.node_sizes.insert(expr.id, size);
@@ -319,6 +329,7 @@ impl Estimator<'_> {
         if let Some(entries) = self.entries(&comprehension.result) {
             self.entries.insert(expr.id, entries);
         }
+
         self.pop(&comprehension.accumulator);
         cost
     }
@@ -335,6 +346,7 @@ impl Estimator<'_> {
             }
             return cost.plus(ONE);
         }
+
         let costs: Vec<Bounds> = call.args.iter().map(|arg| self.cost(arg)).collect();
         let overloads = self.type_info.overloads(expr).to_vec();
         let Some(function) = call.run.filter(|_| !overloads.is_empty()) else { return ZERO };
@@ -348,6 +360,7 @@ impl Estimator<'_> {
             if let Some(result_size) = estimate.size {
                 size = Some(size.map_or(result_size, |size| size.union(result_size)));
             }
+
             if function.name == operators::INDEX {
                 let segment = match &overload.params[0] {
                     Type::List(_) => Some("@items"),
@@ -361,10 +374,12 @@ impl Estimator<'_> {
                     self.paths.insert(expr.id, path);
                 }
             }
+
             if size.is_none() {
                 size = self.size(expr);
             }
         }
+
         if let Some(size) = size {
             self.node_sizes.insert(expr.id, size);
         }
@@ -401,6 +416,7 @@ impl Estimator<'_> {
         if let Some(estimate) = self.library_call(function.name, overload, call) {
             return Estimate { cost: estimate.cost.plus(args), ..estimate };
         }
+
         let sizes: Vec<Bounds> = call.args.iter().map(|arg| self.size_or_unknown(arg)).collect();
         let target = call.target.as_ref().map(|target| self.size_or_unknown(target));
         let is_string = matches!(overload.params.first(), Some(Type::String | Type::Bytes));
@@ -465,6 +481,7 @@ impl Estimator<'_> {
             Some(Kind::Literal(Value::Int(number))) => u64::try_from(*number).unwrap_or(0),
             _ => otherwise,
         };
+
         #[allow(clippy::cast_precision_loss, reason = "only scales an estimate")]
         Some(match (name, target_size, sizes.as_slice()) {
             ("check", ..) => Estimate::cost(Bounds::fixed(AUTHORIZER_CHECK_COST)),
@@ -558,6 +575,7 @@ fn replace_size(text: Bounds, from: Bounds, to: Bounds) -> Bounds {
     } else {
         count.max = text.max.div_ceil(from.min);
     }
+
     if from.max == 0 {
         count.min = text.min.saturating_add(1);
         unchanged.min = text.min;
@@ -585,6 +603,7 @@ pub(crate) fn runtime_cost(name: &str, args: &[Value], result: &Value) -> u64 {
         let has_strings = matches!(args.get(index), Some(Value::List(list)) if matches!(list.items.first(), Some(Value::String(_) | Value::Bytes(_))));
         list(size(index).saturating_mul(size(index)), if has_strings { 2.0 + STRING_TRAVERSAL_FACTOR } else { 2.0 })
     };
+
     match name {
         "check" => AUTHORIZER_CHECK_COST,
         "isSorted" | "sum" | "max" | "min" | "indexOf" | "lastIndexOf" => traversal_cost(&args[0]),

@@ -82,6 +82,7 @@ mod tests {
             let program = Program::compile(text, &environment()).expect("valid expression");
             program.run(&[("device", device.clone())], PER_CALL_LIMIT).0
         };
+
         for expression in [
             "device.driver == 'a.test' && !device.allowMultipleAllocations",
             "device.attributes['a.test'].model == 'big' && device.attributes['other.test'].lanes >= 8",
@@ -92,6 +93,7 @@ mod tests {
         ] {
             assert_eq!(run(expression), Ok(Value::Bool(true)), "{expression}");
         }
+
         let missing =
             run("device.attributes['unknown.test'].model == 'big'").expect_err("unknown domain has no attributes");
         assert_eq!(missing.to_string(), "no such key: model");

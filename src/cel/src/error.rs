@@ -48,16 +48,19 @@ fn write_issue(out: &mut String, source: &str, issue: &Issue) {
         let _ = write!(out, "ERROR: <input>:-1:0: {}", issue.message);
         return;
     };
+
     if source.is_empty() {
         let _ = write!(out, "ERROR: <input>:1:0: {}", issue.message);
         return;
     }
+
     let before = source.get(..offset).unwrap_or(source);
     let (line, start) = (before.matches('\n').count() + 1, before.rfind('\n').map_or(0, |end| end + 1));
     let prefix = source.get(start..offset).unwrap_or_default();
     let column = prefix.chars().count();
     let source_line = source[start..].split('\n').next().unwrap_or_default().replace('\t', " ");
     let _ = write!(out, "ERROR: <input>:{line}:{}: {}\n | {source_line}\n | ", column + 1, issue.message);
+
     // Multi-byte characters get full-width dots, so that the caret lines up.
     out.extend(prefix.chars().map(|c| if c.len_utf8() > 1 { '\u{ff0e}' } else { '.' }));
     out.push(if source[offset..].chars().next().is_some_and(|c| c.len_utf8() > 1) { '\u{ff3e}' } else { '^' });

@@ -89,6 +89,7 @@ impl Evaluator<'_> {
                         return Err(EvalError::other(format!("Failed with repeated key: {key}")));
                     }
                 }
+
                 self.charge(MAP_CREATE_COST)?;
                 Ok(Value::Map(Arc::new(map)))
             }
@@ -117,15 +118,18 @@ impl Evaluator<'_> {
                 return value;
             }
         }
+
         let value = self.eval(operand)?;
         if !test {
             self.charge(1)?;
         }
+
         let lookup = |value: &Value| match value {
             Value::Map(map) => Ok(map.entries.get(&Key::String(field.clone())).or(map.missing.as_ref()).cloned()),
             _ if test => Ok(None),
             _ => Err(EvalError::NoSuchOverload),
         };
+
         if let Value::Optional(optional) = &value {
             let inner = optional.as_ref().map_or(Ok(None), |inner| lookup(inner))?;
             return Ok(if test {
@@ -134,6 +138,7 @@ impl Evaluator<'_> {
                 inner.map_or(Value::Optional(None), Value::some)
             });
         }
+
         let selected = lookup(&value)?;
         if test {
             return Ok(Value::Bool(selected.is_some()));
@@ -163,16 +168,19 @@ impl Evaluator<'_> {
             }
             _ => {}
         }
+
         let mut args = Vec::with_capacity(call.args.len() + 1);
         if let Some(target) = &call.target {
             args.push(self.eval(target)?);
         }
+
         // `or` and `orValue` short-circuit.
         if let ("or" | "orValue", [Value::Optional(Some(inner))]) = (&*call.function, args.as_slice()) {
             let value = if &*call.function == "or" { args[0].clone() } else { (**inner).clone() };
             self.charge(1)?;
             return Ok(value);
         }
+
         for arg in &call.args {
             args.push(self.eval(arg)?);
         }
@@ -190,6 +198,7 @@ impl Evaluator<'_> {
             Err(EvalError::CostExceeded) => return left,
             _ => {}
         }
+
         let right = self.eval(other);
         match (left, right) {
             (_, Ok(Value::Bool(value))) if value == short_circuit => Ok(Value::Bool(value)),
@@ -253,6 +262,7 @@ impl Evaluator<'_> {
         if let Some((name, value)) = second {
             self.locals.push((name.clone(), Ok(value)));
         }
+
         let should_continue = match &comprehension.condition.kind {
             Kind::Literal(value) => value.is_true(),
             _ => self.eval(&comprehension.condition)?.is_true(),
@@ -260,6 +270,7 @@ impl Evaluator<'_> {
         if should_continue {
             self.step(&comprehension.step, comprehension, accumulator)?;
         }
+
         self.locals.truncate(accumulator + 1);
         Ok(should_continue)
     }
@@ -302,6 +313,7 @@ impl Evaluator<'_> {
                 _ => {}
             }
         }
+
         let value = self.eval(step);
         if matches!(value, Err(EvalError::CostExceeded)) {
             return value.map(drop);

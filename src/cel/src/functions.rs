@@ -60,12 +60,14 @@ struct TypeParams(Vec<char>);
 fn parse_signature(signature: &str) -> Overload {
     let mut type_params = TypeParams::default();
     let (receiver, rest) = signature.split_once('(').unwrap_or(("", signature));
+
     // The argument list ends at the matching parenthesis.
     let mut depth = 1;
     let end = rest.find(|c| {
         depth += i32::from(c == '(') - i32::from(c == ')');
         depth == 0
     });
+
     // The receiver's type may have parentheses itself: `list(T).(…)`.
     let (receiver, operands, result) = match (receiver.ends_with('.') || receiver.is_empty(), end) {
         (true, Some(end)) => (receiver, &rest[..end], &rest[end + 1..]),
@@ -82,11 +84,13 @@ fn parse_signature(signature: &str) -> Overload {
             (&signature[..=offset + 1], &after[..end], &after[end + 1..])
         }
     };
+
     let mut params = Vec::new();
     let receiver = receiver.trim_end_matches('.');
     if !receiver.is_empty() {
         params.push(type_params.parse_type(receiver));
     }
+
     params.extend(split_top_level(operands).into_iter().map(|operand| type_params.parse_type(operand)));
     let result = type_params.parse_type(result.trim());
     Overload { is_method: !receiver.is_empty(), params, result, type_param_count: type_params.0.len() }
@@ -106,6 +110,7 @@ fn split_top_level(text: &str) -> Vec<&str> {
             _ => {}
         }
     }
+
     if !text[start..].trim().is_empty() {
         parts.push(text[start..].trim());
     }
@@ -125,6 +130,7 @@ impl TypeParams {
                 _ => Type::optional(last),
             };
         }
+
         match text {
             "bool" => Type::Bool,
             "int" => Type::Int,
@@ -169,6 +175,7 @@ mod tests {
                         type_params.push(letter);
                     }
                 }
+
                 for (number, letter) in type_params.iter().enumerate() {
                     text = text.replace(&format!("_var{number}"), &letter.to_string());
                 }

@@ -52,6 +52,7 @@ pub(crate) fn tokenize(text: &str) -> (Vec<Token<'_>>, Vec<(usize, String)>) {
             }
         }
     }
+
     (tokens, errors)
 }
 
@@ -69,9 +70,11 @@ fn next(rest: &str) -> Result<(TokenKind, usize), usize> {
     {
         return result;
     }
+
     if first.is_ascii_digit() || first == '.' && rest[1..].starts_with(|c: char| c.is_ascii_digit()) {
         return Ok(scan_number(rest));
     }
+
     if is_identifier_char(first) {
         let length = rest.find(|c| !is_identifier_char(c)).unwrap_or(rest.len());
         let kind = match &rest[..length] {
@@ -80,11 +83,13 @@ fn next(rest: &str) -> Result<(TokenKind, usize), usize> {
         };
         return Ok((kind, length));
     }
+
     if first == '`' {
         let accepts = |c: char| is_identifier_char(c) || matches!(c, '.' | '-' | '/' | ' ');
         let end = 1 + rest[1..].find(|c| !accepts(c)).unwrap_or(rest.len() - 1);
         return if end > 1 && rest[end..].starts_with('`') { Ok((TokenKind::Quoted, end + 1)) } else { Err(end) };
     }
+
     match SYMBOLS.iter().find(|symbol| rest.starts_with(**symbol)) {
         Some(symbol) => Ok((TokenKind::Symbol, symbol.len())),
         None => Err(usize::from(matches!(first, '&' | '|' | '='))),
@@ -103,10 +108,12 @@ fn scan_string(rest: &str) -> Option<Result<(TokenKind, usize), usize>> {
         "br" | "rb" => (true, true),
         _ => return None,
     };
+
     let quoted = &rest[prefix..];
     if !quoted.starts_with(['\'', '"']) {
         return None;
     }
+
     let kind = if bytes { TokenKind::Bytes } else { TokenKind::String };
     let quote = &quoted[..1];
     let triple = [quote; 3].concat();
@@ -115,6 +122,7 @@ fn scan_string(rest: &str) -> Option<Result<(TokenKind, usize), usize>> {
     {
         return Some(Ok((kind, prefix + 3 + length)));
     }
+
     match scan_body(&quoted[1..], quote, raw, false) {
         Ok(length) => Some(Ok((kind, prefix + 1 + length))),
         // The prefix letters are then an identifier.
@@ -138,6 +146,7 @@ fn scan_body(text: &str, quote: &str, raw: bool, is_multiline: bool) -> Result<u
             c => c.len_utf8(),
         };
     }
+
     Err(offset)
 }
 
@@ -147,6 +156,7 @@ fn escape_length(text: &str) -> Result<usize, usize> {
         let matched = text.as_bytes().iter().skip(skip).take(count).take_while(|byte| accepts(byte)).count();
         if matched == count { Ok(skip + count) } else { Err(skip + matched) }
     };
+
     match text.bytes().next() {
         Some(b'a' | b'b' | b'f' | b'n' | b'r' | b't' | b'v' | b'"' | b'\'' | b'\\' | b'?' | b'`') => Ok(1),
         Some(b'x' | b'X') => digits(1, 2, u8::is_ascii_hexdigit),
@@ -166,12 +176,14 @@ fn scan_number(rest: &str) -> (TokenKind, usize) {
     if let Some(hex) = rest.strip_prefix("0x").filter(|hex| hex.starts_with(|c: char| c.is_ascii_hexdigit())) {
         return unsigned(2 + hex.bytes().take_while(u8::is_ascii_hexdigit).count());
     }
+
     let mut length = digits(rest);
     let mut is_double = false;
     if rest[length..].starts_with('.') && digits(&rest[length + 1..]) > 0 {
         length += 1 + digits(&rest[length + 1..]);
         is_double = true;
     }
+
     if rest[length..].starts_with(['e', 'E']) {
         let sign = usize::from(rest[length + 1..].starts_with(['+', '-']));
         let exponent = digits(&rest[length + 1 + sign..]);
@@ -199,6 +211,7 @@ pub(crate) fn unquote(text: &str, is_bytes: bool) -> Result<Vec<u8>, String> {
     if raw {
         return Ok(inner.into_bytes());
     }
+
     let mut out = Vec::with_capacity(inner.len());
     let mut rest = inner.as_str();
     while let Some(offset) = rest.find('\\') {
@@ -220,14 +233,17 @@ pub(crate) fn unquote(text: &str, is_bytes: bool) -> Result<Vec<u8>, String> {
             b'0'..=b'3' => (code(&escaped[..length], 8), is_bytes),
             other => (u32::from(other), false),
         };
+
         if is_byte {
             out.push(u8::try_from(code).unwrap_or_default());
         } else {
             let c = char::from_u32(code).ok_or_else(|| "invalid unicode code point".to_owned())?;
             out.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes());
         }
+
         rest = &escaped[length..];
     }
+
     out.extend_from_slice(rest.as_bytes());
     Ok(out)
 }

@@ -146,5 +146,6 @@ fn check_literals(expr: &Expr, issues: &mut Vec<Issue>) {
             issues.push(Issue::new(arg.offset as usize, format!("invalid {name} argument")));
         }
     }
+
     visit_children(expr, &mut |child| check_literals(child, issues));
 }

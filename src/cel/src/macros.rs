@@ -124,6 +124,7 @@ impl Expander<'_> {
         } else {
             (variable(&args[0], "argument must be a simple name")?, None)
         };
+
         let (init, condition, step, result);
         match name {
             "all" => {
@@ -154,6 +155,7 @@ impl Expander<'_> {
                 result = self.call(operators::EQUALS, vec![accumulator, one]);
             }
         }
+
         let comprehension =
             Comprehension { range, var, second, accumulator: ACCUMULATOR.into(), init, condition, step, result };
         Ok(self.node(Kind::Comprehension(Box::new(comprehension))))
@@ -216,11 +218,13 @@ impl Expander<'_> {
         if name == "transformList" {
             return Ok(self.collect_list(range, var, Some(second), element, filter));
         }
+
         let init = self.node(Kind::Map(Vec::<Entry>::new()));
         let mut inserted = vec![self.accumulator()];
         if name == "transformMap" {
             inserted.push(self.name(&var));
         }
+
         inserted.push(element);
         let step = self.call(operators::MAP_INSERT, inserted);
         Ok(self.collect(range, var, Some(second), init, step, filter))

@@ -58,6 +58,7 @@ pub(crate) fn parse(text: &str, macros: Macros) -> Result<(Expr, u32), Vec<Issue
         let message = format!("expression code point size exceeds limit: size: {size}, limit {SIZE_MAX}");
         return Err(vec![Issue::unlocated(message)]);
     }
+
     let (tokens, errors) = lexer::tokenize(text);
     let mut parser = Parser {
         text,
@@ -72,10 +73,12 @@ pub(crate) fn parse(text: &str, macros: Macros) -> Result<(Expr, u32), Vec<Issue
     parser
         .issues
         .extend(errors.into_iter().map(|(offset, message)| Issue::new(offset, format!("Syntax error: {message}"))));
+
     let expr = parser.parse_all();
     if parser.issues.is_empty() {
         return Ok((expr, parser.nodes.next));
     }
+
     parser.issues.sort_by_key(|issue| issue.offset);
     Err(parser.issues)
 }
@@ -205,12 +208,14 @@ impl<'a> Parser<'a> {
         if self.stopped || self.accept(symbol) {
             return;
         }
+
         let current_text = self.current_text();
         let can_follow = self.token().is_none()
             || [")", "]", "}", ",", ":", "?", "."].iter().any(|symbol| self.is_symbol(0, symbol))
             || self
                 .token()
                 .is_some_and(|token| token.kind == TokenKind::Symbol && operators::binary(token.text).is_some());
+
         if self.is_symbol(1, symbol) {
             self.syntax_error(&format!("extraneous input '{current_text}' expecting '{symbol}'"));
         } else if can_follow {
@@ -240,6 +245,7 @@ impl<'a> Parser<'a> {
             self.position = self.tokens.len();
             return self.placeholder();
         }
+
         self.depth += levels;
         let expr = parse_inner(self);
         self.depth -= levels;
@@ -272,11 +278,13 @@ impl<'a> Parser<'a> {
             else {
                 return left;
             };
+
             let offset = self.current_offset();
             if precedence <= 2 {
                 left = self.logical_chain(left, function, precedence);
                 continue;
             }
+
             self.position += 1;
             let right = self.binary(precedence + 1);
             chain_length += 1;
@@ -300,6 +308,7 @@ impl<'a> Parser<'a> {
             let term = self.binary(precedence + 1);
             terms.push(term);
         }
+
         let mut terms: Vec<Option<Expr>> = terms.into_iter().map(Some).collect();
         self.balance(&mut terms, &offsets, function)
     }
@@ -327,6 +336,7 @@ impl<'a> Parser<'a> {
             if is_sign || !self.accept(symbol) {
                 continue;
             }
+
             let mut times = 1;
             while self.accept(symbol) {
                 times += 1;
@@ -334,6 +344,7 @@ impl<'a> Parser<'a> {
             let operand = self.member();
             return if times % 2 == 0 { operand } else { self.nodes.call(offset, function, None, vec![operand]) };
         }
+
         self.member()
     }
 
@@ -350,8 +361,10 @@ impl<'a> Parser<'a> {
                     let next_text = self.token().map_or("", |token| token.text).to_owned();
                     return self.syntax_error(&format!("no viable alternative at input '.{next_text}'"));
                 };
+
                 let name_offset = self.current_offset();
                 self.position += 1;
+
                 if token.kind == TokenKind::Quoted {
                     expr = self.report(name_offset, "unsupported syntax: '`'");
                 } else if optional {
@@ -375,6 +388,7 @@ impl<'a> Parser<'a> {
             } else {
                 return expr;
             }
+
             chain_length += 1;
             if self.depth + chain_length > DEPTH_MAX {
                 return self.nested(chain_length, |_| expr);
@@ -412,17 +426,20 @@ impl<'a> Parser<'a> {
             self.expect(")");
             return expr;
         }
+
         if self.accept("[") {
             return self.list(offset);
         }
         if self.accept("{") {
             return self.map(offset);
         }
+
         for (token, value) in [("true", Value::Bool(true)), ("false", Value::Bool(false)), ("null", Value::Null)] {
             if self.accept(token) {
                 return self.nodes.node(offset, Kind::Literal(value));
             }
         }
+
         if self.is_symbol(0, "-")
             || self
                 .token()
@@ -430,6 +447,7 @@ impl<'a> Parser<'a> {
         {
             return self.literal(offset);
         }
+
         let dot = self.is_symbol(0, ".") && self.is_name(1);
         self.position += usize::from(dot);
         if self.is_name(0) && !self.stopped {
@@ -438,6 +456,7 @@ impl<'a> Parser<'a> {
         if self.stopped {
             return self.placeholder();
         }
+
         let current_text = self.current_text();
         let starts_primary = |token: &Token<'_>| match token.kind {
             TokenKind::Symbol => ["[", "{", "(", ".", "-", "!", "true", "false", "null"].contains(&token.text),
@@ -455,6 +474,7 @@ impl<'a> Parser<'a> {
             let next_text = self.token().map_or("", |token| token.text).to_owned();
             return self.syntax_error(&format!("no viable alternative at input '-{next_text}'"));
         }
+
         let Some(token) = self.token().cloned() else { return self.placeholder() };
         self.position += 1;
         let text = token.text;
@@ -463,6 +483,7 @@ impl<'a> Parser<'a> {
             Some(hex) => (hex, 16),
             None => (digits, 10),
         };
+
         let value = match token.kind {
             TokenKind::Int => {
                 let (digits, radix) = radix(text);
@@ -513,6 +534,7 @@ impl<'a> Parser<'a> {
                 break;
             }
         }
+
         self.nodes.node(offset, Kind::Map(entries))
     }
 
@@ -524,6 +546,7 @@ impl<'a> Parser<'a> {
         while self.is_symbol(end, ".") && self.is_name(end + 1) {
             end += 2;
         }
+
         if self.is_symbol(end, "{") {
             let names: Vec<&str> =
                 self.tokens[self.position..self.position + end].iter().map(|token| token.text).collect();
@@ -534,6 +557,7 @@ impl<'a> Parser<'a> {
             let fields = self.fields();
             return self.nodes.node(open, Kind::Struct { name: type_name.into(), fields });
         }
+
         self.position += 1;
         if RESERVED.contains(&name.as_str()) {
             if self.is_symbol(0, "(") {
@@ -542,6 +566,7 @@ impl<'a> Parser<'a> {
             }
             return self.report(offset, format!("reserved identifier: {name}"));
         }
+
         let full: Arc<str> = format!("{dot}{name}").into();
         if self.is_symbol(0, "(") {
             let open = self.current_offset();
@@ -561,6 +586,7 @@ impl<'a> Parser<'a> {
                 self.syntax_error(&format!("mismatched input '{current_text}' expecting IDENTIFIER"));
                 break;
             };
+
             self.position += 1;
             let offset = self.current_offset();
             self.expect(":");
@@ -571,6 +597,7 @@ impl<'a> Parser<'a> {
                 break;
             }
         }
+
         fields
     }
 }

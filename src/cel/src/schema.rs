@@ -103,6 +103,7 @@ impl Decl {
             let max = limit(schema, "maxLength").map_or(REQUEST_BYTES_MAX - 2, |max| max * 4);
             return Some(Self::scalar(Type::Dyn, max, 1));
         }
+
         match str_field(schema, "type") {
             "array" => Self::from_array(schema, name),
             "object" => Self::from_object(schema, root, name),
@@ -118,6 +119,7 @@ impl Decl {
         let items = schema.get("items")?;
         let element = Self::from_schema(items, flag(items, "x-kubernetes-embedded-resource"), &format!("{name}.@idx"))?;
         let max = limit(schema, "maxItems").unwrap_or((REQUEST_BYTES_MAX - 2) / (element.min_bytes + 1));
+
         let kind = match str_field(schema, "x-kubernetes-list-type") {
             "set" => ListKind::Set,
             "map" => {
@@ -138,6 +140,7 @@ impl Decl {
             let ty = Type::map(Type::String, value.ty.clone());
             return Some(Self { ty, max, min_bytes: 2, is_date: false, shape: Shape::Map(Arc::new(value)) });
         }
+
         let required: BTreeSet<&str> =
             schema.get("required").and_then(Json::as_array).into_iter().flatten().filter_map(Json::as_str).collect();
         let mut min_bytes = 2;
@@ -151,6 +154,7 @@ impl Decl {
                 fields.insert(escaped, DeclField { name: field.to_owned(), decl: Arc::new(decl) });
             }
         };
+
         for (field, property) in schema.get("properties").and_then(Json::as_object).into_iter().flatten() {
             if root && matches!(field.as_str(), "metadata" | "kind" | "apiVersion") {
                 continue;
@@ -159,6 +163,7 @@ impl Decl {
             let decl = Self::from_schema(property, embedded, &format!("{name}.{field}"));
             add_field(field, decl, property.get("default").is_some());
         }
+
         if root {
             for field in ["apiVersion", "kind"] {
                 add_field(field, Some(Self::from_string(&Json::Null)), false);

@@ -138,6 +138,7 @@ fn compile_errors_show_position_and_source_line() {
     ] {
         assert_eq!(Program::compile(text, &environment()).map(drop).map_err(|error| error.to_string()), Err(format!("ERROR: <input>:{message}")), "{text}");
     }
+
     for deep in [
         "(".repeat(10_000),
         "[".repeat(10_000),
@@ -147,11 +148,13 @@ fn compile_errors_show_position_and_source_line() {
         let message = Program::compile(&deep, &environment()).map(drop).unwrap_err().to_string();
         assert!(message.contains("recursion limit exceeded"), "{message}");
     }
+
     // The maximum depth must parse, check and evaluate within a thread's stack.
     let loops = format!("{}true{}", "[x].all(i, ".repeat(240), ")".repeat(240));
     assert_eq!(run(&loops), Ok(json!(true)));
     let lists = format!("{}x{}", "[".repeat(240), "]".repeat(240));
     assert!(run(&lists).is_ok());
+
     let sums = format!("x{} > 0", " + x".repeat(240));
     assert_eq!(run(&sums), Ok(json!(true)));
     let wide = vec!["x == 5"; 2000].join(" && ");
@@ -177,15 +180,18 @@ fn result_types_are_inferred() {
     ] {
         assert_eq!(Program::compile(text, &environment()).unwrap().result_type().to_string(), expected_type, "{text}");
     }
+
     let env = Environment::new([("object", Type::Dyn)]).extended(Extension::Mutation);
     let program = Program::compile("Object{metadata: Object.metadata{labels: {'a': 'b'}}}", &env).unwrap();
     assert_eq!(program.result_type().to_string(), "Object");
+
     let patch = "[JSONPatch{op: 'add', path: '/metadata/labels/' + jsonpatch.escapeKey('a/b'), value: 'c'}]";
     let (result, _) = Program::compile(patch, &env).unwrap().run(&[], PER_CALL_LIMIT);
     assert_eq!(
         result.unwrap().to_json().unwrap(),
         json!([{"op": "add", "path": "/metadata/labels/a~1b", "value": "c"}])
     );
+
     assert!(Program::compile("JSONPatch{nope: 1}", &env).unwrap_err().to_string().contains("undefined field 'nope'"));
     assert!(
         Program::compile("Object{}", &environment())
@@ -222,16 +228,19 @@ fn schema_determines_types_values_and_cost() {
         let (result, _) = Program::compile(text, &env).unwrap().run(&[("self", value.clone())], PER_CALL_LIMIT);
         assert!(result.unwrap().is_true(), "{text}");
     }
+
     assert!(
         Program::compile("self.spec.nope", &env)
             .unwrap_err()
             .to_string()
             .starts_with("ERROR: <input>:1:10: undefined field 'nope'")
     );
+
     let cost = |text: &str| Program::compile(text, &env).unwrap().cost(&[("self", &decl)]);
     assert_eq!(cost("self.spec.a__dash__b > 1"), 4);
     assert_eq!(cost("self.spec.name.startsWith('abc')"), 4);
     assert_eq!(cost("self.spec.name == 'abc'"), 4);
+
     // Each of the four elements costs 2 for the loop condition, 2 for the step's identifiers and 1 for the comparison.
     assert_eq!(cost("self.spec.tags.all(t, t == 'a')"), 3 + 4 * 5 + 1);
     assert!(cost("self.spec.free.all(t, t == 'a')") > PER_CALL_LIMIT);

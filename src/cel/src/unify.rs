@@ -67,12 +67,14 @@ impl Substitutions {
                 (false, false) => {}
             }
         }
+
         if matches!(one, Type::Param(_)) {
             return self.try_bind(other, one).0;
         }
         if one.is_dyn_or_error() || other.is_dyn_or_error() {
             return true;
         }
+
         let nullable = |ty: &Type| {
             matches!(ty, Type::Null | Type::Opaque(..) | Type::Struct(_) | Type::Duration | Type::Timestamp)
         };
@@ -98,6 +100,7 @@ impl Substitutions {
         if ty.is_exactly(param) {
             return (true, true);
         }
+
         if let Some(bound) = self.find(param) {
             if ty.is_exactly(&bound) {
                 return (true, true);
@@ -111,6 +114,7 @@ impl Substitutions {
             }
             return (true, true);
         }
+
         if self.is_free_of(param, ty) {
             self.set(param, ty.clone());
             return (true, false);

@@ -114,6 +114,7 @@ impl Agent {
         let agent = ::agent::Agent::start(config).await?;
         print_line("The agent runs");
         systemd::ready();
+
         let result = shutdown.await;
         systemd::stopping();
         agent.stop().await;
@@ -124,9 +125,11 @@ impl Agent {
         let mut join = default_join_config();
         join.servers.clone_from(&self.join);
         join.node_name.clone_from(&self.options.node_name);
+
         // Once the node has joined, the token file may have been deleted.
         let is_obsolete = |path: &&Path| !path.exists() && Identity::exists(&self.data_dir);
         join.token = self.token_file.as_deref().filter(|path| !is_obsolete(path)).map(read_token).transpose()?;
+
         if let Some(dir) = &self.credentials {
             let credentials = credentials(&::server::NodeCredentials::read(dir)?)?;
             if let Some(name) = self.options.node_name.as_ref().filter(|name| **name != credentials.node_name) {
@@ -139,6 +142,7 @@ impl Agent {
             }
             join.credentials = Some(credentials);
         }
+
         let mut config = config(&self.options, &self.data_dir, join).await?;
         config.pod_cidr.clone_from(&self.pod_cidr);
         config.remember_cluster = self.remember_cluster;
@@ -223,17 +227,20 @@ async fn config(options: &AgentOptions, data_dir: &Path, join: JoinConfig) -> Re
     for registry in &options.insecure_registry {
         runtime_arguments.extend(["--insecure-registry".to_owned(), registry.clone()]);
     }
+
     for ca_file in &options.registry_ca {
         // Fail now; the runtime would only notice at the first image pull.
         std::fs::File::open(ca_file)
             .map_err(|error| CliError::Usage(format!("--registry-ca {}: {error}", ca_file.display())))?;
         runtime_arguments.extend(["--registry-ca".to_owned(), ca_file.to_string_lossy().into_owned()]);
     }
+
     if let Some(dir) = &options.network_plugin_dir {
         let dirs = [("--network-plugin-dir", dir), ("--network-plugin-conf-dir", &options.network_plugin_conf_dir)];
         runtime_arguments
             .extend(dirs.into_iter().flat_map(|(name, path)| [name.to_owned(), path.to_string_lossy().into_owned()]));
     }
+
     Ok(::agent::Config {
         data_dir,
         identity,

@@ -183,6 +183,7 @@ impl ConnectionSettings {
             .iter()
             .filter_map(|url| url.parse().ok())
             .collect();
+
         // The parsed form hides the client key, so read the user from the raw YAML.
         let raw: Value = serde_yaml_ng::from_str(text).ok()?;
         let mut users = raw.get("users")?.as_sequence()?.iter();
@@ -201,6 +202,7 @@ impl ConnectionSettings {
         let authority = CertificateDer::from_pem_slice(self.authority.as_bytes());
         let certificate = Arc::new(ClientCertificate::default());
         certificate.set(&self.certificate, &self.key).map_err(|error| error.to_string())?;
+
         let pool = Pool::new(PoolConfig {
             first: self.servers.first().cloned(),
             servers: Arc::new(Servers::fixed(self.servers)),
@@ -247,9 +249,11 @@ mod tests {
         let servers: Vec<String> = settings.servers.iter().map(ToString::to_string).collect();
         assert_eq!(servers, ["https://a:1", "https://b:2"]);
         assert_eq!([settings.authority, settings.certificate, settings.key], ["x", "y", "z"]);
+
         let single =
             parse("server: 'https://a:1', certificate-authority-data: eA==", user).expect("single-server kubeconfig");
         assert_eq!(single.servers.len(), 1);
+
         for (cluster, user) in [
             ("server: 'https://a:1'", user),
             (&format!("{cluster}, proxy-url: 'http://p'"), user),

@@ -61,6 +61,7 @@ impl EvictionOptions {
             self.eviction_pressure_transition_period,
         );
         let eviction = eviction.map_err(|error| CliError::Usage(format!("invalid eviction thresholds: {error}")))?;
+
         let images = ImageGcPolicy {
             high_percent: self.image_gc_high_threshold,
             low_percent: self.image_gc_low_threshold,

@@ -80,6 +80,7 @@ impl NodeSocket {
         if let Some(socket) = &self.socket {
             return Ok(vec![socket.clone()]);
         }
+
         let dirs = match &self.data_dir {
             Some(dir) => vec![dir.clone()],
             None => {
@@ -89,6 +90,7 @@ impl NodeSocket {
                 dirs
             }
         };
+
         // The layouts of `coracle up` and of a standalone agent.
         let sockets = |dir: PathBuf| ["agent/runtime/cri.sock", "runtime/cri.sock"].map(|socket| dir.join(socket));
         Ok(dirs.into_iter().flat_map(sockets).collect())
@@ -138,6 +140,7 @@ async fn list(json: bool, node: &NodeSocket) -> Result<(), CliError> {
         print_line(&serde_json::Value::from(items).to_string());
         return Ok(());
     }
+
     let width = images.iter().map(|image| display_name(image).len()).max().unwrap_or_default().max("NAME".len());
     print_line(&format!("{:width$}  {:>10}  ID", "NAME", "BYTES"));
     for image in &images {

@@ -40,6 +40,7 @@ impl Kubeconfig {
         if self.merge {
             return merge_into_user_kubeconfig(kubeconfig, &path);
         }
+
         let text = serde_yaml_ng::to_string(&kubeconfig).map_err(|error| invalid(&path, error))?;
         match &self.output {
             Some(file) => files::write_private(file, text.as_bytes()).map_err(CliError::file(file)),
@@ -70,12 +71,14 @@ fn with_contexts(kubeconfig: &Value, members: &[Member]) -> Option<Value> {
         };
         let (mut member_cluster, mut member_context) = (cluster.clone(), context.clone());
         member_cluster.as_mapping_mut()?.insert("server".into(), url(member).into());
+
         // A per-server context must not fail over to other servers.
         member_cluster.as_mapping_mut()?.remove("extensions");
         member_context.as_mapping_mut()?.insert("cluster".into(), name.as_str().into());
         clusters.push(named(&name, "cluster", member_cluster));
         contexts.push(named(&name, "context", member_context));
     }
+
     Some(mapping([
         ("apiVersion", "v1".into()),
         ("kind", "Config".into()),
@@ -140,6 +143,7 @@ fn merged(mut existing: Value, new: &Value) -> Option<Value> {
         }
         root.insert(list.into(), entries.into());
     }
+
     if let Some(context) = new.get("current-context") {
         root.insert("current-context".into(), context.clone());
     }
@@ -164,6 +168,7 @@ mod tests {
             {"id": 5, "server": {"name": "b", "api_address": "10.0.0.5:6443"}, "voter": false, "leader": false},
         ]))
         .expect("members");
+
         let admin = yaml(
             "{current-context: x, contexts: [{name: y, context: {cluster: z}}, {name: x, context: {cluster: k, user: u, namespace: n}}], \
              clusters: [{name: k, cluster: {server: 'https://old:1', certificate-authority-data: c, extensions: [{name: other, extension: 1}]}}], \
@@ -172,12 +177,14 @@ mod tests {
         let generated = with_contexts(&admin, &members).expect("complete kubeconfig");
         assert_eq!(generated["users"], yaml("[{name: u, user: {token: t}}]"));
         assert_eq!(generated["current-context"], yaml("x"));
+
         let names = |list: &str| -> Vec<String> {
             let entries = generated[list].as_sequence().expect("a list").iter();
             entries.map(|entry| entry["name"].as_str().expect("a name").to_owned()).collect()
         };
         assert_eq!(names("clusters"), ["k", "k-a", "k-b-4", "k-b-5"]);
         assert_eq!(names("contexts"), ["x", "k-a", "k-b-4", "k-b-5"]);
+
         let all = "['https://10.0.0.1:6443', 'https://10.0.0.4:6443', 'https://10.0.0.5:6443']";
         assert_eq!(
             generated["clusters"][0]["cluster"]["extensions"],

@@ -110,6 +110,7 @@ fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
         Ok(parsed) => parsed,
         Err(error) => return report_failure(&error),
     };
+
     let format = match arguments.log_format {
         LogFormat::Text if systemd::has_journal() => logs::Format::Journal,
         LogFormat::Text => logs::Format::Text,

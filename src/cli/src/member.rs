@@ -146,6 +146,7 @@ impl Member {
                 format.print(&response, &format!("server {id} is now the leader"));
             }
         }
+
         Ok(())
     }
 }
@@ -175,6 +176,7 @@ async fn add(
     if name.is_empty() || name.starts_with('-') || !name.chars().all(is_allowed) {
         return Err(CliError::Usage(format!("invalid server name {name:?}: use letters, digits, '-', '.' and '_'")));
     }
+
     let members = list(cluster).await?.members;
     if let Some(existing) = members.iter().find(|member| member.server.name == name) {
         return Err(CliError::Usage(format!(
@@ -183,6 +185,7 @@ async fn add(
             existing.id, existing.server.api_address, existing.id
         )));
     }
+
     let token = token::create(cluster.client()?, JoinRole::Server, ttl, String::new(), Some(name.clone())).await?;
     let urls: Vec<String> = members.iter().map(|member| format!("https://{}", member.server.api_address)).collect();
     let voters = members.iter().filter(|member| member.voter).count();
@@ -191,12 +194,14 @@ async fn add(
         "  coracle server --server-name {name} --listen ADDRESS:6443 --join {} --token-file FILE",
         urls.join(",")
     ));
+
     print_hint(&voter_hint(voters, members.len() - voters));
     if members.iter().all(|member| ::server::is_loopback(&member.server.api_address)) {
         print_hint(
             "This cluster only listens on loopback. To join from another host, first restart it with --listen ADDRESS:6443.",
         );
     }
+
     let token = token.to_string();
     format.print(&json!({"name": name, "token": token, "servers": urls}).to_string(), &token);
     Ok(())
@@ -222,6 +227,7 @@ fn voter_hint(voters: usize, learners: usize) -> String {
             "It will stay a learner: the cluster has {voters} voters, and more would only slow down writes."
         );
     }
+
     match (learners + 1).cmp(&needed) {
         std::cmp::Ordering::Less => format!(
             "It will stay a learner until one more server joins: {} voters tolerate no more failures than {voters}.",
@@ -235,6 +241,7 @@ fn print_table(members: &Members) {
     let name_width = members.members.iter().map(|member| member.server.name.len()).max().unwrap_or(0).max(4);
     let address = members.members.iter().map(|member| member.server.api_address.len()).max().unwrap_or(0).max(7);
     print_line(&format!("{:<6}{:<name_width$}  {:<address$}  ROLE", "ID", "NAME", "ADDRESS"));
+
     for member in &members.members {
         let role = match (member.leader, member.voter) {
             _ if member.corrupt => "out of service: its replica is corrupt and being replaced",

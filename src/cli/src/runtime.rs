@@ -129,12 +129,14 @@ impl Serve {
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
         })?;
+
         // Install the signal handlers before reporting readiness, because SIGTERM may follow immediately.
         let mut shutdown = std::pin::pin!(futures::future::maybe_done(context::shutdown_signal()));
         let _ = futures::poll!(shutdown.as_mut());
         if let Some(fd) = self.ready_fd {
             notify_ready(fd)?;
         }
+
         runtime.serve(shutdown.as_mut()).await?;
         shutdown.take_output().unwrap_or(Ok(()))
     }
@@ -151,6 +153,7 @@ impl Serve {
         for host in &self.insecure_registry {
             registries.registries.entry(host.clone()).or_insert_with(Registry::default).plain_http = true;
         }
+
         registries.ca_files.extend(self.registry_ca.iter().cloned());
         Ok(registries)
     }

@@ -86,6 +86,7 @@ impl ServerOptions {
     pub fn config(&self) -> Result<Config, CliError> {
         let join = self.join_config()?;
         let listen = self.listen.unwrap_or_else(|| SocketAddr::new(local_ip_towards(&self.join), PORT));
+
         // A wildcard address cannot be advertised, so use the host's own IP.
         let is_wildcard = listen.ip().is_unspecified();
         let advertise = self.advertise_host.clone().or_else(|| is_wildcard.then(default_route_ip).flatten());
@@ -141,6 +142,7 @@ impl Server {
         if self.options.merge_kubeconfig {
             crate::kubeconfig::merge(server.admin_kubeconfig())?;
         }
+
         print_line(&format!("Coracle serves at {}", server.url()));
         print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
         systemd::ready();
@@ -195,6 +197,7 @@ mod tests {
             let args = [&flags[..], &["--data-dir", data]].concat();
             assert!(config(&args).err().expect("incomplete flags").to_string().contains(expected));
         }
+
         std::fs::create_dir(dir.path().join("server")).expect("create dir");
         std::fs::write(dir.path().join("server/identity.json"), "{}").expect("written");
         for flags in incomplete {

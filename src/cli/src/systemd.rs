@@ -69,6 +69,7 @@ mod tests {
             let length = listener.recv(&mut buffer).expect("receive notification");
             assert_eq!(&buffer[..length], b"READY=1");
         }
+
         notify(None, "READY=1");
     }
 }

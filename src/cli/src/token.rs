@@ -100,6 +100,7 @@ pub async fn create(
     let token = JoinToken::generate(&OsEntropy, &ca_der);
     let mut record = TokenRecord::new(&token, role, expiration(SystemClock.now(), ttl)?, description, &OsEntropy);
     record.member = member;
+
     let secret = Secret {
         metadata: ObjectMeta {
             name: Some(format!("{}{}", bootstrap_token::SECRET_PREFIX, token.id())),
@@ -222,6 +223,7 @@ pub fn parse_ttl(text: &str) -> Result<SignedDuration, String> {
     if text == "0" {
         return Ok(SignedDuration::ZERO);
     }
+
     let unit = text.chars().next_back().ok_or_else(error)?;
     let number: i64 =
         text[..text.len() - unit.len_utf8()].parse().ok().filter(|number| *number > 0).ok_or_else(error)?;

@@ -33,6 +33,7 @@ impl Up {
         if self.server.merge_kubeconfig {
             kubeconfig::merge(server.admin_kubeconfig())?;
         }
+
         progress.step("Starting the node");
         let name = self.agent.node_name.clone().unwrap_or_else(host_name);
         let credentials = server.node_credentials(&name)?;
@@ -42,6 +43,7 @@ impl Up {
         config.cluster_domain = self.server.cluster_domain.clone();
         config.pod_cidr = server.pod_cidr_of_first_node()?;
         config.end_runtime = true;
+
         let agent = match ::agent::Agent::start(config).await {
             Ok(agent) => agent,
             Err(error) => {
@@ -49,6 +51,7 @@ impl Up {
                 return Err(error.into());
             }
         };
+
         progress.done();
         print_line(&format!("Coracle is up at {}", server.url()));
         print_line(&format!("export KUBECONFIG={}", server.admin_kubeconfig().display()));
@@ -57,6 +60,7 @@ impl Up {
             result = shutdown_signal() => result.err(),
             error = server.failed() => Some(error.into()),
         };
+
         systemd::stopping();
         agent.stop().await;
         server.stop().await;

@@ -104,6 +104,7 @@ mod tests {
                 "without http://",
             ),
         ];
+
         for (parse, valid, invalid, expected) in cases {
             for text in valid {
                 assert_eq!(parse(text).as_deref(), Ok(*text));

@@ -73,6 +73,7 @@ impl Ipam {
     pub fn open(cidr: &str, path: &Path) -> Result<Self, IpamError> {
         let range = Range::parse(cidr).filter(|range| (8..=30).contains(&range.bits));
         let range = range.ok_or_else(|| IpamError::InvalidCidr(cidr.to_owned()))?;
+
         // The network's own address, its first (the node's) and the broadcast address are no pod's.
         let (first, count) = (u32::from(range.first) + 2, range.size() - 3);
         let owners = read_record(path)?;
@@ -88,6 +89,7 @@ impl Ipam {
             journal_lines: 0,
             path: path.to_owned(),
         };
+
         for (owner, address) in owners {
             if let Some(index) = ipam.index_of(address) {
                 ipam.mark(index);
@@ -95,6 +97,7 @@ impl Ipam {
                 ipam.owners.insert(owner, index);
             }
         }
+
         ipam.rewrite()?;
         Ok(ipam)
     }
@@ -132,6 +135,7 @@ impl Ipam {
         if self.used[index as usize / 64] & (1 << (index % 64)) != 0 {
             return Ok(false);
         }
+
         self.record('+', owner, index)?;
         self.mark(index);
         self.owners.insert(owner.to_owned(), index);
@@ -245,6 +249,7 @@ fn read_record(path: &Path) -> Result<HashMap<String, Ipv4Addr>, IpamError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(HashMap::new()),
         Err(source) => return Err(IpamError::Record { action: "read", path: path.to_owned(), source }),
     };
+
     let mut owners = HashMap::new();
     let whole = text.rfind('\n').map_or(0, |end| end + 1);
     for (number, line) in text[..whole].lines().enumerate() {
@@ -258,6 +263,7 @@ fn read_record(path: &Path) -> Result<HashMap<String, Ipv4Addr>, IpamError> {
             _ => return Err(damaged()),
         }
     }
+
     Ok(owners)
 }
 
@@ -364,6 +370,7 @@ mod tests {
                 prop_assert_eq!(distinct.len(), ipam.owners.len());
                 prop_assert!(distinct.iter().all(|index| *index < ipam.count));
             }
+
             let before = ipam.owners.clone();
             drop(ipam);
             prop_assert_eq!(&open(&folder, "127.64.0.0/27").owners, &before);

@@ -101,6 +101,7 @@ impl Plugins {
                 }
             }
         }
+
         let address = attachment.result.pointer("/ips/0/address").and_then(Value::as_str);
         let address = address.and_then(|text| text.split('/').next()?.parse().ok());
         match address {
@@ -142,6 +143,7 @@ impl Plugins {
         if !list["name"].is_string() || !list["cniVersion"].is_string() || plugins(&list).is_empty() {
             return Err(wrong("it needs a name, a cniVersion and plugins".to_owned()));
         }
+
         let range = range.map(|range| json!([[{"subnet": range.to_string()}]]));
         for plugin in list["plugins"].as_array_mut().into_iter().flatten() {
             if !plugin["type"].as_str().is_some_and(|name| !name.is_empty() && !name.contains('/')) {
@@ -169,15 +171,18 @@ impl Plugins {
         for key in ["name", "cniVersion"] {
             told[key] = attachment.list[key].clone();
         }
+
         if !attachment.result.is_null() {
             told["prevResult"] = attachment.result.clone();
         }
+
         let [pod_name, pod_namespace, pod_uid] = pod.names;
         let arguments = format!(
             "IgnoreUnknown=1;K8S_POD_NAMESPACE={pod_namespace};K8S_POD_NAME={pod_name};\
              K8S_POD_INFRA_CONTAINER_ID={};K8S_POD_UID={pod_uid}",
             pod.id
         );
+
         // Some call further programs, which they look for as usual.
         let search = std::env::var_os("PATH").unwrap_or_default();
         let mut child = Command::new(&path)
@@ -209,6 +214,7 @@ impl Plugins {
         if output.status.success() {
             return Ok(said);
         }
+
         let words =
             [&said["msg"], &said["details"]].into_iter().filter_map(Value::as_str).filter(|word| !word.is_empty());
         let mut why = words.collect::<Vec<_>>().join(": ");
@@ -241,6 +247,7 @@ mod tests {
             fs::create_dir(&settings).expect("a folder");
             fs::write(settings.join("10-test.conflist"), list).expect("written");
             fs::write(settings.join("20-other.conflist"), "not looked at").expect("written");
+
             let calls = folder.path().join("calls");
             for (name, answer) in [
                 ("first", r#"echo '{"cniVersion": "1.0.0", "ips": [{"address": "10.1.2.3/24"}]}'"#),
@@ -255,6 +262,7 @@ mod tests {
                 let installed = std::process::Command::new("install").arg(&text).arg(&programs).status();
                 assert!(installed.expect("install runs").success());
             }
+
             let plugins = Plugins::new(programs, settings);
             Self { folder, plugins }
         }

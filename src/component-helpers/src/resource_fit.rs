@@ -33,6 +33,7 @@ pub fn insufficient_resources(
         }
     };
     check("pods", 1, i64::try_from(pods).unwrap_or(i64::MAX));
+
     let others = requests.iter().map(|(name, _)| name).filter(|name| !CHECKED_FIRST.contains(name));
     for name in CHECKED_FIRST.into_iter().chain(others) {
         check(name, requests.get(name), used.get(name));

@@ -9,6 +9,7 @@ pub fn tolerates(toleration: &Toleration, taint: &Taint) -> bool {
     if !effect.is_empty() && effect != taint.effect || !key.is_empty() && key != taint.key {
         return false;
     }
+
     match toleration.operator.as_deref().unwrap_or_default() {
         "" | "Equal" => toleration.value.as_deref().unwrap_or_default() == taint.value.as_deref().unwrap_or_default(),
         "Exists" => true,

@@ -110,6 +110,7 @@ mod tests {
         sort(&mut revisions);
         assert!(has_template(&revisions[0], &template("1")) && !has_template(&revisions[0], &template("2")));
         assert_eq!(next(&revisions), 5);
+
         let names = |limit| {
             surplus(&revisions, &["r4", "r1"], limit)
                 .iter()

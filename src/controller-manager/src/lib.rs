@@ -98,6 +98,7 @@ pub async fn run(config: Config, tasks: &Tasks) {
     endpointslicemirroring::start(&context);
     nodelifecycle::start(&context);
     tainteviction::start(&context);
+
     let inventory = inventory::Inventory::start(&context);
     garbagecollector::start(&context, &inventory);
     namespace::start(&context, &inventory);

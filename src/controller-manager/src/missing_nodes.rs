@@ -55,6 +55,7 @@ impl MissingNodes {
         if until > now {
             return Ok(NodeState::Quarantined(Duration::try_from(until.duration_since(now)).unwrap_or_default()));
         }
+
         // Confirm with the API server, because the cache may be stale.
         let request = Request::new(Node::url_path(&(), None)).get_metadata(node, &Default::default());
         match self.client.request::<Value>(request.map_err(kube::Error::BuildRequest)?).await {

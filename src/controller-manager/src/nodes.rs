@@ -36,6 +36,7 @@ mod tests {
             "spec": {"taints": [{"key": "gpu", "value": "yes", "effect": "NoSchedule"}]},
         }))
         .expect("a Node");
+
         let required = |terms: Value| json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": terms}}}});
         let expression = |key: &str, operator: &str, values: &[&str]| {
             required(json!([{"matchExpressions": [{"key": key, "operator": operator, "values": values}]}]))
@@ -55,11 +56,13 @@ mod tests {
             (by_name("n2"), false),
             (required(json!([{}])), false),
         ];
+
         for (mut spec, selected) in cases {
             spec["containers"] = json!([]);
             let spec: PodSpec = from_value(spec).expect("a PodSpec");
             assert_eq!(is_selected(&spec, &node), selected, "{spec:?}");
         }
+
         let tolerates = |tolerations: Value| {
             let spec: PodSpec = from_value(json!({"containers": [], "tolerations": tolerations})).expect("a PodSpec");
             (tolerates_taints(&spec, &node, &["NoSchedule"]), tolerates_taints(&spec, &node, &["NoExecute"]))

@@ -30,6 +30,7 @@ where
     let candidates = revisions
         .cache()
         .claimable(meta.namespace.as_deref().unwrap_or_default(), meta.uid.as_deref().unwrap_or_default());
+
     // Filter by selector first, so that revisions are never released.
     let candidates = candidates.into_iter().filter(|revision| selector.matches(labels_of(&**revision))).collect();
     let mut owned = if claim(owner, selector, Vec::clone(&candidates)).adopt.is_empty() {

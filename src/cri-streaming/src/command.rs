@@ -176,6 +176,7 @@ where
         sizes: channels.take(RESIZE).map(TerminalSizes::new),
     };
     let mut first = channels.outgoing(if options.stdout { STDOUT } else { ERROR });
+
     // Some clients wait for an initial empty message. A write error only means that the client has disconnected.
     let _ = first.write(&[]).await;
     Client { streams, error_stream: channels.outgoing(ERROR), protocol, connection_task }
@@ -200,6 +201,7 @@ async fn accept_spdy_streams(mut session: Session, options: StreamOptions) -> Op
             other => tracing::debug!(other, "ignoring stream of unknown type"),
         }
     }
+
     Some((Streams { stdin, stdout, stderr, sizes }, error_stream?))
 }
 
@@ -211,6 +213,7 @@ pub(crate) async fn open(mut session: Session, options: StreamOptions) -> Option
         }
         session.open(Headers(vec![("streamtype".to_owned(), kind.to_owned())])).await.map(Some)
     };
+
     // The same order as client-go.
     let error_stream = stream("error", true).await??.incoming;
     let stdin = stream("stdin", options.stdin).await?.map(|stream| stream.outgoing);

@@ -118,6 +118,7 @@ impl Decoder for FrameCodec {
                 }
                 return Ok(Some(Frame::Data { stream, bytes, last }));
             }
+
             let Some(head) = source.get(..HEADER_BYTES) else { return Ok(None) };
             let length = usize::from(head[5]) << 16 | usize::from(head[6]) << 8 | usize::from(head[7]);
             let last = head[4] & FLAG_FIN != 0;
@@ -127,6 +128,7 @@ impl Decoder for FrameCodec {
                 self.data = Some(PartialData { stream, remaining: length, last });
                 continue;
             }
+
             let (version, kind) = ([head[0] & !CONTROL, head[1]], u16::from_be_bytes([head[2], head[3]]));
             if version != [0, VERSION] {
                 return Err(FrameError::Version);
@@ -137,6 +139,7 @@ impl Decoder for FrameCodec {
             if source.len() < HEADER_BYTES + length {
                 return Ok(None);
             }
+
             source.advance(HEADER_BYTES);
             if let Some(frame) = self.decode_control(kind, last, source.split_to(length))? {
                 return Ok(Some(frame));
@@ -175,6 +178,7 @@ impl Encoder<Frame> for FrameCodec {
     fn encode(&mut self, frame: Frame, out: &mut BytesMut) -> Result<(), FrameError> {
         /// The RST_STREAM status code for a stream that is no longer needed.
         const CANCEL: u32 = 5;
+
         let mut body = BytesMut::new();
         let (kind, last) = match frame {
             Frame::Data { stream, bytes, last } => {
@@ -209,6 +213,7 @@ impl Encoder<Frame> for FrameCodec {
                 (GOAWAY, false)
             }
         };
+
         out.put_slice(&[CONTROL, VERSION]);
         out.put_u16(kind);
         put_length(out, last, body.len())?;
@@ -268,6 +273,7 @@ mod tests {
                 }
             }
         }
+
         whole
     }
 
@@ -281,6 +287,7 @@ mod tests {
             for frame in &sent {
                 writer.encode(frame.clone(), &mut wire).expect("encoded");
             }
+
             let (mut reader, mut arrived, mut frames) = (FrameCodec::default(), BytesMut::new(), Vec::new());
             let mut cuts = cuts.iter().cycle();
             while !wire.is_empty() {
@@ -290,6 +297,7 @@ mod tests {
                     frames.push(frame);
                 }
             }
+
             prop_assert!(arrived.is_empty());
             prop_assert_eq!(reassemble(frames, &sent), sent);
         }

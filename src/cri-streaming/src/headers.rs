@@ -81,10 +81,12 @@ impl Reader {
         if method & 0x0f != 8 || (u16::from(*method) << 8 | u16::from(*flags)) % 31 != 0 {
             return Err(HeaderError("block is not compressed with zlib"));
         }
+
         self.started = true;
         if flags & 0x20 == 0 {
             return Ok(rest);
         }
+
         // Preload the dictionary by inflating it as a stored block.
         let mut dictionary = stored_blocks(&DICTIONARY);
         dictionary.truncate(dictionary.len() - SYNC_FLUSH.len());
@@ -97,16 +99,19 @@ impl Reader {
             let (read, written) = (self.inflate.total_in(), text.len());
             let status = self.inflate.decompress_vec(block, text, FlushDecompress::Sync);
             let status = status.map_err(|_| HeaderError("block is corrupt"))?;
+
             // At most `block.len()` bytes are consumed.
             let read = usize::try_from(self.inflate.total_in() - read).unwrap_or(block.len());
             block = &block[read..];
             if text.len() > limit {
                 return Err(HeaderError("block is too long"));
             }
+
             let stuck = read == 0 && text.len() == written;
             if status == Status::StreamEnd || (block.is_empty() && text.len() < text.capacity()) {
                 return Ok(());
             }
+
             if text.len() == text.capacity() {
                 text.reserve(1024);
             } else if stuck {
@@ -123,6 +128,7 @@ fn parse(mut text: &[u8]) -> Option<Headers> {
         *text = rest;
         Some(String::from_utf8_lossy(word).into_owned())
     }
+
     let count = text.try_get_u32().ok()?;
     let mut headers = Vec::new();
     for _ in 0..count {
@@ -223,6 +229,7 @@ mod tests {
         assert!(error(b"GET / HTTP/1.1").contains("not compressed"));
         assert!(error(&[0x78, 0xbb, 1]).contains("truncated"));
         assert!(error(&[0x78, 0x01, 0xff, 0xff]).contains("corrupt"));
+
         // A decompression bomb, with a ratio of about 1000:1.
         let mut bomb = vec![0x78, 0x01];
         let mut deflate = Compress::new(Compression::best(), false);
@@ -230,6 +237,7 @@ mod tests {
         deflate.compress_vec(&vec![0; 8 << 20], &mut packed, FlushCompress::Sync).expect("compressed");
         bomb.extend(packed);
         assert!(error(&bomb).contains("too long"));
+
         let mut long = BytesMut::new();
         Writer::default().write(&headers(&[("a", &"x".repeat(BLOCK_BYTES_MAX))]), &mut long);
         assert!(error(&long).contains("too long"));

@@ -127,6 +127,7 @@ impl ConnectionTask {
                 () = writing => drop(tokio::time::timeout(LINGER_TIMEOUT, reading).await),
             }
         });
+
         let input_dropped = CancellationToken::new();
         input_dropped.cancel();
         Self { disconnected, input_dropped, task }

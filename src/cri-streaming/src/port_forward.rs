@@ -128,6 +128,7 @@ async fn serve_spdy(mut session: Session, dial: Dial) {
             }
         }
     }
+
     // Dropping `connections` aborts them when the client disconnects.
 }
 
@@ -167,6 +168,7 @@ async fn forward(port: &str, dial: &Dial, mut incoming: Incoming, mut outgoing: 
         Ok(number) => dial(number).await,
         Err(error) => Err(error),
     };
+
     match connected {
         Ok(mut connection) => {
             let (mut from, mut to) = connection.split();
@@ -176,6 +178,7 @@ async fn forward(port: &str, dial: &Dial, mut incoming: Incoming, mut outgoing: 
                 let _ = to.shutdown().await;
                 pending::<()>().await
             };
+
             tokio::select! {
                 () = upstream => {}
                 copied = copy(&mut from, &mut outgoing) => {
@@ -190,6 +193,7 @@ async fn forward(port: &str, dial: &Dial, mut incoming: Incoming, mut outgoing: 
             let _ = error.write_all(cause.as_bytes()).await;
         }
     }
+
     // An error only means that the client has disconnected.
     let _ = tokio::join!(outgoing.shutdown(), error.shutdown());
 }

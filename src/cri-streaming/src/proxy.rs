@@ -25,11 +25,13 @@ pub async fn proxy_command<B>(mut request: Request<B>, url: &str, options: Strea
     if !upgrade::is_websocket(request.headers()) || offered != Some(V5) {
         return pass_through(request, url).await;
     }
+
     // Connect to the runtime before accepting the client's upgrade, so that a failure can still be reported.
     let runtime = match request_upgrade(url, Method::POST, spdy_request_headers(V4)).await {
         Ok((_, runtime)) => runtime,
         Err(response) => return response,
     };
+
     let upgrade = hyper::upgrade::on(&mut request);
     let (response, client) = command::accept(request.headers(), upgrade, options);
     tokio::spawn(async move {
@@ -50,10 +52,12 @@ pub async fn proxy_port_forward<B>(mut request: Request<B>, url: &str) -> Respon
     {
         return pass_through(request, url).await;
     }
+
     let runtime = match request_upgrade(url, Method::POST, spdy_request_headers(port_forward::PROTOCOL)).await {
         Ok((_, runtime)) => runtime,
         Err(response) => return response,
     };
+
     let response = websocket::handshake(request.headers(), port_forward::TUNNELLED);
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let client = hyper::upgrade::on(&mut request);
@@ -63,6 +67,7 @@ pub async fn proxy_port_forward<B>(mut request: Request<B>, url: &str) -> Respon
             }
         });
     }
+
     response
 }
 
@@ -71,11 +76,13 @@ async fn pass_through<B>(mut request: Request<B>, url: &str) -> Response<String>
     if !upgrade::is_websocket(request.headers()) && !upgrade::is_spdy(request.headers()) {
         return error_response(StatusCode::BAD_REQUEST, "Upgrade request required");
     }
+
     let (headers, runtime) =
         match request_upgrade(url, request.method().clone(), upgrade::upgrade_headers(request.headers())).await {
             Ok(upgraded) => upgraded,
             Err(response) => return response,
         };
+
     let client = hyper::upgrade::on(&mut request);
     tokio::spawn(async move {
         let relayed = async { relay(TokioIo::new(client.await.map_err(io::Error::other)?), runtime).await };
@@ -102,6 +109,7 @@ async fn translate(client: Client, remote: RemoteStreams, runtime: ConnectionTas
         // The command keeps running after the client closes stdin.
         std::future::pending::<()>().await
     };
+
     let downstream = async {
         tokio::join!(
             copy_stream(remote.stdout, stdout),
@@ -109,11 +117,13 @@ async fn translate(client: Client, remote: RemoteStreams, runtime: ConnectionTas
             copy_stream(Some(remote.error_stream), Some(error_stream))
         );
     };
+
     tokio::select! {
         () = upstream => {}
         () = downstream => {}
         () = connection_task.disconnected() => {}
     }
+
     drop(remote.session);
     // All streams are dropped now, so both connections close.
     tokio::join!(connection_task.closed(), runtime.closed());

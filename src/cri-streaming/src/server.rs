@@ -203,6 +203,7 @@ fn serve_command(
         drop(error_stream);
         connection_task.closed().await;
     });
+
     response
 }
 

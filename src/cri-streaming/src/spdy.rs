@@ -68,6 +68,7 @@ impl Session {
         let routes = Arc::new(Routes::default());
         // The reader holds a weak sender, so it does not keep the connection open.
         let reader = Reader { routes: routes.clone(), queue: queue.downgrade(), control: control.clone(), opening };
+
         let writing = async move {
             if let Err(error) = write(output, chunks, control_frames).await {
                 tracing::debug!(%error, "failed to write to SPDY connection");
@@ -153,6 +154,7 @@ impl Reader {
                 }
             }
         }
+
         // Readers of all streams see EOF.
         self.routes.0.lock().clear();
     }
@@ -165,11 +167,13 @@ impl Reader {
                 if self.routes.0.lock().contains_key(&id) {
                     return drop(self.control.send(Frame::Reset { stream: id }).await);
                 }
+
                 let stream = self.routes.add(id, headers, &queue);
                 drop(queue);
                 if last {
                     self.routes.finish(id);
                 }
+
                 // If nothing accepts the stream, it is dropped here.
                 let _ = self.control.send(Frame::Reply { stream: id }).await;
                 let _ = self.opening.send(stream).await;
@@ -244,6 +248,7 @@ mod tests {
         );
         written.expect("written");
         assert_eq!(read.expect("read"), long.len());
+
         // The first stream is half-closed and can still respond.
         accepted[0].outgoing.write_all(b"thanks").await.expect("written");
         accepted[0].outgoing.shutdown().await.expect("ended");
@@ -253,6 +258,7 @@ mod tests {
 
         two.outgoing.write_all(b"x").await.expect("written");
         assert_eq!(accepted[1].incoming.read_u8().await.expect("a byte"), b'x');
+
         drop((client, one, two));
         let [first, last] = accepted;
         drop(first);
@@ -273,6 +279,7 @@ mod tests {
         client.send(Frame::Ping(9)).await.expect("sent");
         stream.reset.wait().await;
         assert_eq!(stream.incoming.read(&mut [0]).await.expect("EOF"), 0);
+
         let mut responses = FramedRead::new(&mut near, FrameCodec::default());
         assert_eq!(responses.next().await.expect("a response").expect("a frame"), Frame::Reply { stream: 1 });
         assert_eq!(responses.next().await.expect("a response").expect("a frame"), Frame::Ping(9));

@@ -63,6 +63,7 @@ impl StreamingRuntime for Echo {
                 self.bytes_read.send_replace(bytes.len());
                 return Ok(0);
             }
+
             let code = request.cmd[0].parse().map_err(|_| format!("exec: {:?}: not found", request.cmd[0]))?;
             if let Some(mut sizes) = sizes {
                 let size = sizes.next().await.ok_or("no size")?;
@@ -73,6 +74,7 @@ impl StreamingRuntime for Echo {
                     .map_err(|error| error.to_string())?;
                 return Ok(code);
             }
+
             if let (Some(mut stdin), Some(mut stdout)) = (stdin, stdout) {
                 copy(&mut stdin, &mut stdout).await.map_err(|error| error.to_string())?;
             }
@@ -108,6 +110,7 @@ impl Node {
         tokio::spawn(runtime.clone().serve(listener, echo.clone()));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let kubelet = format!("http://{}", listener.local_addr().expect("an address"));
+
         // The fake kubelet proxies to the URL given in the request path.
         tokio::spawn(accept(listener, |connection, _| {
             let service = service_fn(async |request: http::Request<hyper::body::Incoming>| {
@@ -124,6 +127,7 @@ impl Node {
             let served = http1::Builder::new().serve_connection(TokioIo::new(connection), service);
             tokio::spawn(async move { served.with_upgrades().await });
         }));
+
         Self { runtime, echo, kubelet }
     }
 
@@ -196,6 +200,7 @@ async fn v4_websocket_and_spdy_are_passed_through() {
     let (response, connection) =
         request_upgrade(&node.exec("4", ALL), Method::POST, spdy_request_headers(V4)).await.expect("agreed");
     assert_eq!(response["x-stream-protocol-version"], V4);
+
     let mut remote = command::open(Session::new(connection).0, ALL).await.expect("streams");
     let mut stdin = remote.stdin.take().expect("stream was requested");
     stdin.write_all(b"hello").await.expect("written");
@@ -233,6 +238,7 @@ async fn exec_errors_reach_client() {
     let mut client = websocket(&node.exec("no-such", ALL), V5).await.expect("agreed");
     let [.., error_stream] = read_channels(&mut client).await;
     assert_eq!(status(&error_stream)["message"], "Internal error occurred: exec: \"no-such\": not found");
+
     for (request, expected) in [
         (v1::ExecRequest { cmd: vec!["0".to_owned()], ..Default::default() }, "container_id"),
         (v1::ExecRequest { container_id: "c".to_owned(), ..Default::default() }, "empty"),
@@ -253,8 +259,10 @@ async fn url_is_single_use_and_requires_supported_upgrade() {
         "{}",
         rejection.body()
     );
+
     let rejection = websocket(&url, V5).await.expect_err("URL was already used");
     assert_eq!(rejection.status(), StatusCode::NOT_FOUND);
+
     let rejection =
         request_upgrade(&node.exec("0", ALL), Method::GET, HeaderMap::new()).await.expect_err("not an upgrade request");
     assert!(
@@ -313,6 +321,7 @@ async fn forward_once(session: &mut Session, request: &str, port: u16, bytes: &[
     };
     let mut error = session.open(headers("error")).await.expect("a stream");
     error.outgoing.shutdown().await.expect("ended");
+
     let mut data = session.open(headers("data")).await.expect("a stream");
     data.outgoing.write_all(bytes).await.expect("written");
     data.outgoing.shutdown().await.expect("ended");
@@ -344,6 +353,7 @@ async fn port_forward_multiplexes_connections() {
             output.send(Message::Binary(Bytes::copy_from_slice(&buffer[..length]))).await.expect("sent");
         }
     });
+
     tokio::spawn(async move {
         while let Some(Ok(Message::Binary(bytes))) = input.next().await {
             to.write_all(&bytes).await.expect("written");
@@ -377,14 +387,17 @@ async fn port_forward_limits_concurrent_connections() {
         }
         streams
     };
+
     let mut open_connections = Vec::new();
     for request in 0..1000 {
         open_connections.push((open(request).await, listener.accept().await.expect("a connection")));
     }
+
     let mut one_more = open(1000).await;
     for stream in &mut one_more {
         assert_eq!(stream.incoming.read(&mut [0]).await.expect("EOF"), 0);
     }
+
     // Existing connections keep working, and closing one frees a slot.
     let (streams, (mut connection, _)) = open_connections.pop().expect("a connection");
     connection.write_all(b"x").await.expect("written");
@@ -393,6 +406,7 @@ async fn port_forward_limits_concurrent_connections() {
     let [_, mut data] = <[_; 2]>::try_from(streams).expect("two streams");
     data.incoming.read_to_string(&mut bytes).await.expect("read");
     assert_eq!(bytes, "x");
+
     open(1001).await;
     listener.accept().await.expect("a connection");
 }
@@ -408,6 +422,7 @@ async fn websocket_port_forward_requires_ports_up_front() {
     };
     let rejection = websocket(&url(Vec::new()), V4).await.expect_err("no port");
     assert!(rejection.status() == 400 && rejection.body().contains("\"port\" is required"), "{}", rejection.body());
+
     let mut client = websocket(&url(vec![port.into()]), V4).await.expect("agreed");
     client.send(Message::Binary(Bytes::from_static(b"\0hello"))).await.expect("sent");
     let (mut server, _) = listener.accept().await.expect("a connection");

@@ -98,11 +98,13 @@ pub async fn request_upgrade(
     if uri.scheme_str() != Some("http") {
         return Err(unreachable(&"the URL scheme must be http"));
     }
+
     let authority = uri.authority().ok_or_else(|| unreachable(&"the URL has no host"))?;
     let port = authority.port_u16().unwrap_or(80);
     let host = authority.host().trim_matches(['[', ']']);
     let connection = TcpStream::connect((host, port)).await.map_err(|error| unreachable(&error))?;
     connection.set_nodelay(true).map_err(|error| unreachable(&error))?;
+
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(connection)).await.map_err(|error| unreachable(&error))?;
     tokio::spawn(async move {
@@ -110,6 +112,7 @@ pub async fn request_upgrade(
             tracing::debug!(%error, "connection to the runtime's streaming server failed");
         }
     });
+
     let mut request = Request::new(Empty::<Bytes>::new());
     *request.method_mut() = method;
     *request.uri_mut() = uri.path_and_query().map_or_else(Uri::default, |path| Uri::from(path.clone()));
@@ -117,6 +120,7 @@ pub async fn request_upgrade(
     if let Ok(host) = authority.as_str().parse() {
         request.headers_mut().insert(HOST, host);
     }
+
     let mut response = sender.send_request(request).await.map_err(|error| unreachable(&error))?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
         let status = response.status();
@@ -124,6 +128,7 @@ pub async fn request_upgrade(
         let text = body.map(|body| String::from_utf8_lossy(&body.to_bytes()).into_owned());
         return Err(error_response(status, text.unwrap_or_else(|error| error.to_string())));
     }
+
     let upgraded = hyper::upgrade::on(&mut response).await.map_err(|error| unreachable(&error))?;
     Ok((response.headers().clone(), TokioIo::new(upgraded)))
 }
@@ -152,6 +157,7 @@ mod tests {
             websocket_protocol(&headers, &["v4.channel.k8s.io", "v5.channel.k8s.io"]),
             Some("v5.channel.k8s.io")
         );
+
         assert_eq!(websocket_protocol(&headers, &["v1", ""]), None);
         assert_eq!(websocket_protocol(&HeaderMap::new(), &["v1", ""]), Some(""));
         assert_eq!(upgrade_headers(&headers).len(), 3, "Host is not an upgrade header");

@@ -110,6 +110,7 @@ impl Channels {
                 ((*channel, sender), (*channel, incoming))
             })
             .unzip();
+
         let framing = Framing { is_text: protocol.contains("base64") };
         let reader = Reader { senders, framing, can_close: protocol == V5, keepalive };
         let writing = write(output, framing, chunks, keepalives);
@@ -197,6 +198,7 @@ async fn write<S: AsyncRead + AsyncWrite + Unpin>(
             return;
         }
     }
+
     send_close(&mut output).await;
 }
 
@@ -219,6 +221,7 @@ where
             && to.write_all(&bytes).await.is_ok()
         {}
     };
+
     let downstream = async move {
         let mut buffer = BytesMut::new();
         loop {
@@ -256,10 +259,12 @@ mod tests {
         let mut client = client(near).await;
         let mut stdin = channels.take(0).expect("readable channel");
         assert!(channels.take(0).is_none() && channels.take(1).is_none());
+
         for message in [b"\0one".as_slice(), b"\x09nobody's", b"", b"\0", b"\x04size", b"\0 two", b"\xff\0", b"\0late"]
         {
             client.send(binary(message)).await.expect("sent");
         }
+
         let mut payload = String::new();
         stdin.read_to_string(&mut payload).await.expect("read");
         assert_eq!(payload, "one two");
@@ -273,6 +278,7 @@ mod tests {
         stdout.shutdown().await.expect("ended");
         drop(stdout);
         assert_eq!(client.next().await.expect("a message").expect("valid message"), binary(b"\x01reply"));
+
         let close = client.next().await.expect("a message").expect("valid message");
         assert!(matches!(close, Message::Close(Some(CloseFrame { code: CloseCode::Normal, .. }))), "{close:?}");
         drop(client);
@@ -317,6 +323,7 @@ mod tests {
         let mut received = [0; 8];
         inner.read_exact(&mut received).await.expect("read");
         assert_eq!(&received, b"incoming");
+
         inner.write_all(b"reply").await.expect("written");
         assert_eq!(client.next().await.expect("a message").expect("valid message"), binary(b"reply"));
         drop(inner);

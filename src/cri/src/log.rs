@@ -88,8 +88,10 @@ impl CriLog {
         if inner.file.is_none() {
             return;
         }
+
         let timestamp = self.clock.now().strftime("%Y-%m-%dT%H:%M:%S%.9fZ").to_string();
         inner.out.clear();
+
         let partial = &mut inner.partial[stream as usize];
         for line in bytes.split_inclusive(|byte| *byte == b'\n') {
             let (text, terminated) = match line.strip_suffix(b"\n") {
@@ -104,12 +106,14 @@ impl CriLog {
                 partial.clear();
                 text = rest;
             }
+
             partial.extend_from_slice(text);
             if terminated {
                 push_line(&mut inner.out, &timestamp, stream, 'F', partial);
                 partial.clear();
             }
         }
+
         self.flush(inner);
     }
 
@@ -137,12 +141,14 @@ impl CriLog {
         if inner.out.is_empty() {
             return;
         }
+
         if let Some(file) = &mut inner.file
             && let Err(error) = file.write_all(&inner.out)
             && self.dropped_writes.fetch_add(1, Ordering::Relaxed) == 0
         {
             tracing::warn!(path = ?self.path, %error, "failed to write container log; dropping lines");
         }
+
         // Do not hold on to the memory of a burst.
         if inner.out.capacity() > 4 * WRITE_BYTES_MAX {
             inner.out = Vec::new();

@@ -76,5 +76,6 @@ pub async fn serve_on<R: RuntimeService, I: ImageService>(
         .add_service(images)
         .serve_with_incoming_shutdown(UnixListenerStream::new(listener), stop)
         .await?;
+
     Ok(())
 }

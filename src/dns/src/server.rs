@@ -143,10 +143,12 @@ impl Answerer {
         if asked.metadata.op_code != OpCode::Query || query.query_class() != DNSClass::IN {
             return failed(answer, ResponseCode::NotImp);
         }
+
         // Whoever hears that there is no such name does not ask again.
         if self.zone.contains(query.name()) && timeout_at(self.patient_until, self.listed.clone()).await.is_err() {
             return failed(answer, ResponseCode::ServFail);
         }
+
         match self.zone.look_up(query.name(), query.query_type()) {
             Lookup::Elsewhere => return self.ask_upstream(question, answer, datagram).await,
             Lookup::NoName => {
@@ -162,6 +164,7 @@ impl Answerer {
                 answer.add_answers(records);
             }
         }
+
         let bytes = answer.to_vec().ok()?;
         let room = match &asked.edns {
             Some(edns) => usize::from(edns.max_payload()).clamp(PLAIN_DATAGRAM, LARGEST_DATAGRAM),
@@ -196,6 +199,7 @@ async fn ask_by_udp(server: SocketAddr, question: &[u8]) -> io::Result<Vec<u8>> 
     let socket = UdpSocket::bind(any).await?;
     socket.connect(server).await?;
     socket.send(question).await?;
+
     let mut buffer = vec![0; 65_535];
     loop {
         let length = socket.recv(&mut buffer).await?;

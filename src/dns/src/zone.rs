@@ -77,6 +77,7 @@ impl Zone {
         if !self.contains(name) {
             return Lookup::Elsewhere;
         }
+
         let own = usize::from(name.num_labels()).saturating_sub(usize::from(self.domain.num_labels()));
         let labels: Vec<String> =
             name.iter().take(own).map(|label| String::from_utf8_lossy(label).to_ascii_lowercase()).collect();
@@ -116,9 +117,11 @@ impl Zone {
                 target.map(|target| vec![record(name, RData::CNAME(CNAME(target)))]).unwrap_or_default(),
             );
         }
+
         if kind == RecordType::SRV {
             return Lookup::Records(self.service_ports(name, name, &object, None));
         }
+
         let addresses = cluster_ips(&object)
             .unwrap_or_else(|| self.endpoints(&object).iter().flat_map(|(_, endpoint)| addresses(endpoint)).collect());
         if addresses.is_empty() && cluster_ips(&object).is_none() {
@@ -159,6 +162,7 @@ impl Zone {
             let protocol = protocol.unwrap_or("TCP").to_ascii_lowercase();
             wanted.is_none_or(|(name, transport)| port == Some(name) && protocol == transport)
         };
+
         let srv = |port: i32, target: Name| {
             Some(record(name, RData::SRV(SRV::new(0, 100, u16::try_from(port).ok()?, target))))
         };
@@ -169,6 +173,7 @@ impl Zone {
                 .filter_map(|port| srv(port.port, host.clone()))
                 .collect();
         }
+
         let mut records = Vec::new();
         for (slice, endpoint) in self.endpoints(service) {
             let Some(target) = host_name(&endpoint).and_then(|label| host.prepend_label(label).ok()) else { continue };
@@ -198,6 +203,7 @@ impl Zone {
                 }
             }
         }
+
         found
     }
 
@@ -216,6 +222,7 @@ impl Zone {
             if cluster_ips(&service).is_some() || external_name(&service).is_some() {
                 continue;
             }
+
             let endpoints = self.endpoints(&service);
             let endpoint = endpoints.iter().find(|(_, endpoint)| addresses(endpoint).contains(&address));
             if let Some(target) =
@@ -224,6 +231,7 @@ impl Zone {
                 return Lookup::Records(vec![record(name, RData::PTR(PTR(target)))]);
             }
         }
+
         Lookup::Elsewhere
     }
 }

@@ -30,6 +30,7 @@ impl Lease for EtcdServer {
         if ttl > MAX_TTL_SECONDS {
             return Err(error::lease_too_long());
         }
+
         let ttl = Duration::from_secs(unsigned(ttl.max(MIN_TTL_SECONDS)));
         let granted = if id != 0 {
             self.store.lease_grant_with_id(id, ttl).await
@@ -91,6 +92,7 @@ impl Lease for EtcdServer {
             }
             Err(error) => return Err(error::from_store(error)),
         };
+
         let (lease, keys) = self
             .read_local(move |keyspace| Ok((keyspace.lease(id)?, if keys { keyspace.lease_keys(id)? } else { vec![] })))
             .await?;

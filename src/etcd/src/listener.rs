@@ -94,6 +94,7 @@ async fn connection(stream: TcpStream, acceptor: TlsAcceptor, routes: Routes, ta
     let connection =
         builder.serve_connection(TokioIo::new(CoalescingStream::new(stream)), TowerToHyperService::new(routes));
     tokio::pin!(connection);
+
     let result = tokio::select! {
         result = connection.as_mut() => result,
         () = stopping.cancelled() => {

@@ -80,6 +80,7 @@ impl Maintenance for EtcdServer {
             }
             _ => {}
         }
+
         let alarms = alarms.into_iter().map(Into::into).collect();
         Ok(Response::new(AlarmResponse { header: self.current_header(), alarms }))
     }
@@ -136,6 +137,7 @@ impl Maintenance for EtcdServer {
                 if revision > 0 && revision <= compacted {
                     return Err(StoreError::Compacted { requested: revision, compacted });
                 }
+
                 let until = if revision == 0 { current } else { revision };
                 let mut hasher = Hasher::new(snapshot::KEY);
                 dump.changes(until, until, |change| {
@@ -145,6 +147,7 @@ impl Maintenance for EtcdServer {
                 Ok((hasher.sum(), current, compacted))
             })
             .await?;
+
         // As in etcd, -1 means that nothing has been compacted.
         let compact_revision = if compacted == 0 { -1 } else { signed(compacted) };
         Ok(Response::new(HashKvResponse { header: self.header(current), hash, compact_revision }))
@@ -167,6 +170,7 @@ impl Maintenance for EtcdServer {
                 let _ = blobs.blocking_send(Err(Status::unavailable(format!("etcdserver: {error}"))));
             }
         });
+
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 

@@ -103,6 +103,7 @@ impl Session {
     async fn run(mut self, mut requests: Streaming<WatchRequest>) {
         let mut ticks = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
         let (responses, serving) = (self.responses.clone(), self.server.store.serving());
         loop {
             let served = tokio::select! {
@@ -146,6 +147,7 @@ impl Session {
                     return Poll::Ready(SessionEvent::Batch(index, batch));
                 }
             }
+
             if self.pending_progress.all || !self.pending_progress.ids.is_empty() {
                 Poll::Ready(SessionEvent::Idle)
             } else {
@@ -179,8 +181,10 @@ impl Session {
             }
         };
         response.watch_id = id;
+
         let stream = self.server.store.watch(store_request);
         self.send(response).await?;
+
         match stream {
             Ok(stream) => {
                 let filtered = |filter: FilterType| request.filters.contains(&filter.into());
@@ -212,6 +216,7 @@ impl Session {
         if range.end.as_ref().is_some_and(|end| end[..] != *KeyRange::UNBOUNDED && *end <= range.start) {
             return Err("mvcc: watcher range is empty");
         }
+
         let taken = |id| self.watchers.iter().any(|watcher| watcher.id == id);
         let id = if request.watch_id == 0 {
             let free = (self.next_id..).find(|id| !taken(*id)).expect("a stream cannot use up all watch IDs");
@@ -222,6 +227,7 @@ impl Session {
         } else {
             request.watch_id
         };
+
         // The revision in the create response is the last one that the watch does not see.
         let start =
             if request.start_revision == 0 { revision + 1 } else { convert::unsigned(request.start_revision).max(1) };
@@ -250,6 +256,7 @@ impl Session {
                 response.cancel_reason = error::from_store(error.clone()).message().to_owned();
             }
         }
+
         self.send(response).await
     }
 
@@ -267,6 +274,7 @@ impl Session {
                 if events.is_empty() {
                     return Ok(());
                 }
+
                 watcher.idle = false;
                 let fragment = watcher.fragment;
                 let header = self.server.header(batch.revision);
@@ -274,6 +282,7 @@ impl Session {
                 if !fragment || response.encoded_len() < MAX_RESPONSE_BYTES {
                     return self.send(response).await;
                 }
+
                 for part in fragments(response) {
                     self.send(part).await?;
                 }
@@ -335,6 +344,7 @@ fn fragments(response: WatchResponse) -> Vec<WatchResponse> {
         size += added;
         parts.last_mut().expect("`parts` starts with one element").push(event);
     }
+
     let last = parts.len() - 1;
     let part = |(index, events)| WatchResponse { events, fragment: index != last, ..empty.clone() };
     parts.into_iter().enumerate().map(part).collect()
@@ -358,6 +368,7 @@ mod tests {
         assert_eq!(parts.iter().map(|part| part.events.len()).collect::<Vec<_>>(), [2, 2, 2, 1]);
         assert_eq!(parts.iter().map(|part| part.fragment).collect::<Vec<_>>(), [true, true, true, false]);
         assert!(parts.iter().all(|part| part.watch_id == 7 && part.encoded_len() <= MAX_RESPONSE_BYTES));
+
         let revisions = parts.iter().flat_map(|part| &part.events).filter_map(|event| event.kv.as_ref());
         assert!(revisions.map(|kv| kv.mod_revision).eq(0..7));
     }

@@ -91,6 +91,7 @@ impl Correlator {
         });
         event.count = event.count.saturating_add(1);
         event.message = message;
+
         let event = event.clone();
         self.take_token(occurrence).then_some(event)
     }
@@ -103,6 +104,7 @@ impl Correlator {
         if at.duration_since(similar.last) > AGGREGATE_INTERVAL {
             similar.messages.clear();
         }
+
         similar.last = at;
         similar.messages.insert(message.to_owned());
         if similar.messages.len() < AGGREGATE_THRESHOLD {
@@ -154,6 +156,7 @@ impl<V> LruCache<V> {
     fn entry(&mut self, key: String, make: impl FnOnce() -> V) -> &mut V {
         self.tick += 1;
         let tick = self.tick;
+
         match self.values.get(&key) {
             Some((before, _)) => {
                 self.order.remove(before);
@@ -165,6 +168,7 @@ impl<V> LruCache<V> {
             }
             None => {}
         }
+
         self.order.insert(tick, key.clone());
         let (at, value) = self.values.entry(key).or_insert_with(|| (tick, make()));
         *at = tick;
@@ -195,12 +199,14 @@ mod tests {
         assert_eq!((first.name.as_str(), first.count), ("p.3b9aca00", 1));
         let second = correlator.observe(&occurrence("failed", 2)).expect("not rate-limited");
         assert_eq!(second, CorrelatedEvent { count: 2, ..first.clone() });
+
         let container = Occurrence { field_path: "spec.containers{c}", ..occurrence("failed", 3) };
         assert_eq!(
             correlator.observe(&container).map(|event| event.count),
             Some(1),
             "a different field path is a different event"
         );
+
         let other = Occurrence { source: ["kubelet", "m"], ..occurrence("failed", 3) };
         assert_eq!(
             correlator.observe(&other).map(|event| event.count),
@@ -218,12 +224,14 @@ mod tests {
         assert_eq!(results.nth(8).map(|event| (event.message, event.count)), Some(("failed 8".to_owned(), 1)));
         let combined = results.next().expect("tenth event");
         assert_eq!((combined.message.as_str(), combined.count), ("(combined from similar events): failed 9", 1));
+
         let next = results.next().expect("eleventh event");
         assert_eq!((next.name, next.count), (combined.name, 2));
         assert_eq!(next.message, "(combined from similar events): failed 10");
         drop(results);
         let still = correlator.observe(&occurrence("failed 20", 601)).expect("not rate-limited");
         assert_eq!(still.count, 3);
+
         let reset = correlator.observe(&occurrence("failed 21", 1202)).expect("not rate-limited");
         assert_eq!((reset.message.as_str(), reset.count), ("failed 21", 1));
     }

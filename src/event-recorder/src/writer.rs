@@ -70,6 +70,7 @@ impl PendingEvent {
         fn or_empty(field: &Option<String>) -> &str {
             field.as_deref().unwrap_or_default()
         }
+
         let ObjectReference { api_version, kind, namespace, name, uid, field_path, .. } = &self.object;
         Occurrence {
             source: [self.sink.source.component, or_empty(&self.sink.source.host)],

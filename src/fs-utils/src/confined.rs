@@ -94,6 +94,7 @@ impl ConfinedDir {
                 found => found?,
             };
         }
+
         Ok(dir)
     }
 
@@ -106,6 +107,7 @@ impl ConfinedDir {
         if self.open_at(path, OFlags::PATH).is_ok() {
             return Ok(());
         }
+
         let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
             return Err(io::ErrorKind::InvalidFilename.into());
         };
@@ -114,6 +116,7 @@ impl ConfinedDir {
             Ok(()) | Err(Errno::NOENT) => {}
             Err(errno) => return Err(errno.into()),
         }
+
         let flags = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY | OFlags::CLOEXEC;
         Ok(rustix::fs::openat(&parent, name, flags, Mode::from_raw_mode(0o644)).map(|_| ())?)
     }
@@ -225,6 +228,7 @@ mod tests {
         let (part, aside) = (root.join("part"), root.join("aside"));
         fs::create_dir(&part).expect("create dir");
         symlink(&secret, &aside).expect("create symlink");
+
         let done = AtomicBool::new(false);
         std::thread::scope(|threads| {
             threads.spawn(|| {
@@ -233,6 +237,7 @@ mod tests {
                     rustix::fs::renameat_with(rustix::fs::CWD, &part, rustix::fs::CWD, &aside, swap).expect("swapped");
                 }
             });
+
             let sees_key = |dir: &Path| dir.join("key").exists();
             // Check, then use by path: sooner or later the swap lands in between.
             let by_name = |_| part.canonicalize().is_ok_and(|found| found.starts_with(&root)) && sees_key(&part);

@@ -46,6 +46,7 @@ impl DiskUsage {
                 usage += Self { bytes: metadata.blocks().saturating_mul(BLOCK_BYTES), inodes: 1 };
             }
         }
+
         usage
     }
 }

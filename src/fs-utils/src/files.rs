@@ -23,6 +23,7 @@ pub fn create_private_dir(path: &Path) -> io::Result<()> {
             _ => {}
         }
     }
+
     // Sync even if it already existed: its creator may have been killed before syncing.
     match sync_parent(path) {
         // An unreadable parent belongs to another user, so the entry is not a recent one of ours.
@@ -76,9 +77,11 @@ mod tests {
             fs::write(path, text).unwrap();
             fs::set_permissions(path, fs::Permissions::from_mode(0o644)).unwrap();
         }
+
         write_private(&file, b"new").unwrap();
         assert_eq!(fs::read_to_string(&file).unwrap(), "new");
         assert!(!temp.exists());
+
         let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&file), mode(&private)), (0o600, 0o700));
     }

@@ -49,6 +49,7 @@ impl Store {
         if file.is_dir() {
             return self.import_images(file, name).await;
         }
+
         let mut header = [0; 8];
         let length =
             File::open(file).and_then(|mut file| file.read(&mut header)).map_err(ImageError::io("open", file))?;
@@ -72,6 +73,7 @@ impl Store {
         let mut lease = self.lease();
         let program = self.blobs.put_from(&mut source, None, PROGRAM_BYTES_MAX)?;
         lease.add(&program);
+
         let config = serde_json::json!({
             "architecture": "wasm",
             "os": match format { Format::Module => "wasip1", Format::Component => "wasip2" },
@@ -79,6 +81,7 @@ impl Store {
         });
         let config = serde_json::to_vec(&config).expect("serialization is infallible");
         lease.add(&Digest::of(&config));
+
         let manifest = Manifest {
             schema_version: 2,
             media_type: Some(OCI_MANIFEST.to_owned()),
@@ -118,6 +121,7 @@ impl Store {
         } else {
             return Err(invalid("no image found: neither index.json nor manifest.json exists".to_owned()));
         }
+
         Ok(records)
     }
 
@@ -141,6 +145,7 @@ impl Store {
                 digest = manifest.select_digest(name)?;
                 continue;
             }
+
             let config = match &manifest.config {
                 Some(config) => self.read_archived(name, &Digest::parse(&config.digest)?)?,
                 None => Vec::new(),
@@ -148,6 +153,7 @@ impl Store {
             let new_image = NewImage { image: name, manifest: &manifest, bytes: &bytes, names };
             return self.add_imported(new_image, &config, lease).await;
         }
+
         Err(ImageError::Layout { image: name.to_owned(), problem: "image indexes are nested too deeply".to_owned() })
     }
 
@@ -190,6 +196,7 @@ impl Store {
             image: image.to_owned(),
             problem: format!("layer {layer} is not in the archive"),
         };
+
         match layout::plan(image, new_image.manifest, config)? {
             ImagePlan::Linux(plan) => {
                 for layer in plan.layers.iter().filter(|layer| !self.layers.has(&layer.chain)) {
@@ -228,6 +235,7 @@ fn select_oci_images<'a>(index: &'a Manifest, name: Option<&str>) -> Result<Vec<
         let names = ["io.containerd.image.name", "org.opencontainers.image.ref.name"];
         names.iter().find_map(|key| entry.annotations.get(*key).filter(|name| name.contains('/'))).cloned()
     };
+
     let Some(name) = name else {
         let entries = index.manifests.iter().map(|entry| {
             let name = embedded_name(entry)
@@ -244,6 +252,7 @@ fn select_oci_images<'a>(index: &'a Manifest, name: Option<&str>) -> Result<Vec<
         .manifests
         .iter()
         .find(|entry| embedded_name(entry).and_then(|embedded_name| normalize(&embedded_name).ok()) == wanted);
+
     // A name refers to a single image, so pick this node's platform from a multi-platform index.
     match matching.or_else(|| index.select()) {
         Some(entry) => Ok(vec![(name.to_owned(), entry)]),

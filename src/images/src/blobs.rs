@@ -258,6 +258,7 @@ impl BlobWriter<'_> {
                 actual: digest.to_string(),
             });
         }
+
         self.file.sync_all().map_err(ImageError::io("sync", &self.path))?;
         let destination = self.blobs.path(&digest);
         fs::rename(&self.path, &destination).map_err(ImageError::io("rename to", &destination))?;

@@ -109,6 +109,7 @@ pub fn compile_main(arguments: &[OsString]) -> i32 {
         let _ = writeln!(io::stderr(), "usage: coracle runtime compile INPUT OUTPUT");
         return 64;
     };
+
     // Best effort: if either fails, other workloads merely run slower.
     let _ = rustix::process::nice(19);
     let _ = fs::write("/proc/self/oom_score_adj", "1000");
@@ -133,6 +134,7 @@ fn compile_file(input: &Path, output: &Path) -> Result<(), CompileError> {
         Some(Format::Component) => engine.precompile_component(&program).map_err(invalid)?,
         None => return Err(CompileError::Invalid("missing WebAssembly header".to_owned())),
     };
+
     File::create(output)
         .and_then(|mut file| {
             file.write_all(&code)?;

@@ -59,6 +59,7 @@ pub fn unpack_layer(layer: &Path, dir: &Path) -> Result<(), ImageError> {
         }
         unpack_entry(&entry, &mut entries, &mut tree).map_err(failed("unpack layer"))?;
     }
+
     Ok(())
 }
 
@@ -73,9 +74,11 @@ fn unpack_entry(entry: &Entry, content: &mut impl Read, tree: &mut Tree) -> io::
             hidden => tree.clear(&parent_dir, OsStr::from_bytes(hidden)),
         };
     }
+
     if entry.kind == Kind::Directory && node_type(&parent_dir.fd, name)? == Some(NodeType::Directory) {
         return Ok(());
     }
+
     let mode = Mode::from_raw_mode(entry.mode & 0o777);
     match entry.kind {
         Kind::File => {
@@ -105,6 +108,7 @@ fn unpack_entry(entry: &Entry, content: &mut impl Read, tree: &mut Tree) -> io::
         }
         Kind::CharDevice | Kind::BlockDevice | Kind::Fifo => {}
     }
+
     Ok(())
 }
 
@@ -128,6 +132,7 @@ pub fn find_program(dir: &Path, named: Option<&str>) -> Option<PathBuf> {
             return Some(path);
         }
     }
+
     let mut candidates = Vec::new();
     let mut dirs = vec![dir.to_owned()];
     while let Some(dir) = dirs.pop() {
@@ -141,6 +146,7 @@ pub fn find_program(dir: &Path, named: Option<&str>) -> Option<PathBuf> {
             }
         }
     }
+
     if candidates.len() == 1 { candidates.pop() } else { None }
 }
 
@@ -202,6 +208,7 @@ mod tests {
         fs::create_dir(&outside).expect("a directory");
         fs::write(outside.join("kept"), "kept").expect("written");
         std::os::unix::fs::symlink(&outside, root.join("link")).expect("a link");
+
         let bad = layer(dir.path(), "bad", &[("link/new", "new")]);
         let _ = unpack_layer(&bad, &root);
         let bad = layer(dir.path(), "worse", &[("link/.wh.kept", "")]);

@@ -112,6 +112,7 @@ pub fn plan(image: &str, manifest: &Manifest, config: &[u8]) -> Result<ImagePlan
     if matches!(kind, OCI_CONFIG | DOCKER_CONFIG) {
         return plan_container_image(image, manifest, config);
     }
+
     let plan = match kind {
         WASM_CONFIG => plan_single_layer(image, manifest, Layout::WasmArtifact),
         WASM_TO_OCI_CONFIG => plan_single_layer(image, manifest, Layout::WasmToOci),
@@ -209,6 +210,7 @@ fn plan_spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<WasmPlan
     if !manifest.layers.iter().any(|layer| layer.digest == program.as_str()) {
         return Err(problem(image, format!("the Spin component's source {program} is not a layer of the artifact")));
     }
+
     let mut plan = plan_for_layer(Layout::SpinApplication, program);
     for file in &component.files {
         let content = match (&file.content.digest, &file.content.inline) {
@@ -226,6 +228,7 @@ fn plan_spin(image: &str, manifest: &Manifest, config: &[u8]) -> Result<WasmPlan
         };
         plan.files.push(PlannedFile { path: file.path.clone(), content });
     }
+
     plan.env = component.env.iter().map(|(name, value)| format!("{name}={value}")).collect();
     Ok(plan)
 }
@@ -242,6 +245,7 @@ fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Resu
             let args = || [&start.entrypoint, &start.cmd].into_iter().flatten().flatten();
             let is_program = |arg: &&String| arg.ends_with(".wasm");
             let platform_is_wasm = config.architecture == "wasm" || config.os.starts_with("wasi");
+
             // Check only the first argument: a Linux binary may take a `.wasm` file as a later one.
             if !(platform_is_wasm
                 || args().next().as_ref().is_some_and(is_program)
@@ -249,6 +253,7 @@ fn plan_container_image(image: &str, manifest: &Manifest, config: &[u8]) -> Resu
             {
                 return linux::plan(image, manifest, config).map(ImagePlan::Linux);
             }
+
             let layers = manifest.layers.iter().filter(|layer| is_archive(layer));
             let layers = layers.map(|layer| Digest::parse(&layer.digest)).collect::<Result<_, _>>()?;
             let path = args().find(is_program).cloned();
@@ -361,6 +366,7 @@ mod tests {
             r#"{{"components":[{{"id":"web","source":{{"content_type":"application/wasm","digest":"{app}"}},
                 "files":[{{"path":"/a.txt","content":{{"digest":"{data}"}}}},{{"path":"b.txt","content":{{"inline":"aGk="}}}}]}}]}}"#
         );
+
         let layers = [
             ("application/vnd.wasm.content.layer.v1+wasm", "app"),
             ("application/vnd.wasm.content.layer.v1+data", "data"),
@@ -381,9 +387,11 @@ mod tests {
         let linux = format!(r#"{{"os":"linux","config":{{"Cmd":["/bin/sh"]}},"rootfs":{{"diff_ids":["{diff}"]}}}}"#);
         let linux = linux.as_bytes();
         assert_eq!(plan(&marked, linux).expect("a plan").layout, Layout::Compat);
+
         let wasm_entrypoint = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"]}}"#;
         let planned = plan(&manifest(DOCKER_CONFIG, &layers), wasm_entrypoint).expect("a plan");
         assert_eq!(planned.program, ProgramSource::Archives { path: Some("/app.wasm".to_owned()) });
+
         let plain = super::plan("nginx", &manifest(OCI_CONFIG, &layers), linux).expect("a plan");
         assert!(matches!(plain, ImagePlan::Linux(plan) if plan.start.cmd == Some(vec!["/bin/sh".to_owned()])));
         let runs_wasm = std::str::from_utf8(linux).expect("text").replace("/bin/sh\"", "wasmtime\",\"app.wasm\"");

@@ -107,6 +107,7 @@ pub struct PlannedLayer {
 pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<LinuxPlan, ImageError> {
     let problem = |problem: String| ImageError::Layout { image: image.to_owned(), problem };
     let image_platform = Platform { architecture: config.architecture, os: config.os, variant: config.variant };
+
     // Old images may omit the platform.
     if !(image_platform.architecture.is_empty() && matches!(image_platform.os.as_str(), "" | "linux"))
         && platform::rank(&image_platform).is_none()
@@ -117,9 +118,11 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
             platform::host()
         )));
     }
+
     if manifest.layers.len() > LAYERS_MAX {
         return Err(problem(format!("has {} layers, but at most {LAYERS_MAX} can be mounted", manifest.layers.len())));
     }
+
     let diffs = config.rootfs.and_then(|rootfs| rootfs.diff_ids).unwrap_or_default();
     if diffs.len() != manifest.layers.len() {
         return Err(problem(format!(
@@ -128,6 +131,7 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
             manifest.layers.len()
         )));
     }
+
     let mut layers: Vec<PlannedLayer> = Vec::with_capacity(diffs.len());
     for (packed, diff) in manifest.layers.iter().zip(diffs) {
         if !is_layer(&packed.media_type) {
@@ -141,6 +145,7 @@ pub fn plan(image: &str, manifest: &Manifest, config: ImageConfig) -> Result<Lin
         };
         layers.push(PlannedLayer { packed: packed.clone(), diff, chain });
     }
+
     Ok(LinuxPlan { layers, start: config.config.unwrap_or_default() })
 }
 

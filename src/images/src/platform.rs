@@ -50,6 +50,7 @@ fn normalize(platform: &Platform) -> (&str, &str) {
         "armhf" => "arm",
         other => other,
     };
+
     let variant = match (architecture, platform.variant.as_str()) {
         ("amd64", "v1") | ("arm64", "v8" | "8") => "",
         ("arm", "") => "v7",
@@ -62,6 +63,7 @@ fn normalize(platform: &Platform) -> (&str, &str) {
 fn supported() -> &'static [(&'static str, &'static str)] {
     const AMD64: &[(&str, &str)] = &[("amd64", "v4"), ("amd64", "v3"), ("amd64", "v2"), ("amd64", ""), ("386", "")];
     const ARM64: &[(&str, &str)] = &[("arm64", ""), ("arm", "v8"), ("arm", "v7"), ("arm", "v6"), ("arm", "v5")];
+
     match std::env::consts::ARCH {
         "x86_64" => &AMD64[4 - x86_level()..],
         "aarch64" => ARM64,

@@ -83,6 +83,7 @@ impl<'a> Pull<'a> {
             Some(Credentials::Basic { username, password }) => RegistryAuth::Basic(username, password),
             Some(Credentials::Bearer(token)) => RegistryAuth::Bearer(token),
         };
+
         let config = ClientConfig {
             protocol: if settings.plain_http { ClientProtocol::Http } else { ClientProtocol::Https },
             extra_root_certificates: ca_certificates
@@ -112,6 +113,7 @@ impl<'a> Pull<'a> {
             let digest = manifest.select_digest(&image)?;
             (bytes, manifest) = self.manifest(&self.reference.clone_with_digest(digest.as_str().to_owned())).await?;
         }
+
         let config = match &manifest.config {
             Some(config) => {
                 lease.add(&Digest::parse(&config.digest)?);
@@ -126,6 +128,7 @@ impl<'a> Pull<'a> {
             ImagePlan::Wasm(plan) => plan,
         };
         plan.layers.iter().for_each(|layer| lease.add(layer));
+
         for layer in
             manifest.layers.iter().filter(|layer| plan.layers.iter().any(|needed| needed.as_str() == layer.digest))
         {
@@ -142,6 +145,7 @@ impl<'a> Pull<'a> {
                 limit: MANIFEST_BYTES_MAX as u64,
             });
         }
+
         if let Some(expected) = reference.digest() {
             let actual = Digest::of(&bytes);
             if actual.as_str() != expected {
@@ -152,6 +156,7 @@ impl<'a> Pull<'a> {
                 });
             }
         }
+
         let manifest = serde_json::from_slice(&bytes)
             .map_err(|error| self.registry_error(format!("invalid manifest: {error}")))?;
         Ok((bytes.to_vec(), manifest))
@@ -168,12 +173,14 @@ impl<'a> Pull<'a> {
         if self.store.blobs.has(&digest) {
             return Ok(digest);
         }
+
         let blob_digest = descriptor.digest.as_str();
         let mut stream = self.with_timeout(self.client.pull_blob_stream(self.reference, blob_digest)).await?.stream;
         let mut writer = self.store.blobs.writer(limit)?;
         while let Some(bytes) = self.next_chunk(&mut stream).await? {
             writer.write(&bytes)?;
         }
+
         writer.finish(Some(&digest)).map_err(|error| match error {
             ImageError::WrongDigest { expected, actual, .. } => {
                 ImageError::WrongDigest { subject: format!("layer of {}", self.reference.whole()), expected, actual }
@@ -224,6 +231,7 @@ impl<'a> Pull<'a> {
         if is_timeout(error) {
             return self.stalled();
         }
+
         match error.downcast_ref() {
             Some(OciDistributionError::UnauthorizedError { .. }) => self.registry_error(
                 "pull access denied: the repository does not exist or requires other credentials".to_owned(),
@@ -260,6 +268,7 @@ fn is_connection_error(error: &(dyn std::error::Error + 'static)) -> bool {
         BrokenPipe, ConnectionAborted, ConnectionRefused, ConnectionReset, HostUnreachable, NetworkDown,
         NetworkUnreachable, UnexpectedEof,
     };
+
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes.any(|cause| {
         let kind = cause.downcast_ref().map(io::Error::kind);

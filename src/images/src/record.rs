@@ -102,6 +102,7 @@ mod tests {
         );
         let record: ImageRecord = serde_json::from_str(&text).expect("a record");
         assert_eq!((record.program.as_ref(), &record.linux), (Some(&digest), &None));
+
         let again = serde_json::to_value(&record).expect("text");
         assert_eq!(
             again,

@@ -38,6 +38,7 @@ fn split(text: &str) -> Option<Reference> {
         false if registry == DOCKER_HUB => format!("{DOCKER_OFFICIAL}/{path}"),
         _ => path.to_owned(),
     };
+
     let valid = is_host(registry)
         && path.split('/').all(is_path_part)
         && repository.len() <= REPOSITORY_BYTES_MAX
@@ -46,6 +47,7 @@ fn split(text: &str) -> Option<Reference> {
     if !valid {
         return None;
     }
+
     let registry = registry.to_owned();
     Some(match (tag, digest) {
         (Some(tag), Some(digest)) => {
@@ -166,6 +168,7 @@ mod tests {
                 assert_matches_oci_client(&format!("{name}{end}"));
             }
         }
+
         assert_matches_oci_client(&format!("a:{}", "x".repeat(129)));
         assert_matches_oci_client(&format!("a.io/{}", "x".repeat(256)));
         let full = parse("shop").expect("a name");

@@ -70,6 +70,7 @@ impl Store {
             return Ok(path);
         }
         Self::unmount_root(dir)?;
+
         // A `volatile` mount leaves a marker in the work directory that blocks the next mount.
         match fs::remove_dir_all(&work) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
@@ -77,14 +78,17 @@ impl Store {
             }
             _removed => {}
         }
+
         let create_dir =
             |path: &Path| DirBuilder::new().recursive(true).create(path).map_err(ImageError::io("create", path));
         [dir, &path, &upper, &work].into_iter().try_for_each(create_dir)?;
+
         // The container's `/` takes its mode from the upper directory.
         fs::set_permissions(&upper, Permissions::from_mode(0o755)).map_err(ImageError::io("chmod", &upper))?;
         if let Some(IdMapping { root, .. }) = owners {
             chown(&upper, Some(root), Some(root)).map_err(ImageError::io("chown", &upper))?;
         }
+
         // Overlayfs requires at least one lower layer.
         let empty = self.config.root.join("empty");
         create_dir(&empty)?;
@@ -92,6 +96,7 @@ impl Store {
             [] => vec![empty.as_path()],
             layers => layers.iter().map(PathBuf::as_path).collect(),
         };
+
         self.retain_layers(image, dir)?;
         let mount = || mount_overlay(&layers, [&upper, &work], &path);
         let mounted = owners.map_or_else(mount, |owners| mount_idmapped(&layers, owners.users, &path, mount));
@@ -123,14 +128,17 @@ impl Store {
             let no_files = ImageError::Layout { image: reference.to_owned(), problem };
             return if record.has_files { Ok(self.files_dir(&record.id)) } else { Err(no_files) };
         };
+
         let (path, empty) = (dir.join("rootfs"), self.config.root.join("empty"));
         for path in [&path, &empty] {
             fs::create_dir_all(path).map_err(ImageError::io("create", path))?;
         }
+
         if image.layers.is_empty() {
             return Ok(empty);
         }
         self.retain_layers(&image, dir)?;
+
         // A read-only overlay requires at least two lower layers.
         let layers: Vec<&Path> = [&empty].into_iter().chain(&image.layers).map(PathBuf::as_path).collect();
         let mount = || mount_read_only(&layers, &path);
@@ -153,6 +161,7 @@ impl Store {
                 Err(Errno::EBUSY) => umount2(&path, MntFlags::UMOUNT_NOFOLLOW | MntFlags::MNT_DETACH),
                 other => other,
             };
+
             match unmounted {
                 Ok(()) => {}
                 Err(Errno::EINVAL | Errno::ENOENT | Errno::ENOTDIR) => break,
@@ -161,11 +170,13 @@ impl Store {
                 Err(error) => return Err(ImageError::io("unmount", path)(error.into())),
             }
         }
+
         let link = fs::read_to_string(dir.join(LAYER_LIST)).unwrap_or_default();
         if let Some(link) = link.lines().next() {
             // Garbage collection removes a dangling link.
             let _ = fs::remove_file(link);
         }
+
         match fs::remove_file(dir.join(LAYER_LIST)) {
             Err(error) if !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
                 Err(ImageError::io("remove", dir.join(LAYER_LIST))(error))

@@ -156,6 +156,7 @@ impl Store {
         let _ = rustls::crypto::ring::default_provider().install_default();
         let root = &config.root;
         fs::DirBuilder::new().recursive(true).mode(0o700).create(root).map_err(ImageError::io("create", root))?;
+
         let blobs = Blobs::open(root)?;
         let key = engine_key()
             .map_err(|error| ImageError::Compile { image: "any".to_owned(), problem: error.to_string() })?;
@@ -165,6 +166,7 @@ impl Store {
             .mode(0o700)
             .create(&compiled)
             .map_err(ImageError::io("create", &compiled))?;
+
         let store = Self {
             layers: Layers::open(root.join("layers"))?,
             roots: Roots::open(root.join("roots"))?,
@@ -252,6 +254,7 @@ impl Store {
                 usage += DiskUsage::measure(&entry.path());
             }
         }
+
         let index = self.index.lock();
         let layers = index.images.values().filter_map(|image| image.linux.as_ref()).flat_map(|linux| &linux.layers);
         let layers: BTreeMap<_, _> = layers.map(|layer| (&layer.chain, layer.usage)).collect();
@@ -284,11 +287,13 @@ impl Store {
         if next == *index {
             return Ok(outcome);
         }
+
         self.write_index(&next)?;
         let before = std::mem::replace(&mut *index, next);
         let removed = before.images.values().filter(|image| !index.images.contains_key(&image.id));
         let trash = self.discard(removed.flat_map(ImageRecord::content), &index);
         drop(index);
+
         // Deleting layers is slow, so it happens outside the lock.
         drop(trash);
         Ok(outcome)

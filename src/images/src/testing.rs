@@ -62,6 +62,7 @@ pub fn layer(entries: &[TarEntry<'_>]) -> Vec<u8> {
         header.set_cksum();
         builder.append(&header, content.as_bytes()).expect("an entry");
     }
+
     builder.into_inner().expect("an archive")
 }
 
@@ -139,6 +140,7 @@ pub fn listing(root: &Path) -> BTreeMap<String, String> {
             } else {
                 format!("device {:x}", data.rdev())
             };
+
             let mut names = vec![0; 4096];
             let length = rustix::fs::llistxattr(&path, &mut names).unwrap_or_default();
             let names = names[..length].split(|byte| *byte == 0).filter(|name| !name.is_empty());
@@ -150,11 +152,13 @@ pub fn listing(root: &Path) -> BTreeMap<String, String> {
                     (name, hex::encode(&value[..length]))
                 })
                 .collect();
+
             let (mode, uid, gid) = (data.mode() & 0o7777, data.uid(), data.gid());
             let changed = format!("{}.{}", data.mtime(), data.mtime_nsec());
             let name = path.strip_prefix(root).expect("below").to_string_lossy().into_owned();
             all.insert(name, format!("{description} {mode:o} {uid}:{gid} {changed} {attributes:?}"));
         }
     }
+
     all
 }

@@ -57,6 +57,7 @@ impl Forwarder {
             Ok(()) => return Ok(()),
             Err(client) => client,
         };
+
         match TcpStream::connect(cni::dial_address(endpoint.address)).await {
             Ok(mut server) => {
                 let _ = server.set_nodelay(true);

@@ -87,6 +87,7 @@ async fn follow(
 ) {
     let mut retry = tokio::time::interval(BIND_AGAIN_AFTER);
     retry.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let change = tokio::select! {
             () = stop.cancelled() => break,
@@ -106,6 +107,7 @@ async fn follow(
         }
         proxy.review();
     }
+
     proxy.listeners.close();
 }
 
@@ -190,6 +192,7 @@ mod tests {
     fn proxy() -> (Proxy, watch::Receiver<Offer>) {
         let offer = watch::Sender::new(Offer { first_port: 1, refused: Default::default() });
         let told = offer.subscribe();
+
         let proxy = Proxy {
             node_name: "node".to_owned(),
             node_ip: NODE,
@@ -227,6 +230,7 @@ mod tests {
             assert_eq!(told.borrow().refusal("TCP", port).as_deref(), Some("address in use"), "{is_given}");
             assert!(proxy.is_refused, "it is tried again");
         }
+
         drop(holder);
         proxy.review();
         assert_eq!(told.borrow().refusal("TCP", port), None);
@@ -241,6 +245,7 @@ mod tests {
         proxy.apply(Change::Service(Event::Apply(balanced("web", port, true)))).await;
         proxy.review();
         drop(holder);
+
         let restless = stream::repeat(()).then(|()| async {
             tokio::time::sleep(BIND_AGAIN_AFTER / 10).await;
             Ok(Change::Slice(Event::Apply(EndpointSlice::default())))

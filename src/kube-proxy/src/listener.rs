@@ -59,6 +59,7 @@ impl Listeners {
             });
             return;
         }
+
         let sender = watch::Sender::new(Arc::new(rule));
         let task = self.open(key, &sender);
         self.by_address.insert(key, Serving { rule: sender, task });
@@ -188,6 +189,7 @@ impl Acceptor {
             let _ = client.set_zero_linger();
             return;
         }
+
         let _ = client.set_nodelay(true);
         let rule = match tokio::time::timeout(self.hold, self.serving()).await {
             Ok(Some(rule)) => rule,
@@ -197,6 +199,7 @@ impl Acceptor {
                 return;
             }
         };
+
         for endpoint in self.order(&rule, peer) {
             if let Some(timeout) = rule.affinity {
                 self.affinity.remember(peer.ip(), endpoint.address, timeout);
@@ -209,6 +212,7 @@ impl Acceptor {
                 }
             }
         }
+
         let _ = client.set_zero_linger();
     }
 

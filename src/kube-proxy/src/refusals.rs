@@ -42,10 +42,12 @@ impl Refusals {
                 self.found.insert((*protocol, address.port()), error.kind().to_string());
             }
         }
+
         self.found.retain(|(protocol, port), _| {
             let at = (*protocol, SocketAddr::new(self.node_ip, *port));
             table.is_balanced(*protocol, *port) && !listeners.serves(&at) && !may_listen(at)
         });
+
         let mut offer = self.begun_with.clone();
         let found = self.found.iter().map(|((protocol, port), why)| (port_name(protocol.as_str(), *port), why.clone()));
         offer.refused.extend(found);

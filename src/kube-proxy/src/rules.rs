@@ -78,6 +78,7 @@ pub fn rules(service: &Service, slices: &[&EndpointSlice], node: &str, node_ip: 
     if spec.type_.as_deref() == Some("ExternalName") || spec.cluster_ip.as_deref() == Some("None") {
         return Vec::new();
     }
+
     let affinity = (spec.session_affinity.as_deref() == Some("ClientIP")).then(|| {
         let seconds = spec
             .session_affinity_config
@@ -86,6 +87,7 @@ pub fn rules(service: &Service, slices: &[&EndpointSlice], node: &str, node_ip: 
             .and_then(|client| client.timeout_seconds);
         Duration::from_secs(u64::try_from(seconds.unwrap_or(10_800)).unwrap_or(10_800))
     });
+
     let internal_local = spec.internal_traffic_policy.as_deref() == Some("Local");
     let external_local = spec.external_traffic_policy.as_deref() == Some("Local");
     let cluster_ips: Vec<IpAddr> = spec
@@ -95,6 +97,7 @@ pub fn rules(service: &Service, slices: &[&EndpointSlice], node: &str, node_ip: 
         .iter()
         .filter_map(|ip| ip.parse().ok())
         .collect();
+
     let external_ips: Vec<IpAddr> = spec.external_ips.iter().flatten().filter_map(|ip| ip.parse().ok()).collect();
     let (everybody, sources) = (Sources::default(), Sources::of(service));
     let mut rules = Vec::new();
@@ -116,6 +119,7 @@ pub fn rules(service: &Service, slices: &[&EndpointSlice], node: &str, node_ip: 
             add(node_ip, port.port, external_local, &sources);
         }
     }
+
     rules
 }
 
@@ -154,18 +158,22 @@ fn endpoints(
             target.name.as_deref().unwrap_or_default() == port.name.as_deref().unwrap_or_default()
                 && protocol(target.protocol.as_deref()) == Some(protocol_of_port)
         });
+
         // A slice of endpoints that are all unready may name no port yet: a numeric target port says it.
         let number = target.and_then(|target| target.port).or(match &port.target_port {
             Some(IntOrString::Int(number)) => Some(*number),
             _ => None,
         });
+
         for endpoint in slice.endpoints.iter().flatten() {
             let local = endpoint.node_name.as_deref() == Some(node);
             if local_only && !local {
                 continue;
             }
+
             let (is_ready, serves, terminates) = conditions(endpoint);
             starting |= !is_ready && !terminates;
+
             let addresses = endpoint
                 .addresses
                 .iter()
@@ -178,6 +186,7 @@ fn endpoints(
             }
         }
     }
+
     let mut serving = if ready.is_empty() { draining } else { ready };
     serving.sort_by_key(|endpoint| endpoint.address);
     serving.dedup();
@@ -263,6 +272,7 @@ mod tests {
             spec["type"] = json!("LoadBalancer");
             spec["externalTrafficPolicy"] = json!("Local");
             spec["loadBalancerSourceRanges"] = json!(["10.0.0.0/8"]);
+
             let mut service = service(spec);
             let condition = json!({"type": condition, "status": "True", "reason": "Ensured", "message": "",
                                    "lastTransitionTime": "2026-01-01T00:00:00Z"});
@@ -275,6 +285,7 @@ mod tests {
         let rules = served("127.0.0.1", 80, load_balancer::CONDITION);
         assert_eq!(rules[2].address.to_string(), "127.0.0.1:80");
         assert!(rules[2].endpoints.is_empty(), "the traffic policy is that of node ports");
+
         let client = IpAddr::from([192, 168, 0, 1]);
         assert!(!rules[2].sources.admit(client) && rules[1].sources.admit(client));
         assert_eq!(served("127.0.0.2", 80, load_balancer::CONDITION).len(), 2, "another node");

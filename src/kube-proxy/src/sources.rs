@@ -46,6 +46,7 @@ mod tests {
             let sources = Sources::of(&from_value(service).expect("a Service"));
             sources.admit(client.parse().expect("an address"))
         };
+
         for (ranges, annotation, client, admitted) in [
             (&[][..], "", "10.1.2.3", true),
             (&["10.1.0.0/16"], "", "10.1.2.3", true),

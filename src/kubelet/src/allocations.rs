@@ -107,6 +107,7 @@ impl PodAllocation {
             "Burstable" => QosClass::Burstable,
             _ => QosClass::BestEffort,
         };
+
         Self {
             requests: spec.map(|spec| Requests::of(spec).real).unwrap_or_default(),
             host_ports: spec.map(HostPort::all_of).unwrap_or_default(),
@@ -136,6 +137,7 @@ impl State {
             let current = current.map_or(0, |allocation| allocation.requests.get(name));
             (name, desired.requests.get(name), current, self.used.get(name) - current, self.node.allocatable.get(name))
         };
+
         // Only resources that grow can fail to fit.
         let growing: Vec<_> =
             ["cpu", "memory"].map(usage).into_iter().filter(|(_, desired, current, ..)| desired > current).collect();
@@ -143,6 +145,7 @@ impl State {
             let message = format!("Node didn't have enough capacity: {name}, requested: {desired}, capacity: {node}");
             return Err(ResizeRejection { reason: "Infeasible", message });
         }
+
         match growing.iter().find(|(_, desired, _, used, node)| desired.saturating_add(*used) > *node) {
             Some((name, desired, _, used, node)) => {
                 let message = format!(
@@ -222,6 +225,7 @@ impl Allocations {
             }
             failures.retain(|failure| !is_lacking(failure));
         }
+
         if let Some(first) = failures.first() {
             return Err(first.into());
         }
@@ -263,6 +267,7 @@ impl Allocations {
             state.deferred.push(DeferredResize { uid: uid.to_owned(), desired: desired.clone(), wake });
             state.deferred.sort_by_key(DeferredResize::rank);
         }
+
         if result.is_ok() {
             state.insert(uid, desired);
             state.grant_deferred();
@@ -307,6 +312,7 @@ mod tests {
         for uid in ["a", "b", "c"] {
             allocations.allocate(&pod(uid, "1", 0));
         }
+
         let woken = Arc::new(AtomicUsize::new(0));
         let wake = || -> Arc<dyn Fn() + Send + Sync> {
             let woken = woken.clone();
@@ -317,6 +323,7 @@ mod tests {
         let rejected = |result: Result<(), ResizeRejection>| result.expect_err("insufficient capacity");
         let infeasible = rejected(allocations.request_resize(&pod("a", "5", 0), wake()));
         assert_eq!(infeasible.message, "Node didn't have enough capacity: cpu, requested: 5000, capacity: 4000");
+
         let postponed = rejected(allocations.request_resize(&pod("a", "2500m", 0), wake()));
         let cause = "Node didn't have enough resource: cpu, requested: 2500, used: 2000, capacity: 4000";
         assert_eq!(
@@ -324,6 +331,7 @@ mod tests {
             ("Infeasible", "Deferred", cause)
         );
         assert_eq!(rejected(allocations.request_resize(&pod("b", "2500m", 9), wake())).reason, "Deferred");
+
         allocations.release("c");
         assert_eq!(woken.load(Ordering::Relaxed), 1);
         assert_eq!(

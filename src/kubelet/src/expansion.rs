@@ -25,6 +25,7 @@ pub fn expand<'a>(input: &str, lookup: impl Fn(&str) -> Option<&'a str>) -> Stri
             after
         };
     }
+
     output.push_str(rest);
     output
 }
@@ -40,6 +41,7 @@ mod tests {
             "EMPTY" => Some(""),
             _ => None,
         };
+
         for (input, expected) in [
             ("$(A)", "alpha"),
             ("x-$(A)-$(A)", "x-alpha-alpha"),

@@ -48,11 +48,13 @@ impl ImageGcPolicy {
         if *high_percent > 100 {
             return Err(ConfigError(format!("--image-gc-high-threshold {high_percent} must be between 0 and 100")));
         }
+
         if low_percent >= high_percent {
             return Err(ConfigError(format!(
                 "--image-gc-low-threshold {low_percent} must be less than --image-gc-high-threshold {high_percent}"
             )));
         }
+
         if !age_max.is_zero() && age_max <= age_min {
             return Err(ConfigError("--image-maximum-gc-age must be greater than --image-minimum-gc-age".to_owned()));
         }
@@ -99,6 +101,7 @@ impl Records {
     fn update(&mut self, images: Vec<v1::Image>, used: &HashSet<String>, now: Instant) -> Vec<UnusedImage> {
         let present: HashSet<&str> = images.iter().map(|image| image.id.as_str()).collect();
         self.0.retain(|id, _| present.contains(id.as_str()));
+
         let mut unused = Vec::new();
         for image in images {
             let record = self.0.entry(image.id.clone()).or_insert(Record { first_detected: now, used: None });
@@ -114,6 +117,7 @@ impl Records {
                 });
             }
         }
+
         unused.sort_by(|one, other| {
             (one.used, one.first_detected, &one.id).cmp(&(other.used, other.first_detected, &other.id))
         });
@@ -143,6 +147,7 @@ impl ImageGc {
         if policy.high_percent == 100 && policy.age_max.is_zero() {
             return;
         }
+
         let mut has_failed = false;
         loop {
             let outcome = self.collect(policy).await;
@@ -169,6 +174,7 @@ impl ImageGc {
             self.free(&old, u64::MAX).await?;
             unused = others;
         }
+
         let dir = self.observer.image_dir().await.map_err(|status| crate::rpc_error(&status))?;
         let disk = FileSystem::of(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         if disk.space.capacity == 0 {
@@ -176,12 +182,14 @@ impl ImageGc {
             self.context.recorder.node(None, Severity::Warning, "InvalidDiskCapacity", message);
             return Err(message.to_owned());
         }
+
         let Some(Excess { used_percent, bytes }) = policy.excess(disk) else { return Ok(()) };
         unused.retain(|image| now.duration_since(image.first_detected) >= policy.age_min);
         let freed = self.free(&unused, bytes).await?;
         if freed >= bytes {
             return Ok(());
         }
+
         let message = format!(
             "Insufficient free disk space on the node's image filesystem ({used_percent}% of {} used). Failed to free \
              sufficient space by deleting unused images (freed {freed} bytes). Investigate disk usage, as it could be used by \
@@ -207,6 +215,7 @@ impl ImageGc {
     async fn unused(&self, records: &mut Records, now: Instant) -> Result<Vec<UnusedImage>, String> {
         let failed = |status: tonic::Status| crate::rpc_error(&status);
         let (mut images, mut runtime) = (self.context.cri.images.clone(), self.context.cri.runtime.clone());
+
         // List images before containers, so that an image that comes into use in between is seen as used.
         let present =
             images.list_images(v1::ListImagesRequest { filter: None }).await.map_err(failed)?.into_inner().images;
@@ -229,6 +238,7 @@ impl ImageGc {
             if freed >= bytes {
                 break;
             }
+
             let spec = v1::ImageSpec { image: image.id.clone(), ..Default::default() };
             let request = v1::RemoveImageRequest { image: Some(spec) };
             match self.context.cri.images.clone().remove_image(request).await {
@@ -239,6 +249,7 @@ impl ImageGc {
                 Err(status) => errors.push(crate::rpc_error(&status)),
             }
         }
+
         match errors.as_slice() {
             [] => Ok(freed),
             errors => Err(format!("freed {freed} bytes, with errors in image deletion: [{}]", errors.join(", "))),

@@ -89,6 +89,7 @@ impl Images {
                 self.recorder.container(pod, &container.name, Severity::Warning, "InspectFailed", &*message);
                 ImageError { reason: "ImageInspectError", message, retry_in: Some(Duration::from_secs(1)) }
             })?;
+
             if let Some(reference) = present {
                 let message = format!(
                     "Container image \"{requested}\" already present on machine and can be accessed by the pod"
@@ -96,6 +97,7 @@ impl Images {
                 self.recorder.container(pod, &container.name, Severity::Normal, "Pulled", message);
                 return Ok(reference);
             }
+
             if policy == "Never" {
                 let message = format!("Container image \"{requested}\" is not present with pull policy of Never");
                 self.recorder.container(pod, &container.name, Severity::Warning, "ErrImageNeverPull", &*message);
@@ -107,6 +109,7 @@ impl Images {
                 });
             }
         }
+
         self.pull_or_back_off(pod, container, &requested, &image, objects, sandbox).await
     }
 
@@ -157,12 +160,14 @@ impl Images {
                 Some((rest, cause.clone()))
             })
         };
+
         if let Some((rest, cause)) = waiting {
             let message = format!("Back-off pulling image \"{requested}\"");
             self.recorder.container(pod, &container.name, Severity::Normal, "BackOff", &*message);
             let message = format!("{message}: ErrImagePull: {cause}");
             return Err(ImageError { reason: "ImagePullBackOff", message, retry_in: Some(rest) });
         }
+
         self.recorder.container(
             pod,
             &container.name,
@@ -170,12 +175,14 @@ impl Images {
             "Pulling",
             format!("Pulling image \"{requested}\""),
         );
+
         let start = Instant::now();
         let credentials = credentials(pod, objects, image);
         let pulled = tokio::select! {
             pulled = self.pulls.pull(image, requested, credentials, sandbox) => pulled,
             never = self.report_progress(pod, container, requested, image) => match never {},
         };
+
         match pulled {
             Ok((reference, pulling)) => {
                 self.forget(&key);
@@ -210,6 +217,7 @@ impl Images {
         loop {
             tokio::time::sleep(delay).await;
             delay *= 2;
+
             let image = Some(v1::ImageSpec { image: image.to_owned(), ..Default::default() });
             let request = v1::ImageStatusRequest { image, verbose: true };
             let Ok(response) = self.client.images.clone().image_status(request).await else { continue };
@@ -268,12 +276,14 @@ fn with_default_tag(image: &str) -> Result<String, String> {
     if image.is_empty() || image.chars().any(|c| c.is_whitespace() || c.is_control()) {
         return invalid("invalid reference format");
     }
+
     let (name, digest) = image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
     let last = name.rsplit('/').next().unwrap_or(name);
     let (repository, tag) = match last.split_once(':') {
         Some((_, tag)) => (&name[..name.len() - tag.len() - 1], Some(tag)),
         None => (name, None),
     };
+
     // A first component with a dot or port, or `localhost`, is a registry host and may contain upper case.
     let path = match repository.split_once('/') {
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => rest,
@@ -282,6 +292,7 @@ fn with_default_tag(image: &str) -> Result<String, String> {
     if path.chars().any(char::is_uppercase) {
         return invalid("invalid reference format: repository name must be lowercase");
     }
+
     let well_formed = |part: &str| {
         !part.is_empty() && part.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c))
     };
@@ -331,6 +342,7 @@ fn credentials(pod: &Pod, objects: &PodObjects, image: &str) -> Vec<v1::AuthConf
             }
         }
     }
+
     found.sort_by_key(|(length, _)| std::cmp::Reverse(*length));
     found.into_iter().map(|(_, auth)| auth).collect()
 }

@@ -110,6 +110,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
     let root = config.root_dir.clone();
     let failed = |source| KubeletError::Directory { path: root.clone(), source };
     std::fs::create_dir_all(root.join("pods")).map_err(failed)?;
+
     // Volumes contain Secrets.
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
     std::fs::set_permissions(&root, private).map_err(failed)?;
@@ -153,6 +154,7 @@ pub async fn start(config: Config, tasks: &Tasks) -> Result<(), KubeletError> {
         Some(path) => tasks.spawn("static-pods", static_pods::follow(path, context.clone(), files, pods.clone())),
         None => pods.replace_static_pods(Vec::new()),
     }
+
     tasks.spawn("mirror-pods", Mirrors::reconcile(context.clone()));
     tasks.spawn("pods", pods.follow());
     tracing::info!(node = context.config.node_name, port, "kubelet started");
@@ -174,12 +176,14 @@ fn build_context(
         ip: config.node_ip.to_string(),
         allocatable: capacity.allocatable(),
     };
+
     let as_registered = NodeView {
         name: config.node_name.clone(),
         labels: node_labels(&config),
         taints: config.taints.clone(),
         ..NodeView::default()
     };
+
     let (host_servers, host_searches) = resolv_conf(&config.resolv_conf);
     Ok(Context {
         runtime_name: ArcSwap::from_pointee(cri::RUNTIME_NAME.to_owned()),
@@ -219,6 +223,7 @@ async fn follow_runtime(context: Arc<Context>, files: FsWatch, pods: Pods, link:
         pods.runtime_listed(list);
         link.send_modify(|link| *link = RuntimeLink { up: true, generation: link.generation + 1 });
     };
+
     let lost = |status: &tonic::Status| {
         if link.borrow().up {
             tracing::warn!(%status, "lost connection to the container runtime");
@@ -235,6 +240,7 @@ fn register_metrics(context: &Context, pods: &Pods) {
             f.write_str("RunningPods")
         }
     }
+
     impl prometheus_client::collector::Collector for RunningPods {
         fn encode(&self, mut encoder: prometheus_client::encoding::DescriptorEncoder<'_>) -> std::fmt::Result {
             use prometheus_client::encoding::EncodeMetric;
@@ -245,6 +251,7 @@ fn register_metrics(context: &Context, pods: &Pods) {
             gauge.encode(metric)
         }
     }
+
     let pods = pods.clone();
     context.config.metrics.register("kubelet", |registry| {
         registry.register_collector(Box::new(RunningPods(Box::new(move || pods.len()))));

@@ -102,6 +102,7 @@ where
                 if entries.len() > 64 && entries.len().is_power_of_two() {
                     entries.retain(|_, entry| entry.strong_count() > 0);
                 }
+
                 let entry = Arc::new(Entry {
                     state: watch::Sender::new(None),
                     subscribers: Mutex::default(),
@@ -114,7 +115,9 @@ where
                 entry
             }
         };
+
         drop(entries);
+
         // The callback's address identifies the subscription.
         let id = Arc::as_ptr(&wake).cast::<()>() as usize;
         entry.subscribers.lock().insert(id, wake);
@@ -151,6 +154,7 @@ where
                 Lookup::Failed(error.to_string())
             }
         };
+
         let Some(entry) = entry.upgrade() else { return };
         let changed = entry.state.send_if_modified(move |known| {
             let same = match (&known, &state) {
@@ -164,6 +168,7 @@ where
             *known = Some(state);
             !same
         });
+
         if changed {
             let subscribers: Vec<Wake> = entry.subscribers.lock().values().cloned().collect();
             for wake in subscribers {

@@ -78,6 +78,7 @@ impl Pods {
     pub async fn follow(self) {
         // Admission depends on the Node's labels and taints.
         self.context.allocations.wait_for_node().await;
+
         let api: Api<Pod> = Api::all(self.context.config.client.clone());
         let config = watcher::Config::default().fields(&format!("spec.nodeName={}", self.context.config.node_name));
         let mut events = api_client::watcher(api, config).backoff(RetryBackoff::default()).boxed();
@@ -128,6 +129,7 @@ impl Pods {
         state.files_read = true;
         state.static_pods = pods.iter().map(|pod| (pod.uid().to_owned(), pod.clone())).collect();
         self.context.mirrors.add_desired(&pods);
+
         let State { workers, waiting, static_pods, .. } = &mut *state;
         let is_removed = |uid: &String| !static_pods.contains_key(uid);
         waiting.retain(|uid, pod| {
@@ -137,10 +139,12 @@ impl Pods {
             }
             !removed
         });
+
         for (uid, worker) in workers.iter().filter(|(uid, worker)| worker.static_name.is_some() && is_removed(uid)) {
             self.context.allocations.release(uid);
             worker.mailbox.manifest_removed();
         }
+
         let new = pods.into_iter().filter(|pod| !workers.contains_key(pod.uid())).collect();
         self.add_all(&mut state, new);
         self.remove_orphans(&mut state);
@@ -188,6 +192,7 @@ impl Pods {
         if !observed.is_empty() || pod.is_terminal() || pod.is_deleted() {
             return AdmissionResult::default();
         }
+
         let Context { admission, allocations, pressures, .. } = &*self.context;
         let admitted = check_pressures(pod, &pressures.borrow()).and_then(|()| admission.check(pod));
         let admitted = admitted.and_then(|()| check_os(pod)).and_then(|()| allocations.admit(pod));
@@ -195,6 +200,7 @@ impl Pods {
             Ok(preempted) => preempted,
             Err(rejected) => return AdmissionResult { rejected: Some(rejected), ..AdmissionResult::default() },
         };
+
         let preempt = |worker: &Handle| {
             worker.mailbox.evict(Eviction {
                 reason: preemption::PREEMPTING,
@@ -204,6 +210,7 @@ impl Pods {
             worker.snapshot.clone()
         };
         let preempted = preempted.iter().filter_map(|uid| state.workers.get(uid)).map(preempt);
+
         // The previous version of a static Pod must terminate first, because it may use the same host paths.
         let name = static_name(pod);
         let before = state.workers.values().filter(|worker| name.is_some() && worker.static_name == name);
@@ -218,6 +225,7 @@ impl Pods {
         let static_name = static_name(&pod);
         let worker = Worker::new(self.context.clone(), pod, observed, mailbox.clone(), admission_result);
         state.workers.insert(uid.clone(), Handle { mailbox, static_name, snapshot: worker.snapshot() });
+
         let pods = self.clone();
         self.tasks.spawn("pod-worker", async move {
             worker.run().await;
@@ -253,6 +261,7 @@ impl Pods {
                 worker.mailbox.deleted();
             }
         }
+
         self.add_all(&mut state, pods);
         self.remove_orphans(&mut state);
     }
@@ -303,6 +312,7 @@ impl Pods {
         if !state.api_listed || !state.runtime_listed || !state.files_read {
             return;
         }
+
         let (pods, unclaimed) = (self.clone(), std::mem::take(&mut state.unclaimed));
         self.tasks.spawn("orphans", async move {
             let context = &pods.context;
@@ -313,6 +323,7 @@ impl Pods {
                 }
             };
             join_all(unclaimed.into_keys().map(remove)).await;
+
             // The orphans' containers are gone, so nothing writes to their directories any more.
             if let Err(error) = pods.remove_orphaned_dirs().await {
                 tracing::warn!(%error, "failed to remove orphaned pod directories");
@@ -331,16 +342,19 @@ impl Pods {
             if self.state.lock().workers.contains_key(uid) {
                 continue;
             }
+
             if uid == name {
                 // The directory may contain mounts.
                 volumes::remove(root, uid).await;
                 continue;
             }
+
             match tokio::fs::remove_dir_all(entry.path()).await {
                 Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(error),
                 _gone => {}
             }
         }
+
         Ok(())
     }
 

@@ -57,6 +57,7 @@ impl Pulls {
                 Err(error) => errors.push(error),
             }
         }
+
         errors.dedup();
         Err(match errors.as_slice() {
             [one] => one.clone(),
@@ -84,6 +85,7 @@ impl Pulls {
             sandbox_config: Some(sandbox.clone()),
         };
         let (in_flight, pulled) = (self.in_flight.clone(), self.pulled.clone());
+
         // Use a separate task so that the pull continues if the Pod that started it is deleted.
         let task = tokio::spawn(async move {
             let response = client.pull_image(request).await;

@@ -98,6 +98,7 @@ impl Relister {
             };
             self.push_event(&sandbox.id, &sandbox.id, kind, Vec::new()).await?;
         }
+
         for container in listed.containers.iter().filter(|container| changed(&container.id, container.state)) {
             let kind = match container.state() {
                 v1::ContainerState::ContainerCreated => ContainerEventType::ContainerCreatedEvent,
@@ -111,6 +112,7 @@ impl Relister {
             let Some(status) = status.and_then(|response| response.status) else { continue };
             self.push_event(&container.id, &container.pod_sandbox_id, kind, vec![status]).await?;
         }
+
         Ok(())
     }
 

@@ -23,6 +23,7 @@ pub async fn observe(cri: &cri::Clients, uid: Option<&str>) -> Result<HashMap<St
         sandboxes.list_pod_sandbox(v1::ListPodSandboxRequest { filter: Some(sandbox_filter) }),
         containers.list_containers(v1::ListContainersRequest { filter: Some(container_filter) }),
     )?;
+
     let mut pods: HashMap<String, ObservedPod> = HashMap::new();
     let statuses = stream::iter(sandboxes.into_inner().items).map(|sandbox| {
         let mut client = cri.runtime.clone();
@@ -40,6 +41,7 @@ pub async fn observe(cri: &cri::Clients, uid: Option<&str>) -> Result<HashMap<St
             pods.entry(uid).or_default().sandboxes.push(ObservedSandbox::from_cri(&status));
         }
     }
+
     let statuses = stream::iter(containers.into_inner().containers).map(|container| {
         let mut client = cri.runtime.clone();
         async move {
@@ -57,6 +59,7 @@ pub async fn observe(cri: &cri::Clients, uid: Option<&str>) -> Result<HashMap<St
             pods.entry(uid).or_default().containers.push(observed);
         }
     }
+
     for observed in pods.values_mut() {
         let all = std::mem::take(observed);
         observed.replace(all);
@@ -92,10 +95,12 @@ pub async fn follow(
             let list = observe(&cri, None).await?;
             Ok::<_, tonic::Status>((events, version.into_inner().runtime_name, list))
         };
+
         match attempt.await {
             Ok((mut events, runtime_name, list)) => {
                 delay = Duration::from_millis(5);
                 listed(runtime_name, list);
+
                 loop {
                     match events.next().await {
                         Ok(Some(message)) => event(message),
@@ -112,6 +117,7 @@ pub async fn follow(
             }
             Err(status) => lost(&status),
         }
+
         wait_for_socket(socket, files, delay).await;
         delay = (delay * 2).min(Duration::from_secs(2));
     }

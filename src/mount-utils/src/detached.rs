@@ -65,6 +65,7 @@ impl DetachedMount {
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => self.set_attr(&attributes, 0),
             result => result,
         };
+
         result.map_err(|error| match error.raw_os_error() {
             Some(libc::EINVAL) => {
                 let message = "the filesystem does not support idmapped mounts";

@@ -86,6 +86,7 @@ fn unescape(text: &[u8]) -> Vec<u8> {
             }
         }
     }
+
     plain
 }
 
@@ -117,6 +118,7 @@ mod tests {
             rustix::mount::mount("tmpfs", mount_point, "tmpfs", rustix::mount::MountFlags::empty(), c"")
                 .expect("mounted");
         }
+
         let count = || {
             mount_table()
                 .expect("read mount table")
@@ -125,6 +127,7 @@ mod tests {
                 .count()
         };
         assert_eq!(count(), 2);
+
         let _in_use = fs::File::create(inner.join("file")).expect("create file");
         unmount_under(dir.path()).expect("detached");
         assert_eq!(count(), 0);

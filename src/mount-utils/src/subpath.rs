@@ -89,6 +89,7 @@ mod tests {
         fs::create_dir_all(volume.join("a/b")).expect("create dir");
         symlink("a/b", volume.join("near")).expect("create symlink");
         symlink("/etc", volume.join("out")).expect("create symlink");
+
         let resolve = |subpath: &str| {
             let opened = open_subpath(&subpath_host_path(&volume, Path::new(subpath))).expect("is a subPath");
             opened.map(|subpath| fs::read_link(proc_fd_path(&subpath)).expect("read link"))
@@ -96,8 +97,10 @@ mod tests {
         for subpath in ["a/b", "./a/./b/", "near"] {
             assert_eq!(resolve(subpath).expect(subpath), volume.join("a/b"), "{subpath}");
         }
+
         assert_eq!(resolve("out").expect_err("rejected").to_string(), "path escapes the volume");
         assert!(resolve("none").is_err());
+
         // The host path also works as an ordinary path.
         assert!(subpath_host_path(&volume, Path::new("a/b")).is_dir());
         assert!(open_subpath(&volume_host_path(&volume.join("./a"))).is_none());

@@ -60,6 +60,7 @@ mod tests {
         let mut request = String::new();
         server.read_to_string(&mut request).await.expect("read");
         assert_eq!(request, "request");
+
         server.write_all(b"response").await.expect("written");
         drop(server);
         let mut response = String::new();

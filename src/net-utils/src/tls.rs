@@ -89,6 +89,7 @@ pub fn server_config_with_resolver(
     for certificate in CertificateDer::pem_slice_iter(client_ca.as_bytes()) {
         roots.add(certificate.map_err(pem("client CA"))?)?;
     }
+
     let provider = Arc::new(ring::default_provider());
     let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build()?;
     let verifier: Arc<dyn ClientCertVerifier> = match client_auth {
@@ -265,6 +266,7 @@ impl ServerCertVerifier for PinnedCaVerifier {
             let mismatch = CaMismatch { expected: hex::encode(self.hash), presented };
             return Err(CertificateError::Other(OtherError(Arc::new(mismatch))).into());
         };
+
         let mut roots = RootCertStore::empty();
         roots.add(ca.clone().into_owned())?;
         let chain_verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), self.provider.clone())

@@ -35,6 +35,7 @@ pub async fn relay_datagrams(socket: UdpSocket, mut choose: impl FnMut(SocketAdd
                     flows.spawn(relay_replies(socket.clone(), upstream.clone(), client));
                     clients.insert(client, upstream);
                 }
+
                 if let Some(upstream) = clients.get(&client) {
                     // UDP is lossy anyway; the sender retries.
                     let _ = upstream.send(&buffer[..length]).await;

@@ -41,9 +41,11 @@ pub fn listen(path: &Path, kind: SocketType) -> Result<OwnedFd, SocketError> {
         }
         std::fs::remove_file(path).map_err(failed("replace"))?;
     }
+
     if let Some(parent) = path.parent() {
         std::fs::create_dir_all(parent).map_err(failed("create the directory of"))?;
     }
+
     let address = SocketAddrUnix::new(path).map_err(|errno| failed("build the address of")(errno.into()))?;
     let socket = open(kind).map_err(failed("open"))?;
     rustix::net::bind(&socket, &address).map_err(|errno| failed("bind")(errno.into()))?;

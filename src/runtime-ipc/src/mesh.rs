@@ -69,6 +69,7 @@ mod tests {
         prepare(&path, pod).await;
         let opened = Mutex::new(Vec::new());
         let serving = serve(&path, |pod| opened.lock().expect("no panic").push(pod));
+
         let client = async {
             // `prepare` does nothing until the server is listening.
             while opened.lock().expect("no panic").is_empty() {

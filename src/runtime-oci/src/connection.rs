@@ -132,12 +132,14 @@ impl Connection {
         if packet.len() > PACKET_BYTES_MAX {
             return Ok(Err(format!("request of {} bytes exceeds the limit of {PACKET_BYTES_MAX}", packet.len())));
         }
+
         let (sender, response) = oneshot::channel();
         self.waiters.lock().responses.insert(id, sender);
         // Check after registering, because closing the connection drops only the waiters registered before.
         if self.is_closed() {
             return Err(ShimClosed);
         }
+
         loop {
             let mut ready = self.socket.writable().await.map_err(|_| ShimClosed)?;
             match ready.try_io(|socket| seqpacket::send(socket.get_ref().as_fd(), &packet, fds)) {
@@ -163,6 +165,7 @@ impl Connection {
                 Err(_would_block) => {}
             }
         }
+
         self.closed.send_replace(true);
         let mut waiters = self.waiters.lock();
         *waiters = Waiters::default();

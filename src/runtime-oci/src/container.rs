@@ -95,6 +95,7 @@ impl Container {
         let (container, log) = (self.id.clone(), self.log_path.clone());
         let (sender, exit_status) = watch::channel(None);
         shim.watch(&self.id, sender);
+
         let request = Request::Start {
             container,
             pid_target: self.pid_target.clone(),
@@ -102,6 +103,7 @@ impl Container {
             log,
             stop_signal: self.stop_signal,
         };
+
         let response = match tokio::time::timeout(START_TIMEOUT, shim.call(request)).await {
             Ok(response) => response,
             Err(_late) => {
@@ -109,6 +111,7 @@ impl Container {
                 Ok(Err(format!("the container did not start within {} s", START_TIMEOUT.as_secs())))
             }
         };
+
         match response {
             Ok(Ok(())) => {
                 self.watch_exit(exit_status, shim);
@@ -143,6 +146,7 @@ impl Container {
                 // The runtime is shutting down, and the container keeps running.
                 return;
             }
+
             let cleanup = tokio::task::spawn_blocking(move || {
                 // The shim may have written the exit status before it died. Without a shim, nothing drains the
                 // container's output or reaps it, so remaining processes are killed.
@@ -183,6 +187,7 @@ impl Container {
                 return Ok(());
             }
         }
+
         self.send_stop(true).await;
         match tokio::time::timeout(KILL_TIMEOUT, exit.wait_for(Option::is_some)).await {
             Ok(_exited) => Ok(()),

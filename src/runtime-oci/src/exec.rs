@@ -39,6 +39,7 @@ impl Container {
         if self.exited().borrow().is_some() {
             return Err(LinuxError::NotRunning);
         }
+
         let shim = self.shim().await.ok_or(LinuxError::NotRunning)?;
         let mut running = ExecGuard { id: shim.next_id(), shim, skip_kill: false };
         let exit_status = running.shim.watch_exec(running.id);
@@ -53,6 +54,7 @@ impl Container {
             drop((their_stdout, their_stderr));
             collect(stdout, stderr, exit_status).await
         };
+
         let outcome = match limit {
             Some(limit) => {
                 tokio::time::timeout(limit, run).await.unwrap_or(Err(LinuxError::Timeout { seconds: limit.as_secs() }))

@@ -50,6 +50,7 @@ fn open_via_overlay(program: &Path, empty: &Path) -> io::Result<OwnedFd> {
     };
     let escaped = |path: &Path| path.to_string_lossy().replace('\\', "\\\\").replace(':', "\\:");
     let filesystem = rustix::mount::fsopen("overlay", FsOpenFlags::FSOPEN_CLOEXEC)?;
+
     // An overlay without an upper directory is read-only, and needs two lower directories.
     let layers = format!("{}:{}", escaped(dir), escaped(empty));
     rustix::mount::fsconfig_set_string(filesystem.as_fd(), "lowerdir", layers)?;
@@ -83,12 +84,14 @@ mod tests {
         let [dir, empty] = [0; 2].map(|_| tempfile::tempdir().expect("a temporary directory"));
         let program = dir.path().join("true:1");
         std::fs::copy("/bin/true", &program).expect("a program");
+
         // The original file is writable.
         File::options().write(true).open(&program).expect("the original is writable");
         let mut handles = vec![copy_to_memfd(&program).expect("a copy")];
         // Mounting requires root.
         handles.extend(open_via_overlay(&program, empty.path()));
         assert!(handles.len() == 2 || !test_support::check_root());
+
         for handle in handles.into_iter().map(Executable) {
             assert!(Command::new(handle.path()).status().expect("it runs").success());
             let written = File::options().write(true).open(handle.path()).and_then(|mut file| file.write_all(b"x"));

@@ -205,6 +205,7 @@ mod tests {
         ] {
             assert_round_trips::<RequestEnvelope>(&format!(r#"{{"id":1,"request":{request}}}"#));
         }
+
         for message in [
             r#"{"Hello":{"pid":1,"containers":["c"]}}"#,
             r#"{"Answer":{"id":1,"outcome":{"Ok":null}}}"#,
@@ -213,6 +214,7 @@ mod tests {
         ] {
             assert_round_trips::<ShimMessage>(message);
         }
+
         assert_round_trips::<Settings>(
             r#"{"folder":"/p","cgroup":{"name":"/g","mounts":[]},"shared_processes":true,"users":{"start":1,"end":2},"host_ipc":true,"host_name":"h","sysctls":[]}"#,
         );

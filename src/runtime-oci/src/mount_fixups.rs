@@ -58,6 +58,7 @@ impl MountFixups {
             MountPropagation::PropagationHostToContainer => Propagation::HostToContainer,
             MountPropagation::PropagationBidirectional => Propagation::Bidirectional,
         };
+
         let is_inherited =
             |mode| matches!((root, mode), ("private", Propagation::Private) | ("slave", Propagation::HostToContainer));
         let late = late(mounts).into_iter().map(|mount| LateMount {
@@ -89,6 +90,7 @@ impl MountFixups {
         for (late, tree) in trees {
             tree.attach(Path::new(&late.destination)).map_err(context(format!("mount {}", late.destination)))?;
         }
+
         for (destination, mode) in &self.propagation {
             let change = match mode {
                 Propagation::Private => MountPropagationFlags::PRIVATE,

@@ -42,6 +42,7 @@ fn chown_created(root: &ConfinedDir, path: &Path, owner: Option<u32>) -> io::Res
             chownat(&fd, "", Some(user), Some(group), AtFlags::EMPTY_PATH)?;
         }
     }
+
     Ok(())
 }
 

@@ -85,6 +85,7 @@ impl Pod {
             hostname: config.hostname.clone(),
             ..Default::default()
         };
+
         Self {
             shared,
             id: id.to_owned(),
@@ -114,6 +115,7 @@ impl Pod {
         {
             limit(&group, update).map_err(|error| LinuxError::Invalid(error.to_string()))?;
         }
+
         let all = resources.get_or_insert_default();
         for (old, new) in [
             (&mut all.cpu_shares, update.cpu_shares),
@@ -160,6 +162,7 @@ impl Pod {
                 if users.is_some() { staged.stage(name, id_mapped, &dir) } else { staged.stage_subpath(name, &dir) };
             mount.host_path = source.map_err(syscall_error("open a volume subPath"))?.to_string_lossy().into_owned();
         }
+
         let is_file = |(_, file): &&(&'static str, PathBuf)| file.is_file();
         let files: Vec<_> = pod_files.iter().filter(is_file).map(|(destination, _)| *destination).collect();
         if users.is_some() {
@@ -167,6 +170,7 @@ impl Pod {
                 *file = staged.stage(file, true, &dir).map_err(syscall_error("stage the Pod's files"))?;
             }
         }
+
         let oci_spec = spec::oci_spec(&spec::SpecInputs {
             config: &config,
             image: container.image,
@@ -182,6 +186,7 @@ impl Pod {
         .map_err(LinuxError::Invalid)?;
         let working_dir = oci_spec["process"]["cwd"].as_str().unwrap_or("/");
         mount_points::create(container.root, Path::new(working_dir), &files, users.as_ref().map(|users| users.start))?;
+
         let write = |name: &str, text: &[u8]| fs::create_dir_all(&dir).and_then(|()| fs::write(dir.join(name), text));
         let text = serde_json::to_vec(&oci_spec).expect("JSON encodes");
         write("config.json", &text).map_err(syscall_error("write the container's OCI spec"))?;
@@ -190,14 +195,17 @@ impl Pod {
             fs::set_permissions(&dir, fs::Permissions::from_mode(0o755))
                 .map_err(syscall_error("chmod the container's directory"))?;
         }
+
         if !staged.is_empty() {
             let text = serde_json::to_vec(&staged).expect("serialization is infallible");
             write(StagedMounts::FILE, &text).map_err(syscall_error("write the container's staged mounts"))?;
         }
+
         if let Some(fixups) = MountFixups::for_mounts(&config.mounts) {
             let text = serde_json::to_vec(&fixups).expect("serialization is infallible");
             write(mount_fixups::FILE, &text).map_err(syscall_error("write the container's mount fixups"))?;
         }
+
         let stop_signal = stop_signal(&container.image.stop_signal);
         let v1::ContainerConfig { stdin, stdin_once: once, tty: terminal, .. } = *container.config;
         let stdio_config = StdioConfig { stdin, once, terminal };
@@ -232,6 +240,7 @@ impl Pod {
             container.adopt(shim.clone());
             return Ok(container);
         }
+
         let last_status = exit_status(&self.dir.join(id));
         if let Err(error) = group.remove() {
             tracing::warn!(%error, container = id, "failed to remove container cgroup");
@@ -250,12 +259,14 @@ impl Pod {
         if let Some(connection) = shim.as_ref().filter(|shim| !shim.is_closed()) {
             return Ok(connection.clone());
         }
+
         let group = self.group()?;
         // If the Pod had a shim before, its limits are already set and may have been updated since.
         if let Some(resources) = self.resources.lock().as_ref().filter(|_| !group.child(SHIM_CGROUP).exists()) {
             let limited = group.create_with_controllers().and_then(|()| limit(&group, resources));
             limited.map_err(|error| LinuxError::Unavailable(error.to_string()))?;
         }
+
         let settings = Settings {
             dir: self.dir.clone(),
             cgroup: group,
@@ -265,6 +276,7 @@ impl Pod {
             host_name: self.host_name().map(str::to_owned),
             sysctls: self.config.linux.iter().flat_map(|linux| linux.sysctls.clone()).collect(),
         };
+
         self.shared_dir()?;
         let listener = seqpacket::listen(&self.dir, SOCKET).map_err(syscall_error("open the shim socket"))?;
         let network = self.network.lock().as_ref().map(|(network, _)| network.clone());
@@ -272,12 +284,14 @@ impl Pod {
         let network = network.as_ref().map(|network| network.as_fd());
         let spawned = shims.spawn((config, self.shared.host()?), &settings, listener, network);
         spawned.map_err(syscall_error("start the Pod's shim"))?;
+
         let socket = seqpacket::connect(&self.dir, SOCKET).map_err(syscall_error("connect to the Pod's shim"))?;
         let hello = tokio::task::spawn_blocking(move || wait_for_hello(socket, HELLO_TIMEOUT));
         let (socket, process, _) = hello
             .await
             .map_err(syscall_error("wait for the Pod's shim"))?
             .map_err(syscall_error("get a response from the Pod's shim (see the runtime's log)"))?;
+
         // Best effort: lowering the score needs CAP_SYS_RESOURCE.
         let _ = fs::write(format!("/proc/{process}/oom_score_adj"), SHIM_OOM_SCORE);
         let connection = Connection::new(socket).map_err(syscall_error("register the shim socket"))?;
@@ -307,10 +321,12 @@ impl Pod {
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shim.call(crate::message::Request::Shutdown)).await;
             let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, shim.closed()).await;
         }
+
         let dir = self.dir.join(SHARED_DIR);
         if !dir.exists() {
             return Ok(());
         }
+
         let group = self.group()?;
         let cleanup = tokio::task::spawn_blocking(move || {
             group
@@ -405,6 +421,7 @@ fn check_mount_propagation(requested: &[v1::Mount]) -> Result<(), LinuxError> {
     if bidirectional.peek().is_none() {
         return Ok(());
     }
+
     let table = mounts::mount_table().map_err(syscall_error("read the mount table"))?;
     match bidirectional.find(|mount| !mounts::is_shared(Path::new(&mount.host_path), &table)) {
         Some(mount) => Err(LinuxError::Invalid(format!(

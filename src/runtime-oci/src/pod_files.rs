@@ -42,6 +42,7 @@ pub fn prepare(
         Some(address) => Ok(format!("{LOCALHOST}{address} {host_name}\n")),
         None => fs::read_to_string("/etc/hosts").or_else(|_| Ok(LOCALHOST.to_owned())),
     })?;
+
     let host_name = file("hostname", &|| Ok(format!("{host_name}\n")))?;
     let resolver = file("resolv.conf", &|| Ok(resolver(dns)))?;
     let memory = if host_ipc { PathBuf::from("/dev/shm") } else { shared_memory(dir)? };

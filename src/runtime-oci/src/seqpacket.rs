@@ -131,12 +131,14 @@ mod tests {
         let mut buffer = vec![0; PACKET_BYTES_MAX];
         let (length, fds) = receive(server.as_fd(), &mut buffer).expect("received");
         assert_eq!((&buffer[..length], fds.len()), (&b"one"[..], 1));
+
         let received = fds.into_iter().next().expect("a descriptor");
         std::fs::File::from(received).write_all(b"through it").expect("written");
         let mut text = String::new();
         reader.read_to_string(&mut text).expect("all writers are closed");
         assert_eq!(text, "through it");
         assert_eq!(receive(server.as_fd(), &mut buffer).expect("received").0, PACKET_BYTES_MAX);
+
         drop(client);
         assert_eq!(receive(server.as_fd(), &mut buffer).expect("the end").0, 0);
     }

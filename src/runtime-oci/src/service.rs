@@ -159,11 +159,13 @@ impl Host {
         if !user.is_root() {
             return Err(format!("the runtime runs as user {}, but root is required", user.as_raw()));
         }
+
         let cgroup = runtime_cgroup(&config.root).map_err(|error| error.to_string())?;
         cgroup.create().map_err(|error| error.to_string())?;
         let empty = config.root.join("empty");
         let context = |error: io::Error| format!("failed to prepare {}: {error}", config.shim.display());
         fs::create_dir_all(&empty).map_err(context)?;
+
         let executable = Executable::new(&config.shim, &empty).map_err(context)?;
         let capabilities = capabilities::available();
         Ok(Self {

@@ -42,6 +42,7 @@ impl ShimSpawner {
                 sent => return sent,
             }
         }
+
         let socket = zygote.insert(start_zygote(config, host)?);
         seqpacket::send(socket.as_fd(), &packet, &fds)
     }
@@ -59,6 +60,7 @@ fn start_zygote(config: &Config, host: &Host) -> io::Result<OwnedFd> {
         .env_clear()
         .stdin(Stdio::from(theirs))
         .stdout(Stdio::null());
+
     let mut zygote = command.spawn()?;
     tokio::spawn(async move { zygote.wait().await });
     Ok(ours)

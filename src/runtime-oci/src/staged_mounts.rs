@@ -99,13 +99,16 @@ impl StagedMounts {
             // Mounts made here must not propagate to the host.
             rustix::mount::mount_change("/", MountPropagationFlags::DOWNSTREAM | MountPropagationFlags::REC)?;
         }
+
         let trees = self.0.iter().map(|source| source.open(users).map_err(|error| failed(source.name(), &error)));
         let trees = trees.collect::<io::Result<Vec<_>>>()?;
         if users.is_some() {
             make_reachable(dir)?;
         }
+
         let guard = StagingGuard(dir.join(STAGING_DIR));
         fs::create_dir_all(&guard.0)?;
+
         // The container's directory may be on a shared mount, so stage on a private tmpfs.
         rustix::mount::mount("parts", &guard.0, "tmpfs", MountFlags::empty(), c"size=64k,mode=755")?;
         rustix::mount::mount_change(&guard.0, MountPropagationFlags::PRIVATE)?;

@@ -48,6 +48,7 @@ impl Container {
             let response = running.shim.call_with_fds(running.id, request, fds).await;
             response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Start)
         };
+
         let stdio = if tty {
             let (ours, theirs) = terminal::socket_pair().map_err(syscall_error("create a console socket"))?;
             send_request(&[theirs.as_fd()]).await?;
@@ -85,6 +86,7 @@ impl Container {
         let response = shim.call_with_fds(shim.next_id(), request, &fds).await;
         response.map_err(|ShimClosed| LinuxError::NotRunning)?.map_err(LinuxError::Invalid)?;
         drop((their_stdout, their_stderr, theirs));
+
         let input = match terminal::receive_fd(ours.as_fd()) {
             Some(terminal) if isatty(&terminal) => ProcessStdio::from_terminal(terminal)?,
             Some(stdin) => ProcessStdio {
@@ -94,6 +96,7 @@ impl Container {
             None => ProcessStdio::default(),
         };
         let stdin_guard = streams.stdin.is_some().then(|| StdinGuard { shim, container });
+
         // TTY output also arrives through the stdout pipe, because the shim reads it for the log.
         let stdio = ProcessStdio { stdout: Some(stdout), stderr: Some(stderr), ..input };
         let mut exited = self.exited();
@@ -153,6 +156,7 @@ async fn pump<T>(
         exited.send_replace(true);
         result
     };
+
     let forward_input = async {
         if let (Some(mut from), Some(mut to)) = (stdin, stdio.stdin) {
             // The process need not read all its input.
@@ -161,6 +165,7 @@ async fn pump<T>(
         drop(stdin_guard);
         pending::<Infallible>().await
     };
+
     let resizing = async {
         if let (Some(mut sizes), Some(terminal)) = (sizes, stdio.terminal) {
             while let Some(size) = sizes.next().await {
@@ -169,6 +174,7 @@ async fn pump<T>(
         }
         pending::<Infallible>().await
     };
+
     tokio::select! {
         (result, (), ()) = async { tokio::join!(exit_status, forward_output(stdio.stdout, stdout, &exited), forward_output(stdio.stderr, stderr, &exited)) } => result,
         never = forward_input => match never {},
@@ -188,6 +194,7 @@ async fn forward_output(from: Option<Receiver>, mut to: Option<Output>, exited: 
             let _ = exited.wait_for(|exited| *exited).await;
             tokio::time::sleep(DRAIN_TIMEOUT).await;
         };
+
         let read = tokio::select! {
             biased;
             read = from.read(&mut buffer) => read,
@@ -195,6 +202,7 @@ async fn forward_output(from: Option<Receiver>, mut to: Option<Output>, exited: 
         };
         // Reading a PTY master fails with EIO once all its processes have exited.
         let Ok(length @ 1..) = read else { break };
+
         // Keep draining after the client disconnects, so that the process does not block.
         if let Some(client) = &mut to
             && client.write_all(&buffer[..length]).await.is_err()
@@ -202,6 +210,7 @@ async fn forward_output(from: Option<Receiver>, mut to: Option<Output>, exited: 
             to = None;
         }
     }
+
     if let Some(mut to) = to {
         // The client may have disconnected.
         let _ = to.shutdown().await;

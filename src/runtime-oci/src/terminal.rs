@@ -56,6 +56,7 @@ impl Console {
         for replaced in [dup2_stdin(&slave), dup2_stdout(&slave), dup2_stderr(&slave)] {
             replaced.map_err(|errno| format!("failed to redirect stdio to the PTY: {}", errno.desc()))?;
         }
+
         // SAFETY: the descriptor stays open in the forked child until it execs or exits. Nothing there closes it.
         let socket = unsafe { BorrowedFd::borrow_raw(self.0) };
         seqpacket::send(socket, b"tty", &[master.as_fd()])

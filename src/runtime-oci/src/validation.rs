@@ -39,12 +39,14 @@ pub fn check_pod(config: &v1::PodSandboxConfig) -> ValidationResult {
         Some(Namespace::Network) => !host_network,
         None => false,
     };
+
     if let Some(name) = linux.sysctls.keys().find(|name| !is_namespaced(name)) {
         return reject(
             "securityContext.sysctls",
             format!("{name} is not in a namespace of the Pod and would affect the node"),
         );
     }
+
     match user_range(config)? {
         Some(_) if host_network || host_ipc || options.pid() == NamespaceMode::Node => {
             reject("hostUsers: false", "it cannot be combined with hostNetwork, hostIPC or hostPID")
@@ -73,6 +75,7 @@ pub fn check_container(config: &v1::ContainerConfig, users: Option<&Range<u32>>)
     if let Some(device) = config.cdi_devices.first() {
         return reject("resources.claims", format!("CDI device {} is not supported yet", device.name));
     }
+
     for mount in &config.mounts {
         if Path::new(&mount.container_path).components().all(|part| part == Component::RootDir) {
             return reject("volumeMounts[].mountPath: /", "a volume cannot replace the root file system");
@@ -85,6 +88,7 @@ pub fn check_container(config: &v1::ContainerConfig, users: Option<&Range<u32>>)
             return reject("volumeMounts[].mountPropagation: Bidirectional", "the Pod has a user namespace");
         }
     }
+
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.clone()).unwrap_or_default();
     if security.selinux_options.is_some() {
         return reject("securityContext.seLinuxOptions", "SELinux labels are not supported yet");
@@ -115,10 +119,12 @@ mod tests {
             };
             v1::PodSandboxConfig { linux: Some(linux), ..Default::default() }
         };
+
         let own = |users: std::ops::Range<u32>, network| v1::NamespaceOption {
             userns_options: Some(user_namespace(&users)),
             ..options(network, Container, Pod)
         };
+
         let cases = [
             ("", pod(own(65536..131_072, Pod), "")),
             ("hostUsers", pod(own(65536..131_072, Node), "")),
@@ -146,6 +152,7 @@ mod tests {
             let linux = v1::LinuxContainerConfig { security_context, resources: None };
             v1::ContainerConfig { linux: Some(linux), ..Default::default() }
         };
+
         let mounted = |first: u32, propagation: MountPropagation| {
             let owners = user_namespace(&(first..first + 65536));
             let (uid_mappings, gid_mappings) = (owners.uids, owners.gids);
@@ -153,6 +160,7 @@ mod tests {
             let mount = v1::Mount { container_path, propagation, uid_mappings, gid_mappings, ..Default::default() };
             v1::ContainerConfig { mounts: vec![mount], ..with(Default::default()) }
         };
+
         let cases = [
             ("", with(Default::default())),
             ("", mounted(65536, MountPropagation::PropagationPrivate)),
@@ -164,6 +172,7 @@ mod tests {
                 v1::ContainerConfig { cdi_devices: vec![Default::default()], ..with(Default::default()) },
             ),
         ];
+
         for (field, config) in cases {
             let message = check_container(&config, Some(&(65536..131_072)))
                 .err()

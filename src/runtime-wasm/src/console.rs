@@ -75,6 +75,7 @@ impl Console {
     pub async fn attach(&self, streams: Streams, ended: impl Future<Output = ()>) -> Result<(), TooSlow> {
         let Streams { stdin, stdout, stderr, sizes: _a_guest_has_no_terminal } = streams;
         let mut said = self.connect();
+
         let inwards = async {
             if let Some(mut from) = stdin {
                 // One client after the other.
@@ -86,6 +87,7 @@ impl Console {
             }
             std::future::pending::<()>().await
         };
+
         let outwards = async {
             let mut clients = [stdout, stderr];
             let mut ended = std::pin::pin!(ended);
@@ -101,6 +103,7 @@ impl Console {
                     None => return Err(TooSlow),
                 }
             }
+
             Ok(())
         };
         tokio::select! {
@@ -171,6 +174,7 @@ mod tests {
         while console.clients.lock().is_empty() {
             tokio::task::yield_now().await;
         }
+
         let kept = || console.clients.lock().first().map(|client| BEHIND_BYTES_MAX - client.room.available_permits());
         let mut most = 0;
         // A hundred megabytes, of which it may keep four.
@@ -178,6 +182,7 @@ mod tests {
             console.hear(Stream::Stdout, &[b'x'; 1000]);
             most = most.max(kept().unwrap_or(0));
         }
+
         assert!(most > BEHIND_BYTES_MAX / 2 && most <= BEHIND_BYTES_MAX, "{most}");
         assert_eq!(kept(), None);
         drop(never_read);

@@ -131,6 +131,7 @@ impl Container {
         } else {
             Vec::new()
         };
+
         let http = SocketAddr::new(spec.pod_ip, spec.http_port);
         let (id, requests_per_instance) = (spec.id.clone(), spec.requests_per_instance);
         let environment = Arc::new(shared.environment(spec, preopens)?);
@@ -159,6 +160,7 @@ impl Container {
         if *started {
             return Err(RuntimeError::AlreadyStarted);
         }
+
         match &self.linked.kind {
             Kind::Module(program) => {
                 let slot = self.slot()?;
@@ -176,6 +178,7 @@ impl Container {
                 let address = self.environment.address_policy.bind_address(any).unwrap_or(self.http);
                 let listener = HttpServer::listen(address, &self.environment.network)
                     .map_err(|source| RuntimeError::Listen { address, source })?;
+
                 let server = HttpServer::new(
                     self.shared.engine.clone(),
                     program.clone(),
@@ -185,15 +188,18 @@ impl Container {
                     self.stop.clone(),
                     self.kill.clone(),
                 );
+
                 let publish = self.publisher();
                 self.shared.servers.spawn({
                     let server = server.clone();
                     async move { publish(server.serve(listener).await) }
                 });
+
                 // Set once: `started` is locked and was false.
                 let _ = self.server.set(server);
             }
         }
+
         *started = true;
         Ok(())
     }
@@ -238,16 +244,19 @@ impl Container {
         if !*self.started.lock() {
             return;
         }
+
         let mut exit = self.exited();
         self.kill_code.get_or_init(|| if grace.is_zero() { EXIT_KILLED } else { EXIT_TERMINATED });
         self.stop.cancel();
         if self.server.get().is_none() || grace.is_zero() {
             self.kill.cancel();
         }
+
         let ended = async { exit.wait_for(Option::is_some).await.map(|_| ()) };
         if tokio::time::timeout(grace, ended).await.is_err() {
             self.kill.cancel();
         }
+
         // The sender is ours, so it cannot be gone.
         let _ = exit.wait_for(Option::is_some).await;
     }

@@ -62,6 +62,7 @@ fn with_pool(guests: u32) -> wasmtime::Result<(Engine, u32)> {
         .table_keep_resident(64 << 10)
         .max_unused_warm_slots(32)
         .pagemap_scan(Enabled::Auto);
+
     let mut config = images::engine_config();
     config.allocation_strategy(InstanceAllocationStrategy::Pooling(pool));
     Ok((Engine::new(&config)?, guests))

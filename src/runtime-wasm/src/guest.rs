@@ -112,12 +112,14 @@ impl Environment {
                 let is_reply = matches!(usage, SocketAddrUse::UdpSend) && udp_peers.contains(address);
                 Box::pin(std::future::ready(is_reply || policy.allows(address, usage)))
             });
+
         if let Some(stdin) = self.console.stdin() {
             builder.stdin(stdin);
         }
         if !self.working_dir.is_empty() {
             builder.initial_cwd(&self.working_dir);
         }
+
         for preopen in &self.preopens {
             let permissions = if preopen.read_only { FsPerms::ReadOnly } else { FsPerms::ReadWrite };
             let (host, _open) = find(preopen)?;

@@ -174,12 +174,14 @@ impl HttpServer {
                 },
             }
         }
+
         // Before anybody learns of the end: the address is free for the next container.
         drop(listener);
         if let Some(failure) = self.failure.lock().take() {
             self.kill.cancel();
             return failure;
         }
+
         self.calls.close();
         tokio::select! {
             biased;
@@ -200,6 +202,7 @@ impl HttpServer {
                     async move { Ok::<_, Infallible>(server.answer(request).await) }
                 })
             };
+
             let mut builder = auto::Builder::new(TokioExecutor::new());
             builder.http1().timer(TokioTimer::new()).half_close(true);
             builder.http2().timer(TokioTimer::new());
@@ -209,6 +212,7 @@ impl HttpServer {
                 ended = connection.as_mut() => return log_end(ended),
                 () = server.stop.cancelled() => connection.as_mut().graceful_shutdown(),
             }
+
             // What is under way is waited for as long as the grace lasts, and a moment longer for the last bytes.
             let linger = async {
                 server.kill.cancelled().await;
@@ -226,6 +230,7 @@ impl HttpServer {
         if before >= WAITING_MAX {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "too many requests are waiting\n");
         }
+
         if request.uri().authority().is_none() && !request.headers().contains_key(header::HOST) {
             let host = match self.environment.address_policy {
                 AddressPolicy::Confined(pod_ip) => HeaderValue::from_str(&pod_ip.to_string()),
@@ -233,6 +238,7 @@ impl HttpServer {
             };
             request.headers_mut().insert(header::HOST, host.expect("an address is a header value"));
         }
+
         let (sender, receiver) = oneshot::channel();
         let call = Metered::new(self.environment.meter.clone(), self.clone().call(request, sender));
         let kill = self.kill.clone();
@@ -243,6 +249,7 @@ impl HttpServer {
                 () = call => {}
             }
         });
+
         match receiver.await {
             Ok(Ok(response)) => response.map(|body| body.boxed_unsync()),
             Ok(Err(error)) => {
@@ -277,6 +284,7 @@ impl HttpServer {
             let out = store.data_mut().http().new_response_outparam(sender)?;
             proxy.wasi_http_incoming_handler().call_handle(store, request, out).await
         };
+
         match handled.await {
             Ok(()) => self.keep(live),
             Err(error) => {
@@ -292,6 +300,7 @@ impl HttpServer {
         loop {
             let released = self.environment.budget.released();
             tokio::pin!(released);
+
             let mut store = self.environment.component_store(&self.engine)?;
             match self.program.instantiate_async(&mut store).await {
                 Ok(proxy) => {
@@ -302,6 +311,7 @@ impl HttpServer {
                 Err(error) if error.is::<PoolConcurrencyLimitError>() => {}
                 Err(error) => return Err(error),
             }
+
             drop(store);
             released.await;
         }

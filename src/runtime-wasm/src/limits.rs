@@ -134,6 +134,7 @@ impl ResourceLimiter for GuestLimiter {
             // The guest's own bound: it learns of it as the language has it.
             return Ok(false);
         }
+
         let more = desired.saturating_sub(current) as u64;
         match self.budget.take(more) {
             Ok(()) => {

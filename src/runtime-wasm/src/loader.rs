@@ -103,6 +103,7 @@ impl Loader {
         if module.get_export("_start").is_none() {
             return Err(LoadError::NoEntry("the module does not export _start, so it is no WASI command".to_owned()));
         }
+
         let wants_files =
             module.imports().any(|import| import.name().starts_with("path_") || import.name() == "fd_readdir");
         let linked = self.modules.instantiate_pre(&module).map_err(|error| LoadError::Link(format!("{error:#}")))?;
@@ -119,12 +120,14 @@ impl Loader {
         let has = |prefix: &str| exports.iter().any(|export| export.starts_with(prefix));
         let wants_files = kind.imports(&self.engine).any(|(name, _)| name.starts_with("wasi:filesystem/"));
         let link = |error: wasmtime::Error| LoadError::Link(format!("{error:#}"));
+
         if !has(HTTP_EXPORT) && !has(RUN_EXPORT) {
             return Err(LoadError::NoEntry(format!(
                 "the component exports neither {RUN_EXPORT} nor {HTTP_EXPORT}; it exports {}",
                 if exports.is_empty() { "nothing".to_owned() } else { exports.join(", ") }
             )));
         }
+
         let linked = self.components.instantiate_pre(&component).map_err(link)?;
         let kind = if has(HTTP_EXPORT) {
             Kind::Http(ProxyPre::new(linked).map_err(link)?)

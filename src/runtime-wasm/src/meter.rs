@@ -131,6 +131,7 @@ impl<F: Future> Future for Metered<F> {
                 None => break,
             }
         }
+
         let before = thread_time();
         let computing = this.meter.activity.enter();
         let outcome = this.guest.as_mut().poll(context);
@@ -190,6 +191,7 @@ mod tests {
                 now += slice;
                 bucket.refill(slice);
             }
+
             let allowed = now.as_secs_f64() * quota_ms as f64 / 100.0 + quota_ms as f64 / 1000.0 + 0.004;
             prop_assert!(used.as_secs_f64() <= allowed, "{used:?} in {now:?}");
         }

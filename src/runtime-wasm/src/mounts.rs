@@ -94,10 +94,12 @@ pub fn prepare(
     if let Some(files) = files {
         copy_tree(files, &root)?;
     }
+
     let mut preopens = BTreeMap::from([(
         "/".to_owned(),
         Preopen { host: root.clone(), guest: "/".to_owned(), read_only: root_read_only },
     )]);
+
     let mut single_files = Vec::new();
     for mount in mounts {
         let guest = clean(&mount.container)?;
@@ -111,6 +113,7 @@ pub fn prepare(
             single_files.push((guest, mount));
         }
     }
+
     for (guest, mount) in single_files {
         let parent = guest.rsplit_once('/').map_or("/", |(parent, _)| if parent.is_empty() { "/" } else { parent });
         if let Some(inside) = mounted_above(parent, &preopens, &root) {
@@ -123,6 +126,7 @@ pub fn prepare(
         make_in_root(&root, parent)?;
         put_file(mount, &place)?;
     }
+
     Ok(preopens.into_values().collect())
 }
 
@@ -151,6 +155,7 @@ fn clean(path: &str) -> Result<String, MountError> {
     if components.next() != Some(Component::RootDir) {
         return Err(invalid());
     }
+
     let mut clean = String::new();
     for component in components {
         match component {
@@ -192,6 +197,7 @@ fn put_file(mount: &Mount, place: &Path) -> Result<(), MountError> {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         _gone => {}
     }
+
     let part = open_subpath(source).transpose().map_err(failed)?;
     // The source itself may be a link, as the files of a ConfigMap are.
     let source = part.as_ref().map_or_else(|| source.canonicalize(), |file| Ok(proc_fd_path(file))).map_err(failed)?;
@@ -199,6 +205,7 @@ fn put_file(mount: &Mount, place: &Path) -> Result<(), MountError> {
     if !mount.read_only && rustix::fs::linkat(CWD, &source, CWD, place, AtFlags::SYMLINK_FOLLOW).is_ok() {
         return Ok(());
     }
+
     // Whoever opens a named pipe waits for somebody else.
     if !fs::metadata(&source).map_err(failed)?.is_file() {
         return Err(failed(io::Error::new(io::ErrorKind::InvalidInput, "it is neither a file nor a folder")));
@@ -212,6 +219,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), MountError> {
         let path = path.to_owned();
         move |source| MountError::Prepare { action: "copy", path, source }
     };
+
     for entry in fs::read_dir(from).map_err(failed(from))? {
         let entry = entry.map_err(failed(from))?;
         let (source, place) = (entry.path(), to.join(entry.file_name()));
@@ -228,6 +236,7 @@ fn copy_tree(from: &Path, to: &Path) -> Result<(), MountError> {
             fs::copy(&source, &place).map_err(failed(&place))?;
         }
     }
+
     Ok(())
 }
 
@@ -252,6 +261,7 @@ mod tests {
         let names: Vec<&str> = preopens.iter().map(|preopen| preopen.guest.as_str()).collect();
         assert_eq!(names, ["/", "/var/data"]);
         assert!(own.join("root/var/data").is_dir());
+
         fs::write(own.join("root/dev/termination-log"), "bye").expect("written by the guest");
         assert_eq!(fs::read_to_string(&message).expect("readable"), "bye");
         fs::write(own.join("root/etc/secret"), "changed by the guest").expect("it is its own");
@@ -296,6 +306,7 @@ mod tests {
         for made in [&outside, &data, &files] {
             fs::create_dir(made).expect("a folder");
         }
+
         symlink(&outside, files.join("dev")).expect("a link");
         let message = temporary.path().join("message");
         fs::write(&message, "").expect("written");

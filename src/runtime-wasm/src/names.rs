@@ -56,6 +56,7 @@ impl DnsConfig {
             searches: searches.to_vec(),
             ..Self::default()
         };
+
         for option in options {
             let (name, value) = option.split_once(':').unwrap_or((option, ""));
             match (name, value.parse::<u16>()) {
@@ -120,6 +121,7 @@ impl Resolver {
         if let Ok(address) = name.trim_matches(['[', ']']).parse() {
             return Ok(vec![address]);
         }
+
         let lower = name.trim_end_matches('.').to_ascii_lowercase();
         if let Some(addresses) = self.hosts.get(&lower) {
             return Ok(addresses.clone());
@@ -130,6 +132,7 @@ impl Resolver {
         if self.config.servers.is_empty() {
             return by_host(&lower).await;
         }
+
         let mut unanswered = false;
         for candidate in self.config.candidates(name) {
             let Ok(candidate) = Name::from_ascii(format!("{candidate}.")) else { continue };
@@ -147,6 +150,7 @@ impl Resolver {
                 }
             }
         }
+
         Err(if unanswered { NameError::Unanswered } else { NameError::NotFound })
     }
 
@@ -166,6 +170,7 @@ impl Resolver {
                 }
             }
         }
+
         Err(NameError::Unanswered)
     }
 
@@ -180,6 +185,7 @@ impl Resolver {
         let socket = UdpSocket::bind((local, 0)).await?;
         socket.connect(server).await?;
         socket.send(&query_bytes).await?;
+
         let mut buffer = vec![0; ANSWER_BYTES_MAX];
         loop {
             let length = socket.recv(&mut buffer).await?;
@@ -243,6 +249,7 @@ fn parse_hosts(text: &str) -> HashMap<String, Vec<IpAddr>> {
             addresses.insert(place, address);
         }
     }
+
     hosts
 }
 

@@ -93,6 +93,7 @@ impl Outbound {
         let driver = wasmtime_wasi::runtime::spawn(connection);
         let path = request.uri().path_and_query().map_or("/", |path| path.as_str());
         *request.uri_mut() = path.parse().map_err(|_| Error::HttpRequestUriInvalid)?;
+
         let first_byte_time = options.first_byte_timeout.unwrap_or(SILENCE_DEFAULT);
         let response = timeout(first_byte_time, sender.send_request(request))
             .await
@@ -129,6 +130,7 @@ impl Outbound {
                 Error::DnsError { rcode: Some("NXDOMAIN".to_owned()), info_code: None }
             }
         })?;
+
         let mut last = Error::DestinationNotFound;
         for address in addresses {
             let address = SocketAddr::new(address, port);
@@ -140,6 +142,7 @@ impl Outbound {
                 Err(error) => last = Error::Connect(error),
             }
         }
+
         Err(last)
     }
 

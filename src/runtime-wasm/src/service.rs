@@ -172,6 +172,7 @@ impl Shared {
         let hosts = spec.mounts.iter().find(|mount| mount.container == HOSTS).map(|mount| mount.host.clone());
         let resolver = Arc::new(Resolver::new(spec.dns, hosts.as_deref(), self.config.entropy.clone()));
         let authority = cluster_authority(&spec.mounts);
+
         let address_policy = if spec.network.is_some() || spec.pod_ip.is_unspecified() {
             AddressPolicy::Unconfined
         } else {
@@ -180,6 +181,7 @@ impl Shared {
         let network = Network::new(spec.network, self.config.mesh_socket.clone());
         let meter = Meter::new(self.activity.clone());
         meter.set_quota(spec.limits.bucket());
+
         Ok(Environment {
             args: spec.args,
             env: spec.env,

@@ -86,8 +86,10 @@ fn tick(activity: &Activity, engine: &EngineWeak) {
             thread::sleep(TICK);
             continue;
         }
+
         idle = 0;
         activity.asleep.store(true, Ordering::SeqCst);
+
         // Whoever entered before this line was seen here; whoever enters after it sees that we sleep.
         if activity.computing.load(Ordering::SeqCst) == 0 {
             while activity.asleep.load(Ordering::SeqCst) {

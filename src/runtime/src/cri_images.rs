@@ -48,6 +48,7 @@ impl ImageService for CriImages {
             let text = serde_json::to_string(record).map_err(|error| Status::internal(error.to_string()))?;
             info.insert("info".to_owned(), text);
         }
+
         if let Some((received, expected)) = self.pods.images.progress(&name).filter(|_| verbose) {
             info.insert(labels::PULL_PROGRESS.to_owned(), format!("{received}/{expected}"));
         }
@@ -108,6 +109,7 @@ fn image(record: &ImageRecord) -> v1::Image {
     // `USER[:GROUP]`. Anything that is not a valid UID is reported as a name, so that a kubelet enforcing
     // `runAsNonRoot` rejects it and nothing truncates it to another UID.
     let user = record.user.split(':').next().unwrap_or_default();
+
     // A Wasm guest has no UID. Reporting `nobody` lets it pass `runAsNonRoot`.
     let user = if user.is_empty() && record.layout != Layout::Linux { NOBODY } else { user };
     let uid = user.parse::<u32>().ok().map(|value| v1::Int64Value { value: value.into() });
@@ -141,6 +143,7 @@ fn credentials(auth: v1::AuthConfig) -> Result<Option<Credentials>, Status> {
     if !auth.username.is_empty() {
         return Ok(Some(Credentials::Basic { username: auth.username, password: auth.password }));
     }
+
     if !auth.auth.is_empty() {
         let decoded = STANDARD.decode(auth.auth.trim()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
         let pair = decoded.as_deref().and_then(|text| text.trim_end_matches('\0').split_once(':'));
@@ -148,6 +151,7 @@ fn credentials(auth: v1::AuthConfig) -> Result<Option<Credentials>, Status> {
             pair.ok_or_else(|| Status::invalid_argument("auth is not the base64 form of user:password"))?;
         return Ok(Some(Credentials::Basic { username: username.to_owned(), password: password.to_owned() }));
     }
+
     if !auth.identity_token.is_empty() {
         return Err(Status::unimplemented(
             "identity tokens are not supported: use a user and password, or a registry token",
@@ -170,6 +174,7 @@ mod tests {
             let image = image(&serde_json::from_value(record).expect("a record"));
             (image.uid.map(|uid| uid.value), image.username)
         };
+
         for (user, uid, name) in [
             ("", None, ""),
             ("0", Some(0), ""),
@@ -195,8 +200,10 @@ mod tests {
             parse(v1::AuthConfig { username: "u".into(), password: "p:q".into(), ..auth.clone() }),
             basic("u", "p:q")
         );
+
         assert_eq!(parse(v1::AuthConfig { auth: STANDARD.encode("u:p:q"), ..auth.clone() }), basic("u", "p:q"));
         assert_eq!(parse(v1::AuthConfig { auth: "???".into(), ..auth.clone() }), Err(tonic::Code::InvalidArgument));
+
         let token = v1::AuthConfig { registry_token: "t".into(), ..auth.clone() };
         assert_eq!(parse(token), Ok(Some(Credentials::Bearer("t".to_owned()))));
         assert_eq!(parse(v1::AuthConfig { identity_token: "t".into(), ..auth }), Err(tonic::Code::Unimplemented));

@@ -52,6 +52,7 @@ impl RuntimeService for CriRuntime {
             reason: fault.map(|(reason, _)| reason.to_owned()).unwrap_or_default(),
             message: fault.map(|(_, message)| message.to_owned()).unwrap_or_default(),
         };
+
         let shutdown = self.pods.shutdown.is_cancelled().then_some(("RuntimeEnding", "the runtime is shutting down"));
         let no_cidr = cidr.is_none().then_some(("NoPodCIDR", "the Pod CIDR is not known yet"));
         let conditions = vec![condition("RuntimeReady", shutdown), condition("NetworkReady", no_cidr)];
@@ -60,6 +61,7 @@ impl RuntimeService for CriRuntime {
             name: (*name).to_owned(),
             features: Some(v1::RuntimeHandlerFeatures { recursive_read_only_mounts: true, user_namespaces }),
         });
+
         let info = if request.into_inner().verbose { self.pods.info() } else { Vec::new() };
         respond(v1::StatusResponse {
             status: Some(v1::RuntimeStatus { conditions }),

@@ -65,6 +65,7 @@ mod tests {
             let seen = quick.next().await.expect("a stream").expect("in time");
             assert_eq!(seen.container_id, number.to_string());
         }
+
         let status = slow.next().await.expect("a stream").expect_err("it lags");
         assert!(
             status.code() == tonic::Code::DataLoss && status.message().starts_with("1 container events"),

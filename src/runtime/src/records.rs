@@ -154,6 +154,7 @@ impl Records {
                 }
             }
         }
+
         Ok(recovered)
     }
 
@@ -252,6 +253,7 @@ fn read_containers(dir: &Path) -> Result<Vec<RecoveredContainer>, StateDirError>
             }
         }
     }
+
     Ok(recovered)
 }
 
@@ -337,6 +339,7 @@ mod tests {
             records.create_container("s", &container(id)).expect("recorded");
             fs::create_dir_all(records.container_dir("s", id).join("root")).expect("a directory");
         }
+
         let exit = ExitRecord { code: 3, reason: "Error".to_owned(), message: String::new(), at: 9 };
         let shared = records.dir().join("s").join(runtime_oci::SHARED_DIR);
         fs::create_dir_all(&shared).expect("a directory");
@@ -347,12 +350,14 @@ mod tests {
         let recovered = Records::open(root.path()).and_then(|records| records.read()).expect("read");
         let [recovered] = recovered.as_slice() else { panic!("{recovered:?}") };
         assert_eq!((&recovered.sandbox, recovered.stopped), (&sandbox("s"), false));
+
         let mut containers: Vec<_> = recovered.containers.iter().map(|c| (c.record.id.as_str(), &c.exit)).collect();
         containers.sort_unstable_by_key(|(id, _)| *id);
         assert_eq!(containers, [("ended", &Some(exit)), ("ran", &None)]);
         assert!(!records.container_dir("s", "waits").exists());
         assert!(!records.container_dir("s", "unknown").exists());
         assert!(shared.exists(), "running containers still use it");
+
         records.remove_container("s", "ran").expect("removed");
         records.mark_stopped("s").expect("recorded");
         let recovered = records.read().expect("read");

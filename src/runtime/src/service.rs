@@ -111,10 +111,12 @@ impl Runtime {
             guests_max: config.guests_max,
             mesh_socket: config.root.join(runtime_ipc::mesh::SOCKET).into(),
         })?;
+
         let (shim, arguments) = config.shim_command;
         let clock = config.clock.clone();
         let linux = LinuxRuntime::new(runtime_oci::Config { root: config.root.clone(), shim, arguments, clock });
         let streams = StreamingServer::bind(config.entropy.clone()).map_err(Error::Streams)?;
+
         let pods = Pods::open(PodsConfig {
             root: config.root,
             pod_cidr: config.pod_cidr,
@@ -126,6 +128,7 @@ impl Runtime {
             clock: config.clock,
             entropy: config.entropy,
         })?;
+
         let handoff = config.handoff_socket.as_deref().map(HandoffListener::bind).transpose()?;
         let listener = cri::server::bind(&config.socket)?;
         Ok(Self { pods, registries: Arc::new(config.registries), listener, handoff, streams, _lock: lock })
@@ -142,6 +145,7 @@ impl Runtime {
         let runtime = CriRuntime { pods: pods.clone(), streams: streams.clone() };
         let cri = cri::server::serve_on(listener, runtime, images, shutdown.clone().cancelled_owned());
         let cri = tokio::spawn(cri);
+
         let handoff_server = {
             let pods = pods.clone();
             async move {
@@ -151,6 +155,7 @@ impl Runtime {
                 }
             }
         };
+
         let outcome = tokio::select! {
             () = stop => Ok(()),
             failed = handoff_server => failed.map_err(Error::Handoff),
@@ -159,6 +164,7 @@ impl Runtime {
         };
         shutdown.cancel();
         pods.stop_for_shutdown(DRAIN_TIMEOUT).await;
+
         // Calls still in flight may be waiting for something that has stopped.
         match tokio::time::timeout(DRAIN_TIMEOUT, cri).await {
             Ok(Ok(served)) => served?,

@@ -124,6 +124,7 @@ fn environment(image: &[String], own: Vec<v1::KeyValue>) -> Vec<(String, String)
         Some((name, value)) => (name.to_owned(), value.to_owned()),
         None => (pair.clone(), String::new()),
     });
+
     let mut positions = HashMap::new();
     let mut all: Vec<(String, String)> = Vec::with_capacity(own.len());
     for (name, value) in image.chain(own.into_iter().map(|pair| (pair.key, pair.value))) {
@@ -135,6 +136,7 @@ fn environment(image: &[String], own: Vec<v1::KeyValue>) -> Vec<(String, String)
             }
         }
     }
+
     all
 }
 

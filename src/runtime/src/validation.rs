@@ -59,9 +59,11 @@ pub fn check_sandbox(config: &v1::PodSandboxConfig) -> ValidationResult {
         let reason = format!("port {} uses SCTP, which is not forwarded", port.host_port);
         return reject("containers[].ports[].hostPort", &reason);
     }
+
     if config.windows.is_some() {
         return reject("securityContext.windowsOptions", "this is not a Windows node");
     }
+
     let security = config.linux.as_ref().and_then(|linux| linux.security_context.as_ref());
     if security.is_some_and(|security| security.selinux_options.is_some()) {
         return reject("securityContext.seLinuxOptions", "SELinux labels are not supported yet");
@@ -88,6 +90,7 @@ pub fn check_container(config: &v1::ContainerConfig, pod: &v1::PodSandboxConfig)
     if let Some(device) = config.cdi_devices.first() {
         return reject("resources.claims", &format!("a guest cannot use the device {}", device.name));
     }
+
     for mount in &config.mounts {
         if mount.propagation() == MountPropagation::PropagationBidirectional {
             return reject("volumeMounts[].mountPropagation: Bidirectional", "guests cannot mount anything");
@@ -122,10 +125,12 @@ fn check_linux(linux: &LinuxContainerConfig) -> ValidationResult {
     if context.privileged {
         return reject("securityContext.privileged", "guests cannot be given access to the host");
     }
+
     check_namespaces(context.namespace_options.as_ref())?;
     if context.selinux_options.is_some() {
         return reject("securityContext.seLinuxOptions", "guests are not processes and cannot have an SELinux label");
     }
+
     let added = context.capabilities.iter().flat_map(|capabilities| &capabilities.add_capabilities);
     let normalize = |name: &str| name.strip_prefix("CAP_").unwrap_or(name).to_ascii_uppercase();
     if let Some(name) = added.map(|name| normalize(name)).find(|name| !HARMLESS_CAPABILITIES.contains(&name.as_str())) {
@@ -148,6 +153,7 @@ fn check_namespaces(options: Option<&NamespaceOption>) -> ValidationResult {
         }
         NamespaceMode::Pod | NamespaceMode::Container => {}
     }
+
     if options.ipc() == NamespaceMode::Node {
         return reject("hostIPC", "guests have no inter-process communication");
     }
@@ -181,12 +187,14 @@ mod tests {
             linux: Some(LinuxPodSandboxConfig { security_context: Some(context), ..Default::default() }),
             ..Default::default()
         };
+
         let namespaces = |mode: NamespaceMode| {
             let mode = mode as i32;
             let options = NamespaceOption { network: mode, pid: mode, ipc: mode, ..Default::default() };
             with(LinuxSandboxSecurityContext { namespace_options: Some(options), ..Default::default() })
         };
         use NamespaceMode::{Node, Pod};
+
         let label = v1::SeLinuxOption::default();
         let protocol = v1::Protocol::Sctp as i32;
         let port = PortMapping { container_port: 80, host_port: 80, protocol, ..Default::default() };
@@ -217,15 +225,18 @@ mod tests {
             let capabilities = Capability { add_capabilities: vec![name.to_owned()], ..Default::default() };
             with(LinuxContainerSecurityContext { capabilities: Some(capabilities), ..Default::default() })
         };
+
         let seccomp = |kind: ProfileType| {
             let seccomp = SecurityProfile { profile_type: kind as i32, localhost_ref: "p.json".to_owned() };
             with(LinuxContainerSecurityContext { seccomp: Some(seccomp), ..Default::default() })
         };
+
         let namespaces = |network: NamespaceMode, pid: NamespaceMode, ipc: NamespaceMode| {
             let (network, pid, ipc) = (network as i32, pid as i32, ipc as i32);
             let options = NamespaceOption { network, pid, ipc, ..Default::default() };
             with(LinuxContainerSecurityContext { namespace_options: Some(options), ..Default::default() })
         };
+
         let device = Device { host_path: "/dev/fuse".to_owned(), ..Default::default() };
         let bidirectional =
             Mount { propagation: MountPropagation::PropagationBidirectional as i32, ..Default::default() };
@@ -242,6 +253,7 @@ mod tests {
             ("hostPID", namespaces(NamespaceMode::Node, NamespaceMode::Node, NamespaceMode::Pod)),
             ("hostIPC", namespaces(NamespaceMode::Pod, NamespaceMode::Container, NamespaceMode::Node)),
         ];
+
         for (field, config) in cases {
             let message =
                 check_container(&config, &Default::default()).err().map(|error| error.to_string()).unwrap_or_default();

@@ -86,6 +86,7 @@ impl Binder {
                     return;
                 }
             }
+
             let binding = Binding {
                 metadata: ObjectMeta {
                     name: Some(pod.name.clone()),
@@ -99,6 +100,7 @@ impl Binder {
                     ..ObjectReference::default()
                 },
             };
+
             let bound = api
                 .create_subresource::<Binding, serde_json::Value>(
                     "binding",
@@ -107,6 +109,7 @@ impl Binder {
                     &binding,
                 )
                 .await;
+
             match bound {
                 Ok(_) => {
                     let note = format!("Successfully assigned {} to {node}", pod.key());
@@ -134,6 +137,7 @@ impl Binder {
                 Step::Provision { .. } => claim.and_then(ResourceExt::resource_version),
                 Step::Bind { volume, .. } => cached.volumes.get(volume).and_then(ResourceExt::resource_version),
             };
+
             tokio::spawn(async move {
                 let result = match &step {
                     Step::Provision { claim } => {
@@ -177,6 +181,7 @@ impl Binder {
         if has_message(&pod, &message) && nominated.as_deref() == pod.nominated_node() {
             return;
         }
+
         tokio::spawn(async move {
             let _permit = permits.acquire().await;
             let status = json!({"nominatedNodeName": nominated, "conditions": [{
@@ -189,6 +194,7 @@ impl Binder {
             if let Err(error) = result {
                 tracing::debug!(pod = %pod.key(), %error, "failed to update the Pod condition");
             }
+
             publish(&recorder, &pod, EventType::Warning, "FailedScheduling", "Scheduling", truncate_message(message))
                 .await;
         });
@@ -212,6 +218,7 @@ impl Binder {
                 if let Err(error) = marked {
                     tracing::debug!(pod = %victim.key(), %error, "failed to mark the preemption victim");
                 }
+
                 let params = DeleteParams {
                     preconditions: Some(kube::api::Preconditions {
                         uid: Some(victim.uid.clone()),

@@ -74,6 +74,7 @@ impl NodeInfo {
         self.taints = spec.and_then(|spec| spec.taints.clone()).unwrap_or_default();
         self.unschedulable = spec.and_then(|spec| spec.unschedulable).unwrap_or_default();
         self.provisions_volumes = node.annotations().contains_key(local_volumes::DIRECTORY);
+
         self.images = status
             .and_then(|status| status.images.as_ref())
             .into_iter()
@@ -235,6 +236,7 @@ mod tests {
         let node = json!({"metadata": {"name": "a"}, "status": {"allocatable": {"cpu": "2"}}});
         assert!(cache.set_node(&from_value(node.clone()).expect("a Node")));
         assert!(!cache.set_node(&from_value(node).expect("a Node")), "an identical update is not a change");
+
         let pod = json!({"metadata": {"name": "x", "uid": "1"},
                          "spec": {"containers": [{"name": "c", "resources": {"requests": {"cpu": "500m"}}}]}});
         let pod = Arc::new(PodInfo::new(Arc::new(from_value(pod).expect("a Pod"))));

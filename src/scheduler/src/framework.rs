@@ -122,16 +122,19 @@ pub fn decide(pod: &PodInfo, cache: &Cache, round: usize) -> Decision {
         // Mirrors kube-scheduler: DynamicResources' PreFilter has not run yet, so its PostFilter finds no cycle state.
         return Decision::unschedulable(format!("0/{total} nodes are available: {reason}. not found"));
     }
+
     let cycle = Cycle::new(pod, cache, nodes.clone());
     if let Some(reason) = dynamic_resources::pre_filter(pod, &cache.devices) {
         let rejections: Vec<_> = nodes.into_iter().map(|node| (node, Rejection::unresolvable(&reason))).collect();
         return post_filter(&cycle, &rejections, &reason, "no new claims to deallocate");
     }
+
     if let Some(node) = cache.nominated_node(pod).and_then(|node| cache.node(node))
         && cycle.filter_node(node).is_none()
     {
         return select_node(&cycle, node);
     }
+
     let candidate_names = node_affinity::candidate_names(pod);
     let mut feasible = Vec::new();
     let mut rejections: Vec<(&NodeInfo, Rejection)> = Vec::new();
@@ -146,6 +149,7 @@ pub fn decide(pod: &PodInfo, cache: &Cache, round: usize) -> Decision {
             Some(rejection) => rejections.push((node, rejection)),
         }
     }
+
     if feasible.is_empty() {
         let reason = summarize_reasons(rejections.iter().flat_map(|(_, rejection)| rejection.reasons.iter().cloned()));
         let claims = if cycle.devices.is_none() { "no new claims to deallocate" } else { "still not schedulable" };
@@ -188,6 +192,7 @@ fn post_filter(cycle: &Cycle<'_>, rejections: &[(&NodeInfo, Rejection)], reason:
     if let Some(ineligible_reason) = preemption::ineligible_reason(cycle, rejections) {
         return Decision::Unschedulable { message: message(ineligible_reason), keep_nomination: true, release };
     }
+
     match preemption::find(cycle, rejections) {
         PreemptionResult::Candidate(node, victims) => {
             Decision::Preempt { node, victims, message: format!("0/{total} nodes are available: {reason}.") }
@@ -271,6 +276,7 @@ mod tests {
             json!({"metadata": {"name": "b"}, "spec": {"unschedulable": true}}),
             json!({"metadata": {"name": "c"}}),
         ]);
+
         let spec = json!({"containers": [{"name": "c", "resources": {"requests": {"cpu": "9"}}}]});
         assert_eq!(
             message(decide(&pod("y", spec), &cache, 0)),
@@ -333,17 +339,20 @@ mod tests {
             panic!("no preemption")
         };
         assert_eq!(actual, "0/1 nodes are available: 1 Insufficient cpu.");
+
         cache.record_preemption("a", high.clone(), &victims);
         let full = "0/1 nodes are available: 1 Insufficient cpu. no new claims to deallocate, preemption: ";
         let waits = decide(&high, &cache, 0);
         assert!(matches!(&waits, Decision::Unschedulable { keep_nomination: true, .. }));
         assert_eq!(message(waits), format!("{full}not eligible due to a terminating pod on the nominated node."));
+
         cache.forget("low");
         assert!(
             matches!(decide(&pod("late", spec(1, "2")), &cache, 0), Decision::Unschedulable { .. }),
             "the capacity is reserved for the nominated Pod"
         );
         assert_eq!(decide(&high, &cache, 0), on("a"));
+
         cache.add_pod("a", high);
         assert_eq!(decide(&pod("late", spec(1, "1")), &cache, 0), on("a"));
     }
@@ -370,6 +379,7 @@ mod tests {
         let actual = message(decide(&pod("y", candidate_names(&[&["b"]])), &cache, 0));
         let reason = "0/2 nodes are available: 1 Insufficient cpu, 1 node(s) didn't satisfy plugin(s) [NodeAffinity]. ";
         assert!(actual.starts_with(reason), "{actual}");
+
         let actual = message(decide(&pod("y", candidate_names(&[&["a"], &["b"]])), &cache, 0));
         assert_eq!(actual, "0/2 nodes are available: pod affinity terms conflict. not found");
     }

@@ -145,6 +145,7 @@ where
     let api = Api::<Kind>::all(informers.client.clone());
     let (unsynced, mut has_synced) = (informers.unsynced.clone(), false);
     unsynced.fetch_add(1, Ordering::Relaxed);
+
     let count = move |event: &watcher::Result<Event<Kind>>| match event {
         Ok(Event::Init) if std::mem::replace(&mut has_synced, false) => _ = unsynced.fetch_add(1, Ordering::Relaxed),
         Ok(Event::InitDone) if !std::mem::replace(&mut has_synced, true) => {

@@ -114,16 +114,19 @@ impl Scheduler {
             while let Ok(failure) = self.failures.try_recv() {
                 self.handle_failure(&failure);
             }
+
             if !informers.has_synced() {
                 let Some(event) = events.next().await else { return };
                 self.handle_event(event);
                 continue;
             }
+
             if let Some(pod) = self.queue.pop(Instant::now()) {
                 self.schedule(&pod);
                 tokio::task::yield_now().await;
                 continue;
             }
+
             self.expire_waiting_pods(Instant::now());
             let wake = self
                 .queue
@@ -131,6 +134,7 @@ impl Scheduler {
                 .into_iter()
                 .chain(self.waiting.values().map(|waiting| waiting.deadline))
                 .min();
+
             tokio::select! {
                 Some(event) = events.next() => self.handle_event(event),
                 Some(failure) = self.failures.recv() => self.handle_failure(&failure),
@@ -242,6 +246,7 @@ impl Scheduler {
                     Event::Delete(claim) => drop(claims.remove(&key_of(&claim))),
                     Event::InitDone => {}
                 }
+
                 self.bind_waiting();
                 self.queue.on_cluster_change(Instant::now());
             }
@@ -253,6 +258,7 @@ impl Scheduler {
                     Event::Delete(claim) => drop(devices.claims.remove(&key_of(&claim))),
                     Event::InitDone => {}
                 }
+
                 let devices = &self.cache.devices;
                 let ready = self.gated.extract_if(|_, pod| dynamic_resources::claims_exist(pod, devices));
                 for (_, pod) in ready.collect::<Vec<_>>() {
@@ -306,12 +312,14 @@ impl Scheduler {
             self.remove_pod(&pod.uid);
             return;
         }
+
         let is_new = self.known_pods.insert(pod.uid.clone());
         self.gated.remove(&pod.uid);
         let pod = Arc::new(pod);
         if let Some(node) = pod.nominated_node().filter(|_| is_new && pod.node_name().is_none()) {
             self.cache.nominate(pod.clone(), Some(node));
         }
+
         match pod.node_name() {
             Some(node) => {
                 self.queue.remove(&pod.uid);

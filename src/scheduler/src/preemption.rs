@@ -61,6 +61,7 @@ pub fn find(cycle: &Cycle<'_>, rejections: &[(&NodeInfo, Rejection)]) -> Preempt
             Err(node_reasons) => reasons.extend(node_reasons),
         }
     }
+
     let cost = |victims: &Victims| {
         let priorities = || victims.pods.iter().map(|pod| pod.priority);
         let highest = priorities().max();
@@ -69,6 +70,7 @@ pub fn find(cycle: &Cycle<'_>, rejections: &[(&NodeInfo, Rejection)]) -> Preempt
             victims.pods.iter().filter(|pod| Some(pod.priority) == highest).map(|pod| start_time_key(pod)).min();
         (victims.violations, highest, sum, victims.pods.len(), Reverse(earliest))
     };
+
     match candidates.into_iter().min_by_key(|(_, victims)| cost(victims)) {
         Some((node, victims)) => {
             PreemptionResult::Candidate(node.name.clone(), victims.pods.iter().map(|pod| pod.uid.clone()).collect())
@@ -91,10 +93,12 @@ fn victims(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Victims, Vec<String>> {
     if lower_priority.is_empty() {
         return Err(vec![NO_VICTIMS.to_owned()]);
     }
+
     lower_priority.iter().for_each(|pod| drop(simulated.remove(&pod.uid)));
     if let Some(rejection) = cycle.with(&simulated).filter_node(&simulated) {
         return Err(rejection.reasons);
     }
+
     lower_priority.sort_by_cached_key(|pod| (Reverse(pod.priority), start_time_key(pod), pod.key()));
     let (violating, non_violating) = partition_by_pdb_violation(cycle, lower_priority);
     let mut victims = Victims { pods: Vec::new(), violations: 0 };
@@ -108,6 +112,7 @@ fn victims(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Victims, Vec<String>> {
             victims.pods.push(pod);
         }
     }
+
     Ok(victims)
 }
 
@@ -130,12 +135,14 @@ fn partition_by_pdb_violation(cycle: &Cycle<'_>, pods: Vec<Arc<PodInfo>>) -> (Ve
                 && !empty
                 && !pod.labels.is_empty()
                 && matches_selector(selector, &pod.labels);
+
             let counted = status(index).and_then(|status| status.disrupted_pods.as_ref());
             if covers && counted.is_none_or(|disrupted| !disrupted.contains_key(&pod.name)) {
                 allowed[index] -= 1;
                 violates |= allowed[index] < 0;
             }
         }
+
         violates
     })
 }

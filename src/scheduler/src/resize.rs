@@ -20,6 +20,7 @@ pub fn effective_spec(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     if !resizing {
         return Some(Cow::Borrowed(spec));
     }
+
     let infeasible = conditions
         .any(|condition| condition.type_ == "PodResizePending" && condition.reason.as_deref() == Some("Infeasible"));
     let raise = |desired: &mut ResourceRequirements,
@@ -29,6 +30,7 @@ pub fn effective_spec(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         let lists = [allocated, actual.and_then(|actual| actual.requests.as_ref())];
         desired.requests = Some(lists.into_iter().flatten().fold(requests, max_by_resource));
     };
+
     let mut spec = spec.clone();
     let statuses: Vec<&ContainerStatus> =
         status.container_statuses.iter().flatten().chain(status.init_container_statuses.iter().flatten()).collect();
@@ -37,6 +39,7 @@ pub fn effective_spec(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
         let resources = container.resources.get_or_insert_default();
         raise(resources, status.allocated_resources.as_ref(), status.resources.as_ref());
     }
+
     // Pod-level `allocatedResources` includes the overhead, which the caller would add a second time.
     let use_pod_level =
         spec.overhead.is_none() && spec.resources.as_ref().is_some_and(|pod_level| pod_level.requests.is_some());
@@ -74,6 +77,7 @@ mod tests {
             let pod: Pod = from_value(pod).expect("a pod");
             Requests::of(&effective_spec(&pod).expect("a spec")).real.get("cpu")
         };
+
         let deferred = json!({"type": "PodResizePending", "status": "True", "reason": "Deferred"});
         let infeasible = json!({"type": "PodResizePending", "status": "True", "reason": "Infeasible"});
         assert_eq!(cpu("3", deferred.clone()), 3_000);

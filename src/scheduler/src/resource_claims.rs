@@ -35,18 +35,22 @@ async fn try_to_reserve(api: &ClaimApi<'_>, pod: &PodInfo, reservation: &Reserva
     if claim.uid().as_ref() != Some(&reservation.uid) || claim.metadata.deletion_timestamp.is_some() {
         return Err(claim_changed(format!("{name} got deleted in the meantime")));
     }
+
     let has_devices = claim.status.as_ref().is_some_and(|status| status.allocation.is_some());
     if has_devices != reservation.allocation.is_none() {
         return Err(claim_changed(format!("{name} got allocated or deallocated elsewhere in the meantime")));
     }
+
     if reservation.allocation.is_some() && !claim.finalizers().iter().any(|finalizer| finalizer == FINALIZER) {
         claim.finalizers_mut().push(FINALIZER.to_owned());
         claim = api.replace(&reservation.claim, &claim).await?;
     }
+
     let status = claim.status.get_or_insert_default();
     if let Some(allocation) = &reservation.allocation {
         status.allocation = Some(allocation.clone());
     }
+
     let reserved = status.reserved_for.get_or_insert_default();
     if !reserved.iter().any(|consumer| consumer.uid == pod.uid) {
         reserved.push(ResourceClaimConsumerReference {

@@ -118,6 +118,7 @@ impl RotatingCert {
             }
         }
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+
         // Another connection may have renewed it meanwhile.
         if !current.period.contains(now) {
             match issue_current(&*self.issue, now, self.ca_pem.as_deref()) {
@@ -130,6 +131,7 @@ impl RotatingCert {
                 }
             }
         }
+
         read(&current)
     }
 
@@ -216,22 +218,26 @@ mod tests {
         let chain = || cert.key().cert.clone();
         let first = chain();
         assert_eq!(first.len(), 2, "the chain includes the CA");
+
         let at = |day: i32| manual.set(start + DAY * day);
         for day in [1, 100, 242] {
             at(day);
             assert_eq!(chain(), first, "day {day}");
         }
+
         assert!(cert.period().until_renewal(clock.now()) < Duration::from_secs(3 * 24 * 3600));
         at(244);
         let second = chain();
         assert_ne!(second, first);
         at(245);
         assert_eq!(chain(), second);
+
         // Years pass without a handshake.
         at(2000);
         let third = chain();
         assert_ne!(third, second);
         assert!(UsagePeriod::from_pem(&cert.certified().certificate).unwrap().contains(clock.now()));
+
         // The clock is set back.
         at(10);
         let fourth = chain();

@@ -96,13 +96,16 @@ async fn join_member(
         );
         return Err(status_error(409, "Conflict", &message));
     }
+
     if address.rsplit_once(':').is_none_or(|(host, port)| host.is_empty() || port.parse::<u16>().is_err()) {
         let message = format!("invalid server address {address:?}: expected HOST:PORT");
         return Err(status_error(400, "BadRequest", &message));
     }
+
     let keys =
         join::read_keys(&cluster.keys).map_err(|error| status_error(500, "InternalError", &error.to_string()))?;
     let server = Server { name, peer_address: address.clone(), api_address: address, level };
+
     // Claim the token before adding the member, so that only one of two concurrent users gets in.
     let api = cluster.api.borrow().clone();
     let token = match &api {
@@ -111,6 +114,7 @@ async fn join_member(
             .map_err(|error| token_error(&error))?,
         None => return Err(fail::unavailable("the API is not ready yet").into()),
     };
+
     let id = add_learner(cluster, &server).await.map_err(|error| store_error(&error))?;
     if let Some(token) = token {
         // If this fails, the joining server retries, as it does after any lost response.
@@ -132,11 +136,13 @@ async fn add_learner(Cluster { store, peers, .. }: &Cluster, server: &Server) ->
         store.remove(id).await?;
         min_id = id + 1;
     }
+
     let mut attempts = 0;
     loop {
         let free = || store.free_id().max(min_id);
         let id = free();
         attempts += 1;
+
         match store.add_learner(id, server.clone()).await {
             Ok(()) => return Ok(id),
             Err(StoreError::Invalid(_)) if attempts < ID_ATTEMPTS_MAX && free() != id => {}

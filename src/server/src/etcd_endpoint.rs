@@ -43,9 +43,11 @@ pub async fn serve(
     let client = RotatingCert::new("etcd-client", &config.clock, None, move |now| ca.client("etcd-client", &[], now))?;
     let mut tls = etcd::dynamic_server_config(serving, &ca_pem)?;
     tls.time_provider = Arc::new(ClockTime(config.clock.clone()));
+
     let client = EtcdClient { dir: config.data_dir.join("etcd"), ca_pem, client };
     or_keep_existing(client.write(), &client.dir.join("client.key"))?;
     tasks.spawn("etcd-client", client.keep_updated(config.clock.clone()));
+
     let members =
         Arc::new(EtcdMembers { store: store.clone(), cluster: etcd_cluster_id(cluster), port: address.port() });
     let door = EtcdServer::new(

@@ -110,6 +110,7 @@ mod tests {
         identity.mark_store_opened(dir.path()).unwrap();
         let read = Identity::read(dir.path()).unwrap().unwrap();
         assert_eq!(read, identity);
+
         read.check_store(&store).unwrap();
         fs::remove_dir_all(&store).unwrap();
         let error = read.check_store(&store).unwrap_err().to_string();

@@ -178,6 +178,7 @@ where
     if servers.is_empty() {
         return Err(JoinError::NoServers);
     }
+
     let mut backoff = BACKOFF_INITIAL;
     loop {
         let mut reasons = Vec::new();
@@ -188,12 +189,14 @@ where
                 result => return result,
             }
         }
+
         if backoff == BACKOFF_INITIAL {
             tracing::warn!(
                 reasons = reasons.join("; "),
                 "no server of the cluster is reachable; retrying until one is"
             );
         }
+
         // Jitter keeps hosts that booted together from retrying together.
         let mut jitter = [0];
         entropy.fill(&mut jitter);
@@ -225,6 +228,7 @@ async fn request_join(server: &str, token: &JoinToken, request: &JoinRequest) ->
             Some(source) => JoinError::WrongCluster { server: server.to_owned(), source: source.clone() },
             None => unavailable(error),
         })?;
+
     if !code.is_success() {
         let status: Option<serde_json::Value> = serde_json::from_slice(&bytes).ok();
         let message = status.as_ref().and_then(|status| status.get("message")?.as_str());
@@ -240,6 +244,7 @@ async fn request_join(server: &str, token: &JoinToken, request: &JoinRequest) ->
             (_, Some(message)) => message.to_owned(),
             (_, None) => format!("unexpected status {code}"),
         };
+
         // No quorum, not ready, or an unknown outcome: another server or a later attempt may succeed.
         if matches!(code, StatusCode::SERVICE_UNAVAILABLE | StatusCode::GATEWAY_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
         {
@@ -247,6 +252,7 @@ async fn request_join(server: &str, token: &JoinToken, request: &JoinRequest) ->
         }
         return Err(JoinError::Rejected { server: server.to_owned(), reason });
     }
+
     serde_json::from_slice(&bytes).map_err(|error| unavailable(error.into()))
 }
 
@@ -257,6 +263,7 @@ async fn send(
 ) -> io::Result<(StatusCode, Bytes)> {
     let (mut config, _) = tls::pinned_client_config(token.ca_hash());
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
+
     let name = ServerName::try_from("kubernetes").map_err(io::Error::other)?;
     let connect = async {
         let stream = TcpStream::connect(authority).await?;
@@ -273,6 +280,7 @@ async fn send(
         let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await.map_err(io::Error::other)?;
         Ok((code, body.to_bytes()))
     };
+
     tokio::pin!(connection);
     tokio::select! {
         result = exchange => result,
@@ -298,6 +306,7 @@ fn write_keys(keys: &BTreeMap<String, String>, pki_dir: &Path) -> Result<(), Ser
     for ca_dir in [PEER_CA_DIR, etcd_endpoint::CA_DIR] {
         pki::create_private_dir(&pki_dir.join(ca_dir))?;
     }
+
     for name in SHARED_KEYS {
         let path = pki_dir.join(name);
         let Some(text) = keys.get(name) else {
@@ -337,6 +346,7 @@ mod tests {
         let servers = ["https://a:1", "https://b:1"].map(str::to_owned);
         let attempts = RefCell::new(Vec::new());
         let started = Instant::now();
+
         let attempt = |server: &str| {
             attempts.borrow_mut().push(server.to_owned());
             let (server, count) = (server.to_owned(), attempts.borrow().len());
@@ -350,6 +360,7 @@ mod tests {
         let result = retry_servers(&servers, &SeededEntropy::new(1), attempt).await;
         assert!(matches!(result, Err(JoinError::Rejected { server, .. }) if server == servers[1]));
         assert_eq!(attempts.borrow()[..3], [&servers[0], &servers[1], &servers[0]].map(String::clone));
+
         let elapsed = started.elapsed().as_secs();
         assert!((14..=33).contains(&elapsed), "{elapsed} s for 19 backoffs");
         let no_servers = retry_servers(&[], &SeededEntropy::new(1), |_| async { Ok(()) }).await;

@@ -186,12 +186,14 @@ mod tests {
         let writer = AdminKubeconfig { path: path.clone(), advertised: "10.0.0.2:6443".to_owned(), ca_pem, admin };
         writer.write(&[], "").unwrap();
         assert_eq!(servers_in_file(&path).unwrap(), ["https://10.0.0.2:6443"]);
+
         let members = [member(1, "10.0.0.1:6443"), member(2, "10.0.0.2:6443"), member(3, "[::1]:7")];
         let written = writer.write(&members, "").unwrap();
         assert_eq!(
             servers_in_file(&path).unwrap(),
             ["https://10.0.0.2:6443", "https://10.0.0.1:6443", "https://[::1]:7"]
         );
+
         let kubeconfig = kube::config::Kubeconfig::read_from(&path).unwrap();
         let cluster = kubeconfig.clusters[0].cluster.as_ref().unwrap();
         assert_eq!(cluster.server.as_deref(), Some("https://10.0.0.2:6443"), "the server that kubectl uses");

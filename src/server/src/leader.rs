@@ -38,6 +38,7 @@ pub async fn run(api: ApiServer, store: RaftStore, config: Config, ca: Arc<Clust
         };
         let Some(term) = term else { return };
         tracing::info!(term, "became the leader");
+
         let term_tasks = Tasks::new();
         let fenced = api.with_store(store.fenced(term));
         fenced.spawn_event_expiry(&term_tasks);
@@ -59,6 +60,7 @@ async fn advertise(api: ApiServer, store: RaftStore) {
     loop {
         changes.mark_unchanged();
         alarms.mark_unchanged();
+
         let mut addresses = Vec::new();
         let mut failed = false;
         for Member { server, .. } in store.members().into_iter().filter(|member| !member.silent && !member.corrupt) {
@@ -71,6 +73,7 @@ async fn advertise(api: ApiServer, store: RaftStore) {
                 }
             }
         }
+
         // Keep the old endpoints instead of leaving the Service with none.
         if !addresses.is_empty()
             && let Err(error) = api.advertise(&addresses).await
@@ -78,6 +81,7 @@ async fn advertise(api: ApiServer, store: RaftStore) {
             tracing::warn!(%error, "failed to update the kubernetes Service");
             failed = true;
         }
+
         tokio::select! {
             store_open = wait_for_change(&mut changes, failed) => if !store_open { return },
             () = api.wait_for_service_deletion(), if !failed => {}
@@ -111,6 +115,7 @@ async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network
             "data": {"clusterDNS": dns.to_string(), "clusterDomain": network.domain, "clusterCIDR": network.cluster_cidr,
                 "serviceCIDR": network.service_cidr, "servers": servers.join(",")},
         });
+
         let mut failed = false;
         if published.as_ref() != Some(&config_map) {
             match config_maps
@@ -124,6 +129,7 @@ async fn publish_cluster_info(api: ApiServer, store: RaftStore, network: Network
                 }
             }
         }
+
         if !wait_for_change(&mut changes, failed).await {
             return;
         }
@@ -138,6 +144,7 @@ async fn start_controllers(api: &ApiServer, config: &Config, ca: &Arc<ClusterCa>
     };
     let authenticated = vec!["system:authenticated".to_owned()];
     let client = as_user("system:kube-scheduler".to_owned(), authenticated);
+
     let controllers = controller_manager::Config {
         clients: Clients::new(move |identity| as_user(identity.name, identity.groups)),
         clock: config.clock.clone(),

@@ -37,6 +37,7 @@ impl Dispatcher {
     pub async fn run(self, listener: TcpListener) {
         let dispatcher = Arc::new(self);
         let stopping = dispatcher.tasks.stopping();
+
         let on_connection = |stream, from| {
             let handler = dispatcher.clone();
             dispatcher.tasks.spawn_graceful("connection", async move {
@@ -54,6 +55,7 @@ impl Dispatcher {
     async fn serve_connection(&self, stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         let stopping = self.tasks.stopping();
+
         let handshake = async {
             let hello = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
             let is_peer = hello.client_hello().alpn().is_some_and(|mut offers| offers.any(|offer| offer == ALPN));
@@ -65,6 +67,7 @@ impl Dispatcher {
             // A client that has connected may already have sent a request, and must learn that it was not processed.
             () = async { stopping.cancelled().await; tokio::time::sleep(SHUTDOWN_HANDSHAKE_TIMEOUT).await } => return Ok(()),
         };
+
         if !is_peer {
             let mut api = self.api.clone();
             let ready = tokio::select! {
@@ -76,10 +79,12 @@ impl Dispatcher {
             let Some(api) = ready else { return Ok(()) };
             return api.serve_connection(stream).await;
         }
+
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
         let Some(from) = certificate.and_then(|certificate| peers::member_id(certificate)) else {
             return Err(io::Error::other("peer certificate contains no member ID"));
         };
+
         // Not tracked in `tasks`: the store closes last and ends the connection itself. Until then it keeps replicating
         // and responding.
         let store = self.store.clone();

@@ -66,6 +66,7 @@ impl Peers {
         let mut server =
             server_config_with_resolver(cert, &ca_pem, ClientAuth::Required, &[ALPN]).map_err(TlsError::from)?;
         server.time_provider = Arc::new(ClockTime(clock.clone()));
+
         Ok(Self {
             client: TlsConnector::from(client),
             server: Arc::new(server),
@@ -94,6 +95,7 @@ impl Peers {
         else {
             return error;
         };
+
         let message = format!(
             "this host's clock is more than a day behind that of server {id}, and they cannot connect until the wrong \
             clock is corrected: {early}"
@@ -122,6 +124,7 @@ impl Connect for Peers {
             stream.set_nodelay(true)?;
             self.client.connect(name, stream).await
         };
+
         match tokio::time::timeout(CONNECT_TIMEOUT, connect).await {
             Ok(Ok(stream)) => {
                 self.skew_logged.store(false, Ordering::Relaxed);
@@ -183,6 +186,7 @@ mod tests {
         };
         let original = at("10.0.0.2:6443");
         assert_eq!(peers.address(2, &original), "10.0.0.2:6443");
+
         let (members, receiver) = watch::channel(member("10.0.0.2:6443"));
         peers.follow(receiver);
         members.send_replace(member("10.0.0.20:6443"));
@@ -221,11 +225,14 @@ mod tests {
         };
         let (mut near, mut far, first) = connect().await;
         manual.set(manual.now() + SignedDuration::from_hours(24 * 250));
+
         let (_, _, second) = connect().await;
         assert_ne!(second, first, "two thirds of its lifetime have passed");
+
         manual.set(manual.now() + SignedDuration::from_hours(24 * 1000));
         let (_, _, third) = connect().await;
         assert_ne!(third, second);
+
         let mut word = [0; 5];
         tokio::io::AsyncWriteExt::write_all(&mut near, b"still").await.unwrap();
         tokio::io::AsyncReadExt::read_exact(&mut far, &mut word).await.unwrap();

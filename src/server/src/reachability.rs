@@ -51,6 +51,7 @@ mod tests {
         ] {
             assert_eq!(check(own, others.iter().copied()).is_ok(), allowed, "{own} {others:?}");
         }
+
         let error = check(local, [remote]).unwrap_err().to_string();
         assert!(error.contains("127.0.0.1:6443") && error.contains("--listen"), "{error}");
     }

@@ -44,6 +44,7 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
     if !identity::has_state(data_dir) {
         return Err(ResetError::NoServer(data_dir.display().to_string()));
     }
+
     let store_dir = DataDir::open(data_dir.join(identity::SERVER_DIR).join("store"))?;
     let survivor = Survivor::open(&store_dir.database())?;
     let others = survivor.others();
@@ -53,6 +54,7 @@ pub async fn reset_members(data_dir: &Path, force: bool) -> Result<Vec<Member>, 
     if !force && let Some(reachable) = join_all(others.iter().map(probe)).await.into_iter().flatten().next() {
         return Err(ResetError::PeerReachable(reachable));
     }
+
     survivor.force_new_cluster()?;
     Ok(others)
 }

@@ -80,6 +80,7 @@ impl SingleUseToken {
                 TokenState::Bound => return Ok(Some(Self { secrets, secret })),
                 TokenState::Unused => {}
             }
+
             let data = secret.data.get_or_insert_default();
             data.insert(USED_BY.to_owned(), byte_string(&server.api_address));
             attempts += 1;
@@ -138,6 +139,7 @@ fn token_state(secret: &Secret, server: &Server, members: &[Member]) -> Result<T
     if expected != server.name {
         return Err(TokenError::WrongName { expected, actual: server.name.clone() });
     }
+
     let Some(by) = used_by else { return Ok(TokenState::Unused) };
     // A member that was removed, or a voter that lost its disk, may not rejoin with the same token.
     if field(MEMBER_ID).is_some() && stale_learner(members, server).is_none() {
@@ -167,10 +169,12 @@ mod tests {
             state(&[("member", "s2"), ("used-by", "10.0.0.2:6443")]).expect("matching address"),
             TokenState::Bound
         );
+
         let error = state(&[("member", "s3")]).expect_err("wrong name").to_string();
         assert!(error.contains("\"s3\"") && error.contains("--server-name s3"), "{error}");
         let error = state(&[("member", "s2"), ("used-by", "10.0.0.3:6443")]).expect_err("used").to_string();
         assert!(error.contains("10.0.0.3:6443") && error.contains("coracle member add"), "{error}");
+
         let spent = secret(&[("member", "s2"), ("used-by", "10.0.0.2:6443"), ("number", "3")]);
         let member = |voter: bool| {
             let server = server.clone();
@@ -180,6 +184,7 @@ mod tests {
             token_state(&spent, &server, &[member(false)]).expect("retry after a lost response"),
             TokenState::Bound
         );
+
         for (members, case) in [(vec![member(true)], "voter"), (Vec::new(), "removed member")] {
             assert!(matches!(token_state(&spent, &server, &members), Err(TokenError::Used { .. })), "{case}");
         }

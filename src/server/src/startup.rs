@@ -271,6 +271,7 @@ impl Startup {
             clock: config.clock.clone(),
             peers: pki.peers.clone(),
         };
+
         let parts = Parts {
             config: apiserver::Config {
                 advertised: self.addresses.local,

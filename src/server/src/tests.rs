@@ -63,6 +63,7 @@ async fn connect_as(
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_root_certificates(roots);
+
     let mut config = match client {
         Some(client) => {
             let certificate = CertificateDer::from_pem_slice(client.certificate.as_bytes()).unwrap();
@@ -72,6 +73,7 @@ async fn connect_as(
         None => config.with_no_client_auth(),
     };
     config.time_provider = Arc::new(ClockTime(clock.clone()));
+
     let port = server.url().rsplit_once(':').unwrap().1.parse().unwrap();
     let stream = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
     TlsConnector::from(Arc::new(config)).connect(ServerName::try_from("kubernetes").unwrap(), stream).await.unwrap()
@@ -116,12 +118,15 @@ async fn serving_certificate_rotates_without_breaking_connections() {
     let server = Server::start(config(&dir, clock.clone(), None)).await.unwrap();
     let mut old = connect(&dir, &server, &clock).await;
     assert_eq!(server_certificate(&connect(&dir, &server, &clock).await), server_certificate(&old));
+
     manual.set(clock.now() + DAY * 250);
     let mut new = connect(&dir, &server, &clock).await;
     assert_ne!(server_certificate(&new), server_certificate(&old));
+
     let responses = [livez(&mut old).await, livez(&mut new).await];
     assert_eq!(responses[0], responses[1]);
     assert!(responses[0].starts_with("HTTP/1.1 "), "{responses:?}");
+
     // The host was suspended for two years, or its clock was wrong.
     manual.set(clock.now() + DAY * 730);
     assert_ne!(server_certificate(&connect(&dir, &server, &clock).await), server_certificate(&new));
@@ -140,10 +145,12 @@ async fn server_restarts_after_400_days_with_new_advertised_host() {
         server.stop().await;
         dns_names(&server_certificate(&stream))
     };
+
     let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let long_ago = Arc::new(ManualClock::new(SystemClock.now() - DAY * 400));
     let before = run(&first, long_ago, "before.example").await;
     assert!(before.contains(&"before.example".to_owned()), "{before:?}");
+
     // The first server's state for its files outlives it in this process, so the second one gets a copy.
     let from = first.path().join("server");
     let copied = std::process::Command::new("cp").arg("-r").arg(from).arg(second.path()).status().unwrap();
@@ -165,8 +172,10 @@ async fn expired_node_certificate_may_only_be_used_for_renewal() {
         assert!(response.contains("200") || response.contains("403"), "{response}");
         response.contains("200")
     };
+
     let (renew, work) = ("/apis/certificates.k8s.io/v1/certificatesigningrequests", "/api/v1/services");
     assert!(is_allowed(renew).await && is_allowed(work).await);
+
     manual.set(SystemClock.now());
     assert!(is_allowed(renew).await && !is_allowed(work).await);
     server.stop().await;
@@ -178,6 +187,7 @@ async fn retried_join_replaces_the_unused_member() {
     let clock: SharedClock = Arc::new(SystemClock);
     let server = Server::start(config(&dir, clock.clone(), None)).await.unwrap();
     let admin = server.ca.client("admin", &["system:masters"], clock.now()).unwrap();
+
     // Nothing listens at this address, so the member never starts.
     let body = serde_json::json!({"name": "s2", "address": "127.0.0.1:1", "level": raft::LEVEL}).to_string();
     let head = "POST /coracle/v1/join HTTP/1.1\r\nHost: kubernetes\r\nContent-Type: application/json";
@@ -202,6 +212,7 @@ async fn alarms_can_be_listed_and_disarmed() {
         let request = Request::builder().method(method).uri("/coracle/v1/alarms").body(Vec::new()).unwrap();
         client.request::<Alarms>(request).await.unwrap()
     };
+
     let disputed = Alarms::from_iter([Alarm::CLUSTER_CORRUPT]);
     assert_eq!([call(Method::GET).await, call(Method::DELETE).await], [disputed.clone(), disputed]);
     assert!(call(Method::GET).await.alarms.is_empty());
@@ -224,12 +235,14 @@ async fn peer_connection_gets_goodbye_when_store_closes() {
         .write_all(&[&length.to_be_bytes()[..], &[1], &1_u64.to_be_bytes(), hello.as_bytes()].concat())
         .await
         .unwrap();
+
     let mut next = async || {
         let mut frame = vec![0; stream.read_u32().await? as usize];
         stream.read_exact(&mut frame).await?;
         Ok::<_, std::io::Error>(frame[0])
     };
     assert_eq!(next().await.unwrap(), 2, "the peer is welcomed");
+
     let stopping = tokio::spawn(server.stop());
     assert_eq!(next().await.expect("a frame precedes the close"), 28, "goodbye frame");
     drop(stream);

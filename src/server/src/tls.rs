@@ -47,6 +47,7 @@ pub fn client(
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots)
         .with_client_cert_resolver(client);
+
     // A resumed session would keep using the certificates that it started with.
     config.resumption = Resumption::disabled();
     config.time_provider = Arc::new(ClockTime(clock.clone()));

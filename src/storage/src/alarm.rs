@@ -86,6 +86,7 @@ pub(crate) fn rejection(alarms: &Alarms, command: &Command) -> Option<Rejection>
     if alarms.contains(&Alarm::CLUSTER_CORRUPT) {
         return Some(Rejection::ClusterCorrupt);
     }
+
     let needs_space = match command {
         Command::Txn(txn) => contains_put(txn),
         Command::LeaseGrant { .. } => true,

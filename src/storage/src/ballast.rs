@@ -90,6 +90,7 @@ impl Ballast {
                 _ => Ok(Self::default()),
             };
         }
+
         std::fs::create_dir_all(dir).map_err(|error| io_error(dir, &error))?;
         let released = watch::Sender::new(true);
         let file = BallastFile { path, bytes, free, resize_lock: Mutex::new(()), released: released.clone() };
@@ -102,6 +103,7 @@ impl Ballast {
         } else {
             file.release(current_size);
         }
+
         Ok(Self { file: Some(Arc::new(file)), released })
     }
 
@@ -169,6 +171,7 @@ impl BallastFile {
             }
             file.sync_all()
         });
+
         match allocated {
             Ok(()) => {
                 self.released.send_replace(false);
@@ -242,10 +245,12 @@ mod tests {
         let ballast = on_disk(dir.path(), &space);
         ballast.prepare_write(1000);
         assert_eq!((length(dir.path()), *ballast.released().borrow()), (BYTES, false));
+
         space.store(BYTES + BYTES / WATERMARK_DIVISOR, Ordering::Relaxed);
         ballast.prepare_write(1);
         assert_eq!((length(dir.path()), *ballast.released().borrow()), (BYTES / 2, true));
         assert!(!ballast.try_restore().unwrap(), "no headroom to restore the ballast");
+
         space.store(BYTES / 2, Ordering::Relaxed);
         ballast.prepare_write(1000);
         assert_eq!(length(dir.path()), BYTES / 2 - OVERHEAD_BYTES - 3000, "another process used the first half");

@@ -179,14 +179,17 @@ impl TxnSize {
         if depth > MAX_DEPTH {
             return Err(Rejection::Invalid(format!("transactions are nested more than {MAX_DEPTH} deep")));
         }
+
         self.ops += txn.compare.len() + txn.success.len() + txn.failure.len();
         self.bytes += txn.compare.iter().map(compare_size).sum::<usize>();
+
         for op in txn.success.iter().chain(&txn.failure) {
             if let Op::Put { key, .. } | Op::Update { key, .. } = op
                 && key.is_empty()
             {
                 return Err(Rejection::Invalid("key is empty".to_owned()));
             }
+
             let bytes = match op {
                 Op::Put { key, value, .. } => key.len() + value.len(),
                 Op::Update { key, value, .. } => key.len() + value.as_ref().map_or(0, bytes::Bytes::len),
@@ -199,6 +202,7 @@ impl TxnSize {
             };
             self.bytes += bytes;
         }
+
         Ok(())
     }
 }
@@ -231,6 +235,7 @@ impl<'a> WriteSet<'a> {
                 all.add(key)?;
             }
         }
+
         for op in ops {
             if let Op::Txn(inner) = op {
                 all.add_branches(&Self::from_ops(&inner.success)?, &Self::from_ops(&inner.failure)?)?;
@@ -286,6 +291,7 @@ mod tests {
         let delete = || Op::DeleteRange { range: KeyRange::prefix("a") };
         assert!(rejected(vec![put("ab", 1), delete()]));
         assert!(rejected(vec![put("a", 1), Op::Update { key: "a".into(), value: None, lease: Some(0) }]));
+
         let nested = |success, failure| Op::Txn(Txn { compare: vec![], success, failure });
         assert!(!rejected(vec![nested(vec![put("a", 1)], vec![put("a", 1)]), put("b", 1)]));
         assert!(!rejected(vec![nested(vec![put("a", 1)], vec![delete()]), delete_key("c")]));

@@ -86,6 +86,7 @@ pub fn open_database(path: &Path, extra_families: &[&str]) -> Result<Database, S
     wal::repair(path)?;
     let families = crate::keyspace::column_families().map(|name| name as &str).chain(extra_families.iter().copied());
     let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
+
     // To recover from a full disk, RocksDB requires as much free space as the largest write buffer of any column
     // family. That includes the default family, whose buffer would otherwise be 64 MB.
     let families = families.chain([DEFAULT_COLUMN_FAMILY_NAME]);
@@ -109,11 +110,13 @@ fn database_options() -> Options {
     options.set_max_background_jobs(2);
     options.set_max_open_files(256);
     options.set_max_file_opening_threads(1);
+
     // There are only two writers (Raft log and keyspace) and few cores. Neither should spin for the other, and without
     // concurrent memtable writes, sequential keys are appended without a search.
     options.set_allow_concurrent_memtable_write(false);
     options.set_enable_write_thread_adaptive_yield(false);
     options.set_skip_stats_update_on_db_open(true);
+
     // An idle store must not write or wake up.
     options.set_stats_dump_period_sec(0);
     options.set_stats_persist_period_sec(0);
@@ -134,6 +137,7 @@ fn family_options(cache: &Cache) -> Options {
     table.set_block_cache(cache);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
+
     // No Bloom filter: the index and the log are read by seeks, which do not use it, and point reads only fetch keys
     // that are known to exist.
     table.set_block_size(BLOCK_BYTES);
@@ -195,6 +199,7 @@ impl Database {
     pub fn write(&self, batch: WriteBatch) -> Result<(), StoreError> {
         self.ballast.prepare_write(batch.size_in_bytes());
         self.disk.as_ref().map_or(Ok(()), |disk| disk.write())?;
+
         let started = Instant::now();
         loop {
             let _guard = self.sequence_lock.read();
@@ -332,9 +337,11 @@ mod tests {
                 .stdout(Stdio::piped())
                 .spawn()
                 .unwrap();
+
             let mut line = String::new();
             BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
             assert_eq!(line, "mounted\n");
+
             let root = Path::new("/proc").join(holder.id().to_string()).join("root");
             Self { path: root.join(dir.path().strip_prefix("/").unwrap()), holder, _dir: dir }
         }
@@ -374,6 +381,7 @@ mod tests {
             batch.put_cf(database.family("more"), key.to_le_bytes(), [7; 1000]);
             database.write_synced(batch).unwrap();
         }
+
         drop(database);
         disk.fill();
         let database = disk.database();
@@ -392,6 +400,7 @@ mod tests {
             batch.put_cf(database.family("more"), key.to_le_bytes(), value);
             batch
         };
+
         // Bypass the WAL, which preallocates space and frees it on flush.
         let mut no_wal = WriteOptions::default();
         no_wal.disable_wal(true);

@@ -60,6 +60,7 @@ pub(crate) fn repair(path: &Path) -> Result<(), StoreError> {
     if !path.exists() {
         return Ok(());
     }
+
     let mut logs = BTreeMap::new();
     for file in fs::read_dir(path).map_err(io_error(path))? {
         let file = file.map_err(io_error(path))?.path();
@@ -73,6 +74,7 @@ pub(crate) fn repair(path: &Path) -> Result<(), StoreError> {
             }
         }
     }
+
     repair_logs(&logs.into_values().collect::<Vec<PathBuf>>())
 }
 
@@ -89,6 +91,7 @@ fn repair_logs(logs: &[PathBuf]) -> Result<(), StoreError> {
         {
             return truncate_from(&logs[number..], 0);
         }
+
         next = contents.next.or(next);
         match contents.tail {
             Tail::Clean => {}
@@ -104,6 +107,7 @@ fn repair_logs(logs: &[PathBuf]) -> Result<(), StoreError> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -157,6 +161,7 @@ impl Contents {
         loop {
             block.clear();
             from.by_ref().take(BLOCK as u64).read_to_end(&mut block)?;
+
             let is_last = block.len() < BLOCK;
             let mut at = 0;
             while let Some(header) = block.get(at..at + HEADER) {
@@ -170,6 +175,7 @@ impl Contents {
                     at = end;
                     continue;
                 }
+
                 let is_torn = record.is_none() && is_last;
                 let true_length = is_torn.then(|| find_true_length(header, &block[at + HEADER..])).flatten();
                 contents.tail = match true_length {
@@ -179,6 +185,7 @@ impl Contents {
                 };
                 return Ok(contents);
             }
+
             if is_last {
                 if at < block.len() || contents.batch_header.is_some() {
                     contents.tail = Tail::Torn;
@@ -194,6 +201,7 @@ impl Contents {
         if matches!(kind, FULL | FIRST) {
             self.batch_header = Some(Vec::with_capacity(BATCH_HEADER));
         }
+
         let Some(batch_header) = &mut self.batch_header else { return false };
         batch_header.extend_from_slice(&record[..record.len().min(BATCH_HEADER - batch_header.len())]);
         if matches!(kind, FULL | LAST) {
@@ -240,6 +248,7 @@ impl AfterGap {
                 at += 1;
                 continue;
             };
+
             at = end;
             if self.first.is_none() && matches!(header[6], FULL | FIRST) {
                 self.first = sequence_range(record).map(|(first, _)| first);
@@ -348,6 +357,7 @@ mod tests {
                 log.resize(log.len() + left, 0);
                 continue;
             }
+
             let (part, rest) = write.split_at(write.len().min(left - HEADER));
             kind = match (kind, rest.is_empty()) {
                 (FULL, true) => FULL,
@@ -355,6 +365,7 @@ mod tests {
                 (_, true) => LAST,
                 (_, false) => MIDDLE,
             };
+
             let sum = masked(crc32c::crc32c_append(crc32c::crc32c(&[kind]), part));
             let length = u16::try_from(part.len()).unwrap();
             log.extend([&sum.to_le_bytes()[..], &length.to_le_bytes(), &[kind], part].concat());
@@ -396,16 +407,19 @@ mod tests {
                 if new_file {
                     logs.push(Vec::new());
                 }
+
                 let number = at as u64 + 1;
                 let log = logs.last_mut().unwrap();
                 add(log, &write(number, &vec![7; length], synced));
                 let end = log.len();
                 ends.push((logs.len() - 1, end));
+
                 // The first write to a database is always synced.
                 if sync || at == 0 {
                     (synced, durable) = (number, logs.iter().map(Vec::len).collect());
                 }
             }
+
             durable.resize(logs.len(), 0);
             let mut left = logs.clone();
             let mut sector_lost = lost.iter().cycle();
@@ -420,6 +434,7 @@ mod tests {
                     }
                 }
             }
+
             let dir = tempfile::tempdir().unwrap();
             write_logs(dir.path(), &left);
             repair(dir.path()).unwrap();
@@ -427,10 +442,12 @@ mod tests {
             for (found, log) in found.iter().zip(&logs) {
                 prop_assert!(log.starts_with(found));
             }
+
             let present: Vec<bool> = ends.iter().map(|(log, end)| found[*log].len() >= *end).collect();
             let count = present.iter().take_while(|present| **present).count();
             prop_assert!(!present[count..].contains(&true), "{present:?}");
             prop_assert!(count as u64 >= synced, "{count} of {synced}");
+
             // Repair is idempotent.
             repair(dir.path()).unwrap();
             prop_assert_eq!(read_logs(dir.path(), &logs), found);
@@ -448,14 +465,17 @@ mod tests {
                 heads.push(log.len());
                 add(&mut log, &write(number as u64, bytes, 0));
             }
+
             let tail = |mut log: &[u8]| Contents::read(&mut log).unwrap().tail;
             let torn = &log[..cut.index(log.len())];
             let expected = if heads.contains(&torn.len()) { Tail::Clean } else { Tail::Torn };
             prop_assert_eq!(tail(torn), expected);
+
             let at = heads[victim.index(heads.len())];
             let true_length = length(&log[at..]);
             log[at + 4 + bit / 8] ^= 1 << (bit % 8);
             let length = length(&log[at..]);
+
             // If the length stays within the file, RocksDB sees a checksum mismatch.
             if at + HEADER + length > log.len() {
                 prop_assert_eq!(tail(&log), Tail::BadLength { at: at as u64, length, true_length });
@@ -481,11 +501,13 @@ mod tests {
             add(&mut first, &write(number, &[0; 3000], 0));
         }
         add(&mut second, &write(4, b"after a sync", 3));
+
         // A zeroed sector, a bit flip in a batch of zeros, and a truncated file.
         let mut sector = first.clone();
         sector[3000..3500].fill(0);
         let mut bit = first.clone();
         bit[4000] ^= 1;
+
         let end = first[..first.len() - 100].to_vec();
         for damaged in [sector, bit, end] {
             let error = repair_error(&[damaged.clone(), second.clone()]);
@@ -520,6 +542,7 @@ mod tests {
             batch.put_cf(family, "last", key);
             database.write_synced(batch).unwrap();
         }
+
         let last = database.raw().latest_sequence_number();
         let mut logs: Vec<PathBuf> = fs::read_dir(dir.path())
             .unwrap()
@@ -529,6 +552,7 @@ mod tests {
         logs.sort();
         let contents = read(logs.last().unwrap()).unwrap();
         assert_eq!((contents.next, contents.tail), (Some(last + 1), Tail::Clean));
+
         // The last batch's marker covers the batch before it.
         assert_eq!(AfterGap::read(&logs, 0).unwrap().synced, Some(last - 2));
         assert_eq!(database.get("generation", b"last").unwrap().unwrap(), b"c");

@@ -159,6 +159,7 @@ impl Hub {
         if next <= state.revision {
             return SubscribeResult::Behind;
         }
+
         let id = state.next_id;
         state.next_id += 1;
         let ((sender, queue), queued_bytes) = (mpsc::channel(QUEUED_BATCHES), Arc::<AtomicUsize>::default());
@@ -223,6 +224,7 @@ pub(crate) fn stream(keyspace: Keyspace, request: WatchRequest) -> Result<WatchS
     if next < compacted {
         return Err(StoreError::Compacted { requested: next, compacted });
     }
+
     let (expiry_count, range) = (keyspace.hub().expiry_count(), request.range);
     let watcher =
         Watcher { keyspace, range, next, expiry_count, replayed: VecDeque::new(), subscription: None, failed: false };
@@ -238,10 +240,12 @@ impl Watcher {
         if self.failed {
             return None;
         }
+
         loop {
             if let Some(batch) = self.replayed.pop_front() {
                 return Some(Ok(batch));
             }
+
             match &mut self.subscription {
                 Some(subscription) => match subscription.next().await {
                     // The start revision may be in the future.
@@ -321,6 +325,7 @@ mod tests {
         put(&keyspace, "a/1");
         put(&keyspace, "b/1");
         put(&keyspace, "a/2");
+
         let request = WatchRequest { range: KeyRange::prefix("a/"), start_revision: Some(2) };
         let mut stream = keyspace.watch(request).unwrap();
         expect_batch(&mut stream, 2, &["a/1"]).await;
@@ -342,6 +347,7 @@ mod tests {
         for _ in 0..count {
             put(&keyspace, "k");
         }
+
         let mut expected = 2;
         while expected < count + 2 {
             let batch = stream.next().await.unwrap().unwrap();
@@ -374,6 +380,7 @@ mod tests {
             let ops = (0..2000).map(|n| Op::Put { key: format!("{n}").into(), value: "v".into(), lease: 0 }).collect();
             apply(&keyspace, ops);
         }
+
         let turns = Arc::new(AtomicUsize::new(0));
         let others = tokio::spawn({
             let turns = turns.clone();
@@ -384,6 +391,7 @@ mod tests {
                 }
             }
         });
+
         let quiet = WatchRequest { range: KeyRange::prefix("quiet/"), start_revision: Some(2) };
         let mut stream = keyspace.watch(quiet).unwrap();
         let watch_task = tokio::spawn(async move {

@@ -161,6 +161,7 @@ impl State {
                 None => ("200 OK", media_type, content),
             },
         };
+
         let challenge = if authorized { "" } else { "www-authenticate: Basic realm=\"r\"\r\n" };
         let length = body.len();
         let head =

@@ -76,6 +76,7 @@ impl CheckPod {
                 format!("  - {{name: c{index}, image: '{image}', command: {command}, {fields}}}\n")
             };
         }
+
         cluster.apply(&format!(
             "apiVersion: v1\nkind: Pod\nmetadata: {{name: {}}}\nspec:\n  restartPolicy: Never\n  \
              terminationGracePeriodSeconds: 1\n  {}\n  containers:\n{containers}",
@@ -93,6 +94,7 @@ impl CheckPod {
         let mut actual = vec![Vec::new(); checks.len()];
         let mut number: usize = 0;
         let logs = cluster.kubectl(&["logs", &pod, "--all-containers", "--prefix"]);
+
         // Split at the log prefix, which also follows output that has no trailing newline.
         for line in logs.split(&format!("[{pod}/")).skip(1) {
             let (container, text) = line.split_once("] ").unwrap_or_default();
@@ -104,6 +106,7 @@ impl CheckPod {
                 None => actual[guest.unwrap_or(number)].push(text),
             }
         }
+
         for ((check, actual), rendered) in checks.iter().zip(actual).zip(rendered.split('\n')) {
             checklist.record(&check.case, actual.join(" ").trim(), rendered);
         }

@@ -62,11 +62,13 @@ fn files_have_expected_content_path_and_mode() {
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("config_volumes::files_have_expected_content_path_and_mode");
     cluster.apply(OBJECTS);
+
     let (mut volumes, mut checks, mut non_root_checks) = (Vec::new(), Vec::new(), Vec::new());
     for (source, prefix, volume, mode) in SOURCES {
         for (variant, items, mode) in VARIANTS {
             volumes.push((format!("{prefix}-{variant}"), volume(items, mode)));
         }
+
         let from = format!("{source} should be consumable from pods in volume");
         let pod = if mode == "mode" { "the same pod" } else { "a pod" };
         checks.extend([
@@ -84,6 +86,7 @@ fn files_have_expected_content_path_and_mode() {
                 "value-1value-1",
             ),
         ]);
+
         if mode == "mode" {
             non_root_checks.extend([
                 check(format!("{from} as non-root"), format!("id -u; file /{prefix}-plain/data-1"), "1000 value-1 644"),
@@ -95,8 +98,10 @@ fn files_have_expected_content_path_and_mode() {
             ]);
         }
     }
+
     volumes.push(("binary".to_owned(), "configMap: {name: binary}".to_owned()));
     volumes.push(("image".to_owned(), format!("image: {{reference: '{image}', pullPolicy: Always}}")));
+
     let namespaces = "Secrets should be able to mount in a volume regardless of a different secret existing with same name \
                       in different namespace";
     checks.extend([
@@ -112,6 +117,7 @@ fn files_have_expected_content_path_and_mode() {
             "/image/bin/busybox",
         ),
     ]);
+
     let (volumes, mounts) = volume_fields(&volumes);
     let user = format!("{mounts}, securityContext: {{runAsUser: 1000}}");
     let guest = "[cat, /map-plain/data-1, /secret-plain/data-1, /projected-map-mapped/path/to/data-2]";
@@ -177,20 +183,24 @@ fn updates_propagate_to_running_pod() {
         };
         names.iter().flat_map(|name| [("ConfigMap", name), ("Secret", name)]).map(object).collect::<String>()
     };
+
     // Valid base64, so the same value works in a ConfigMap and a Secret.
     let (first, second) = ("b25l", "dHdv");
     cluster.apply(&objects(first, &["changes", "goes"]));
+
     let (mut volumes, mut pods) = (Vec::new(), Vec::new());
     for (source, prefix, volume, mode) in SOURCES {
         let (first, second) = if mode == "mode" { (first, second) } else { ("one", "two") };
         let volume = |name: &str| volume(", optional: true", "").replace("settings", name);
         volumes.extend(["changes", "goes", "comes"].map(|name| (format!("{prefix}-{name}"), volume(name))));
+
         let optional = format!(
             "cat /{prefix}-changes/word /{prefix}-goes/word; ls /{prefix}-comes; touch /tmp/read; \
              until grep -q {second} /{prefix}-changes/word; do sleep 0.1; done; \
              until [ -e /{prefix}-comes/word ]; do sleep 0.1; done; cat /{prefix}-comes/word; \
              while [ -e /{prefix}-goes/word ]; do sleep 0.1; done; echo; ls /{prefix}-goes"
         );
+
         let mut checks = vec![check(
             format!("{source} optional updates should be reflected in volume"),
             optional,
@@ -202,6 +212,7 @@ fn updates_propagate_to_running_pod() {
         }
         pods.push(checks);
     }
+
     let (volumes, mounts) = volume_fields(&volumes);
     let fields = format!("{mounts}, readinessProbe: {{exec: {{command: [test, -e, /tmp/read]}}, periodSeconds: 1}}");
     let pod = pods.into_iter().fold(CheckPod::new("changes", volumes), |pod, checks| pod.container(&fields, checks));

@@ -26,6 +26,7 @@ fn pod_fields_are_projected_and_updated() {
     cluster.kubectl(&["create", "secret", "generic", "keys", "--from-literal=key=from-secret"]);
     let [cpu, memory] =
         ["cpu", "memory"].map(|kind| cluster.field("node/node", &format!(".status.allocatable.{kind}")));
+
     let spec = format!(
         "volumes: [{{name: own, downwardAPI: {{{ITEMS}}}}}, {{name: own-strict, downwardAPI: {{{ITEMS}, defaultMode: 256}}}}, \
          {{name: projected, projected: {{sources: [{{downwardAPI: {{{ITEMS}}}}}]}}}}, \
@@ -33,6 +34,7 @@ fn pod_fields_are_projected_and_updated() {
          {{name: all, projected: {{sources: [{{downwardAPI: {{{ITEMS}}}}}, {{configMap: {{name: settings}}}}, \
          {{secret: {{name: keys}}}}]}}}}]"
     );
+
     let mounts = ["own", "own-strict", "projected", "projected-strict", "all"];
     let mounts = mounts.map(|name| format!("{{name: {name}, mountPath: /{name}}}")).join(", ");
     let fields = format!(
@@ -78,6 +80,7 @@ fn pod_fields_are_projected_and_updated() {
             check(default("cpu"), format!("cat /{volume}/cpu-default"), &cpu),
             check(default("memory"), format!("cat /{volume}/memory-default"), memory.trim_end_matches("Ki")),
         ]);
+
         let change = |file: &str, text: &str| format!("until grep ^{text} /{volume}/{file}; do sleep 0.1; done");
         updates.extend([
             check(
@@ -92,11 +95,13 @@ fn pod_fields_are_projected_and_updated() {
             ),
         ]);
     }
+
     initial.push(check(
         "Projected combined should project all components that make up the projection API",
         "cat /all/name; echo; cat /all/word; echo; cat /all/key",
         "{.metadata.name} from-map from-secret",
     ));
+
     let pod =
         CheckPod::new("own", spec).container(fields, initial).container(format!("volumeMounts: [{mounts}]"), updates);
     pod.start(&cluster, &image);

@@ -14,6 +14,7 @@ fn volumes_are_world_writable_and_preserve_file_modes() {
     let mut pod =
         CheckPod::new("empty", "volumes: [{name: default, emptyDir: {}}, {name: tmpfs, emptyDir: {medium: Memory}}]");
     let mounts = "volumeMounts: [{name: default, mountPath: /default}, {name: tmpfs, mountPath: /tmpfs}]";
+
     let mut first = vec![
         check("EmptyDir volumes volume on default medium should have the correct mode", "stat -c %a /default", "777"),
         check(
@@ -22,6 +23,7 @@ fn volumes_are_world_writable_and_preserve_file_modes() {
             "777 tmpfs",
         ),
     ];
+
     for (user, id) in [("root", 0), ("non-root", 1001)] {
         let mut checks = std::mem::take(&mut first);
         for medium in ["default", "tmpfs"] {
@@ -36,6 +38,7 @@ fn volumes_are_world_writable_and_preserve_file_modes() {
         }
         pod = pod.container(format!("{mounts}, securityContext: {{runAsUser: {id}}}"), checks);
     }
+
     let case = "EmptyDir volumes pod should support shared volumes between containers";
     let wait = "until [ -s /default/root-644 ]; do sleep 0.1; done; cat /default/root-644";
     pod = pod.container(mounts, [check(case, wait, "content")]);

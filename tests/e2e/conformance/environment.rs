@@ -45,6 +45,7 @@ fn variables_resolve_from_every_source() {
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("environment::variables_resolve_from_every_source");
     cluster.apply(OBJECTS);
+
     let allocatable = cluster.field("node/node", ".status.allocatable.cpu")
         + " "
         + cluster.field("node/node", ".status.allocatable.memory").trim_end_matches("Ki");
@@ -107,6 +108,7 @@ fn variables_resolve_from_every_source() {
             ),
         ],
     );
+
     let pod = pod.container(
         LIMITS,
         [check(
@@ -115,6 +117,7 @@ fn variables_resolve_from_every_source() {
             allocatable,
         )],
     );
+
     let guest = "[args, $(CONFIG_DATA_1), $(s-data-2), $(POD_NAME), $(POD_IP), $(CPU_LIMIT), $(FOOBAR)]";
     let pod = pod.guest(
         VARIABLES,
@@ -139,6 +142,7 @@ fn command_and_args_override_image_defaults() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("environment::command_and_args_override_image_defaults");
+
     // This tag has the entrypoint `echo entrypoint` and the command `default arguments`.
     let image = image.replace(":v1", ":echo");
     let containers = [

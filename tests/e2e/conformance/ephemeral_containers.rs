@@ -13,6 +13,7 @@ fn ephemeral_containers_start_in_running_pod() {
     let mut checklist = Checklist::for_test("ephemeral_containers::ephemeral_containers_start_in_running_pod");
     cluster.apply(&pod("p", &image, "Always", "exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/p");
+
     let case = |what: &str| format!("Ephemeral Containers {what}");
     let image = format!("--image={image}");
     for (index, name, case) in [
@@ -31,6 +32,7 @@ fn ephemeral_containers_start_in_running_pod() {
             format!("{}: {}", ["first", "first second"][index], &name[..5]),
         );
     }
+
     let restarts = cluster.field("pod/p", ".status.containerStatuses[0].restartCount");
     checklist.record(&case("will start an ephemeral container in an existing pod"), restarts, "0");
     checklist.finish();

@@ -20,6 +20,7 @@ fn post_start_and_pre_stop_hooks_run() {
     let ready = "    readinessProbe: {tcpSocket: {port: 8080}, periodSeconds: 1}\n";
     cluster.apply(&pod("server", &image, "Always", SERVER, ready));
     cluster.wait_for("condition=Ready", "pod/server");
+
     let server = cluster.field("pod/server", ".status.podIP");
     let exec =
         |what: &str| format!("{{exec: {{command: [wget, -qO-, 'http://{server}:8080/cgi-bin/record?{what}']}}}}");
@@ -32,6 +33,7 @@ fn post_start_and_pre_stop_hooks_run() {
         hooks(http("start-http"), http("stop-http")),
         hooks(http("start-wasm"), http("stop-wasm")),
     );
+
     // preStop hooks are limited by the termination grace period.
     let hooked = pod("hooked", &image, "Always", IDLE, &extra);
     cluster.apply(&hooked.replace("terminationGracePeriodSeconds: 1", "terminationGracePeriodSeconds: 30"));
@@ -39,6 +41,7 @@ fn post_start_and_pre_stop_hooks_run() {
     let requests = || cluster.kubectl(&["exec", "server", "--", "sort", "/tmp/requests"]);
     let started = requests();
     cluster.kubectl(&["delete", "pod", "hooked", "--timeout=60s"]);
+
     let stopped = requests();
     for kind in ["exec", "http"] {
         let case = |when: &str| {
@@ -50,5 +53,6 @@ fn post_start_and_pre_stop_hooks_run() {
         let all = "start-exec\nstart-http\nstart-wasm\nstop-exec\nstop-http\nstop-wasm\n";
         checklist.record(&case("prestop"), &stopped, all);
     }
+
     checklist.finish();
 }

@@ -12,6 +12,7 @@ fn apply(cluster: &Cluster, image: &str, policy: &str, first: &str, last: &str) 
              volumeMounts: [{{name: order, mountPath: /order}}]}}\n"
         )
     };
+
     cluster.apply(&format!(
         "apiVersion: v1\nkind: Pod\nmetadata: {{name: {name}}}\nspec:\n  restartPolicy: {policy}\n  \
          terminationGracePeriodSeconds: 1\n  volumes: [{{name: order, emptyDir: {{}}}}]\n  initContainers:\n{}{}  \
@@ -33,6 +34,7 @@ fn app_containers_start_after_init_containers_succeed() {
     let failed = apply(&cluster, &image, "Never", "false", "true");
     let retrying = apply(&cluster, &image, "Always", "false", "true");
     let initialized = |pod: &str| cluster.field(pod, r#".status.conditions[?(@.type=="Initialized")].status"#);
+
     let waiting = |pod: &str| {
         let reason = "state.waiting.reason";
         let fields =

@@ -67,6 +67,7 @@ fn running_pods_are_updated_and_deleted_as_a_collection() {
         cluster
             .apply(&manifest.replace(&format!("{{name: {name}}}"), &format!("{{name: {name}, labels: {{a: set}}}}")));
     }
+
     for name in names {
         cluster.wait_for("condition=Ready", &format!("pod/{name}"));
     }
@@ -94,6 +95,7 @@ fn running_pods_are_updated_and_deleted_as_a_collection() {
     cluster.kubectl(&["patch", "pod/three", "-p", &other]);
     cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=1", "pod/three");
     cluster.wait_for("condition=Ready", "pod/three");
+
     let unready = r#"{"status": {"conditions": [{"type": "Ready", "status": "False"}]}}"#;
     let condition = r#"jsonpath={.status.conditions[?(@.type=="Ready")].status}"#;
     let response = cluster.kubectl(&["patch", "pod/three", "--subresource=status", "-p", unready, "-o", condition]);
@@ -102,6 +104,7 @@ fn running_pods_are_updated_and_deleted_as_a_collection() {
     for name in ["two", "three"] {
         cluster.wait_for("delete", &format!("pod/{name}"));
     }
+
     let left = cluster.kubectl(&["get", "pods", "-o", "name"]);
     checklist.record(&case("run through the lifecycle of Pods and PodStatus"), response, "False");
     checklist.record(&case("delete a collection of pods"), left, "pod/one\n");

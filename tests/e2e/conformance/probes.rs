@@ -28,11 +28,13 @@ fn only_failing_liveness_probe_restarts_container() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("probes::only_failing_liveness_probe_restarts_container");
+
     // Each container records its liveness probes and becomes ready after the third.
     let http = r"mkdir /tmp/cgi-bin
 printf '#!/bin/sh\necho x >> /tmp/probed\nprintf \42Content-type: text/plain\\r\\n\\r\\n\42\n' > /tmp/cgi-bin/healthz
 chmod +x /tmp/cgi-bin/healthz
 exec httpd -f -p 8080 -h /tmp";
+
     let tcp = "exec nc -ll -p 8081 -e sh -c 'echo x >> /tmp/probed'";
     let probed = "periodSeconds: 1}, readinessProbe: {exec: {command: [sh, -c, 'sed -n 3p /tmp/probed | grep x']}, periodSeconds: 1}";
     let exec = "{exec: {command: [sh, -c, 'echo x >> /tmp/probed; cat /tmp/health']}";
@@ -60,6 +62,7 @@ exec httpd -f -p 8080 -h /tmp";
         let case = case(&format!("should *not* be restarted with a {probe} liveness probe"));
         checklist.record(&case, restarts(&cluster, "pod/healthy", container), "0");
     }
+
     // The first restart is immediate. The next two follow backoffs of 10 s and 20 s.
     let counts = [1, 2, 3].map(|count| {
         let path = format!(r#"jsonpath={{.status.containerStatuses[?(@.name=="http")].restartCount}}={count}"#);
@@ -68,6 +71,7 @@ exec httpd -f -p 8080 -h /tmp";
     });
     checklist.record(&case("should have monotonically increasing restart count"), counts.join(" "), "1 2 3");
     checklist.record(&case("should be restarted with a /healthz http liveness probe"), &counts[0], "1");
+
     let exec = restarts(&cluster, "pod/sick", "exec").parse().is_ok_and(|count: u32| count > 0);
     let name = case(r#"should be restarted with a exec "cat /tmp/health" liveness probe"#);
     checklist.record(&name, exec.to_string(), "true");
@@ -81,6 +85,7 @@ fn readiness_probe_controls_readiness_without_restarts() {
     let mut checklist = Checklist::for_test("probes::readiness_probe_controls_readiness_without_restarts");
     let delayed = "    readinessProbe: {exec: {command: [\"true\"]}, initialDelaySeconds: 3, periodSeconds: 1}\n";
     cluster.apply(&pod("delayed", &image, "Always", "exec sleep 100000", delayed));
+
     // The second container becomes ready once the first has been probed three times.
     let shared = "volumeMounts: [{name: shared, mountPath: /shared}]";
     let fails = "readinessProbe: {exec: {command: [sh, -c, 'echo x >> /shared/probed; exit 1']}, periodSeconds: 1}";
@@ -118,6 +123,7 @@ fn grpc_liveness_probe_checks_health_service() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("probes::grpc_liveness_probe_checks_health_service");
+
     // etcd implements the gRPC health service.
     let etcd = root().join(".tools/bin/etcd");
     let server = "exec /etcd --data-dir /tmp/data --listen-client-urls http://0.0.0.0:2379 \
@@ -130,6 +136,7 @@ fn grpc_liveness_probe_checks_health_service() {
     let volume = format!("  volumes: [{{name: etcd, hostPath: {{path: {}, type: File}}}}]\n", etcd.display());
     let extra = containers(&image, &list) + &volume;
     cluster.apply(&pod("grpc", &image, "Always", "exec sleep 100000", &extra));
+
     // By the time of this restart, both containers have been probed equally often.
     cluster.wait_for(r#"jsonpath={.status.containerStatuses[?(@.name=="wrong")].restartCount}=1"#, "pod/grpc");
     checklist.record(
@@ -137,6 +144,7 @@ fn grpc_liveness_probe_checks_health_service() {
         restarts(&cluster, "pod/grpc", "wrong"),
         "1",
     );
+
     checklist.record(
         &case("should *not* be restarted with a GRPC liveness probe"),
         restarts(&cluster, "pod/grpc", "well"),

@@ -91,6 +91,7 @@ fn wait_for_resources(cluster: &Cluster, pod: &str, expected: &str) -> String {
         .stdout(Stdio::piped())
         .spawn()
         .expect("run kubectl");
+
     let mut last = String::new();
     for line in BufReader::new(watch.stdout.take().expect("stdio is piped")).lines().map_while(Result::ok) {
         last = line;
@@ -98,6 +99,7 @@ fn wait_for_resources(cluster: &Cluster, pod: &str, expected: &str) -> String {
             break;
         }
     }
+
     watch.kill().expect("kill process");
     watch.wait().expect("wait for process");
     last
@@ -108,6 +110,7 @@ fn running_pod_is_resized_up_and_down() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("resize::running_pod_is_resized_up_and_down");
+
     for (name, _, resizes) in RESIZES {
         let mut containers = containers(resizes, |resize| resize.0);
         for container in containers.as_array_mut().expect("JSON array") {
@@ -118,6 +121,7 @@ fn running_pod_is_resized_up_and_down() {
         let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec});
         cluster.apply(&pod.to_string());
     }
+
     for (name, case, resizes) in RESIZES {
         let pod = format!("pod/{name}");
         cluster.wait_for("condition=Ready", &pod);
@@ -137,6 +141,7 @@ fn running_pod_is_resized_up_and_down() {
     let wanted = [35, 35, 90, 90];
     pod["spec"]["containers"][0]["resources"] = resources(wanted);
     cluster.kubectl_with(&["replace", "--raw", path, "-f", "-"], &pod.to_string());
+
     let expected =
         [wanted, RESIZES[0].2[1].1, RESIZES[0].2[2].1].map(|quantities| resources(quantities).to_string()).join(" ");
     let case = "Pod InPlace Resize Container resize pod via the replace endpoint";

@@ -11,6 +11,7 @@ fn security_context_is_enforced() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("security::security_context_is_enforced");
+
     let pod = CheckPod::new("rights", "securityContext: {sysctls: [{name: kernel.shm_rmid_forced, value: '1'}]}")
         .container(
             "securityContext: {privileged: false, readOnlyRootFilesystem: false}",
@@ -97,5 +98,6 @@ fn runtime_class_sets_pod_overhead() {
         cluster.wait_for("condition=PodScheduled", &format!("pod/{name}"));
         checklist.record(case, cluster.field(&format!("pod/{name}"), ".spec.overhead"), expected);
     }
+
     checklist.finish();
 }

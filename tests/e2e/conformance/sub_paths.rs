@@ -12,6 +12,7 @@ fn sub_path_expr_expands_variables() {
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("sub_paths::sub_path_expr_expands_variables");
     let case = |what: &str| format!("Variable Expansion should {what}");
+
     let mounts = |expression: &str| {
         format!(
             "volumeMounts: [{{name: work, mountPath: /part, subPathExpr: '{expression}'}}, {{name: work, mountPath: /whole}}]"
@@ -29,6 +30,7 @@ fn sub_path_expr_expands_variables() {
         let extra = format!("    env: [{{name: NAME, value: {name}}}]\n    {}\n{volume}", mounts("$(NAME)"));
         cluster.apply(&pod(&what.replace(' ', "-"), &image, "Never", "true", &extra));
     }
+
     let field = "valueFrom: {fieldRef: {fieldPath: \"metadata.annotations['part']\"}}";
     let extra = format!("    env: [{{name: PART, {field}}}]\n    {}\n{volume}", mounts("$(PART)/foo"));
     cluster.apply(&pod("later", &image, "Never", "exec sleep 100000", &extra));
@@ -49,6 +51,7 @@ fn sub_path_expr_expands_variables() {
         restarts,
         "0",
     );
+
     let write = ["exec", "later", "--", "sh", "-c", "touch /whole/own/foo/written; ls /part"];
     let written = cluster.kubectl(&write);
     cluster.kubectl(&["annotate", "--overwrite", "pod/later", "part=other"]);

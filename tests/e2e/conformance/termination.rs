@@ -48,12 +48,14 @@ fn terminated_container_reports_message_reason_and_logs() {
     });
     cluster.apply(&pod("ends", &image, "Never", "echo out; echo err >&2", &list.collect::<String>()));
     cluster.wait_for("jsonpath={.status.phase}=Failed", "pod/ends");
+
     for (index, (case, _, _, expected)) in containers.iter().enumerate() {
         let state = format!(r#"{{.status.containerStatuses[?(@.name=="c{index}")].state.terminated"#);
         let actual =
             cluster.kubectl(&["get", "pod/ends", "-o", &format!("jsonpath={state}.reason}} {state}.message}}")]);
         checklist.record(case, actual, expected);
     }
+
     let logs = cluster.kubectl(&["logs", "ends", "-c", "c"]);
     let case = "Kubelet when scheduling a busybox command in a pod should print the output to logs";
     checklist.record(case, format!("{} {}", logs.contains("out\n"), logs.contains("err\n")), "true true");
@@ -69,6 +71,7 @@ fn restart_policy_controls_restarts() {
     test_support::require_root!();
     let (cluster, image) = linux::cluster();
     let mut checklist = Checklist::for_test("termination::restart_policy_controls_restarts");
+
     // Fails on the first run, succeeds on the second and keeps running on the third.
     let script =
         "echo x >> /runs/count; case $(wc -l < /runs/count) in 1) exit 1;; 2) exit 0;; esac; exec sleep 100000";
@@ -78,6 +81,7 @@ fn restart_policy_controls_restarts() {
     for (policy, ..) in policies {
         cluster.apply(&pod(&policy.to_lowercase(), &image, policy, script, volume));
     }
+
     for (policy, phase, expected) in policies {
         let object = format!("pod/{}", policy.to_lowercase());
         if policy == "Always" {
@@ -85,6 +89,7 @@ fn restart_policy_controls_restarts() {
             cluster.wait_for("jsonpath={.status.containerStatuses[0].restartCount}=2", &object);
             cluster.wait_for("condition=Ready", &object);
         }
+
         cluster.wait_for(&format!("jsonpath={{.status.phase}}={phase}"), &object);
         let status = ".status.containerStatuses[0]";
         let actual =
@@ -93,5 +98,6 @@ fn restart_policy_controls_restarts() {
             "Container Runtime blackbox test when starting a container that exits should run with the expected status";
         checklist.record(case, actual, expected);
     }
+
     checklist.finish();
 }

@@ -31,6 +31,7 @@ fn legacy_subprotocols_are_supported() {
     let mut checklist = Checklist::for_test("websockets::legacy_subprotocols_are_supported");
     cluster.apply(&pod("p", &image, "Always", "echo container is alive; exec sleep 100000", ""));
     cluster.wait_for("condition=Ready", "pod/p");
+
     let connect = |path: &str, protocol: &str| {
         let output = std::process::Command::new("python3")
             .args(["-c", CLIENT])
@@ -44,6 +45,7 @@ fn legacy_subprotocols_are_supported() {
     let exec =
         connect("exec?stdout=1&stderr=1&container=c&command=echo&command=remote+execution+test", "channel.k8s.io");
     let case = "Pods should support remote command execution over websockets";
+
     // An empty message signals that the stream is open. This subprotocol sends no status on success.
     checklist.record(case, exec, "b'\\x01'\nb'\\x01remote execution test\\n'\n");
     let log = connect("log?container=c", "binary.k8s.io");

@@ -35,6 +35,7 @@ impl EtcdCluster {
                 });
             }
         }
+
         Self { servers, ports }
     }
 
@@ -82,6 +83,7 @@ fn leader_transfer_and_membership_changes_follow_cluster_rules() {
     let mut cluster = EtcdCluster::form(4);
     // Drop the learner from the endpoints, because it is removed below.
     cluster.ports.pop();
+
     let servers = &cluster.servers;
     let assert_rejected = |arguments: &[&str], reason: &str| {
         servers.poll(|| match cluster.etcdctl(arguments).expect_err("the request must be rejected") {

@@ -46,6 +46,7 @@ fn cluster_grows_from_one_to_five_servers_and_shrinks_back() {
         message if message.contains("there would be 4 voters: an even number") => Ok(()),
         message => Err(message),
     });
+
     servers.change_membership(1, &["promote", "4", "--force"]);
     servers.add(Some(&token));
     servers.wait_for_members("five members are voters", |members| {
@@ -55,12 +56,14 @@ fn cluster_grows_from_one_to_five_servers_and_shrinks_back() {
     servers.wait_for_members("the last server is the leader", |members| {
         members.last().is_some_and(|last| last["leader"] == true)
     });
+
     for (server, is_even) in [(0, true), (1, false), (2, true), (3, false)] {
         let stderr = servers.change_membership(4, &["remove", &(server + 1).to_string()]);
         assert_eq!(stderr.contains("Add a server or remove another"), is_even, "{stderr}");
         servers.kill(server);
         servers.assert_all_exist(&["kept".to_owned()]);
     }
+
     assert_eq!(servers.members(4).len(), 1);
     servers.wait_for_endpoints();
 }
@@ -118,6 +121,7 @@ fn server_and_quorum_loss_and_recovery_are_logged_once() {
     let mut servers = Servers::form(3);
     let leader = servers.leader();
     let [first, second] = [1, 2].map(|step| (leader + step) % 3);
+
     // Ignore earlier lines, which a busy host may have caused.
     let before = fs::read_to_string(servers.log(leader)).expect("open log").len();
     let assert_logged_once = |servers: &Servers, line: &str| {
@@ -127,9 +131,11 @@ fn server_and_quorum_loss_and_recovery_are_logged_once() {
         });
         assert!(log.matches(line).count() == 1 && !log.contains("WARN openraft"), "{log}");
     };
+
     let unreachable = format!("server {} is unreachable", first + 1);
     servers.kill(first);
     assert_logged_once(&servers, &unreachable);
+
     servers.kill(second);
     assert_logged_once(&servers, "has lost quorum");
     assert_logged_once(&servers, &unreachable);

@@ -195,6 +195,7 @@ impl Servers {
                     break;
                 }
             }
+
             acknowledged
         })
     }
@@ -258,6 +259,7 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
     servers.create(other, &["deployment", "d", "--image=i", "--replicas=2"]);
     servers.retry_kubectl(other, &["wait", "--for=jsonpath={.status.replicas}=2", "deployment/d", "--timeout=30s"]);
     stop.store(true, Ordering::Relaxed);
+
     let acknowledged = writer.join().expect("join thread");
     servers.assert_all_exist(&acknowledged);
     servers.start(leader, None);
@@ -277,6 +279,7 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
     fs::remove_dir_all(servers.data(wiped).join("server/store")).expect("remove directory");
     let stderr = startup_error(servers.command(wiped, None));
     assert!(stderr.contains("lost"), "{stderr}");
+
     fs::remove_dir_all(servers.data(wiped)).expect("remove directory");
     let member = servers.leader();
     let id = servers
@@ -286,6 +289,7 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
         .map(|m| m["id"].clone());
     let id = id.expect("the wiped server is still a member").to_string();
     servers.change_membership(member, &["remove", &id]);
+
     let token = {
         let output = servers.subcommand(member, &["token", "create", "--role", "server"]);
         String::from_utf8(output.stdout).expect("valid string")
@@ -301,6 +305,7 @@ fn no_data_is_lost_when_one_of_three_servers_is_killed_paused_or_wiped() {
 fn server_waiting_for_quorum_exits_cleanly_on_sigterm() {
     let mut servers = Servers::form(3);
     (0..3).for_each(|server| servers.kill(server));
+
     for round in 0..5 {
         let log = servers.dir.path().join(format!("alone-{round}.log"));
         let mut command = servers.command(0, None);
@@ -327,6 +332,7 @@ fn server_with_invalid_token_cannot_join() {
     unknown[2] = &secret;
     servers.ports.push(free_port());
     servers.processes.push(None);
+
     for (token, expected) in [
         ("nonsense", "invalid join token"),
         (agent.trim(), "is not a server token"),
@@ -336,6 +342,7 @@ fn server_with_invalid_token_cannot_join() {
         let stderr = startup_error(servers.command(1, Some(token)));
         assert!(stderr.contains(expected), "{token}: {expected:?} is not in {stderr:?}");
     }
+
     assert_eq!(servers.members(0).len(), 1);
 
     // A server with data from another cluster must fail instead of appearing to have joined.
@@ -360,6 +367,7 @@ fn member_reset_recovers_the_last_server_after_quorum_loss() {
     };
     let (succeeded, message) = reset(&servers);
     assert!(!succeeded && message.contains("is in use by process"), "{message}");
+
     servers.kill(0);
     servers.kill(2);
     let (succeeded, message) = reset(&servers);
@@ -372,6 +380,7 @@ fn member_reset_recovers_the_last_server_after_quorum_loss() {
     servers.kubectl(2, &["get", "configmap", "kept"]).expect("data survives the reset");
     servers.kubectl(2, &["create", "configmap", "after"]).expect("write after the reset");
     assert_eq!(servers.members(2).len(), 1);
+
     let (succeeded, message) = {
         servers.kill(2);
         reset(&servers)
@@ -388,6 +397,7 @@ fn current_leader_finds_server_restarted_at_new_address() {
         servers.kill(moved);
         servers.ports[moved] = free_port();
         servers.start(moved, None);
+
         let address = format!("127.0.0.1:{}", servers.ports[moved]);
         servers.poll(|| {
             let members = servers.members(leader);
@@ -397,6 +407,7 @@ fn current_leader_finds_server_restarted_at_new_address() {
         });
         servers.leader() == leader
     };
+
     // A stalled host can also cause an election, so allow three attempts.
     assert!((0..3).any(is_found_by_the_same_leader), "the new address was found only after a leader change");
 }
@@ -421,14 +432,17 @@ fn member_add_token_is_single_use_and_bound_to_the_server_name() {
         servers.ports.push(free_port());
         servers.processes.push(None);
     }
+
     assert_rejected(&servers, 2, "start this server with --server-name s1");
     servers.start(1, Some(&token));
     servers.wait_for_members("the server has joined", |members| members.len() == 2);
     assert_rejected(&servers, 2, "already used");
+
     let again = servers.subcommand(0, &["member", "add", "s1"]);
     assert!(String::from_utf8_lossy(&again.stderr).contains("server \"s1\" already exists"), "{again:?}");
     let third = servers.subcommand(1, &["member", "add", "s2", "--ttl", "1h", "-o", "json"]);
     assert!(String::from_utf8_lossy(&third.stderr).contains("a total of 3 voters"), "{third:?}");
+
     let result: Value = serde_json::from_slice(&third.stdout).expect("valid JSON");
     assert_eq!((&result["name"], result["servers"].as_array().map(Vec::len)), (&"s2".into(), Some(2)), "{result}");
     servers.start(2, Some(result["token"].as_str().expect("get token")));
@@ -445,6 +459,7 @@ fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
         coracle().args(["kubeconfig", "--data-dir"]).arg(servers.data(0)).arg("--output").arg(&kubeconfig).output();
     let output = output.expect("run command");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
     let kubectl = |arguments: &[&str]| {
         let mut command = Command::new(kubectl_path());
         command.arg("--kubeconfig").arg(&kubeconfig).args(arguments).env("HOME", servers.dir.path());
@@ -452,12 +467,14 @@ fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     let wait_for_text = |servers: &Servers, read: &dyn Fn() -> String, is_expected: &dyn Fn(&str) -> bool| {
         servers.poll(|| {
             let text = read();
             if is_expected(&text) { Ok(text) } else { Err(text) }
         })
     };
+
     for server in 0..3 {
         let url = format!("https://127.0.0.1:{}", servers.ports[server]);
         // Each server's kubeconfig lists all servers, in an extension that kubectl preserves.
@@ -469,6 +486,7 @@ fn cli_fails_over_between_servers_and_kubeconfig_has_a_context_for_each() {
         kubectl(&["config", "use-context", &format!("coracle-s{server}")]);
         assert!(kubectl(&["cluster-info"]).contains(&url));
     }
+
     kubectl(&["config", "use-context", "coracle"]);
     let server_list = ["get", "configmap", "-n", "kube-public", "coracle-cluster", "-o", "jsonpath={.data.servers}"];
     wait_for_text(&servers, &|| kubectl(&server_list), &|server_list| server_list.split(',').count() == 3);

@@ -68,6 +68,7 @@ fn failed_sync_stops_server_without_losing_acknowledged_writes() {
         servers.logs()
     );
     assert!(servers.logs().contains("Input/output error"), "{}", servers.logs());
+
     servers.start(0, None);
     servers.assert_all_exist(&["before".to_owned()]);
 }

@@ -19,6 +19,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
         let status = namespaces::run_inside(["--exact", test, "--nocapture"]).expect("run unshare");
         return assert!(status.success(), "the re-executed test failed, see its output above: {status}");
     }
+
     let (dir, binary) = (tempfile::tempdir().expect("create directory"), PathBuf::from(env!("CARGO_BIN_EXE_coracle")));
     let cluster = Cluster::new(dir.path(), vec![binary.clone()], 3, 0).expect("create simulated hosts");
     cluster.form(1).await.expect("start server");
@@ -30,6 +31,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
         assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()
     };
+
     let mut running = Vec::new();
     for (server, name) in [(1, "second"), (2, "third")] {
         let (data, guest) = (cluster.data(server), guest("hello-http.wasm"));
@@ -38,6 +40,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
         command
             .args(["up", "--node-name", name, "--data-dir", data, "--join", &cluster.url(0), "--token-file"])
             .arg(&token);
+
         let up = Process::start(command, &dir.path().join(name), "Coracle is up").expect("spawn process");
         up.ready_within(PATIENCE).await.expect("process becomes ready");
         running.push(up);
@@ -48,6 +51,7 @@ async fn pods_on_joined_servers_are_reachable_from_other_hosts() {
         let response = kubectl(&["get", "--raw", &format!("/api/v1/namespaces/default/pods/{name}:8080/proxy/")]);
         assert!(response.starts_with("Hello"), "{response}");
     }
+
     let addresses = kubectl(&["get", "pods", "-o", "jsonpath={.items[*].status.podIP}"]);
     assert!(addresses.split_once(' ').is_some_and(|(one, other)| one != other), "{addresses}");
     for up in running {

@@ -19,6 +19,7 @@ pub(super) fn check(store: &RaftStore) -> Check {
     if purged <= applied && snapshot <= applied && committed <= last {
         return Ok(());
     }
+
     Err(format!(
         "purged {purged:?}, snapshot {snapshot:?}, applied {applied:?}, committed {committed:?}, last {last:?}"
     ))

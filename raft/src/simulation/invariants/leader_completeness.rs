@@ -23,6 +23,7 @@ pub(super) fn check(observer: &Observer, store: &RaftStore, state: &mut State) -
         state.0 = leader_id;
         return Ok(());
     }
+
     state.0 = leader_id;
     let server = server_of(store.keyspace().database().path());
     let Some((log, leader)) = observer.servers.get(&server).zip(leader_id) else { return Ok(()) };

@@ -12,6 +12,7 @@ pub(super) fn check(observer: &Observer, server: &str, event: &StorageEvent<'_>)
     {
         return Err(format!("{id} was appended after {last}"));
     }
+
     match observer.entries.get(&id) {
         // After a snapshot, the previous entry may be unknown.
         Some((before, _)) if before.is_some() && last.is_some() && *before != last => {

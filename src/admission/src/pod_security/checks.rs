@@ -274,6 +274,7 @@ fn restricted_volume_type(volume: &Volume) -> Option<&'static str> {
         storageos,
         vsphere_volume,
     } = volume;
+
     let restricted = [
         ("awsElasticBlockStore", aws_elastic_block_store.is_some()),
         ("azureDisk", azure_disk.is_some()),
@@ -307,6 +308,7 @@ fn restricted_volumes(pod: &PodView) -> Option<Violation> {
     if names.is_empty() {
         return None;
     }
+
     let detail = format!(
         "{} {} {} {} {}",
         pluralize("volume", "volumes", names.len()),
@@ -324,6 +326,7 @@ fn host_ports(pod: &PodView) -> Option<Violation> {
         let ports = container.ports.iter().filter_map(|port| port.host_port);
         ports.filter(|port| *port != 0).map(|port| port.to_string()).collect()
     })?;
+
     let detail = format!(
         "{} {} {} {}",
         describe_containers(&names),
@@ -344,6 +347,7 @@ fn host_probes(pod: &PodView) -> Option<Violation> {
         });
         hosts.flatten().filter(|host| !host.is_empty()).collect()
     })?;
+
     let detail = format!(
         "{} {} probe or lifecycle {} {}",
         describe_containers(&names),
@@ -369,6 +373,7 @@ fn se_linux(pod: &PodView) -> Option<Violation> {
         const ALLOWED: &[&str] = &["", "container_t", "container_init_t", "container_kvm_t", "container_engine_t"];
         options.type_.as_deref().filter(|name| !ALLOWED.contains(name))
     }
+
     let sets_user = |options: &SELinuxOptions| options.user.as_ref().is_some_and(|user| !user.is_empty());
     let sets_role = |options: &SELinuxOptions| options.role.as_ref().is_some_and(|role| !role.is_empty());
     let offenders = Offenders::find(pod, |settings| {
@@ -389,6 +394,7 @@ fn se_linux(pod: &PodView) -> Option<Violation> {
     if options().any(sets_role) {
         details.push("role may not be set".to_owned());
     }
+
     let detail =
         format!("{} set forbidden securityContext.seLinuxOptions: {}", offenders.describe(), details.join("; "));
     violation("seLinuxOptions", detail)
@@ -451,6 +457,7 @@ fn restricted_seccomp(pod: &PodView) -> Option<Violation> {
     if !pod_settings(pod).seccomp_type.is_empty() || unset.is_empty() {
         return None;
     }
+
     let detail = format!(
         "pod or {} must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
         describe_containers(&unset)

@@ -236,6 +236,7 @@ fn label_errors(namespace: &ObjectMeta) -> Vec<FieldError> {
             errors.push(FieldError::invalid(&path.key(&name), version, "must be \"latest\" or \"v1.x\""));
         }
     }
+
     errors
 }
 
@@ -253,11 +254,13 @@ fn validate_namespace(request: &Request<'_>, object: &Value, reader: &dyn Object
         let errors: ErrorList = errors.into_iter().collect();
         return Err(Status::invalid(&GroupKind::new("", "Namespace"), request.name, &errors));
     }
+
     let Some(old) = old else { return Ok(Vec::new()) };
     let (enforce, old_enforce) = (Policy::from_labels(&new, "enforce"), Policy::from_labels(&old, "enforce"));
     if enforce == old_enforce || enforce.version == old_enforce.version && enforce.level <= old_enforce.level {
         return Ok(Vec::new());
     }
+
     let mut pods_by_reasons: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for pod in reader.list("", "pods", Some(request.name)) {
         let summary = match PodView::decode(&pod) {
@@ -268,9 +271,11 @@ fn validate_namespace(request: &Request<'_>, object: &Value, reader: &dyn Object
             pods_by_reasons.entry(summary).or_default().push(meta::name(&pod).to_owned());
         }
     }
+
     if pods_by_reasons.is_empty() {
         return Ok(Vec::new());
     }
+
     let mut lines: Vec<String> = pods_by_reasons
         .into_iter()
         .map(|(reasons, pods)| match pods.as_slice() {
@@ -281,6 +286,7 @@ fn validate_namespace(request: &Request<'_>, object: &Value, reader: &dyn Object
         })
         .collect();
     lines.sort();
+
     lines.insert(
         0,
         format!(
@@ -311,12 +317,14 @@ mod tests {
             "securityContext": {"runAsNonRoot": true, "seccompProfile": {"type": "RuntimeDefault"}},
             "volumes": [{"name": "t", "projected": {}}],
         });
+
         let several = json!({
             "containers": [
                 {"name": "a", "ports": [{"hostPort": 80}, {"hostPort": 443}], "securityContext": {"capabilities": {"add": ["SYS_ADMIN", "KILL"]}}},
                 {"name": "b", "securityContext": {"capabilities": {"add": ["NET_RAW"]}, "seccompProfile": {"type": "Unconfined"}}}],
             "securityContext": {"sysctls": [{"name": "kernel.msgmax"}], "seLinuxOptions": {"type": "spc_t", "user": "u"}},
         });
+
         for (level, spec, expected) in [
             (Level::Privileged, &bad, ""),
             (Level::Baseline, &plain, ""),

@@ -118,12 +118,14 @@ mod tests {
         ));
         let cluster_info = cluster_info.expect("complete data");
         assert_eq!((cluster_info.dns.to_string().as_str(), cluster_info.domain.as_str()), ("127.96.0.10", "c.local"));
+
         let servers = servers_in(&map(json!({"servers": "https://s1.example:6443,https://10.0.0.2:1"})));
         assert_eq!(
             servers.iter().map(ToString::to_string).collect::<Vec<_>>(),
             ["https://s1.example:6443", "https://10.0.0.2:1"]
         );
         assert_eq!(servers_in(&map(json!({}))), []);
+
         let error = ClusterInfo::from_config_map(&map(json!({"clusterDomain": "c.local"}))).expect_err("a missing key");
         assert!(error.contains("clusterDNS"), "{error}");
     }

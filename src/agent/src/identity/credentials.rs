@@ -40,11 +40,13 @@ impl Credentials {
         if !is_same_node && clock.now() >= given.expiry() {
             return Err(JoinError::CredentialsExpired { at: given.expiry() });
         }
+
         // An unreadable file is replaced.
         let stored = CertifiedKeyPair::read(&files.client())
             .ok()
             .flatten()
             .filter(|stored| is_same_node && stored.expiry() > given.expiry());
+
         let client = match stored {
             Some(stored) => stored,
             None => {
@@ -56,6 +58,7 @@ impl Credentials {
                 given
             }
         };
+
         let stored_serving = CertifiedKeyPair::read(&files.serving()).ok().flatten();
         if !is_same_node || stored_serving.is_none_or(|stored_serving| !stored_serving.is_valid(clock.now())) {
             serving.write(&files.serving())?;
@@ -100,6 +103,7 @@ mod tests {
         assert_eq!(expiry(&other, "2026").expect("another node"), "2028");
         assert_eq!(expiry(&first, "2026").expect("the first node again"), "2027");
         assert_eq!(expiry(&first, "2029").expect("it can be renewed"), "2027");
+
         let ended = expiry(&other, "2029").expect_err("expired before their first use").to_string();
         assert!(ended.contains("2028-01-01") && ended.contains("coracle node credentials"), "{ended}");
         assert_eq!(expiry(&first, "2029").expect("nothing was written"), "2027");

@@ -107,6 +107,7 @@ mod tests {
         let certificate = params.self_signed(&key).expect("signed");
         let key_pair = CertifiedKeyPair::new(&certificate.pem(), &key.serialize_pem()).expect("a pair");
         assert_eq!(key_pair.hosts().iter().map(String::as_str).collect::<Vec<_>>(), ["10.0.0.1", "n"]);
+
         for (jitter, expected) in [(0.5, "2026-01-21T"), (0.0, "2026-01-19T12"), (1.0, "2026-01-22T12")] {
             assert!(key_pair.renew_at(jitter).to_string().starts_with(expected), "{}", key_pair.renew_at(jitter));
         }
@@ -114,6 +115,7 @@ mod tests {
             let now = format!("{day}T00:00:00Z").parse().expect("a time");
             assert_eq!(key_pair.is_valid(now), valid, "{day}");
         }
+
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("x.pem");
         key_pair.write(&path).expect("written");

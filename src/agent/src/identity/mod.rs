@@ -221,12 +221,14 @@ impl Identity {
         if servers.all().is_empty() {
             return Err(JoinError::NoServer);
         }
+
         let StoredIdentity { node_name, ca, client } = match stored {
             Some(stored) => stored,
             None => join(&files, &config, &servers).await?,
         };
         let client_certificate = Arc::new(ClientCertificate::default());
         client_certificate.set(client.pem(), client.pem())?;
+
         let pool = Pool::new(PoolConfig {
             servers: servers.clone(),
             ca: CertificateDer::from_pem_slice(ca.as_bytes())?,
@@ -242,6 +244,7 @@ impl Identity {
             Some(cluster_info) => cluster_info,
             None => ClusterInfo::fetch(client.clone(), &files.cluster_info()).await?,
         };
+
         let serving = Arc::new(ServingCertificate::default());
         let JoinConfig { token, clock, entropy, .. } = config;
         Ok(Self {
@@ -322,6 +325,7 @@ impl StoredIdentity {
         if let Some(given) = config.node_name.clone().filter(|given| *given != node_name) {
             return Err(JoinError::OtherName { dir: data_dir.to_owned(), stored: node_name, given });
         }
+
         let der = CertificateDer::from_pem_slice(ca.as_bytes())?;
         if config.token.as_ref().is_some_and(|token| !token.matches_ca(&der)) {
             return Err(JoinError::OtherDirectory { dir: data_dir.to_owned() });
@@ -369,6 +373,7 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
                 None => reasons.push(error.to_string()),
             }
         }
+
         // Retrying does not help if the server belongs to another cluster.
         if let Some(mismatch) = mismatch {
             return Err(mismatch);
@@ -376,6 +381,7 @@ async fn fetch_ca(servers: &Servers, token: &JoinToken) -> Result<CertificateDer
         if backoff == INITIAL_BACKOFF {
             tracing::warn!(reasons = reasons.join("; "), "failed to reach any server; retrying");
         }
+
         tokio::time::sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_BACKOFF);
     }
@@ -404,6 +410,7 @@ async fn bootstrap_certificate(
         connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
         entropy: entropy.clone(),
     })?;
+
     let mut backoff = INITIAL_BACKOFF;
     loop {
         let id = || token.id().to_owned();

@@ -36,6 +36,7 @@ pub(super) async fn client(identity: Arc<Identity>) {
     loop {
         let at = key_pair.as_ref().map_or(Timestamp::MIN, |key_pair| key_pair.renew_at(identity.jitter()));
         sleep_until_wall_time(&identity.clock, at).await;
+
         match identity.certificate().await {
             Ok(new) => {
                 persist(&new, &path);
@@ -65,6 +66,7 @@ pub(super) async fn serving(identity: Arc<Identity>) {
     if let Some(stored) = &key_pair {
         install_serving(&identity, stored);
     }
+
     let selector = watcher::Config::default().fields(&format!("metadata.name={}", identity.node_name));
     let mut events = api_client::watcher(Api::<Node>::all(identity.client()), selector).default_backoff().boxed();
     let mut hosts = BTreeSet::new();
@@ -76,6 +78,7 @@ pub(super) async fn serving(identity: Arc<Identity>) {
             Some(key_pair) if matches_hosts => key_pair.renew_at(identity.jitter()),
             _ => not_before,
         };
+
         tokio::select! {
             Some(event) = events.next() => match event {
                 Ok(watcher::Event::Apply(node) | watcher::Event::InitApply(node)) => hosts = node_hosts(&node),
@@ -209,6 +212,7 @@ mod tests {
             if parts.uri.query().is_some_and(|query| query.contains("watch=")) {
                 std::future::pending::<()>().await;
             }
+
             if parts.method == Method::POST {
                 let body = body.collect().await.expect("a body").to_bytes();
                 let mut csr: Value = serde_json::from_slice(&body).expect("JSON");
@@ -219,6 +223,7 @@ mod tests {
                         json!({"kind": "Status", "status": "Failure", "message": "no", "reason": "", "code": code});
                     return (self.failure_status, status);
                 }
+
                 let mut signed = self.signed.lock();
                 csr["metadata"]["name"] = format!("r{}", signed.len()).into();
                 let read: CertificateSigningRequest = serde_json::from_value(csr.clone()).expect("a request");
@@ -227,6 +232,7 @@ mod tests {
                 signed.push(csr.clone());
                 return (StatusCode::CREATED, csr);
             }
+
             let all = match parts.uri.path() {
                 "/api/v1/nodes" => json!([{"metadata": {"name": "n"}, "status": {"addresses": [
                     {"type": "InternalIP", "address": "10.0.0.7"}, {"type": "Hostname", "address": "n"}]}}]),
@@ -268,6 +274,7 @@ mod tests {
             }),
             "default",
         );
+
         let dir = tempfile::tempdir().expect("a temporary directory");
         let entropy = Arc::new(SeededEntropy::new(3));
         let servers = Arc::new(Servers::fixed(Vec::new()));
@@ -281,6 +288,7 @@ mod tests {
             connect_timeout: pool::AGENT_CONNECT_TIMEOUT,
             entropy: entropy.clone(),
         });
+
         let identity = Identity {
             node_name: "n".to_owned(),
             ca: ca.pem(),
@@ -330,6 +338,7 @@ mod tests {
             assert!(renewed.expiry() > key_pair.expiry());
             key_pair = renewed;
         }
+
         assert_eq!(key_pair.hosts().iter().map(String::as_str).collect::<Vec<_>>(), wanted);
         task.abort();
     }

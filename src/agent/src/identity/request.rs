@@ -108,6 +108,7 @@ fn request(node: &str, wanted: &CertificateKind, key: &KeyPair) -> Result<Certif
     name.push(DnType::OrganizationName, "system:nodes");
     name.push(DnType::CommonName, format!("system:node:{node}"));
     params.distinguished_name = name;
+
     Ok(CertificateSigningRequest {
         metadata: ObjectMeta { generate_name: Some(prefix.to_owned()), ..ObjectMeta::default() },
         spec: CertificateSigningRequestSpec {
@@ -146,6 +147,7 @@ async fn wait_for_certificate(api: &Api<CertificateSigningRequest>, name: &str) 
             Err(error) => tracing::debug!(%error, name, "the CSR watch failed; resuming"),
         }
     }
+
     Err(RequestError::Deleted(name.to_owned()))
 }
 
@@ -161,6 +163,7 @@ fn outcome(name: &str, csr: &CertificateSigningRequest) -> Option<Result<String,
         let message = condition.message.clone().or(condition.reason.clone()).unwrap_or_default();
         return Some(Err(RequestError::Rejected { name: name.to_owned(), verdict, message }));
     }
+
     let certificate = status.certificate.as_ref().filter(|certificate| !certificate.0.is_empty())?;
     let text =
         String::from_utf8(certificate.0.clone()).map_err(|error| RequestError::InvalidCertificate(error.to_string()));

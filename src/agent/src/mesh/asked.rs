@@ -39,14 +39,17 @@ impl Ways {
         if self.mesh.map.load().find(pod.ip()).is_none() {
             return Ok(());
         }
+
         let mut open = self.open.lock();
         if let Some(asked) = open.get(&pod) {
             asked.notify_one();
             return Ok(());
         }
+
         if open.len() >= WAYS_MAX {
             return Err(io::Error::other(format!("{WAYS_MAX} others were asked for just now")));
         }
+
         let listener = match std::net::TcpListener::bind(cni::dial_address(pod)) {
             // Another node's agent on this machine does it.
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Ok(()),

@@ -43,6 +43,7 @@ impl Door {
         if let Some(listener) = opened {
             tasks.spawn("mesh-caught", serve(mesh.clone(), listener));
         }
+
         // Until now the old rules counted too.
         Ok(Self::Open { port, _rules: rules })
     }

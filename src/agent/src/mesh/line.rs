@@ -95,6 +95,7 @@ impl Line {
         if let Some(connecting) = kept.as_ref().filter(is_good) {
             return connecting.clone();
         }
+
         // It goes on also where nobody waits any more.
         let connecting = tokio::spawn(timeout(CONNECT_MAX, connect(self.kubelet, self.tls.clone())));
         let connecting = connecting.map(|ended| {
@@ -108,6 +109,7 @@ impl Line {
 async fn connect(kubelet: SocketAddr, tls: Arc<ClientConfig>) -> io::Result<Requests> {
     let stream = TcpStream::connect(kubelet).await?;
     stream.set_nodelay(true)?;
+
     // It has to be that node, and not just any of the cluster.
     let name = ServerName::from(kubelet.ip());
     let stream = TlsConnector::from(tls).connect(name, stream).await?;
@@ -118,6 +120,7 @@ async fn connect(kubelet: SocketAddr, tls: Arc<ClientConfig>) -> io::Result<Requ
         .initial_connection_window_size(LINE_BYTES)
         .keep_alive_interval(PING_AFTER)
         .keep_alive_timeout(PING_TIMEOUT);
+
     let (requests, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {

@@ -94,9 +94,11 @@ impl Mesh {
                 }
                 Err(error) => tracing::warn!(%error, "the watch of nodes failed; it is resumed"),
             }
+
             if !self.learn(&places) {
                 continue;
             }
+
             let ranges: Vec<_> = self.map.load().others.iter().map(|line| line.range).collect();
             door = door.lead(&self, &ranges, &tasks).await.unwrap_or_else(|error| {
                 tracing::info!(%error, "of this node's pods only WebAssembly guests reach other machines' directly");
@@ -120,6 +122,7 @@ impl Mesh {
             };
             self.map.store(Arc::new(Map { own, others: others.into_iter().map(line).collect() }));
         }
+
         changed
     }
 
@@ -134,12 +137,14 @@ impl Mesh {
         if !matches!(pod.ip(), IpAddr::V4(ip) if is_own(ip)) {
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, "no pod of this node has that address"));
         }
+
         let socket = TcpSocket::new_v4()?;
         if let Some(client) = client.filter(|client| map.find(*client).is_some()) {
             // A port is then found for the pair of them, and there are enough for each.
             setsockopt(&socket, IpBindAddressNoPort, &true)?;
             socket.bind(SocketAddr::new(client, 0))?;
         }
+
         socket.set_nodelay(true)?;
         socket.connect(cni::dial_address(pod)).await
     }
@@ -151,6 +156,7 @@ impl Mesh {
             let line = line.ok_or_else(|| io::Error::new(io::ErrorKind::HostUnreachable, "no node has this pod"))?;
             line.dial(pod, client.peer_addr()?.ip()).await
         };
+
         match dialled.await {
             Ok(mut pod) => {
                 if copy_bidirectional(&mut client, &mut pod).await.is_err() {

@@ -23,6 +23,7 @@ pub fn follow(slice: &mut Value, pod: &Value, is_published: bool) -> bool {
         endpoint["addresses"] = addresses;
         endpoint["conditions"] = conditions.clone();
     }
+
     has_changed
 }
 
@@ -42,6 +43,7 @@ mod tests {
         assert_eq!(slice["endpoints"][0]["conditions"]["ready"], false, "the Pod has no status yet");
         assert!(follow(&mut slice, &pod("127.64.0.7", "True"), false));
         assert!(!follow(&mut slice, &pod("127.64.0.7", "True"), false));
+
         let endpoint = &slice["endpoints"][0];
         assert_eq!((&endpoint["addresses"], &endpoint["conditions"]["ready"]), (&json!(["127.64.0.7"]), &json!(true)));
         assert_eq!(slice["endpoints"][1], json!({"addresses": ["10.0.0.9"]}), "another Pod's endpoint");

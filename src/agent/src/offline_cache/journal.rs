@@ -62,6 +62,7 @@ impl Journal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read?,
         };
+
         let mut journal = Self {
             path: path.to_owned(),
             entries: BTreeMap::new(),
@@ -70,6 +71,7 @@ impl Journal {
             obsolete_bytes: text.len() as u64,
             needs_rewrite: false,
         };
+
         let (mut records, mut unreadable, mut offset) = (BTreeMap::new(), 0, 0);
         for line in text.split_inclusive(|byte| *byte == b'\n') {
             let length = line.len() as u64;
@@ -91,8 +93,10 @@ impl Journal {
             } else {
                 unreadable += 1;
             }
+
             offset += length;
         }
+
         journal.needs_rewrite |= unreadable > 0;
         let records = records.into_iter().map(|((key, name), object)| (key, name, object)).collect();
         Ok((journal, records, unreadable))
@@ -115,8 +119,10 @@ impl Journal {
         if known.is_some_and(|entry| entry.checksum == checksum) {
             return false;
         }
+
         let is_urgent = known.is_none() || !retention::can_wait(key);
         self.drop_entry(key, name);
+
         let entry = Entry {
             offset: None,
             length: line.len() as u64,
@@ -190,6 +196,7 @@ impl Journal {
         let mut file = fs::File::options().append(true).open(&self.path)?;
         file.write_all(&text)?;
         file.sync_data()?;
+
         for ((key, name), line) in std::mem::take(&mut self.changes) {
             let length = line.len() as u64;
             match self.entries.get_mut(&key).and_then(|objects| objects.get_mut(&name)) {
@@ -198,6 +205,7 @@ impl Journal {
             }
             self.length += length;
         }
+
         Ok(())
     }
 
@@ -206,6 +214,7 @@ impl Journal {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             read => read?,
         };
+
         let (mut text, mut entries) = (Vec::new(), self.entries.clone());
         for (key, objects) in &mut entries {
             objects.retain(|name, entry| {
@@ -217,6 +226,7 @@ impl Journal {
                 true
             });
         }
+
         entries.retain(|_, objects| !objects.is_empty());
         files::write_private(&self.path, &text)?;
         self.entries = entries;
@@ -287,12 +297,14 @@ mod tests {
         journal.write().expect("written");
         let before = disk.text();
         assert!(!journal.set("services//", "n/a", &json!(1)), "it is known");
+
         journal.write().expect("nothing to write");
         assert_eq!(disk.text(), before);
         assert!(journal.set("services//", "n/a", &json!(3)) && journal.remove("services//", "n/b"));
         assert!(!journal.remove("services//", "n/c"));
         journal.write().expect("written");
         assert!(disk.text().starts_with(&before), "changes are appended");
+
         let (mut journal, found, unreadable) = disk.open();
         assert_eq!((found, unreadable), (vec!["services// n/a 3".to_owned()], 0));
         assert!(!journal.set("services//", "n/a", &json!(3)), "a restart is no reason to write");
@@ -307,11 +319,13 @@ mod tests {
         for name in ["a", "b", "c"] {
             journal.set("services//", name, &json!(name));
         }
+
         journal.write().expect("written");
         let newer = format!("2{}", &disk.text().lines().next().expect("a line")[1..]);
         fs::write(disk.path(), format!("{}{newer}\n1 00", disk.text().replace("\"b\"]", "\"x\"]"))).expect("written");
         let (mut journal, found, unreadable) = disk.open();
         assert_eq!((found.len(), unreadable), (2, 3));
+
         journal.set("services//", "d", &json!("d"));
         journal.write().expect("written");
         let (_, found, unreadable) = disk.open();
@@ -336,6 +350,7 @@ mod tests {
         journal.evict_orphans(|key| key == "secrets/n/old");
         journal.write().expect("written");
         assert!(disk.text().contains("hidden") && !disk.text().contains("first"), "it is still watched");
+
         journal.evict_orphans(|_| false);
         journal.write().expect("written");
         assert!(!disk.text().contains("hidden") && disk.text().contains("second"));

@@ -93,6 +93,7 @@ impl OfflineCache {
             let dir = dir.display();
             tracing::warn!(unreadable, %dir, "skipped offline cache entries that are damaged or from a newer version");
         }
+
         let (writer, responses) = mpsc::unbounded_channel();
         let cache = Arc::new(Self {
             client,
@@ -154,6 +155,7 @@ impl OfflineCache {
         {
             return Ok(response);
         }
+
         if matches!(&cacheable, CacheableRequest::Watch { since, .. } if snapshot::is_snapshot_version(since)) {
             return Ok(full_response(snapshot::end()));
         }
@@ -200,6 +202,7 @@ impl OfflineCache {
         if !response.status().is_success() {
             return response.map(BodyExt::boxed_unsync);
         }
+
         let (key, last) = match cacheable {
             CacheableRequest::List { key, after } => {
                 if key.starts_with("pods/") {
@@ -221,6 +224,7 @@ impl OfflineCache {
                 return response.map(BodyExt::boxed_unsync);
             }
         };
+
         let writer = self.writer.clone();
         response.map(|body| TeeBody { body, key, last, writer }.boxed_unsync())
     }

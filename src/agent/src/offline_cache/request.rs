@@ -38,6 +38,7 @@ impl CacheableRequest {
             ["namespaces", namespace, rest @ ..] if !rest.is_empty() => (*namespace, rest),
             rest => ("", rest),
         };
+
         match (request.method(), rest) {
             (&Method::GET, [resource]) => Self::list_or_watch(resource, namespace, request.uri().query()?),
             (
@@ -101,12 +102,14 @@ mod tests {
         assert_eq!(get("/api/v1/pods?&fieldSelector=spec.nodeName%3Dn&limit=500"), list("pods//n", None));
         assert_eq!(get("/api/v1/services?&limit=500&continue=a%3D"), list("services//", Some("a=")));
         assert_eq!(get("/apis/discovery.k8s.io/v1/endpointslices?&limit=500"), list("endpointslices//", None));
+
         let secret = "/api/v1/namespaces/default/secrets?&fieldSelector=metadata.name%3Dapp";
         assert_eq!(get(secret), list("secrets/default/app", None));
         let since = CacheableRequest::Watch { key: "secrets/default/app".to_owned(), since: "7".to_owned() };
         assert_eq!(get(&format!("{secret}&watch=true&resourceVersion=7")), Some(since));
         let expected = CacheableRequest::Get { key: "persistentvolumeclaims/default/data".to_owned() };
         assert_eq!(get("/api/v1/namespaces/default/persistentvolumeclaims/data"), Some(expected));
+
         for other in [
             "/api/v1/namespaces/default/secrets?&limit=500",
             "/api/v1/pods?&limit=500",

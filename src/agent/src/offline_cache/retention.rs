@@ -19,6 +19,7 @@ pub fn strip(key: &str, object: &mut Value) {
     if let Some(metadata) = &mut metadata {
         remove_fields(metadata, &["managedFields", "resourceVersion"]);
     }
+
     match (resource(key), fields.get_mut("status").and_then(Value::as_object_mut)) {
         ("nodes", Some(status)) => {
             remove_fields(status, &["conditions", "images", "nodeInfo", "volumesInUse", "volumesAttached"])
@@ -109,6 +110,7 @@ mod tests {
             strip(key, &mut object);
             object
         };
+
         let pod = |version: &str, ready: &str, phase: &str| {
             stripped(
                 "pods//n",
@@ -120,6 +122,7 @@ mod tests {
         assert_eq!(pod("1", "True", "Running"), pod("2", "False", "Running"));
         assert_ne!(pod("1", "True", "Running"), pod("1", "True", "Succeeded"));
         assert_eq!(pod("1", "True", "Running")["status"]["conditions"][0]["type"], "example.com/gate");
+
         let slice = |time: &str, address: &str| {
             stripped(
                 "endpointslices//",
@@ -129,6 +132,7 @@ mod tests {
         };
         assert_eq!(slice("1", "a"), slice("2", "a"));
         assert_ne!(slice("1", "a"), slice("1", "b"));
+
         let node = |beat: &str| stripped("nodes//n", json!({"status": {"conditions": [{"lastHeartbeatTime": beat}]}}));
         assert_eq!(node("1"), node("2"));
     }
@@ -141,6 +145,7 @@ mod tests {
                 {"name": "d", "persistentVolumeClaim": {"claimName": "data"}}]}});
         let mut found = dependencies("pods//n", &pod);
         found.sort_unstable();
+
         let expected = [
             "configmaps/n/map",
             "persistentvolumeclaims/n/data",
@@ -150,6 +155,7 @@ mod tests {
             "tokens/n/u",
         ];
         assert_eq!(found, expected);
+
         let claim = json!({"metadata": {"namespace": "n"}, "spec": {"volumeName": "v"}});
         assert_eq!(dependencies("persistentvolumeclaims/n/data", &claim), ["persistentvolumes//v"]);
     }

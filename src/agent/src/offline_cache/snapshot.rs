@@ -66,6 +66,7 @@ impl Snapshot {
             }
             entries.entry(key).or_default().insert(name, Entry { object, revision: 0 });
         }
+
         let pods: Vec<Value> = with_prefix(&entries, "pods/").map(|(_, pod)| pod.object.clone()).collect();
         // Endpoints are not ready until the kubelet reports on their Pods.
         pods.iter().for_each(|pod| _ = follow(&mut entries, pod, 0));
@@ -106,12 +107,14 @@ impl Snapshot {
         if entry.object["metadata"]["uid"] != patch["metadata"]["uid"] {
             return None;
         }
+
         let schema = builtin::of("", "v1", "Pod").expect("pods are built in");
         let pod = strategic::apply(&schema, &entry.object, patch).ok()?;
         let revision = *self.revision.borrow() + 1;
         let has_changed = follow(&mut entries, &pod, revision);
         let known = entries.iter_mut().filter(|(key, _)| key.starts_with("pods/"));
         known.filter_map(|(_, pods)| pods.get_mut(name)).for_each(|known| known.object = pod.clone());
+
         // Under the lock, so that no other patch gets the same revision.
         if has_changed {
             self.revision.send_replace(revision);
@@ -165,6 +168,7 @@ fn follow(entries: &mut BTreeMap<CacheKey, BTreeMap<String, Entry>>, pod: &Value
         .filter(|(_, service)| service.object["spec"]["publishNotReadyAddresses"] == true)
         .map(|(name, _)| name.clone())
         .collect();
+
     let mut has_changed = false;
     let slices = entries.iter_mut().filter(|(key, _)| key.starts_with("endpointslices/"));
     for slice in slices.flat_map(|(_, slices)| slices.values_mut()) {
@@ -178,6 +182,7 @@ fn follow(entries: &mut BTreeMap<CacheKey, BTreeMap<String, Entry>>, pod: &Value
             has_changed = true;
         }
     }
+
     has_changed
 }
 
@@ -209,6 +214,7 @@ mod tests {
         let snapshot = snapshot();
         let list = snapshot.list("endpointslices//").expect("remembered");
         assert_eq!(list["items"][0]["endpoints"][0]["conditions"]["ready"], false);
+
         let since = list["metadata"]["resourceVersion"].as_str().expect("a version");
         let (reach, reached) = tokio::sync::oneshot::channel::<()>();
         let reached = Box::pin(async move { drop(reached.await) });
@@ -218,8 +224,10 @@ mod tests {
                 "conditions": [{"type": "Ready", "status": "True"}]}})
         };
         assert_eq!(snapshot.patch_pod_status("d/p", &patch("another")), None);
+
         let pod = snapshot.patch_pod_status("d/p", &patch("u")).expect("it is known");
         assert_eq!((&pod["status"]["phase"], &pod["metadata"]["name"]), (&json!("Running"), &json!("p")));
+
         let event: Value = serde_json::from_slice(&watch.next().await.expect("an event")).expect("JSON");
         let endpoint = &event["object"]["endpoints"][0];
         assert_eq!((&endpoint["addresses"][0], &endpoint["conditions"]["ready"]), (&json!("127.64.0.9"), &json!(true)));

@@ -52,6 +52,7 @@ impl http_body::Body for TeeBody {
                 ObservedResponse::WatchStarted(..) | ObservedResponse::WatchData(..) => {}
             }
         }
+
         polled
     }
 

@@ -48,6 +48,7 @@ impl Server {
         if request.uri().query().is_some_and(|query| query.contains("watch=")) {
             std::future::pending::<()>().await;
         }
+
         let items = match request.uri().path() {
             "/api/v1/pods" => self.pods.lock().clone(),
             "/api/v1/namespaces/d/secrets" => {
@@ -117,10 +118,12 @@ async fn offline_node_is_served_from_the_cache_until_a_server_responds() {
     assert_eq!(next_list(&mut pods).await, ["p"]);
     assert_eq!(agent.secret().await.and_then(|secret| secret.data).expect("the Secret's data")["k"].0, b"v");
     assert_eq!((server.requests.load(Ordering::SeqCst), agent.cache.has_listed_pods()), (requests, false));
+
     *server.pods.lock() = json!([]);
     server.is_up.send_replace(true);
     assert_eq!(next_list(&mut pods).await, [""; 0], "the watcher lists again");
     assert!(agent.cache.has_listed_pods());
+
     agent.tasks.drain().await;
     assert!(
         !std::fs::read_to_string(dir.path().join("answers")).expect("text").contains("dg=="),
@@ -137,6 +140,7 @@ async fn cache_is_not_served_if_a_server_responds_in_time() {
     agent.tasks.drain().await;
     *server.pods.lock() = json!([]);
     server.is_up.send_replace(false);
+
     let agent = Agent::start(dir.path(), &server);
     let mut pods = agent.pods();
     let late = async {

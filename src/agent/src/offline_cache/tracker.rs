@@ -55,6 +55,7 @@ impl Tracker {
         if self.is_watched() {
             return Vec::new();
         }
+
         let mut names = match (after, self.pending_list.take()) {
             (None, _) => BTreeSet::new(),
             (Some(after), Some(pending_list)) if pending_list.next == after => pending_list.names,
@@ -64,6 +65,7 @@ impl Tracker {
                 return Vec::new();
             }
         };
+
         let Some(Value::Array(items)) = page.get_mut("items").map(Value::take) else { return Vec::new() };
         names.extend(items.iter().map(name));
         let mut changes: Vec<_> = items.into_iter().map(Change::Upsert).collect();
@@ -74,6 +76,7 @@ impl Tracker {
                 changes.push(Change::Retain(names));
             }
         }
+
         changes
     }
 
@@ -165,6 +168,7 @@ mod tests {
                 (false, false) => "BOOKMARK",
             };
             events.push(format!("{}\n", json!({"type": kind, "object": object})));
+
             if *exists {
                 now.insert(name(&object), object)
             } else {
@@ -172,6 +176,7 @@ mod tests {
             };
             states.push(now);
         }
+
         (states, events)
     }
 
@@ -183,6 +188,7 @@ mod tests {
         ) {
             let (states, events) = history(&steps);
             let (mut tracker, mut known) = (Tracker::default(), Objects::new());
+
             // Each client's resource version and watch ID.
             let mut clients: [Option<usize>; 2] = [None; 2];
             let mut watches = [0, 1];
@@ -213,11 +219,13 @@ mod tests {
                     }
                 }
             }
+
             for client in 0..2 {
                 if let Some(at) = clients[client] {
                     apply(&mut known, tracker.on_watch_data(watches[client], events[at + 1..].concat().as_bytes()));
                 }
             }
+
             if clients.iter().any(Option::is_some) {
                 prop_assert_eq!(&known, &states[steps.len()]);
             }

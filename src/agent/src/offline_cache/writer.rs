@@ -67,6 +67,7 @@ impl Writer {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 Some((key, response)) = responses.recv() => {
                     if self.observe(key, response) {
@@ -81,6 +82,7 @@ impl Writer {
                 () = stop.cancelled() => break,
             }
         }
+
         while let Ok((key, response)) = responses.try_recv() {
             self.observe(key, response);
         }
@@ -112,6 +114,7 @@ impl Writer {
                 return token.is_string() && self.journal.set(&key, &parameters, &json!({"token": token}));
             }
         };
+
         let mut should_write = false;
         for change in changes {
             should_write |= self.apply(&key, change);

@@ -87,6 +87,7 @@ impl Dialer {
         if lost.is_some() && list.borrow().len() > 1 {
             tokio::time::sleep(self.jitter(JITTER)).await;
         }
+
         loop {
             let all = list.borrow_and_update().clone();
             let preferred = self.preferred.lock().clone();
@@ -104,10 +105,12 @@ impl Dialer {
                     Err(error) => reasons.push(error.to_string()),
                 }
             }
+
             let reasons: Arc<str> = reasons.join("; ").into();
             if !was_unreachable {
                 tracing::warn!(%reasons, "failed to reach any server; retrying");
             }
+
             was_unreachable = true;
             state.send_if_modified(|state| {
                 let stale = !matches!(state, State::Connected { requests, .. } if !requests.is_closed());
@@ -116,6 +119,7 @@ impl Dialer {
                 }
                 stale
             });
+
             tokio::select! {
                 () = tokio::time::sleep(backoff / 2 + self.jitter(backoff / 2)) => {}
                 Ok(()) = list.changed() => {}
@@ -268,6 +272,7 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
         state.send_replace(State::Connected { generation, address, requests: connected.requests.clone() });
         retired.take().iter().for_each(CancellationToken::cancel);
         lost = None;
+
         tokio::select! {
             ended = &mut connected.ended => {
                 let reason = match ended {
@@ -282,8 +287,10 @@ async fn maintain(dialer: Arc<Dialer>, state: Arc<watch::Sender<State>>, stop: C
                 if dialer.health.start_outage() {
                     tracing::warn!(address = %connected.address, "the server is unavailable; failing over");
                 }
+
                 // Limits the rate of failovers when all servers fail.
                 backoff = if since.elapsed() > DRAIN_TIMEOUT { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
+
                 // New requests wait for the next connection.
                 state.send_replace(State::Dialing(format!("{} is unavailable", connected.address).into()));
                 lost = Some(connected.address);
@@ -364,6 +371,7 @@ mod tests {
         assert_eq!(ports(None, None), [4, 3, 2, 1], "random order");
         assert_eq!(ports(Some(0), Some(3)), [1, 3, 2, 4]);
         assert_eq!(ports(Some(3), Some(3)), [3, 2, 1, 4], "the preferred server may be the lost one");
+
         let (early, late) = (Instant::now(), Instant::now() + JITTER);
         let failed = |address: &Address| match address.port {
             1 => Some(late),

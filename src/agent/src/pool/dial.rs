@@ -152,15 +152,18 @@ pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: boo
     if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
         return Err(DialError::Protocol { address: address.clone() });
     }
+
     let abort = CancellationToken::new();
     let mut builder = http2::Builder::new(AbortableExecutor(abort.clone()));
     builder.timer(TokioTimer::new());
+
     let (after, timeout) = if can_fail_over {
         (PING_INTERVAL, PING_TIMEOUT)
     } else {
         (SINGLE_SERVER_PING_INTERVAL, SINGLE_SERVER_PING_TIMEOUT)
     };
     builder.keep_alive_interval(after).keep_alive_timeout(timeout).keep_alive_while_idle(false);
+
     let http = |source| DialError::Http { address: address.clone(), source };
     let (requests, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(http)?;
     let (sender, ended) = oneshot::channel();
@@ -173,6 +176,7 @@ pub async fn dial(address: &Address, tls: &Arc<ClientConfig>, can_fail_over: boo
         // The receiver may have been dropped.
         let _ = sender.send(ended);
     });
+
     Ok(Connected { address: address.clone(), requests, ended, abort })
 }
 

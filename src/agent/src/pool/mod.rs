@@ -125,6 +125,7 @@ impl Pool {
         while connections.len() > 1 && connections[0].is_half_empty() && connections[connections.len() - 1].is_idle() {
             connections.pop();
         }
+
         let free = connections.iter().find(|connection| connection.has_capacity()).cloned();
         free.unwrap_or_else(|| {
             if connections.len() < CONNECTIONS_MAX {
@@ -141,6 +142,7 @@ impl Pool {
         if let Some(bearer) = &self.0.bearer {
             headers.insert(header::AUTHORIZATION, bearer.clone());
         }
+
         let mut retries = 0;
         loop {
             let retry = if retries < RETRIES_MAX { try_clone(&request) } else { None };

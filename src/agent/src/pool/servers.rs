@@ -52,8 +52,10 @@ impl FromStr for Address {
         if uri.scheme_str() != Some("https") {
             return Err(error());
         }
+
         let authority = authority.ok_or_else(error)?;
         let host = authority.host().trim_start_matches('[').trim_end_matches(']');
+
         // An invalid port must not be mistaken for a missing one.
         let port = match authority.port() {
             Some(port) => port.as_str().parse().map_err(|_| error())?,
@@ -157,6 +159,7 @@ impl Servers {
         if new.is_empty() || *field(&mut known) == new {
             return;
         }
+
         *field(&mut known) = new;
         if let Some(path) = &self.path
             && let Err(error) = files::write_json(path, &*known)
@@ -188,6 +191,7 @@ impl Servers {
                 }
                 Err(error) => tracing::debug!(%error, "failed to watch the server addresses; retrying"),
             }
+
             if complete {
                 self.set_endpoints(present.values().flatten().cloned().collect());
             }
@@ -251,6 +255,7 @@ mod tests {
         let all = |given: &[Address]| Servers::open(&path, given).expect("read").all().to_vec();
         assert_eq!(all(&[]), [address("https://10.0.0.2:1"), address("https://a:1")]);
         assert_eq!(all(&[address("https://b:1")]).len(), 3);
+
         let servers = Servers::open(&path, &[]).expect("read");
         servers.set_advertised(listed("https://s1.example:1,https://10.0.0.2:1,https://0.0.0.0:1,nonsense"));
         let known = ["https://10.0.0.2:1", "https://a:1", "https://s1.example:1", "https://b:1"].map(address);

@@ -74,6 +74,7 @@ impl Cluster {
             .with_single_cert(vec![certificate], key)
             .expect("they go together");
         config.alpn_protocols = vec![b"h2".to_vec()];
+
         let listener = TcpListener::bind(address).await.expect("a port");
         let port = listener.local_addr().expect("bound").port();
         let (requests, stop) = (Arc::new(AtomicUsize::new(0)), CancellationToken::new());
@@ -113,6 +114,7 @@ async fn serve(
             // Drops all connections, as a killed process would.
             () = stop.cancelled() => return,
         };
+
         let (acceptor, requests, status_code) = (acceptor.clone(), requests.clone(), status_code.clone());
         connections.spawn(async move {
             let Ok(stream) = acceptor.accept(stream).await else { return };
@@ -122,6 +124,7 @@ async fn serve(
                 async move {
                     let mut response = Response::new(Full::new(bytes::Bytes::from(port.to_string())));
                     *response.status_mut() = code;
+
                     match request.uri().path() {
                         "/never" => std::future::pending().await,
                         "/busy" if count == 0 => {
@@ -163,6 +166,7 @@ async fn fails_over_and_reconnects_after_a_full_outage() {
     let pool = cluster.pool(&servers);
     let (_, first) = post(&pool, "/").await.expect("a response");
     assert_eq!(post(&pool, "/").await.expect("a response").1, first, "the connection is reused");
+
     let (stopped, left) = if one.address.port == first { (one, two) } else { (two, one) };
     stopped.stop().await;
     let started = Instant::now();
@@ -174,12 +178,14 @@ async fn fails_over_and_reconnects_after_a_full_outage() {
     };
     assert_eq!(second, left.address.port);
     assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
+
     let address = format!("127.0.0.1:{}", left.address.port);
     left.stop().await;
     let waiting = tokio::spawn({
         let pool = pool.clone();
         async move { post(&pool, "/").await.map_err(|error| error.to_string()) }
     });
+
     tokio::time::sleep(Duration::from_millis(300)).await;
     let back = cluster.server_at(&address).await;
     let reply = waiting.await.expect("no panic").or_else(|error| {
@@ -193,6 +199,7 @@ async fn fails_over_and_reconnects_after_a_full_outage() {
 async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
     let cluster = Cluster::new();
     let (one, two) = (cluster.server().await, cluster.server().await);
+
     // A relay to the first server that can stop forwarding without closing the connection.
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let through = Address { host: "127.0.0.1".to_owned(), port: relay.local_addr().expect("bound").port() };
@@ -211,11 +218,14 @@ async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
             });
         }
     });
+
     let servers = Arc::new(Servers::fixed(vec![through]));
     let pool = cluster.pool(&servers);
     assert_eq!(post(&pool, "/").await.expect("a response").1, one.address.port);
+
     // With a second server known, the pool reconnects with the short keep-alive.
     servers.set_endpoints(vec![two.address.clone()]);
+
     let stuck = loop {
         let mut stuck = Box::pin(post(&pool, "/never"));
         // A request on the retired connection is aborted.
@@ -224,9 +234,11 @@ async fn fails_over_from_an_unresponsive_server_within_about_two_seconds() {
         }
     };
     assert_eq!(two.requests.load(Ordering::SeqCst), 0, "it still goes to the first");
+
     frozen.cancel();
     let started = Instant::now();
     assert!(stuck.await.is_err(), "the in-flight request fails");
+
     let silence = started.elapsed();
     assert!(silence < Duration::from_millis(2500), "{silence:?}");
     assert_eq!(post(&pool, "/").await.expect("a response").1, two.address.port);
@@ -265,12 +277,15 @@ async fn second_connection_opens_at_the_stream_limit() {
             tokio::spawn(async move { post(&pool, "/never").await.is_ok() })
         })
         .collect();
+
     while server.requests.load(Ordering::SeqCst) < 190 {
         tokio::task::yield_now().await;
     }
+
     let reply = tokio::time::timeout(Duration::from_secs(10), post(&pool, "/")).await.expect("a free stream");
     assert_eq!(reply.expect("a response").1, server.address.port);
     assert_eq!(pool.0.connections.lock().len(), 2);
+
     stuck.iter().for_each(JoinHandle::abort);
     for task in stuck {
         assert!(task.await.is_err_and(|error| error.is_cancelled()));
@@ -305,18 +320,22 @@ async fn fails_over_from_a_server_without_quorum_and_does_not_retry() {
             let pool = pool.clone();
             async move { post(&pool, "/never").await.is_ok() }
         });
+
         while bad.count() < 2 {
             tokio::task::yield_now().await;
         }
+
         bad.respond_with(code);
         let started = Instant::now();
         assert_eq!(post(&pool, "/").await.expect("a response").0.as_u16(), code, "its caller decides what to do");
         assert_eq!((bad.count(), good.count()), (3, 0), "it went out once");
+
         let (status, port) = until_another(&pool, first, Duration::from_secs(1)).await;
         assert_eq!((status, port), (StatusCode::OK, good.address.port));
         assert!(started.elapsed() < Duration::from_secs(1), "{:?}", started.elapsed());
         let cut = tokio::time::timeout(Duration::from_secs(5), watch).await.expect("it ends").expect("no panic");
         assert!(!cut, "a watch on the failed server is aborted");
+
         let before = bad.count();
         for _ in 0..20 {
             assert_eq!(post(&pool, "/").await.expect("a response").1, good.address.port);
@@ -339,12 +358,14 @@ async fn recently_failed_server_is_tried_last() {
     failed.respond_with(503);
     post(&pool, "/").await.expect("a response");
     let second = take(until_another(&pool, failed.address.port, Duration::from_secs(1)).await.1);
+
     // It has recovered, and yet the third is preferred.
     failed.respond_with(200);
     let (stopped, before) = (second.address.port, failed.count());
     second.stop().await;
     let third = take(until_another(&pool, stopped, Duration::from_secs(2)).await.1);
     assert_eq!(failed.count(), before);
+
     let stopped = third.address.port;
     third.stop().await;
     assert_eq!(until_another(&pool, stopped, Duration::from_secs(5)).await.1, failed.address.port);
@@ -357,6 +378,7 @@ async fn failover_backs_off_while_all_servers_fail() {
     let pool = cluster.pool(&Arc::new(Servers::fixed(vec![one.address.clone(), two.address.clone()])));
     one.respond_with(503);
     two.respond_with(503);
+
     let (mut failovers, mut last) = (0, 0);
     let started = Instant::now();
     while started.elapsed() < Duration::from_secs(2) {
@@ -366,6 +388,7 @@ async fn failover_backs_off_while_all_servers_fail() {
         last = port;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
+
     assert!((3..40).contains(&failovers), "{failovers} turns in two seconds");
     one.respond_with(200);
     let started = Instant::now();
@@ -386,6 +409,7 @@ async fn read_errors_cause_a_failover_and_write_errors_do_not() {
         bad.respond_with(code);
         assert_eq!(read(&pool).await.expect("a response"), from_it(code));
     }
+
     for _ in 0..9 {
         assert_eq!(
             post(&pool, "/").await.expect("a response"),
@@ -393,6 +417,7 @@ async fn read_errors_cause_a_failover_and_write_errors_do_not() {
             "a full store rejects writes on every server"
         );
     }
+
     for _ in 0..2 {
         assert_eq!(read(&pool).await.expect("a response"), from_it(500));
     }

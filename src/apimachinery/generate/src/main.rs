@@ -72,6 +72,7 @@ fn kinds(generator: &mut SchemaGenerator) -> Kinds {
         k8s::apiextensions_apiserver::pkg::apis::apiextensions::v1 => [CustomResourceDefinition],
         k8s::kube_aggregator::pkg::apis::apiregistration::v1 => [APIService],
     }
+
     generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::DeleteOptions>();
     generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::ListMeta>();
     generator.subschema_for::<k8s::apimachinery::pkg::apis::meta::v1::Status>();
@@ -113,6 +114,7 @@ fn go_fields(text: &str) -> BTreeMap<String, Vec<GoField>> {
         };
         types.entry(schema.into()).or_default().push(field);
     }
+
     types
 }
 
@@ -160,6 +162,7 @@ fn main() {
         "# Written by `generate`; not to be edited. A type begins at the margin: name, kinds, map type. Its fields follow:\n\
          # name, Go type, flags (p pointer, o omitempty, z omitzero, r required), embedded in, list type, patch strategy, default.\n",
     );
+
     let mut docs = Map::new();
     let mut problems = Vec::new();
     for (name, schema) in generator.definitions() {
@@ -168,6 +171,7 @@ fn main() {
             docs.insert(name.clone(), doc.into());
             continue;
         }
+
         let Some(fields) = go.get(name) else {
             let is_empty = schema.get("properties").and_then(Value::as_object).is_none_or(Map::is_empty);
             if is_empty {
@@ -178,12 +182,14 @@ fn main() {
             docs.insert(name.clone(), doc.into());
             continue;
         };
+
         let type_merge = merges.get(&(name.clone(), String::new()));
         let map_type = type_merge.map(|merge| merge.list.trim_start_matches("map:")).unwrap_or_default();
         schemas.push_str(&format!(
             "{name}\t{}\t{map_type}\n",
             kinds.get(name).map(|kinds| kinds.join(",")).unwrap_or_default()
         ));
+
         let empty = Map::new();
         let properties = schema.get("properties").and_then(Value::as_object).unwrap_or(&empty);
         let required: BTreeSet<&str> =
@@ -193,18 +199,21 @@ fn main() {
                 problems.push(format!("{name}: {} is missing from k8s-openapi", field.name));
                 continue;
             };
+
             let no_merge = Merge::default();
             let merge = merges.get(&(name.clone(), field.name.clone())).unwrap_or(&no_merge);
             let mut flags = field.flags.clone();
             if required.contains(field.name.as_str()) {
                 flags.push('r');
             }
+
             schemas.push_str(&format!(
                 "\t{}\t{}\t{flags}\t{}\t{}\t{}\t{}\n",
                 field.name, field.type_text, field.embedded_in, merge.list, merge.patch, field.default
             ));
             doc.insert(field.name.clone(), description(property).into());
         }
+
         for field in properties.keys() {
             if !fields.iter().any(|known| known.name == *field) {
                 problems.push(format!("{name}: {field} is missing from go-types.tsv"));
@@ -212,6 +221,7 @@ fn main() {
         }
         docs.insert(name.clone(), doc.into());
     }
+
     assert!(problems.is_empty(), "k8s-openapi and go-types.tsv disagree:\n{}", problems.join("\n"));
 
     let data = root.parent().expect("generator is inside the apimachinery crate").join("data");

@@ -49,10 +49,12 @@ impl<'a> Definitions<'a> {
                 self.add_custom(&name, resource, schema);
             }
         }
+
         // The request and response bodies of a DELETE.
         for name in ["DeleteOptions", "Status"] {
             self.add_named(&format!("{META}.{name}"));
         }
+
         if info.has_verb("list") {
             self.add_list(&name, resource);
         }
@@ -109,10 +111,12 @@ impl<'a> Definitions<'a> {
         if self.definitions.contains_key(&*structure.name) {
             return;
         }
+
         // Insert a placeholder first, because structs can be recursive.
         self.definitions.insert(structure.name.to_string(), Value::Null);
         let mut definition = json!({"type": "object"});
         self.describe(&mut definition, &structure.name, "");
+
         let mut properties = Map::new();
         for field in &structure.fields {
             let mut property = self.property(&field.schema);
@@ -127,9 +131,11 @@ impl<'a> Definitions<'a> {
             annotate(&mut property, field);
             properties.insert(field.name.to_string(), property);
         }
+
         if !properties.is_empty() {
             definition["properties"] = Value::Object(properties);
         }
+
         let required: Vec<&str> =
             structure.fields.iter().filter(|field| field.required).map(|field| &*field.name).collect();
         if !required.is_empty() {
@@ -138,6 +144,7 @@ impl<'a> Definitions<'a> {
         if structure.atomic {
             definition["x-kubernetes-map-type"] = "atomic".into();
         }
+
         let kinds = builtin::kinds_of(structure);
         if !kinds.is_empty() {
             let kinds = kinds.iter().filter_map(|kind| {
@@ -220,6 +227,7 @@ fn annotate(property: &mut Value, field: &Field) {
     } else if !field.pointer && matches!(field.schema.kind, Kind::Struct(_)) {
         property["default"] = json!({});
     }
+
     let is_list = matches!(field.schema.kind, Kind::List(_));
     match &field.schema.merge {
         Merge::Default => {}
@@ -234,12 +242,14 @@ fn annotate(property: &mut Value, field: &Field) {
             property["x-kubernetes-list-map-keys"] = keys.iter().map(|key| Value::from(&**key)).collect();
         }
     }
+
     let patch = &field.patch;
     if patch.merges || patch.retains_keys {
         let strategy = [(patch.merges, "merge"), (patch.retains_keys, "retainKeys")];
         let strategy: Vec<&str> = strategy.into_iter().filter(|(enabled, _)| *enabled).map(|(_, name)| name).collect();
         property["x-kubernetes-patch-strategy"] = strategy.join(",").into();
     }
+
     if let Some(key) = &patch.key {
         property["x-kubernetes-patch-merge-key"] = (&**key).into();
     }

@@ -65,6 +65,7 @@ pub fn document(spec_version: SpecVersion, resources: &[ResourceSpec]) -> Value 
         }
         paths::add(spec_version, resource, &object, &mut path_items);
     }
+
     let info = json!({"title": "Kubernetes", "version": VERSION});
     let definitions = definitions.into_value();
     match spec_version {
@@ -118,6 +119,7 @@ mod tests {
                 }
             }
         }
+
         let core = document(SpecVersion::V3, &builtin_resources("", "v1"));
         let pod = &core["components"]["schemas"]["io.k8s.api.core.v1.Pod"];
         assert_eq!(pod["x-kubernetes-group-version-kind"], json!([{"group": "", "version": "v1", "kind": "Pod"}]));
@@ -151,6 +153,7 @@ mod tests {
             categories: Vec::new(),
             subresources: Vec::new(),
         };
+
         let schema = json!({"type": "object", "description": "A thing.", "properties": {"spec": {"type": "object"}}});
         let thing = ResourceSpec { info, list_kind: "ThingList".into(), custom: Some(schema.into()) };
         let document = document(SpecVersion::V3, &[thing]);

@@ -52,6 +52,7 @@ pub(super) fn add(spec_version: SpecVersion, resource: &ResourceSpec, object: &s
             item.insert(method.into(), builder.operation(action, query, response, ""));
         }
     }
+
     paths.insert(collection.clone(), item.into());
     if info.namespaced && info.has_verb("list") {
         let mut item = builder.item(false, false);
@@ -73,11 +74,13 @@ pub(super) fn add(spec_version: SpecVersion, resource: &ResourceSpec, object: &s
                 item.insert(method.into(), builder.operation(action, query, response, sub));
             }
         }
+
         item
     };
     if ["get", "update", "patch", "delete"].iter().any(|verb| info.has_verb(verb)) {
         paths.insert(format!("{collection}/{{name}}"), object_item(&info.verbs, &builder, object, "").into());
     }
+
     for sub in &info.subresources {
         let kind = info.subresource_gvk(sub);
         let name = super::definition_name(&kind.group, &kind.version, &kind.kind);
@@ -120,6 +123,7 @@ impl PathBuilder<'_> {
             SpecVersion::V2 => parameter["type"] = kind.into(),
             SpecVersion::V3 => parameter["schema"] = json!({"type": kind}),
         }
+
         if location == "path" {
             parameter["required"] = true.into();
         }
@@ -133,6 +137,7 @@ impl PathBuilder<'_> {
         } else {
             json!({"$ref": self.spec_version.reference(response)})
         };
+
         let mut parameters: Vec<Value> = query.iter().map(|name| self.parameter(name, "query")).collect();
         let content = |types: &[&str], schema: &Value| -> Value {
             types.iter().map(|media| ((*media).to_owned(), json!({"schema": schema}))).collect::<Map<_, _>>().into()
@@ -145,6 +150,7 @@ impl PathBuilder<'_> {
             "patch" => Some((PATCH_TYPES, any)),
             _ => None,
         };
+
         let mut operation = json!({
             "description": format!("{action} {}{}{sub}", info.resource, if sub.is_empty() { "" } else { "/" }),
             "operationId": format!("{action}_{}_{}_{}{sub}", info.group, info.version, info.resource),
@@ -154,6 +160,7 @@ impl PathBuilder<'_> {
                 "group": self.kind.group, "version": self.kind.version, "kind": self.kind.kind,
             },
         });
+
         match self.spec_version {
             SpecVersion::V2 => {
                 if let Some((_, schema)) = body {
@@ -169,6 +176,7 @@ impl PathBuilder<'_> {
                 operation["responses"] = json!({"200": {"description": "OK", "content": responses}});
             }
         }
+
         operation["parameters"] = parameters.into();
         operation
     }

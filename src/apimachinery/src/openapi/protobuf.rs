@@ -18,6 +18,7 @@ pub fn encode(document: &Value) -> Vec<u8> {
     for (name, item) in fields(&document["paths"]) {
         paths.named(2, name, path_item(item));
     }
+
     out.message(8, paths);
     let mut definitions = Message::default();
     for (name, definition) in fields(&document["definitions"]) {
@@ -143,6 +144,7 @@ fn parameter(param: &Value) -> Message {
         other.message(variant, sub);
         out.message(2, other);
     }
+
     item.message(1, out);
     item
 }
@@ -155,11 +157,13 @@ fn schema(definition: &Value) -> Message {
     if let Some(default) = definition.get("default") {
         out.any(5, default);
     }
+
     out.string(13, &definition["pattern"]);
     out.strings(19, &definition["required"]);
     for allowed in definition["enum"].as_array().into_iter().flatten() {
         out.any(20, allowed);
     }
+
     if let Some(values) = definition.get("additionalProperties") {
         let mut item = Message::default();
         match values {
@@ -168,16 +172,19 @@ fn schema(definition: &Value) -> Message {
         }
         out.message(21, item);
     }
+
     if definition["type"].is_string() {
         let mut kind = Message::default();
         kind.string(1, &definition["type"]);
         out.message(22, kind);
     }
+
     if let Some(items) = definition.get("items") {
         let mut item = Message::default();
         item.message(1, schema(items));
         out.message(23, item);
     }
+
     if definition["properties"].is_object() {
         let mut properties = Message::default();
         for (name, property) in fields(&definition["properties"]) {
@@ -185,6 +192,7 @@ fn schema(definition: &Value) -> Message {
         }
         out.message(25, properties);
     }
+
     out.extensions(31, definition);
     out
 }
@@ -209,6 +217,7 @@ mod tests {
             }
             number
         }
+
         let mut fields = Vec::new();
         while !bytes.is_empty() {
             let key = varint(&mut bytes);
@@ -221,6 +230,7 @@ mod tests {
                 bytes = rest;
             }
         }
+
         fields
     }
 
@@ -242,10 +252,12 @@ mod tests {
         });
         let bytes = encode(&document);
         assert_eq!(get(&bytes, &[2, 1]), b"Kubernetes");
+
         let item = get(&bytes, &[8, 2, 2]);
         assert_eq!(get(&item, &[8, 8, 1, 2, 3, 4]), b"fieldValidation");
         assert_eq!(get(&item, &[9, 1, 2, 4, 1]), [1]);
         assert_eq!(get(&item, &[8, 13, 2, 2]), br#"{"group":"","kind":"X","version":"v1"}"#);
+
         let definition = get(&bytes, &[9, 1, 2]);
         assert_eq!(get(&definition, &[22, 1]), b"object");
         assert_eq!(get(&definition, &[4]).len(), 200);

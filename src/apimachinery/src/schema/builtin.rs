@@ -75,6 +75,7 @@ impl Builtin {
             );
             atomic.insert(name, cells.next() == Some("atomic"));
         }
+
         let mut builtin = Self { structs: Vec::with_capacity(by_name.len()), by_name, by_kind };
         let mut names = HashMap::new();
         for row in rows() {
@@ -93,6 +94,7 @@ impl Builtin {
                 });
             }
         }
+
         builtin
     }
 
@@ -109,6 +111,7 @@ impl Builtin {
                 Some(keys) => Merge::Keyed(keys.split(',').map(Into::into).collect()),
             },
         };
+
         let (strategies, key) = cell(5).split_once(':').unwrap_or((cell(5), ""));
         Field {
             name: cell(0).into(),
@@ -138,6 +141,7 @@ impl Builtin {
                 names.entry(go).or_insert_with_key(|name| name.as_str().into()).clone(),
             );
         }
+
         if let Some((key, values)) = text.strip_prefix("map[").and_then(|rest| rest.split_once(']')) {
             let values = self.schema(values, names);
             let go = format!("map[{key}]{}", values.go);
@@ -146,10 +150,12 @@ impl Builtin {
                 names.entry(go).or_insert_with_key(|name| name.as_str().into()).clone(),
             );
         }
+
         if let Some(name) = text.strip_prefix('&') {
             let index = *self.by_name.get(name).expect("schemas.tsv defines every struct that it references");
             return Schema::new(Kind::Struct(StructRef::Builtin(index)), intern(go_name(name)));
         }
+
         let (name, underlying) = text.split_once('=').unwrap_or((text, text));
         let value = |kind: Kind, go: &str| (kind, go.to_owned());
         let (kind, go) = match underlying {
@@ -203,11 +209,13 @@ mod tests {
         let pod = of("", "v1", "Pod").unwrap();
         let containers = pod.field("spec").unwrap().field("containers").unwrap();
         assert_eq!((&*containers.go, &containers.merge), ("[]v1.Container", &Merge::Keyed(["name".into()].into())));
+
         let container = containers.items().unwrap();
         let Kind::Struct(fields) = &container.kind else { panic!("Container must be a struct") };
         let ports = fields.field("ports").unwrap();
         assert_eq!(ports.schema.merge, Merge::Keyed(["containerPort".into(), "protocol".into()].into()));
         assert_eq!(ports.patch, Patch { merges: true, retains_keys: false, key: Some("containerPort".into()) });
+
         let deployment = of("apps", "v1", "Deployment").unwrap();
         assert_eq!(deployment.field("spec").unwrap().field("selector").unwrap().merge, Merge::Atomic);
         let props = json_schema();

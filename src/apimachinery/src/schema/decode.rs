@@ -75,6 +75,7 @@ pub fn duplicates(tree: &Tree) -> Vec<String> {
             _ => {}
         }
     }
+
     let mut decoder = Decoder::default();
     walk(&mut decoder, tree);
     decoder.problems
@@ -117,6 +118,7 @@ fn present_value(field: &Field, value: Value, is_stored: bool) -> Option<Value> 
     if field.pointer || !is_stored && !field.omit_empty && matches!(value, Value::Array(_) | Value::Object(_)) {
         return Some(value);
     }
+
     let empty = match &value {
         Value::Null => true,
         Value::Bool(value) => !value,
@@ -267,6 +269,7 @@ impl Decoder {
         let mut values: Vec<Option<Value>> = vec![None; structure.fields.len()];
         let mut seen = vec![false; structure.fields.len()];
         let outer = std::mem::replace(&mut self.structure, structure.short_name().to_owned());
+
         for (name, tree) in fields {
             let Some(index) = structure.fields.iter().position(|field| *field.name == *name) else {
                 self.report_field("unknown", &name);
@@ -275,20 +278,24 @@ impl Decoder {
             if std::mem::replace(&mut seen[index], true) {
                 self.report_field("duplicate", &name);
             }
+
             let field = &structure.fields[index];
             let (length, depth) = (self.enter(&name), self.stack.len());
             if depth > 0 {
                 self.stack.push('.');
             }
+
             self.stack.push_str(&field.embedded_in);
             self.stack.push_str(&name);
             let value = if field.pointer && tree == Tree::Null { None } else { self.value(&field.schema, tree)? };
             if value.is_some() {
                 values[index] = value;
             }
+
             self.path.truncate(length);
             self.stack.truncate(depth);
         }
+
         self.structure = outer;
         let mut out = Map::new();
         for (field, value) in structure.fields.iter().zip(values) {
@@ -330,6 +337,7 @@ impl Decoder {
             }
             _ => None,
         };
+
         self.problems.truncate(problems);
         Ok(value)
     }
@@ -463,6 +471,7 @@ mod tests {
         ] {
             assert_eq!(decoded("", "v1", kind, text), Err(format!("json: cannot unmarshal {message}")), "{text}");
         }
+
         let pod = r#"{"spec":{"containers":[{"resources":{"limits":{"cpu":"x"}}}],"hostname":1}}"#;
         assert!(
             decoded("", "v1", "Pod", pod).unwrap_err().starts_with("quantities must match"),
@@ -484,6 +493,7 @@ mod tests {
                 r#"duplicate field "metadata.labels.a""#,
             ]
         );
+
         assert_eq!(decoded.value["metadata"]["labels"]["a"], "2");
     }
 
@@ -540,6 +550,7 @@ mod tests {
             (-2i64..3).prop_map(Value::from),
             prop_oneof![Just(""), Just("a"), Just("1Gi"), Just("2026-01-02T03:04:05Z")].prop_map(Value::from),
         ];
+
         let name = prop_oneof![
             Just("metadata"),
             Just("spec"),
@@ -555,6 +566,7 @@ mod tests {
             Just("status"),
             Just("x"),
         ];
+
         leaf.prop_recursive(5, 40, 4, move |inner| {
             prop_oneof![
                 prop::collection::vec(inner.clone(), 0..3).prop_map(Value::from),

@@ -60,6 +60,7 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
         Some(Value::String(directive)) if directive == "delete" => return Ok(Map::new()),
         Some(other) => return Err(unknown_directive(other, patch)),
     }
+
     if let Some(retained) = patch.get(RETAIN) {
         let retained = retained.as_array().ok_or(BAD_RETAIN)?;
         let is_retained = |name: &String| retained.iter().any(|key| key == name);
@@ -69,6 +70,7 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
         }
         fields.retain(|name, _| is_retained(name));
     }
+
     let mut ordered = Vec::new();
     for (key, order) in patch {
         let Some(name) = key.strip_prefix(ORDER) else { continue };
@@ -78,10 +80,12 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
             fields.insert(name.to_owned(), list.into());
         }
     }
+
     for (key, change) in patch {
         if key == RETAIN || key.starts_with(ORDER) || ordered.contains(&key.as_str()) {
             continue;
         }
+
         if let Some(name) = key.strip_prefix(DELETE) {
             let deleted = change.as_array().ok_or(BAD_DELETE)?;
             if let Some(Value::Array(items)) = fields.get_mut(name) {
@@ -89,10 +93,12 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
             }
             continue;
         }
+
         if change.is_null() {
             fields.remove(key);
             continue;
         }
+
         let (child, strategy) = field_strategy(schema, key);
         let merged = match (fields.remove(key), change) {
             (Some(Value::Object(original)), Value::Object(changes)) => {
@@ -108,6 +114,7 @@ fn merge_map(schema: Option<&Schema>, mut fields: Map<String, Value>, patch: &Ma
             fields.insert(key.clone(), merged);
         }
     }
+
     Ok(fields)
 }
 
@@ -146,6 +153,7 @@ fn merge_ordered(
     if let Some(change) = &change {
         check_order(change, order, key)?;
     }
+
     let server = original.clone().unwrap_or_default();
     let merged = match (original, change) {
         (None, None) => return Ok(None),
@@ -162,6 +170,7 @@ fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(
     if order.is_empty() || change.is_empty() {
         return Ok(());
     }
+
     let mut remaining = order.iter();
     for item in change.iter().filter(|item| item.get(DIRECTIVE).is_none()) {
         let id = merge_key_value(item, key)?.clone();
@@ -172,6 +181,7 @@ fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(
                 break;
             }
         }
+
         if !found {
             let (change, order) = (gotext::plain(&Value::from(change)), gotext::plain(&Value::from(order)));
             let list = ORDER.trim_end_matches('/');
@@ -180,6 +190,7 @@ fn check_order(change: &[Value], order: &[Value], key: Option<&str>) -> Result<(
             )));
         }
     }
+
     Ok(())
 }
 
@@ -201,12 +212,14 @@ fn merge_list(
         }
         return normalize_order(merged, changes, &server, None);
     }
+
     let items = items.and_then(Schema::items);
     let key = strategy.key.as_deref().unwrap_or_default();
     if key.is_empty() {
         let name = items.map(|items| items.go.rsplit('.').next().unwrap_or_default()).unwrap_or_default();
         return Err(Error::Unmergeable(format!("cannot merge lists without merge key for {name}")));
     }
+
     let mut replaces = false;
     let mut plain = Vec::new();
     for change in changes {
@@ -216,6 +229,7 @@ fn merge_list(
                 go_type(change)
             )));
         };
+
         match fields.get(DIRECTIVE) {
             None => plain.push(change),
             Some(Value::String(directive)) if directive == "delete" => {
@@ -229,9 +243,11 @@ fn merge_list(
             Some(other) => return Err(unknown_directive(other, fields)),
         }
     }
+
     if replaces {
         return Ok(plain.into_iter().cloned().collect());
     }
+
     let server = original.clone();
     let mut merged = original;
     for change in &plain {
@@ -245,6 +261,7 @@ fn merge_list(
             None => merged.extend(without_directives(change)),
         }
     }
+
     let order: Vec<Value> = plain.into_iter().cloned().collect();
     normalize_order(merged, &order, &server, Some(key))
 }
@@ -268,6 +285,7 @@ fn normalize_order(
         let id = merge_key_value(item, key)?;
         Ok(list.iter().position(|other| key.map_or(Some(other), |key| other.get(key)) == Some(id)))
     };
+
     let (mut patched, mut server_only) = (Vec::new(), Vec::new());
     for item in items {
         let server_index = position(server, &item)?;
@@ -276,8 +294,10 @@ fn normalize_order(
             None => server_only.push((server_index.unwrap_or(usize::MAX), server_index, item)),
         }
     }
+
     patched.sort_by_key(|(index, ..)| *index);
     server_only.sort_by_key(|(index, ..)| *index);
+
     let mut arranged = Vec::with_capacity(patched.len() + server_only.len());
     let (mut patched, mut server_only) = (patched.into_iter().peekable(), server_only.into_iter().peekable());
     loop {

@@ -55,6 +55,7 @@ fn parse(text: &str, layout: &'static str) -> Result<Timestamp, String> {
     if !(1..=12).contains(&month) {
         return Err(parser.range_error("month"));
     }
+
     parser.literal("-")?;
     let day = parser.digits(2, "02")?;
     parser.literal("T")?;
@@ -62,22 +63,26 @@ fn parse(text: &str, layout: &'static str) -> Result<Timestamp, String> {
     if hour > 23 {
         return Err(parser.range_error("hour"));
     }
+
     parser.literal(":")?;
     let minute = parser.digits(2, "04")?;
     if minute > 59 {
         return Err(parser.range_error("minute"));
     }
+
     parser.literal(":")?;
     let second = parser.digits(2, "05")?;
     if second > 59 {
         return Err(parser.range_error("second"));
     }
+
     let nanos = fraction(&mut parser)?;
     let offset = offset(&mut parser)?;
     if !parser.rest.is_empty() {
         let (text, rest) = (crate::gotext::quote(text), crate::gotext::quote(parser.rest));
         return Err(format!("parsing time {text}: extra text: {rest}"));
     }
+
     let small = |value: i64| i8::try_from(value).expect("two digits fit");
     let year = i16::try_from(year).expect("four digits fit");
     let datetime = DateTime::new(year, small(month), small(day), small(hour), small(minute), small(second), nanos)
@@ -100,6 +105,7 @@ fn fraction(parser: &mut Parser<'_>) -> Result<i32, String> {
         parser.rest = &parser.rest[7..];
         return Ok(digits.parse::<i32>().expect("six digits fit") * 1000);
     }
+
     let Some(digits) = fraction.filter(|digits| !digits.is_empty()) else { return Ok(0) };
     parser.rest = &parser.rest[digits.len() + 1..];
     Ok(format!("{digits:0<9}")[..9].parse().expect("nine digits fit"))
@@ -110,6 +116,7 @@ fn offset(parser: &mut Parser<'_>) -> Result<i32, String> {
         parser.rest = rest;
         return Ok(0);
     }
+
     let bytes = parser.rest.as_bytes();
     let (true, Some(sign @ (b'+' | b'-')), Some(b':')) = (bytes.len() >= 6, bytes.first(), bytes.get(3)) else {
         return Err(parser.parse_error("Z07:00"));
@@ -122,6 +129,7 @@ fn offset(parser: &mut Parser<'_>) -> Result<i32, String> {
     if minutes > 60 {
         return Err(parser.range_error("time zone offset minute"));
     }
+
     let seconds = (hours * 60 + minutes) * 60;
     let offset = if *sign == b'-' { -seconds } else { seconds };
     parser.rest = &parser.rest[6..];
@@ -152,6 +160,7 @@ mod tests {
         ] {
             assert_eq!(seconds(text).unwrap_err(), message);
         }
+
         let message = r#"parsing time "2026-01-02T03:04:05Z" as "2006-01-02T15:04:05.000000Z07:00": cannot parse "Z" as ".000000""#;
         assert_eq!(micros("2026-01-02T03:04:05Z").unwrap_err(), message);
     }

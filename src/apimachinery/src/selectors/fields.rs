@@ -82,6 +82,7 @@ fn split_terms(text: &str) -> Vec<&str> {
             start = index + 1;
         }
     }
+
     terms.push(&text[start..]);
     terms
 }
@@ -117,6 +118,7 @@ fn unescape(value: &str) -> Result<String, SelectorError> {
             c => out.push(c),
         }
     }
+
     Ok(out)
 }
 

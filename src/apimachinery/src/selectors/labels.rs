@@ -73,6 +73,7 @@ impl Operator {
             let [bound] = values else { return None };
             Some(label?.parse::<i64>().ok()?.cmp(&bound.parse().ok()?))
         };
+
         match self {
             Self::In | Self::Equals | Self::DoubleEquals => is_listed,
             Self::NotIn | Self::NotEquals => !is_listed,
@@ -121,6 +122,7 @@ impl Requirement {
     fn new_validated(key: String, operator: Operator, values: Vec<String>, path: &Path) -> Result<Self, SelectorError> {
         let mut errors = ErrorList::new();
         errors.extend(check_key(&key, &path.child("key")));
+
         let values_path = path.child("values");
         let invalid = |detail: &str| FieldError::invalid(&values_path, Value::from(values.clone()), detail);
         match operator {
@@ -144,6 +146,7 @@ impl Requirement {
             }
             _ => {}
         }
+
         for (index, value) in values.iter().enumerate() {
             let messages = names::is_label_value(value);
             if !messages.is_empty() {
@@ -154,6 +157,7 @@ impl Requirement {
                 ));
             }
         }
+
         match errors.aggregate() {
             Some(message) => Err(SelectorError(message)),
             None => Ok(Self { key, operator, values }),
@@ -165,6 +169,7 @@ impl fmt::Display for Requirement {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut values = self.values.clone();
         values.sort_unstable();
+
         let (key, joined) = (&self.key, values.join(","));
         match self.operator {
             Operator::Equals => write!(f, "{key}={joined}"),
@@ -235,6 +240,7 @@ impl LabelSelector {
             let value = value.as_str().unwrap_or_default().to_owned();
             requirements.push(Requirement::new_validated(key.clone(), Operator::Equals, vec![value], &root)?);
         }
+
         for expression in array_field(selector, "matchExpressions") {
             let name = str_field(expression, "operator");
             let operator = Operator::from_name(name)
@@ -250,6 +256,7 @@ impl LabelSelector {
                 &root,
             )?);
         }
+
         requirements.sort_by(|left, right| left.key.cmp(&right.key));
         Ok(Self { requirements, nothing: false })
     }
@@ -354,6 +361,7 @@ impl Parser {
                     let requirement = self.requirement();
                     let wrap = |error: SelectorError| SelectorError(format!("unable to parse requirement: {error}"));
                     requirements.push(requirement.map_err(wrap)?);
+
                     match self.consume(Context::Values) {
                         (Token::End, _) => return Ok(requirements),
                         (Token::Comma, _) => {
@@ -389,6 +397,7 @@ impl Parser {
             operator = Some(Operator::DoesNotExist);
             (token, text) = self.consume(Context::Values);
         }
+
         if token != Token::Identifier {
             return Err(unexpected(&text, "identifier"));
         }
@@ -419,6 +428,7 @@ impl Parser {
         if token != Token::OpenParenthesis {
             return Err(SelectorError(format!("found '{text}' expected: '('")));
         }
+
         match self.lookahead(Context::Values) {
             (Token::Identifier | Token::Comma, first) => {
                 let first = first.to_owned();
@@ -454,6 +464,7 @@ impl Parser {
                     if values.is_empty() {
                         values.insert(String::new());
                     }
+
                     match self.lookahead(Context::Values).0 {
                         Token::CloseParenthesis => {
                             values.insert(String::new());
@@ -529,6 +540,7 @@ mod tests {
         for (text, message) in cases {
             assert_eq!(LabelSelector::parse(text).expect_err(text).to_string(), message, "of {text}");
         }
+
         let error = LabelSelector::parse("-a=b").expect_err("a bad key").to_string();
         assert!(error.starts_with("unable to parse requirement: <nil>: Invalid value: \"-a\": name part"), "{error}");
         let error = LabelSelector::parse("a=-b").expect_err("a bad value").to_string();
@@ -549,6 +561,7 @@ mod tests {
         assert_eq!(selector.to_string(), "a notin (x),b=1");
         assert!(!LabelSelector::from_value(&Value::Null).expect("nothing").matches(&labels(&[])));
         assert!(LabelSelector::from_value(&json!({})).expect("everything").matches(&labels(&[])));
+
         let wrong = json!({"matchExpressions": [{"key": "a", "operator": "Like"}]});
         let error = LabelSelector::from_value(&wrong).expect_err("unknown operator");
         assert_eq!(error.to_string(), "\"Like\" is not a valid label selector operator");

@@ -79,6 +79,7 @@ fn symbol(text: &str) -> ((Token, String), usize) {
             None => {}
         }
     }
+
     match longest {
         Some((token, length)) => ((token, text[..length].to_owned()), length),
         None => ((Token::Error, format!("error expected: keyword found '{}'", &text[..length])), length),

@@ -32,6 +32,7 @@ impl Difference {
         if old == new {
             return;
         }
+
         let shape = shape(schema);
         match shape {
             Shape::Leaf => return self.leaf(old, new, path),
@@ -43,6 +44,7 @@ impl Difference {
                 if left.is_empty() && right.is_empty() {
                     return self.leaf(old, new, path);
                 }
+
                 let mut names: Vec<&String> = left.keys().chain(right.keys()).collect();
                 names.sort_unstable();
                 names.dedup();
@@ -65,6 +67,7 @@ impl Difference {
                 self.items(schema.and_then(Schema::items), &group_items(left), &group_items(right), path);
             }
         }
+
         // Record the map or list itself, in addition to its children.
         match (old, new) {
             (None, Some(_)) => self.added.insert(path),
@@ -96,8 +99,10 @@ impl Difference {
                     _ => {}
                 },
             }
+
             path.pop();
         }
+
         for (element, values) in new.iter().filter(|(element, _)| find(old, element).is_none()) {
             path.push(element.clone());
             match values[..] {
@@ -163,6 +168,7 @@ mod tests {
             json!({"spec": {"containers": null}}),
             json!({"spec": {"containers": [{"name": "a", "ports": [{"containerPort": 80}], "args": ["x"]}]}, "metadata": {"labels": {"k": "v"}, "finalizers": ["s"]}}),
         );
+
         assert_eq!(
             difference.added.to_json(),
             json!({

@@ -33,6 +33,7 @@ pub fn apply(
     else {
         return applied;
     };
+
     let mut applied = match (applied, live) {
         (Err(ApplyError::Conflicts(conflicts)), Some(live)) => {
             let conflicts = unresolved_conflicts(request, live, last, conflicts);
@@ -65,6 +66,7 @@ fn update_annotation(applied: &mut ApplyResult, config: &Value) {
     if let Some(annotations) = config.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) {
         annotations.remove(LAST_APPLIED);
     }
+
     let text = format!("{}\n", crate::gotext::json(&config));
     let Some(annotations) = applied.object.pointer_mut("/metadata/annotations").and_then(Value::as_object_mut) else {
         return;
@@ -96,10 +98,12 @@ mod tests {
         live["metadata"]["uid"] = "u".into();
         live["metadata"]["annotations"] = json!({LAST_APPLIED: config("1", "2").to_string()});
         managers::create(&request("kubectl-client-side-apply"), &mut live);
+
         let applied = apply(&request(KUBECTL), Some(&live), &config("9", "2"), false).unwrap().object;
         assert_eq!(applied["data"]["a"], "9");
         assert_eq!(meta::annotation(&applied, LAST_APPLIED).unwrap().trim_end(), config("9", "2").to_string());
         assert!(apply(&request("other"), Some(&live), &config("9", "2"), false).is_err());
+
         live["data"]["a"] = "changed".into();
         let error = apply(&request(KUBECTL), Some(&live), &config("9", "2"), false).unwrap_err();
         assert!(error.to_string().contains(".data.a"), "{error}");

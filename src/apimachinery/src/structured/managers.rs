@@ -80,6 +80,7 @@ fn conflict_message(conflicts: &[Conflict]) -> String {
     if let [conflict] = conflicts {
         return format!("Apply failed with 1 conflict: conflict with {}: {}", conflict.manager, conflict.path);
     }
+
     let mut lines: Vec<String> = Vec::new();
     let mut manager = "";
     for conflict in conflicts {
@@ -184,12 +185,15 @@ pub fn update(request: &Request<'_>, object: &mut Value, old: &Value) {
     } else {
         submitted
     };
+
     meta::remove(object, "managedFields");
     if current.is_empty() {
         return;
     }
+
     let mut before = old.clone();
     meta::remove(&mut before, "managedFields");
+
     let mut entries = take_ownership(request, current, &before, object, request.manager);
     if request.subresource == Some("scale") && object.pointer("/spec/replicas") == Some(&json!(0)) {
         // A Scale omits `replicas: 0`, so no manager owns the field afterwards.
@@ -215,6 +219,7 @@ pub(super) fn apply_config(
     if config.pointer("/metadata/managedFields").is_some_and(|fields| !fields.is_null()) {
         return Err(ApplyError::ManagedFieldsSet);
     }
+
     validate(request.schema, config).map_err(ApplyError::SchemaMismatch)?;
     let empty = zero(request.schema);
     let mut entries = live.map(read_entries).unwrap_or_default();
@@ -244,12 +249,14 @@ pub(super) fn apply_config(
         };
         key(left).cmp(&key(right))
     });
+
     for entry in &mut entries {
         let conflict = entry.fields.intersection(&changed_fields);
         let manager = entry.description();
         conflicts.extend(conflict.paths().into_iter().map(|path| Conflict { manager: manager.clone(), path }));
         entry.fields = std::mem::take(&mut entry.fields).difference(&conflict).difference(&difference.removed);
     }
+
     if !force && !conflicts.is_empty() {
         return Err(ApplyError::Conflicts(conflicts));
     }
@@ -264,6 +271,7 @@ pub(super) fn apply_config(
         }
         entries.push(entry);
     }
+
     write_entries(&mut object, entries);
     Ok(ApplyResult { object, changed })
 }
@@ -296,6 +304,7 @@ fn take_ownership(
     for entry in &mut entries {
         entry.fields = std::mem::take(&mut entry.fields).difference(&changed).difference(&difference.removed);
     }
+
     entries.retain(|entry| !entry.fields.is_empty());
     let owned = changed.difference(&server_managed_fields());
     if !owned.is_empty() {
@@ -308,6 +317,7 @@ fn take_ownership(
             None => entries.push(Entry::new(&request, manager, "Update", owned)),
         }
     }
+
     merge_oldest(&mut entries);
     entries
 }
@@ -348,6 +358,7 @@ fn merge_oldest(entries: &mut Vec<Entry>) {
     if updaters.len() <= MAX_UPDATE_MANAGERS {
         return;
     }
+
     updaters.sort_by(|left, right| entries[*left].time.cmp(&entries[*right].time));
     let oldest: Vec<usize> = updaters[..=updaters.len() - MAX_UPDATE_MANAGERS].to_vec();
     let mut merged = entries[oldest[0]].clone();
@@ -357,6 +368,7 @@ fn merge_oldest(entries: &mut Vec<Entry>) {
         merged.fields = std::mem::take(&mut merged.fields).union(&entries[*index].fields);
         merged.time = merged.time.max(entries[*index].time.clone());
     }
+
     let mut index = 0;
     entries.retain(|_| {
         index += 1;
@@ -464,6 +476,7 @@ mod tests {
         assert_eq!(error.to_string(), "Apply failed with 1 conflict: conflict with \"one\": .data.a");
         cluster.apply_as("two", data(json!({"a": "9"})), true).unwrap();
         assert_eq!(cluster.owned()["one"], json!({"f:data": {"f:b": {}}}));
+
         cluster.apply_as("two", data(json!({"b": "2"})), false).unwrap();
         assert_eq!(cluster.data(), json!({"b": "2"}));
         cluster.apply_as("one", data(json!({})), false).unwrap();
@@ -507,6 +520,7 @@ mod tests {
         ] {
             assert_eq!(Cluster::of("", "Pod").apply_as("one", config, false).unwrap_err().to_string(), message);
         }
+
         let owners = json!({"metadata": {"managedFields": [{}]}});
         assert_eq!(Cluster::of("", "Pod").apply_as("one", owners, false), Err(ApplyError::ManagedFieldsSet));
     }
@@ -540,6 +554,7 @@ mod tests {
         fn ownership_is_consistent_with_the_object(writes in prop::collection::vec((0..3_usize, any::<bool>(), any::<bool>(), config()), 1..8)) {
             let mut cluster = Cluster::of("", "ConfigMap");
             cluster.apply_as("zero", data(json!({"z": "z"})), false).unwrap();
+
             for (index, force, is_update, desired) in writes {
                 let manager = ["one", "two", "three"][index];
                 if is_update {
@@ -562,6 +577,7 @@ mod tests {
                         }
                     }
                 }
+
                 let object = cluster.object.clone().unwrap();
                 let current = field_paths(&cluster.schema, &object).with_named_fields(Some(&cluster.schema));
                 for entry in read_entries(&object) {

@@ -50,6 +50,7 @@ fn merge_items(
         Some((_, live)) => merge(schema, live, change),
         None => change.clone(),
     };
+
     let mut shared = changes.iter().map(|(element, _)| element).filter(|element| has(live, element)).peekable();
     let (mut left, mut right) = (live.iter().peekable(), changes.iter().peekable());
     let mut out = Vec::with_capacity(live.len() + changes.len());
@@ -179,6 +180,7 @@ mod tests {
             let list: Vec<Value> = names.iter().map(|name| json!({"name": name})).collect();
             json!({"spec": {"containers": list}})
         };
+
         for (live, config, expected) in [
             (&["a", "b"][..], &["c"][..], &["a", "b", "c"][..]),
             (&["a", "b", "c"], &["c", "a"], &["b", "c", "a"]),

@@ -145,6 +145,7 @@ impl FieldSet {
                 paths.push(format!("{path}{element}"));
             }
         }
+
         for (element, child) in &self.children {
             let length = path.len();
             path.push_str(&element.to_string());
@@ -232,6 +233,7 @@ impl FieldSet {
             }
             set.children.insert(element, child);
         }
+
         set
     }
 

@@ -37,6 +37,7 @@ pub(super) fn key_element(item: &Value, keys: &[Box<str>], items: Option<&Schema
         let what = if item.is_null() { "a null element" } else { "non-map elements" };
         return Err(format!("associative list with keys may not have {what}"));
     };
+
     let mut key_fields = Map::new();
     for key in keys {
         let field = match items.map(|items| &items.kind) {
@@ -48,6 +49,7 @@ pub(super) fn key_element(item: &Value, keys: &[Box<str>], items: Option<&Schema
             key_fields.insert(key.to_string(), value);
         }
     }
+
     if key_fields.is_empty() {
         let keys: Vec<String> = keys.iter().map(|key| crate::gotext::quote(key)).collect();
         return Err(format!(

@@ -58,6 +58,7 @@ fn walk(schema: Option<&Schema>, value: &Value, path: String, errors: &mut Vec<S
                     Shape::Values => value_element(item),
                     _ => Ok(PathElement::Index(index)),
                 };
+
                 match element {
                     Err(message) => return report(errors, &path, &format!("element {index}: {message}")),
                     Ok(element) => {

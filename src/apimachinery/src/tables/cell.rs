@@ -79,11 +79,13 @@ impl<'a> RowSource<'a> {
         for (key, value) in self.map(&format!("{pointer}/matchLabels")).into_iter().flatten() {
             parts.push((key.clone(), format!("{key}={}", value.as_str().unwrap_or_default())));
         }
+
         for requirement in self.items(&format!("{pointer}/matchExpressions")) {
             let key = requirement["key"].as_str().unwrap_or_default();
             let mut values: Vec<&str> =
                 requirement["values"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
             values.sort_unstable();
+
             let text = match requirement["operator"].as_str() {
                 Some("In") => format!("{key} in ({})", values.join(",")),
                 Some("NotIn") => format!("{key} notin ({})", values.join(",")),
@@ -93,6 +95,7 @@ impl<'a> RowSource<'a> {
             };
             parts.push((key.to_owned(), text));
         }
+
         if parts.is_empty() {
             return "<none>".into();
         }

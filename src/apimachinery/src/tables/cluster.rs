@@ -43,6 +43,7 @@ pub(super) fn cells(group: &str, resource: &str, row: &RowSource<'_>) -> Option<
                 };
                 subjects.map(name).collect::<Vec<_>>().join(", ").into()
             };
+
             vec![
                 row.name(),
                 role.into(),
@@ -99,6 +100,7 @@ pub(super) fn cells(group: &str, resource: &str, row: &RowSource<'_>) -> Option<
                 "" => "?",
                 status => status,
             };
+
             vec![
                 row.name(),
                 row.string("/spec/priorityLevelConfiguration/name").into(),
@@ -128,6 +130,7 @@ pub(super) fn cells(group: &str, resource: &str, row: &RowSource<'_>) -> Option<
                 || "Local".to_owned(),
                 |_| format!("{}/{}", row.string("/spec/service/namespace"), row.string("/spec/service/name")),
             );
+
             let condition = row.items("/status/conditions").iter().find(|condition| condition["type"] == "Available");
             let text = |field: &str| condition.and_then(|condition| condition[field].as_str()).unwrap_or_default();
             let available = match text("status") {
@@ -173,6 +176,7 @@ fn node(row: &RowSource<'_>) -> Vec<Value> {
     if row.flag("/spec/unschedulable") {
         status.push("SchedulingDisabled");
     }
+
     let labels = row.map("/metadata/labels").into_iter().flatten();
     let role = |(key, value): (&String, &Value)| match key.strip_prefix("node-role.kubernetes.io/") {
         Some(role) if !role.is_empty() => Some(role.to_owned()),
@@ -182,10 +186,12 @@ fn node(row: &RowSource<'_>) -> Vec<Value> {
     let mut roles: Vec<String> = labels.filter_map(role).collect();
     roles.sort();
     roles.dedup();
+
     let address = |kind: &str| {
         let entry = row.items("/status/addresses").iter().find(|address| address["type"] == kind);
         entry.and_then(|address| address["address"].as_str()).unwrap_or("<none>").to_owned()
     };
+
     vec![
         row.name(),
         status.join(",").into(),
@@ -212,11 +218,13 @@ fn event(row: &RowSource<'_>) -> Vec<Value> {
         Some(pointer) => row.since(pointer),
         None => row.since("/eventTime"),
     };
+
     let last = match time("/lastTimestamp", "/deprecatedLastTimestamp") {
         _ if row.get("/series").is_some() => row.since("/series/lastObservedTime"),
         Some(pointer) => row.since(pointer),
         None => first.clone(),
     };
+
     let count = match row.number("/count") + row.number("/deprecatedCount") {
         _ if row.get("/series").is_some() => row.number("/series/count"),
         0 => 1,
@@ -227,10 +235,12 @@ fn event(row: &RowSource<'_>) -> Vec<Value> {
         "" => kind,
         name => format!("{kind}/{name}"),
     };
+
     let component = match either("/source/component", "/deprecatedSource/component").as_str() {
         "" => either("/reportingComponent", "/reportingController"),
         component => component.to_owned(),
     };
+
     let instance = match either("/source/host", "/deprecatedSource/host").as_str() {
         "" => row.string("/reportingInstance").to_owned(),
         host => host.to_owned(),
@@ -257,12 +267,14 @@ fn csr(row: &RowSource<'_>) -> Vec<Value> {
             conditions.push(label);
         }
     }
+
     if conditions.is_empty() {
         conditions.push("Pending");
     }
     if !row.string("/status/certificate").is_empty() {
         conditions.push("Issued");
     }
+
     let requested_duration =
         row.get("/spec/expirationSeconds").and_then(Value::as_i64).map_or("<none>".to_owned(), crate::duration::human);
     vec![

@@ -54,6 +54,7 @@ pub fn row(group: &str, resource: &str, object: &Value, now: Timestamp) -> Value
         ("events.k8s.io", "events") => cluster::core(resource, &source),
         _ => cluster::cells(group, resource, &source),
     };
+
     let created = || vec![source.name(), source.string("/metadata/creationTimestamp").into()];
     let mut row = json!({"cells": cells.unwrap_or_else(created)});
     if (group, resource) == ("", "pods")
@@ -109,6 +110,7 @@ mod tests {
             let object = json!({"metadata": {"name": "p", "creationTimestamp": "2026-01-01T00:00:00Z"}, "spec": spec, "status": status});
             row("", "pods", &object, now())["cells"].as_array().unwrap()[1..5].to_vec()
         };
+
         let two = json!({"containers": [{"name": "a"}, {"name": "b"}]});
         let crash = json!({"phase": "Running", "containerStatuses": [
             {"name": "a", "ready": true, "restartCount": 0, "state": {"running": {}}},
@@ -118,6 +120,7 @@ mod tests {
             pod(two.clone(), crash),
             [json!("1/2"), json!("CrashLoopBackOff"), json!("3 (2m ago)"), json!("10m")]
         );
+
         let init = json!({"initContainers": [{"name": "i"}, {"name": "s", "restartPolicy": "Always"}], "containers": [{"name": "a"}]});
         let waiting = json!({"phase": "Pending", "initContainerStatuses": [{"name": "i", "restartCount": 0, "state": {"running": {}}}]});
         assert_eq!(pod(init, waiting), [json!("0/2"), json!("Init:0/2"), json!("0"), json!("10m")]);

@@ -131,6 +131,7 @@ fn endpoints(row: &RowSource<'_>) -> String {
             all.extend(collect_field(list("addresses"), "ip").into_iter().map(str::to_owned));
         }
     }
+
     if all.is_empty() { "<none>".into() } else { join_truncated(&all, 3) }
 }
 

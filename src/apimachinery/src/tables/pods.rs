@@ -16,6 +16,7 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
                 gates.iter().filter(|gate| row.condition(gate["conditionType"].as_str().unwrap_or_default()) == "True");
             format!("{}/{}", met.count(), gates.len())
         };
+
         let restarts = match &state.last_restart {
             Some(last) if state.restarts != 0 => {
                 format!("{} ({} ago)", state.restarts, crate::duration::since(Some(last), row.now))
@@ -26,6 +27,7 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
             "" => row.string_or("/status/podIP", "<none>"),
             address => address.into(),
         };
+
         vec![
             row.name(),
             format!("{}/{}", state.ready, state.total).into(),
@@ -89,14 +91,17 @@ impl<'a> PodSummary<'a> {
         if !row.string("/status/reason").is_empty() {
             state.reason = row.string("/status/reason").to_owned();
         }
+
         let gated = |condition: &Value| condition["type"] == "PodScheduled" && condition["reason"] == "SchedulingGated";
         if row.items("/status/conditions").iter().any(gated) {
             state.reason = "SchedulingGated".into();
         }
+
         let initializing = state.add_init_containers(row);
         if !initializing || row.condition("Initialized") == "True" {
             state.add_containers(row);
         }
+
         if row.is_deleting() && row.string("/status/reason") == "NodeLost" {
             state.reason = "Unknown".into();
         } else if row.is_deleting() && !matches!(phase, "Succeeded" | "Failed") {
@@ -112,6 +117,7 @@ impl<'a> PodSummary<'a> {
         let is_restartable =
             |name: &Value| declared.iter().any(|init| init["name"] == *name && init["restartPolicy"] == "Always");
         self.total += declared.iter().filter(|init| init["restartPolicy"] == "Always").count();
+
         let (mut all, mut sidecars) = ((0, None), (0, None));
         let mut initializing = false;
         for (index, status) in row.items("/status/initContainerStatuses").iter().enumerate() {
@@ -121,6 +127,7 @@ impl<'a> PodSummary<'a> {
             if is_sidecar {
                 sidecars = (sidecars.0 + restarts, last_restart_time(sidecars.1, status));
             }
+
             let terminated = status.pointer("/state/terminated").filter(|state| state.is_object());
             let waiting = str_at(status, "/state/waiting/reason");
             match terminated {
@@ -136,9 +143,11 @@ impl<'a> PodSummary<'a> {
                 None if !waiting.is_empty() && waiting != "PodInitializing" => self.reason = format!("Init:{waiting}"),
                 None => self.reason = format!("Init:{index}/{}", declared.len()),
             }
+
             initializing = true;
             break;
         }
+
         let counts_all = initializing && row.condition("Initialized") != "True";
         (self.restarts, self.last_restart) = if counts_all { all } else { sidecars };
         initializing
@@ -149,6 +158,7 @@ impl<'a> PodSummary<'a> {
         for status in row.items("/status/containerStatuses").iter().rev() {
             self.restarts += status["restartCount"].as_i64().unwrap_or_default();
             self.last_restart = last_restart_time(self.last_restart, status);
+
             let (waiting, terminated) = (str_at(status, "/state/waiting/reason"), status.pointer("/state/terminated"));
             if !waiting.is_empty() {
                 self.reason = waiting.to_owned();
@@ -160,6 +170,7 @@ impl<'a> PodSummary<'a> {
                 self.ready += 1;
             }
         }
+
         if self.reason == "Completed" && has_running {
             self.reason = if row.condition("Ready") == "True" { "Running" } else { "NotReady" }.into();
         }

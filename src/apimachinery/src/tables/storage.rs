@@ -12,6 +12,7 @@ pub(super) fn core(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
         "" => row.string("/spec/storageClassName").into(),
         class => class.into(),
     };
+
     let attributes = row.string_or("/spec/volumeAttributesClassName", "<unset>");
     let mode = row.string_or("/spec/volumeMode", "<unset>");
     Some(match resource {
@@ -64,6 +65,7 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
             } else {
                 name.to_owned()
             };
+
             vec![
                 name.into(),
                 row.string("/provisioner").into(),
@@ -79,6 +81,7 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
                 .iter()
                 .map(|request| request["audience"].as_str().unwrap_or_default())
                 .collect();
+
             let modes: Vec<&str> = row.items("/spec/volumeLifecycleModes").iter().filter_map(Value::as_str).collect();
             vec![
                 row.name(),
@@ -131,6 +134,7 @@ fn claim_state(row: &RowSource<'_>) -> String {
     if row.is_deleting() {
         states.push("deleted");
     }
+
     match row.get("/status/allocation") {
         None if !row.is_deleting() => states.push("pending"),
         None => {}

@@ -60,6 +60,7 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
             ] {
                 cells.push(row.number(&format!("/status/{count}")).into());
             }
+
             cells.extend([row.labels("/spec/template/spec/nodeSelector"), row.age(), names, images, selector]);
             cells
         }
@@ -83,6 +84,7 @@ pub(super) fn cells(resource: &str, row: &RowSource<'_>) -> Option<Vec<Value>> {
             } else {
                 "<none>".into()
             };
+
             let suspends = row
                 .get("/spec/suspend")
                 .map_or("<unset>", |_| if row.flag("/spec/suspend") { "True" } else { "False" });
@@ -184,11 +186,13 @@ fn metrics(row: &RowSource<'_>) -> String {
         };
         let target = &metric[source]["target"];
         let status = current.get(index).map(|metric| &metric[source]["current"]);
+
         let text = |value: Option<&Value>| match value {
             None | Some(Value::Null) => None,
             Some(Value::String(text)) => Some(text.clone()),
             Some(other) => Some(other.to_string()),
         };
+
         let field = if source == "pods" || target.get("averageValue").is_some_and(|value| !value.is_null()) {
             "averageValue"
         } else if is_resource {
@@ -202,6 +206,7 @@ fn metrics(row: &RowSource<'_>) -> String {
         let now = format_value(status.and_then(|status| status.get(field)), "<unknown>");
         let desired = format_value(target.get(field), if is_resource { "<auto>" } else { "" });
         let average = if field == "averageValue" && matches!(source, "object" | "external") { " (avg)" } else { "" };
+
         let name = if is_resource {
             format!("{}: ", metric[source]["name"].as_str().unwrap_or_default())
         } else {
@@ -209,6 +214,7 @@ fn metrics(row: &RowSource<'_>) -> String {
         };
         targets.push(format!("{name}{now}/{desired}{average}"));
     }
+
     if targets.is_empty() {
         return "<none>".into();
     }

@@ -61,6 +61,7 @@ impl PolicyBinding {
         if has(spec, "paramRef") {
             check_param_ref(field(spec, "paramRef"), &path.child("paramRef"), errors);
         }
+
         if has(spec, "matchResources") {
             let (field_path, resources) = (path.child("matchResources"), field(spec, "matchResources"));
             rules::check_match(resources, &field_path, errors);
@@ -68,6 +69,7 @@ impl PolicyBinding {
                 rules::check_mutating_operations(resources, &field_path, errors);
             }
         }
+
         if !self.mutating {
             check_actions(list(spec, "validationActions"), &path.child("validationActions"), errors);
         }
@@ -83,6 +85,7 @@ fn check_param_ref(params: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::forbidden(&path.child("name"), detail));
         }
     }
+
     if has(params, "selector") {
         labels::check_selector(errors, &path.child("selector"), field(params, "selector"));
         if !name.is_empty() {
@@ -91,6 +94,7 @@ fn check_param_ref(params: &Value, path: &Path, errors: &mut ErrorList) {
     } else if name.is_empty() {
         errors.push(FieldError::required(path, "one of name or selector must be specified"));
     }
+
     let action = text(params, "parameterNotFoundAction");
     checks::required_one_of(errors, &path.child("parameterNotFoundAction"), action, &["Deny", "Allow"]);
 }
@@ -104,6 +108,7 @@ fn check_actions(actions: &[Value], path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::duplicate(&path, action));
         }
     }
+
     if seen.contains("Deny") && seen.contains("Warn") {
         let detail = "must not contain both Deny and Warn (repeating the same validation failure information in the API response and headers serves no purpose)";
         errors.push(FieldError::invalid(path, actions.to_vec(), detail));
@@ -131,6 +136,7 @@ mod tests {
             errors_for(json!({})),
             ["spec.policyName: Required value", "spec.validationActions: Required value"]
         );
+
         assert_eq!(
             errors_for(json!({"policyName": "p", "validationActions": ["Deny", "Warn"], "paramRef": {"name": "n"}})),
             ["spec.paramRef.parameterNotFoundAction: Required value", "spec.validationActions: Invalid value"]

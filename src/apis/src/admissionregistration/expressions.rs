@@ -26,6 +26,7 @@ pub fn environment(is_policy: bool, has_params: bool) -> Environment {
         "kubernetes.GroupVersionKind",
         [("group", Type::String), ("version", Type::String), ("kind", Type::String)],
     );
+
     let user = Type::object(
         "kubernetes.UserInfo",
         [
@@ -35,6 +36,7 @@ pub fn environment(is_policy: bool, has_params: bool) -> Environment {
             ("extra", Type::map(Type::String, Type::list(Type::String))),
         ],
     );
+
     let request = Type::object(
         "kubernetes.AdmissionRequest",
         [
@@ -52,6 +54,7 @@ pub fn environment(is_policy: bool, has_params: bool) -> Environment {
             ("options", Type::Dyn),
         ],
     );
+
     let opaque = |name: &str| Type::Opaque(name.into(), Arc::new([]));
     let mut env = Environment::new([
         ("object", Type::Dyn),
@@ -126,6 +129,7 @@ pub(super) fn check_conditions(object: &Value, env: &Environment, path: &Path, e
     if conditions.len() > CONDITIONS_MAX {
         errors.push(FieldError::too_many(&path, conditions.len(), CONDITIONS_MAX));
     }
+
     let mut seen = HashSet::new();
     for (index, condition) in conditions.iter().enumerate() {
         let path = path.index(index);
@@ -133,6 +137,7 @@ pub(super) fn check_conditions(object: &Value, env: &Environment, path: &Path, e
         if checks::required(errors, &field_path, expression.trim()) {
             check(expression, env, ResultType::Exactly("bool"), &field_path, errors);
         }
+
         let (field_path, name) = (path.child("name"), text(condition, "name"));
         if checks::required(errors, &field_path, name) {
             checks::invalid(errors, &field_path, name, names::is_qualified_name(name));

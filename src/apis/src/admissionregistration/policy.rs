@@ -88,9 +88,11 @@ impl AdmissionPolicy {
         } else {
             errors.push(FieldError::required(&field_path, ""));
         }
+
         if has(spec, "paramKind") {
             check_param_kind(field(spec, "paramKind"), &path.child("paramKind"), errors);
         }
+
         let field_path = path.child("matchConstraints");
         if has(spec, "matchConstraints") {
             let constraints = field(spec, "matchConstraints");
@@ -104,6 +106,7 @@ impl AdmissionPolicy {
         } else {
             errors.push(FieldError::required(&field_path, ""));
         }
+
         let env = expressions::environment(true, has(spec, "paramKind"));
         expressions::check_conditions(spec, &env, &path, errors);
         let variables = list(spec, "variables");
@@ -133,6 +136,7 @@ fn check_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
                 ("", "v1")
             }
         };
+
         let mut reject = |value: &str, problems: Vec<String>| {
             if !problems.is_empty() {
                 errors.push(FieldError::invalid(&field_path, value, problems.join(",")));
@@ -141,12 +145,14 @@ fn check_param_kind(kind: &Value, path: &Path, errors: &mut ErrorList) {
         if !group.is_empty() {
             reject(group, names::is_dns1123_subdomain(group));
         }
+
         if version.is_empty() {
             reject(api_version, vec!["version must be specified".into()]);
         } else {
             reject(version, names::is_dns1035_label(version));
         }
     }
+
     let (field_path, kind) = (path.child("kind"), text(kind, "kind"));
     if checks::required(errors, &field_path, kind) {
         let problems = names::is_dns1035_label(&kind.to_lowercase());
@@ -197,14 +203,17 @@ fn check_validations(object: &Value, spec: &Value, env: &Environment, path: &Pat
         }
         return;
     }
+
     for (index, validation) in validations.iter().enumerate() {
         check_validation(validation, env, &path.child("validations").index(index), errors);
     }
+
     let path = path.child("auditAnnotations");
     if annotations.len() > ANNOTATIONS_MAX {
         let detail = format!("must not have more than {ANNOTATIONS_MAX} auditAnnotations");
         errors.push(FieldError::invalid(&path, annotations.to_vec(), detail));
     }
+
     let mut seen = HashSet::new();
     for (index, annotation) in annotations.iter().enumerate() {
         let path = path.index(index);
@@ -230,6 +239,7 @@ fn check_validation(validation: &Value, env: &Environment, path: &Path, errors: 
     } else if has_line_break(text(validation, "expression").trim()) && message.trim().is_empty() {
         errors.push(FieldError::required(&field_path, "message must be specified if expression contains line breaks"));
     }
+
     let expression = text(validation, "messageExpression");
     if !expression.is_empty() {
         let field_path = path.child("messageExpression");
@@ -239,6 +249,7 @@ fn check_validation(validation: &Value, env: &Environment, path: &Path, errors: 
             expressions::check(expression, env, ResultType::Exactly("string"), &field_path, errors);
         }
     }
+
     if has(validation, "reason") {
         checks::one_of(errors, &path.child("reason"), text(validation, "reason"), REASONS);
     }
@@ -260,11 +271,13 @@ fn check_mutations(spec: &Value, env: &Environment, path: &Path, errors: &mut Er
 fn check_mutation(mutation: &Value, env: &Environment, path: &Path, errors: &mut ErrorList) {
     let kind = text(mutation, "patchType");
     checks::required_one_of(errors, &path.child("patchType"), kind, &["ApplyConfiguration", "JSONPatch"]);
+
     let (patch_field, other, expected) = match kind {
         "ApplyConfiguration" => ("applyConfiguration", "jsonPatch", ResultType::Exactly("Object")),
         "JSONPatch" => ("jsonPatch", "applyConfiguration", ResultType::Any(&["list(JSONPatch)", "list(dyn)"])),
         _ => return,
     };
+
     if has(mutation, patch_field) {
         let (field_path, expression) =
             (path.child(patch_field).child("expression"), text(field(mutation, patch_field), "expression"));
@@ -275,6 +288,7 @@ fn check_mutation(mutation: &Value, env: &Environment, path: &Path, errors: &mut
         let detail = format!("must be specified when patchType is {kind}");
         errors.push(FieldError::required(&path.child(patch_field), detail));
     }
+
     if has(mutation, other) {
         let detail = format!("must not be specified when patchType is {kind}");
         errors.push(FieldError::invalid(&path.child(other), format!("{{{other}}}"), detail));
@@ -301,6 +315,7 @@ mod tests {
     fn validating_policy_expressions_are_type_checked() {
         let kind = "ValidatingAdmissionPolicy";
         assert_eq!(errors_for(kind, |_| {}).len(), 2);
+
         let validation = |expression: &str| {
             let validations = json!([{"expression": expression}]);
             errors_for(kind, |spec| {
@@ -312,6 +327,7 @@ mod tests {
         assert_eq!(validation("variables.b == 1"), ["spec.validations[0].expression: Invalid value"]);
         assert_eq!(validation("variables.a == 'x'"), ["spec.validations[0].expression: Invalid value"]);
         assert_eq!(validation("object.x"), ["spec.validations[0].expression: Invalid value"]);
+
         assert_eq!(
             validation("params.x > 1"),
             ["spec.validations[0].expression: Invalid value"],
@@ -333,6 +349,7 @@ mod tests {
                 spec["reinvocationPolicy"] = "Never".into();
             })
         };
+
         let apply = json!({"patchType": "ApplyConfiguration", "applyConfiguration": {"expression": "Object{}"}});
         assert!(mutation(apply.clone()).is_empty());
         assert_eq!(mutation(json!({"patchType": "JSONPatch", "jsonPatch": {"expression": "[]"}})).len(), 0);

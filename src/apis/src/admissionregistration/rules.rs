@@ -38,6 +38,7 @@ pub(super) fn check_match(resources: &Value, path: &Path, errors: &mut ErrorList
     } else {
         errors.push(FieldError::required(&path.child("matchPolicy"), ""));
     }
+
     for name in ["namespaceSelector", "objectSelector"] {
         if has(resources, name) {
             labels::check_selector(errors, &path.child(name), field(resources, name));
@@ -45,6 +46,7 @@ pub(super) fn check_match(resources: &Value, path: &Path, errors: &mut ErrorList
             errors.push(FieldError::required(&path.child(name), ""));
         }
     }
+
     for name in ["resourceRules", "excludeResourceRules"] {
         for (index, rule) in list(resources, name).iter().enumerate() {
             let path = path.child(name).index(index);
@@ -82,11 +84,13 @@ pub(super) fn check(rule: &Value, path: &Path, errors: &mut ErrorList) {
     for (index, operation) in list(rule, "operations").iter().enumerate() {
         checks::one_of(errors, &field_path.index(index), operation.as_str().unwrap_or_default(), OPERATIONS);
     }
+
     check_list(rule, "apiGroups", "API groups", path, errors);
     check_list(rule, "apiVersions", "API versions", path, errors);
     for (index, version) in list(rule, "apiVersions").iter().enumerate() {
         checks::required(errors, &path.child("apiVersions").index(index), version.as_str().unwrap_or_default());
     }
+
     check_resources(list(rule, "resources"), &path.child("resources"), errors);
     if has(rule, "scope") {
         checks::one_of(errors, &path.child("scope"), text(rule, "scope"), &["*", "Cluster", "Namespaced"]);
@@ -109,6 +113,7 @@ fn check_resources(resources: &[Value], path: &Path, errors: &mut ErrorList) {
     if resources.is_empty() {
         errors.push(FieldError::required(path, ""));
     }
+
     let (mut wildcard_resources, mut wildcard_subresources) = (HashSet::new(), HashSet::new());
     let mut has_plain_resource = false;
     for (index, resource) in resources.iter().enumerate() {
@@ -116,6 +121,7 @@ fn check_resources(resources: &[Value], path: &Path, errors: &mut ErrorList) {
         if !checks::required(errors, &path, entry) || entry == "*/*" {
             continue;
         }
+
         let Some((resource, subresource)) = entry.split_once('/') else {
             has_plain_resource |= entry != "*";
             continue;
@@ -124,10 +130,12 @@ fn check_resources(resources: &[Value], path: &Path, errors: &mut ErrorList) {
             let detail = format!("if '{resource}/*' is present, must not specify {entry}");
             errors.push(FieldError::invalid(&path, entry, detail));
         }
+
         if wildcard_subresources.contains(subresource) {
             let detail = format!("if '*/{subresource}' is present, must not specify {entry}");
             errors.push(FieldError::invalid(&path, entry, detail));
         }
+
         if subresource == "*" {
             wildcard_resources.insert(resource);
         }
@@ -135,6 +143,7 @@ fn check_resources(resources: &[Value], path: &Path, errors: &mut ErrorList) {
             wildcard_subresources.insert(subresource);
         }
     }
+
     let has = |name: &str| resources.iter().any(|resource| resource == name);
     let mut reject = |detail: &str| errors.push(FieldError::invalid(path, resources.to_vec(), detail));
     if resources.len() > 1 && has("*/*") {

@@ -43,6 +43,7 @@ impl Kind for WebhookConfiguration {
             if self.mutating {
                 default(webhook, "reinvocationPolicy", "Never");
             }
+
             rules::rules_defaults(webhook, "rules");
             with_field(webhook, "clientConfig", |config| {
                 with_field(config, "service", |service| default(service, "port", 443))
@@ -87,17 +88,20 @@ impl WebhookConfiguration {
         for (index, rule) in list(webhook, "rules").iter().enumerate() {
             rules::check(rule, &path.child("rules").index(index), errors);
         }
+
         for (name, supported) in [("failurePolicy", ["Fail", "Ignore"]), ("matchPolicy", ["Equivalent", "Exact"])] {
             if has(webhook, name) {
                 checks::one_of(errors, &path.child(name), text(webhook, name), &supported);
             }
         }
+
         if has(webhook, "sideEffects") {
             checks::one_of(errors, &path.child("sideEffects"), text(webhook, "sideEffects"), SIDE_EFFECTS);
         } else {
             let detail = format!("must specify one of {}", SIDE_EFFECTS.join(", "));
             errors.push(FieldError::required(&path.child("sideEffects"), detail));
         }
+
         if let Some(seconds) = int(webhook, "timeoutSeconds").filter(|seconds| !(1..=30).contains(seconds)) {
             let detail = "the timeout value must be between 1 and 30 seconds";
             errors.push(FieldError::invalid(&path.child("timeoutSeconds"), seconds, detail));
@@ -105,6 +109,7 @@ impl WebhookConfiguration {
         for name in ["namespaceSelector", "objectSelector"] {
             labels::check_selector(errors, &path.child(name), field(webhook, name));
         }
+
         if self.mutating && has(webhook, "reinvocationPolicy") {
             let policy = text(webhook, "reinvocationPolicy");
             checks::one_of(errors, &path.child("reinvocationPolicy"), policy, &["IfNeeded", "Never"]);
@@ -132,6 +137,7 @@ fn check_versions(versions: &[Value], path: &Path, errors: &mut ErrorList) {
         errors.push(FieldError::required(path, format!("must specify one of {}", VERSIONS.join(", "))));
         return;
     }
+
     let mut seen = HashSet::new();
     for (index, version) in versions.iter().enumerate() {
         let (path, version) = (path.index(index), version.as_str().unwrap_or_default());
@@ -141,6 +147,7 @@ fn check_versions(versions: &[Value], path: &Path, errors: &mut ErrorList) {
         }
         checks::invalid(errors, &path, version, names::is_dns1035_label(version));
     }
+
     if !VERSIONS.iter().any(|version| seen.contains(version)) {
         let detail = format!("must include at least one of {}", VERSIONS.join(", "));
         errors.push(FieldError::invalid(path, versions.to_vec(), detail));
@@ -177,6 +184,7 @@ mod tests {
             errors_for(|webhook| webhook["clientConfig"] = json!({})),
             ["webhooks[0].clientConfig: Required value"]
         );
+
         let service = json!({"service": {"name": "s", "namespace": "n", "path": "/a"}});
         assert!(errors_for(|webhook| webhook["clientConfig"] = service.clone()).is_empty());
         assert_eq!(errors_for(|webhook| webhook["clientConfig"]["url"] = "http://a.example".into()).len(), 1);

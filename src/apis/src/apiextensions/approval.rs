@@ -28,6 +28,7 @@ fn approval(crd: &Value) -> Option<(ApprovalState, String)> {
     if !is_in_domain("k8s.io") && !is_in_domain("kubernetes.io") {
         return None;
     }
+
     let annotation = meta::annotation(crd, APPROVAL_ANNOTATION).unwrap_or_default();
     let is_url = annotation.split_once("://").is_some_and(|(scheme, rest)| {
         scheme.starts_with(|first: char| first.is_ascii_alphabetic()) && !rest.is_empty() && !rest.starts_with('/')
@@ -53,6 +54,7 @@ pub(super) fn check(crd: &Value, old: Option<&Value>, errors: &mut ErrorList) {
     if old.and_then(approval).is_some_and(|(old_state, _)| old_state == state) {
         return;
     }
+
     let path = Path::new("metadata").child("annotations").key(APPROVAL_ANNOTATION);
     match state {
         ApprovalState::Missing => errors.push(FieldError::required(&path, detail)),
@@ -93,6 +95,7 @@ mod tests {
         };
         assert_eq!(count(&crd("a.example", ""), None), 0);
         assert_eq!(count(&crd("myk8s.io", ""), None), 0);
+
         for (annotation, error_count, reason) in [
             ("", 1, "MissingAnnotation"),
             ("yes", 1, "InvalidAnnotation"),

@@ -64,6 +64,7 @@ impl Kind for CustomResourceDefinition {
                 .filter(|version| flag(version, "storage"))
                 .map(|version| text(version, "name").to_owned())
                 .collect();
+
             if let Some(stored) = new.pointer_mut("/status/storedVersions").and_then(Value::as_array_mut) {
                 for name in storage {
                     if !stored.iter().any(|stored| *stored == name) {
@@ -98,6 +99,7 @@ impl Kind for CustomResourceDefinition {
             check_names(field(status, "acceptedNames"), &accepted, errors);
             return;
         }
+
         validate(new, errors);
         let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
         let (names_path, names, old_names) = (path.child("names"), field(spec, "names"), field(old_spec, "names"));
@@ -105,6 +107,7 @@ impl Kind for CustomResourceDefinition {
             checks::immutable_string(errors, &path.child("scope"), spec, old_spec, "scope");
             checks::immutable_string(errors, &names_path.child("kind"), names, old_names, "kind");
         }
+
         checks::immutable_string(errors, &path.child("group"), spec, old_spec, "group");
         checks::immutable_string(errors, &names_path.child("plural"), names, old_names, "plural");
         check_names(field(status, "acceptedNames"), &accepted, errors);
@@ -168,12 +171,14 @@ fn validate(object: &Value, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&field_path, group, "should be a domain with at least one dot"));
         }
     }
+
     checks::required_one_of(errors, &path.child("scope"), text(spec, "scope"), &["Cluster", "Namespaced"]);
     versions::check(spec, &path, errors);
     let (field_path, names) = (path.child("names"), field(spec, "names"));
     for name in ["plural", "singular", "kind", "listKind"] {
         checks::required(errors, &field_path.child(name), text(names, name));
     }
+
     check_names(names, &field_path, errors);
     versions::check_shared(spec, &path, errors);
     let (field_path, conversion) = (path.child("conversion"), field(spec, "conversion"));
@@ -190,14 +195,17 @@ fn check_names(crd_names: &Value, path: &Path, errors: &mut ErrorList) {
             check_label(&path.child(name), text(crd_names, name), allows_uppercase, errors);
         }
     }
+
     for (index, name) in list(crd_names, "shortNames").iter().enumerate() {
         check_label(&path.child("shortNames").index(index), name.as_str().unwrap_or_default(), false, errors);
     }
+
     let (kind, list_kind) = (text(crd_names, "kind"), text(crd_names, "listKind"));
     if !kind.is_empty() && kind == list_kind {
         let detail = "kind and listKind may not be the same";
         errors.push(FieldError::invalid(&path.child("listKind"), list_kind, detail));
     }
+
     for (index, name) in list(crd_names, "categories").iter().enumerate() {
         check_label(&path.child("categories").index(index), name.as_str().unwrap_or_default(), false, errors);
     }
@@ -221,8 +229,10 @@ fn check_conversion(conversion: &Value, path: &Path, errors: &mut ErrorList) {
     if conversion.is_null() {
         return;
     }
+
     let strategy = text(conversion, "strategy");
     checks::required_one_of(errors, &path.child("strategy"), strategy, &["None", "Webhook"]);
+
     let webhook = field(conversion, "webhook");
     let (client_path, client) = (path.child("webhookClientConfig"), field(webhook, "clientConfig"));
     let (versions_path, versions) = (path.child("conversionReviewVersions"), list(webhook, "conversionReviewVersions"));
@@ -236,6 +246,7 @@ fn check_conversion(conversion: &Value, path: &Path, errors: &mut ErrorList) {
         }
         return;
     }
+
     match (client.is_null(), has(client, "url"), has(client, "service")) {
         (true, ..) => {
             errors.push(FieldError::required(&client_path, "required when strategy is set to Webhook"));
@@ -253,6 +264,7 @@ fn check_review_versions(versions: &[Value], path: &Path, errors: &mut ErrorList
         errors.push(FieldError::required(path, ""));
         return;
     }
+
     for (index, version) in versions.iter().enumerate() {
         let (path, text) = (path.index(index), version.as_str().unwrap_or_default());
         if versions[..index].contains(version) {
@@ -261,6 +273,7 @@ fn check_review_versions(versions: &[Value], path: &Path, errors: &mut ErrorList
         }
         checks::invalid(errors, &path, text, names::is_dns1035_label(text));
     }
+
     if !versions.iter().any(|version| known.contains(&version.as_str().unwrap_or_default())) {
         let detail = format!("must include at least one of {}", known.join(", "));
         errors.push(FieldError::invalid(path, versions.to_vec(), detail));
@@ -274,6 +287,7 @@ fn check_stored_versions(object: &Value, errors: &mut ErrorList) {
     if stored.is_empty() {
         errors.push(FieldError::invalid(&path, stored.to_vec(), "must have at least one stored version"));
     }
+
     let mut unmatched: Vec<(usize, &str)> =
         stored.iter().enumerate().map(|(index, name)| (index, name.as_str().unwrap_or_default())).collect();
     for version in list(field(object, "spec"), "versions") {
@@ -285,6 +299,7 @@ fn check_stored_versions(object: &Value, errors: &mut ErrorList) {
         }
         unmatched.retain(|(_, stored)| *stored != name);
     }
+
     for (index, name) in unmatched {
         let detail = format!(
             "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage \
@@ -328,6 +343,7 @@ mod tests {
             errors_for(|spec| spec["versions"][0]["storage"] = false.into()),
             ["spec.versions: Invalid value", "status.storedVersions: Invalid value"]
         );
+
         assert_eq!(
             errors_for(|spec| spec["versions"][0]["additionalPrinterColumns"] =
                 json!([{"name": "n", "type": "x", "jsonPath": ".a"}])),

@@ -19,10 +19,12 @@ fn check_recursive(schema: &Value, is_root: bool, path: &Path, errors: &mut Erro
     if let Some(default) = non_null(schema, "default") {
         check_default(schema, default, is_embedded, &path.child("default"), errors);
     }
+
     // Defaults under `additionalProperties` are not checked.
     if let Some(items) = non_null(schema, "items") {
         check_recursive(items, false, &path.child("items"), errors);
     }
+
     for (name, property) in entries(schema, "properties") {
         // The `metadata`, `apiVersion` and `kind` of a resource are not defaulted.
         if !(is_embedded && matches!(name.as_str(), "metadata" | "apiVersion" | "kind")) {
@@ -63,6 +65,7 @@ mod tests {
             errors_for(json!({"type": "integer", "default": "x"})),
             ["s.properties[a].default: Invalid value: \"string\":  in body must be of type integer: \"string\""]
         );
+
         assert_eq!(
             errors_for(json!({"type": "object", "default": {"b": 1}, "properties": {"c": {"type": "string"}}})),
             ["s.properties[a].default: Invalid value: {\"b\":1}: must not have unknown fields"]

@@ -40,6 +40,7 @@ fn check(object: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::required(&path.child(name), ""));
         }
     }
+
     for name in ["apiVersion", "kind"] {
         let field_path = path.child(name);
         match object.get(name) {
@@ -64,6 +65,7 @@ fn check(object: &Value, path: &Path, errors: &mut ErrorList) {
             Some(other) => errors.push(FieldError::invalid(&field_path, other.clone(), "must be a string")),
         }
     }
+
     if object.get("metadata").is_some() {
         metadata::validate_embedded(object, path, errors);
     }
@@ -83,6 +85,7 @@ mod tests {
                 "type": "object", "x-kubernetes-embedded-resource": true, "x-kubernetes-preserve-unknown-fields": true}}}}),
             false,
         );
+
         let errors_for = |template: Value| {
             let mut errors = ErrorList::new();
             validate(&schema, &json!({"templates": [template]}), &Path::root(), &mut errors);
@@ -93,6 +96,7 @@ mod tests {
             errors_for(json!({})),
             ["templates[0].apiVersion: Required value", "templates[0].kind: Required value"]
         );
+
         assert_eq!(
             errors_for(json!({"apiVersion": "a/b/c", "kind": "P.d", "metadata": {"name": "a/b"}})),
             [

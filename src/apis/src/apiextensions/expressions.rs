@@ -40,14 +40,17 @@ pub(super) fn check_rule_fields(schema: &Value, path: &Path, errors: &mut ErrorL
         } else if has_line_break(expression) && message.trim().is_empty() {
             errors.push(FieldError::required(&field_path, "message must be specified if rule contains line breaks"));
         }
+
         let expression = text(rule, "messageExpression");
         if !expression.is_empty() && expression.trim().is_empty() {
             let detail = "messageExpression must be non-empty if specified";
             errors.push(FieldError::required(&path.child("messageExpression"), detail));
         }
+
         if has(rule, "reason") {
             checks::one_of(errors, &path.child("reason"), text(rule, "reason"), REASONS);
         }
+
         let (rule_path, field_path) = (text(rule, "fieldPath"), path.child("fieldPath"));
         if !rule_path.is_empty() && rule_path.trim().is_empty() {
             errors.push(FieldError::invalid(&field_path, rule_path, "must be non-empty if specified"));
@@ -108,10 +111,12 @@ fn compile(rule: &Value, context: &CelContext<'_>, decl: &Decl, path: &Path, err
             program.refers_to("oldSelf")
         }
     };
+
     let expression = text(rule, "messageExpression");
     if expression.is_empty() {
         return uses_old;
     }
+
     match Program::compile(expression, &env) {
         Err(error) => reject(errors, "messageExpression", &format!("messageExpression compilation failed: {error}")),
         Ok(program) if !matches!(program.result_type(), Type::String) => {
@@ -222,11 +227,13 @@ impl CostBudget {
         if totals.total <= TOTAL_COST_MAX {
             return;
         }
+
         totals.most_expensive.sort_by_key(|(cost, _)| std::cmp::Reverse(*cost));
         for (_, path) in totals.most_expensive.iter().take(REPORTED_EXPRESSIONS_MAX) {
             let detail = "contributed to estimated rule cost total exceeding cost limit for entire OpenAPIv3 schema";
             errors.push(FieldError::forbidden(path, detail));
         }
+
         let factor = factor(totals.total, TOTAL_COST_MAX);
         let detail = format!(
             "x-kubernetes-validations estimated rule cost total for entire OpenAPIv3 schema exceeds budget by factor of {factor} {ADVICE}"

@@ -42,6 +42,7 @@ pub(super) fn find<'s>(path: &str, schema: &'s Value, allow_brackets: bool) -> R
             other => return Err(format!("expected [ or . but got: {other}")),
         }
     }
+
     Ok(target)
 }
 
@@ -58,6 +59,7 @@ impl FieldRef<'_> {
         if self.path.is_empty() {
             self.root.clone_from(&segment);
         }
+
         self.path.push_str(&segment);
         Ok(())
     }
@@ -81,6 +83,7 @@ fn tokenize(path: &str) -> Vec<&str> {
         parts.push(part);
         rest = after;
     }
+
     parts
 }
 
@@ -92,6 +95,7 @@ fn unescape(text: &str) -> Result<String, String> {
             out.push(character);
             continue;
         }
+
         out.push(match characters.next() {
             Some('a') => '\x07',
             Some('b') => '\x08',
@@ -107,6 +111,7 @@ fn unescape(text: &str) -> Result<String, String> {
             }
         });
     }
+
     Ok(out)
 }
 

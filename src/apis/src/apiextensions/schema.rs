@@ -58,6 +58,7 @@ pub(super) fn check(schema: &Value, has_status: bool, path: &Path, errors: &mut 
     if flag(schema, "nullable") {
         errors.push(FieldError::forbidden(&path.child("nullable"), "nullable cannot be true at the root"));
     }
+
     let conversion_error = structural::conversion_error(schema);
     let before = errors.len();
     if conversion_error.is_none() {
@@ -66,12 +67,14 @@ pub(super) fn check(schema: &Value, has_status: bool, path: &Path, errors: &mut 
             defaults::check(schema, path, errors);
         }
     }
+
     let budget = CostBudget::default();
     let context = (conversion_error.is_none() && errors.len() == before).then(|| CelContext::root(schema, &budget));
     let mut collected = SchemaErrors::default();
     check_node(schema, Ancestry { is_root: true, ..Ancestry::default() }, context.as_ref(), path, &mut collected);
     errors.extend(collected.schema);
     errors.extend(collected.rules);
+
     if errors.len() == start
         && let Some(detail) = conversion_error
     {
@@ -127,12 +130,14 @@ fn check_node(
     let is_root = ancestry.is_root;
     let ancestry = Ancestry { is_root: false, ..ancestry };
     check_fields(schema, ancestry, path, &mut collected.schema);
+
     if let Some(additional) = non_null(schema, "additionalProperties") {
         let field_path = path.child("additionalProperties");
         if entries(schema, "properties").next().is_some() && additional != &Value::Bool(true) {
             let detail = "additionalProperties and properties are mutual exclusive";
             collected.schema.push(FieldError::forbidden(&field_path, detail));
         }
+
         if additional.is_object() {
             let detail = "inside additionalProperties applying to object metadata";
             let no_default = if ancestry.in_resource_meta { Some(detail) } else { ancestry.no_default };
@@ -145,6 +150,7 @@ fn check_node(
             );
         }
     }
+
     let embedded = flag(schema, "x-kubernetes-embedded-resource");
     for (name, property) in entries(schema, "properties") {
         let is_resource_meta = matches!(name.as_str(), "metadata" | "kind" | "apiVersion") && (is_root || embedded);
@@ -157,17 +163,21 @@ fn check_node(
         let context = context.map(|context| context.field(name));
         check_node(property, child, context.as_ref(), &path.child("properties").key(name), collected);
     }
+
     if let Some(not) = non_null(schema, "not") {
         check_node(not, ancestry, None, &path.child("not"), collected);
     }
+
     for name in ["allOf", "oneOf", "anyOf"] {
         for (index, value) in list(schema, name).iter().enumerate() {
             check_node(value, ancestry, None, &path.child(name).index(index), collected);
         }
     }
+
     for (name, definition) in entries(schema, "definitions") {
         check_node(definition, ancestry, None, &path.child("definitions").key(name), collected);
     }
+
     let is_keyed = text(schema, "x-kubernetes-list-type") == "map";
     let uncorrelated = ancestry.uncorrelated.or((!is_keyed).then_some(path));
     let child = Ancestry { uncorrelated, ..ancestry };
@@ -182,6 +192,7 @@ fn check_node(
         }
         None => {}
     }
+
     check_extensions(schema, path, &mut collected.schema);
     check_lists(schema, path, &mut collected.schema);
     expressions::check_rule_fields(schema, path, &mut collected.schema);
@@ -195,6 +206,7 @@ fn check_fields(schema: &Value, ancestry: Ancestry<'_>, path: &Path, errors: &mu
     if !kind.is_empty() {
         checks::one_of(errors, &path.child("type"), kind, TYPES);
     }
+
     let mut reject = |name: &str, is_set: bool, detail: &str| {
         if is_set {
             errors.push(FieldError::forbidden(&path.child(name), detail));
@@ -203,11 +215,13 @@ fn check_fields(schema: &Value, ancestry: Ancestry<'_>, path: &Path, errors: &mu
     if let Some(detail) = ancestry.no_default {
         reject("default", has(schema, "default"), &format!("must not be set {detail}"));
     }
+
     reject("id", !text(schema, "id").is_empty(), "id is not supported");
     reject("additionalItems", has(schema, "additionalItems"), "additionalItems is not supported");
     for name in ["patternProperties", "definitions"] {
         reject(name, entries(schema, name).next().is_some(), &format!("{name} is not supported"));
     }
+
     reject("dependencies", has(schema, "dependencies"), "dependencies is not supported");
     reject("$ref", has(schema, "$ref"), "$ref is not supported");
     reject("type", kind == "null", "type cannot be set to null, use nullable as an alternative");
@@ -224,14 +238,17 @@ fn check_extensions(schema: &Value, path: &Path, errors: &mut ErrorList) {
     if field(schema, name) == &Value::Bool(false) {
         errors.push(FieldError::invalid(&path.child(name), false, "must be true or undefined"));
     }
+
     let constraints: [(&str, &str, &[&str]); 2] = [
         ("x-kubernetes-map-type", "object", &["atomic", "granular"]),
         ("x-kubernetes-list-type", "array", &["atomic", "set", "map"]),
     ];
+
     for (name, kind, supported) in constraints {
         if !has(schema, name) {
             continue;
         }
+
         let (field_path, actual) = (path.child("type"), text(schema, "type"));
         let detail = format!("must be {kind} if {name} is specified");
         if actual.is_empty() {
@@ -271,6 +288,7 @@ fn check_lists(schema: &Value, path: &Path, errors: &mut ErrorList) {
             FieldError::required(&type_path, detail)
         });
     }
+
     let items = non_null(schema, "items");
     if kind == "map" {
         if keys.is_empty() {
@@ -285,12 +303,14 @@ fn check_lists(schema: &Value, path: &Path, errors: &mut ErrorList) {
             Some(items) => check_keys(items, &keys, path, errors),
         }
     }
+
     let Some(items) = items.filter(|_| matches!(kind, "map" | "set")) else { return };
     let field_path = path.child("items");
     if flag(items, "nullable") {
         let detail = format!("cannot be nullable when x-kubernetes-list-type is {kind}");
         errors.push(FieldError::forbidden(&field_path.child("nullable"), detail));
     }
+
     if kind == "map" {
         check_key_values(items, &keys, &field_path, errors);
     }
@@ -304,6 +324,7 @@ fn check_keys(items: &Value, keys: &[&str], path: &Path, errors: &mut ErrorList)
         errors.push(FieldError::invalid(&items_path.child("type"), kind, detail));
         return;
     }
+
     let mut seen = HashSet::new();
     for key in keys {
         match non_null(field(items, "properties"), key) {
@@ -319,6 +340,7 @@ fn check_keys(items: &Value, keys: &[&str], path: &Path, errors: &mut ErrorList)
                 "entries must all be names of item properties",
             )),
         }
+
         if !seen.insert(*key) {
             errors.push(FieldError::invalid(&field_path, keys.to_vec(), "must not contain duplicate entries"));
         }
@@ -379,6 +401,7 @@ mod tests {
             field(json!({"x-kubernetes-int-or-string": true, "anyOf": [{"type": "integer"}, {"type": "string"}]}))
                 .is_empty()
         );
+
         assert_eq!(field(json!({})), ["s.properties[a].type: Required value"]);
         assert_eq!(
             field(json!({"type": "string", "anyOf": [{"type": "string"}]})),
@@ -388,6 +411,7 @@ mod tests {
             errors_for(json!({"type": "object", "oneOf": [{"properties": {"b": {}}}]})),
             ["s.properties[b]: Required value"]
         );
+
         assert_eq!(errors_for(json!({"type": "string"})), ["s.type: Invalid value"]);
         assert_eq!(errors_for(json!({"type": "object", "$ref": "x"})), ["s.$ref: Forbidden"]);
         assert_eq!(field(json!({"type": "array"})), ["s.properties[a].items: Required value"]);
@@ -395,6 +419,7 @@ mod tests {
             errors_for(json!({"type": "object", "properties": {"metadata": {"type": "object", "default": {}}}})),
             ["s.properties[metadata].default: Forbidden"]
         );
+
         let with_additional = json!({"type": "object", "properties": {"b": {"type": "string"}}, "additionalProperties": {"type": "string"}});
         assert_eq!(field(with_additional), ["s.properties[a].additionalProperties: Forbidden"]);
     }
@@ -425,6 +450,7 @@ mod tests {
             rule(json!({"rule": "true", "fieldPath": ".b"})),
             ["s.x-kubernetes-validations[0].fieldPath: Invalid value"]
         );
+
         assert_eq!(
             rule(json!({"rule": "true", "optionalOldSelf": true})),
             ["s.x-kubernetes-validations[0].optionalOldSelf: Invalid value"]

@@ -43,6 +43,7 @@ pub(super) fn conversion_error(schema: &Value) -> Option<String> {
     if !list(schema, "items").is_empty() {
         return Some("OpenAPIV3Schema 'items' must be a schema, but is an array".into());
     }
+
     let preserves = "x-kubernetes-preserve-unknown-fields";
     if field(schema, preserves) == &Value::Bool(false) {
         return Some(format!("internal error: '{preserves}' must be true or undefined"));
@@ -76,9 +77,11 @@ fn check_schema(schema: &Value, level: Level, path: &Path, errors: &mut ErrorLis
     if let Some(items) = non_null(schema, "items").filter(|items| items.is_object()) {
         check_schema(items, Level::Item, &path.child("items"), errors);
     }
+
     for (name, property) in entries(schema, "properties") {
         check_schema(property, Level::Field, &path.child("properties").key(name), errors);
     }
+
     if let Some(additional) = non_null(schema, "additionalProperties") {
         let field_path = path.child("additionalProperties");
         if level == Level::Root {
@@ -88,6 +91,7 @@ fn check_schema(schema: &Value, level: Level, path: &Path, errors: &mut ErrorLis
             check_schema(additional, Level::Field, &field_path, errors);
         }
     }
+
     let preserves = flag(schema, "x-kubernetes-preserve-unknown-fields");
     let embedded = flag(schema, "x-kubernetes-embedded-resource");
     let int_or_string = flag(schema, "x-kubernetes-int-or-string");
@@ -99,17 +103,20 @@ fn check_schema(schema: &Value, level: Level, path: &Path, errors: &mut ErrorLis
             errors.push(FieldError::invalid(&path.child(name), true, detail));
         }
     }
+
     check_value_validations(schema, is_int_or_string(schema), has_int_or_string_in_all_of(schema), path, errors);
     if embedded && !preserves && entries(schema, "properties").next().is_none() {
         let detail =
             "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
         errors.push(FieldError::required(&path.child("properties"), detail));
     }
+
     check_type(schema, level, embedded, int_or_string || preserves, path, errors);
     if embedded && has(schema, "additionalProperties") {
         let detail = "must not be used if x-kubernetes-embedded-resource is set";
         errors.push(FieldError::forbidden(&path.child("additionalProperties"), detail));
     }
+
     if level == Level::Root || embedded {
         check_resource_meta(schema, level, path, errors);
     }
@@ -132,6 +139,7 @@ fn check_type(schema: &Value, level: Level, embedded: bool, may_omit_type: bool,
         };
         errors.push(FieldError::required(&field_path, format!("must not be empty {requirement}")));
     }
+
     if level == Level::Root && !kind.is_empty() && kind != "object" {
         errors.push(FieldError::invalid(&field_path, kind, "must be object at the root"));
     }
@@ -148,6 +156,7 @@ fn check_resource_meta(schema: &Value, level: Level, path: &Path, errors: &mut E
             errors.push(FieldError::invalid(&field_path(name).child("type"), kind, format!("must be {expected}")));
         }
     }
+
     let Some(metadata) = non_null(properties, "metadata").filter(|_| level == Level::Root) else { return };
     let names = || entries(metadata, "properties").map(|(name, _)| name.as_str());
     let only_constrains_names = names().all(|name| matches!(name, "name" | "generateName"));
@@ -183,9 +192,11 @@ fn check_value_validations(schema: &Value, skip_any: bool, skip_first: bool, pat
             check_nested(value, skip, &path.child(name).index(index), errors);
         }
     }
+
     if let Some(value) = non_null(schema, "not") {
         check_nested(value, false, &path.child("not"), errors);
     }
+
     let pattern = text(schema, "pattern");
     if !pattern.is_empty()
         && let Err(detail) = regex::Regex::new(pattern)
@@ -203,12 +214,14 @@ fn check_nested(value: &Value, skip_any: bool, path: &Path, errors: &mut ErrorLi
     for (name, property) in entries(value, "properties") {
         check_nested(property, false, &path.child("properties").key(name), errors);
     }
+
     let mut reject = |name: &str, is_set: bool, requirement: &str| {
         if is_set {
             errors.push(FieldError::forbidden(&path.child(name), format!("must be {requirement} to be structural")));
         }
     };
     reject("type", !text(value, "type").is_empty(), "empty");
+
     let has_additional =
         non_null(value, "additionalProperties").is_some_and(|additional| additional != &Value::Bool(false));
     reject("additionalProperties", has_additional, "undefined");
@@ -216,6 +229,7 @@ fn check_nested(value: &Value, skip_any: bool, path: &Path, errors: &mut ErrorLi
     for name in ["title", "description"] {
         reject(name, !text(value, name).is_empty(), "empty");
     }
+
     for name in [
         "nullable",
         "x-kubernetes-preserve-unknown-fields",
@@ -224,10 +238,12 @@ fn check_nested(value: &Value, skip_any: bool, path: &Path, errors: &mut ErrorLi
     ] {
         reject(name, flag(value, name), "false");
     }
+
     reject("x-kubernetes-list-map-keys", !list(value, "x-kubernetes-list-map-keys").is_empty(), "empty");
     for name in ["x-kubernetes-list-type", "x-kubernetes-map-type"] {
         reject(name, has(value, name), "undefined");
     }
+
     reject("x-kubernetes-validations", !list(value, "x-kubernetes-validations").is_empty(), "empty");
     if has(field(value, "properties"), "metadata") {
         let detail = "must not be specified in a nested context";
@@ -253,9 +269,11 @@ fn check_defined(value: &Value, schema: &Value, path: &Path, source_path: &Path,
             check_defined(inner, schema, path, &source_path.child(name).index(index), errors);
         }
     }
+
     if let Some(inner) = non_null(value, "not") {
         check_defined(inner, schema, path, &source_path.child("not"), errors);
     }
+
     let because = |source_path: &Path| format!("because it is defined in {source_path}");
     if let Some(items) = non_null(value, "items") {
         let source_path = source_path.child("items");
@@ -264,6 +282,7 @@ fn check_defined(value: &Value, schema: &Value, path: &Path, source_path: &Path,
             None => errors.push(FieldError::required(&path.child("items"), because(&source_path))),
         }
     }
+
     for (name, property) in entries(value, "properties") {
         let (field_path, source_path) = (path.child("properties").key(name), source_path.child("properties").key(name));
         match non_null(field(schema, "properties"), name) {

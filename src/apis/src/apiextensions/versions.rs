@@ -53,12 +53,14 @@ pub(super) fn check(spec: &Value, path: &Path, errors: &mut ErrorList) {
         let path = field_path.index(index).child("schema").child("openAPIV3Schema");
         errors.push(FieldError::required(&path, ""));
     }
+
     if flag(spec, "preserveUnknownFields")
         && versions.iter().any(|version| has_defaults(field(field(version, "schema"), "openAPIV3Schema")))
     {
         let detail = "must be false in order to use defaults in the schema";
         errors.push(FieldError::invalid(&path.child("preserveUnknownFields"), true, detail));
     }
+
     let mut seen = HashSet::new();
     let mut unique = true;
     for (index, version) in versions.iter().enumerate() {
@@ -71,6 +73,7 @@ pub(super) fn check(spec: &Value, path: &Path, errors: &mut ErrorList) {
         }
         check_version(versions, version, &path, errors);
     }
+
     let mut reject = |detail: &str| {
         let rendered = VERSIONS.render(spec);
         let rendered = rendered.strip_prefix("{\"v\":").and_then(|rest| rest.strip_suffix('}')).unwrap_or_default();
@@ -102,16 +105,19 @@ fn check_version(versions: &[Value], version: &Value, path: &Path, errors: &mut 
         let warning = text(version, "deprecationWarning");
         check_warning(flag(version, "deprecated"), warning, &path.child("deprecationWarning"), errors);
     }
+
     if shared(versions, "schema").is_none() {
         let field_path = path.child("schema").child("openAPIV3Schema");
         check_schema(field(version, "schema"), has_status(version), &field_path, errors);
     }
+
     if shared(versions, "subresources").is_none() {
         check_subresources(field(version, "subresources"), &path.child("subresources"), errors);
     }
     if shared(versions, "additionalPrinterColumns").is_none() {
         check_columns(list(version, "additionalPrinterColumns"), &path.child("additionalPrinterColumns"), errors);
     }
+
     let fields = list(version, "selectableFields");
     if shared(versions, "selectableFields").is_none() && !fields.is_empty() {
         let field_path = path.child("selectableFields");
@@ -131,12 +137,14 @@ fn check_warning(deprecated: bool, warning: &str, path: &Path, errors: &mut Erro
         reject("can only be set for deprecated versions");
         return;
     }
+
     if warning.len() > WARNING_MAX {
         reject(&format!("must be <= {WARNING_MAX} characters long"));
     }
     if warning.is_empty() {
         reject("must not be an empty string");
     }
+
     // The ASCII space is the only printable whitespace character.
     let is_unprintable = |character: char| character.is_control() || character.is_whitespace() && character != ' ';
     if let Some(index) = warning.find(is_unprintable) {
@@ -158,12 +166,14 @@ pub(super) fn check_shared(spec: &Value, path: &Path, errors: &mut ErrorList) {
             errors,
         );
     }
+
     if let Some(subresources) = shared(versions, "subresources") {
         check_subresources(subresources, &path.child("subresources"), errors);
     }
     if let Some(Value::Array(columns)) = shared(versions, "additionalPrinterColumns") {
         check_columns(columns, &path.child("additionalPrinterColumns"), errors);
     }
+
     if let Some(Value::Array(fields)) = shared(versions, "selectableFields") {
         let field_path = path.child("selectableFields");
         match schema {
@@ -198,11 +208,13 @@ fn check_columns(columns: &[Value], path: &Path, errors: &mut ErrorList) {
             }
             _ => {}
         }
+
         let format = text(column, "format");
         if !format.is_empty() && !COLUMN_FORMATS.contains(&format) {
             let detail = format!("must be one of {}", COLUMN_FORMATS.join(","));
             errors.push(FieldError::invalid(&path.child("format"), format, detail));
         }
+
         let (field_path, json_path) = (path.child("JSONPath"), text(column, "jsonPath"));
         if checks::required(errors, &field_path, json_path) {
             check_json_path(json_path, &field_path, errors);
@@ -223,6 +235,7 @@ fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList)
     if !has(subresources, "scale") {
         return;
     }
+
     let (path, scale) = (path.child("scale"), field(subresources, "scale"));
     for (name, root) in [("specReplicasPath", "spec"), ("statusReplicasPath", "status")] {
         let (field_path, json_path) = (path.child(name), text(scale, name));
@@ -233,6 +246,7 @@ fn check_subresources(subresources: &Value, path: &Path, errors: &mut ErrorList)
             errors.push(FieldError::invalid(&field_path, json_path, format!("should be a json path under .{root}")));
         }
     }
+
     let (field_path, json_path) = (path.child("labelSelectorPath"), text(scale, "labelSelectorPath"));
     if !json_path.is_empty()
         && check_json_path(json_path, &field_path, errors)
@@ -251,6 +265,7 @@ fn check_selectable(fields: &[Value], schema: &Value, path: &Path, errors: &mut 
         if !checks::required(errors, &field_path, json_path) {
             continue;
         }
+
         let target = match paths::find(json_path, schema, false) {
             Ok(target) => target,
             Err(detail) => {
@@ -261,6 +276,7 @@ fn check_selectable(fields: &[Value], schema: &Value, path: &Path, errors: &mut 
         if target.root == "metadata" {
             errors.push(FieldError::invalid(&field_path, json_path, "must not point to fields in metadata"));
         }
+
         if !matches!(text(target.schema, "type"), "string" | "boolean" | "integer") {
             let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
             errors.push(FieldError::invalid(&field_path, json_path, detail));
@@ -269,6 +285,7 @@ fn check_selectable(fields: &[Value], schema: &Value, path: &Path, errors: &mut 
             errors.push(FieldError::duplicate(&field_path, json_path));
         }
     }
+
     if seen.len() > SELECTABLE_FIELDS_MAX {
         errors.push(FieldError::too_many(path, seen.len(), SELECTABLE_FIELDS_MAX));
     }
@@ -301,6 +318,7 @@ mod tests {
             })
         };
         assert!(warn(true, "use v1").is_empty());
+
         let path = "spec.versions[1].deprecationWarning: Invalid value";
         assert_eq!(warn(false, ""), [format!("{path}: \"\": can only be set for deprecated versions")]);
         assert_eq!(warn(true, ""), [format!("{path}: \"\": must not be an empty string")]);
@@ -318,6 +336,7 @@ mod tests {
             })
         };
         assert!(select_in_all_versions(".spec.size").is_empty());
+
         let assert_rejected = |path: &str, detail: &str| {
             assert_eq!(
                 select_in_all_versions(path),
@@ -330,6 +349,7 @@ mod tests {
             ".spec.tags",
             "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.",
         );
+
         assert_eq!(
             errors_for(|versions| versions[0]["selectableFields"] = json!([{"jsonPath": ".spec.size"}])),
             [

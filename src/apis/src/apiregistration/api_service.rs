@@ -66,6 +66,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         let detail = format!("must be `spec.version+\".\"+spec.group`: {expected:?}");
         errors.push(FieldError::invalid(&Path::new("metadata").child("name"), name, detail));
     }
+
     if group.is_empty() && version != "v1" {
         let detail = "only v1 may have an empty group and it better be legacy kube";
         errors.push(FieldError::required(&path.child("group"), detail));
@@ -73,6 +74,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if !group.is_empty() {
         checks::dns_subdomain(errors, &path.child("group"), group);
     }
+
     checks::invalid(errors, &path.child("version"), version, names::is_dns1035_label(version));
     for (name, max) in [("groupPriorityMinimum", GROUP_PRIORITY_MAX), ("versionPriority", VERSION_PRIORITY_MAX)] {
         let priority = int(spec, name).unwrap_or_default();
@@ -81,6 +83,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&path.child(name), priority, detail));
         }
     }
+
     let ca_bundle_len = decoded_len(field(spec, "caBundle"));
     let insecure = flag(spec, "insecureSkipTLSVerify");
     let field_path = path.child("insecureSkipTLSVerify");
@@ -94,16 +97,19 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         }
         return;
     }
+
     let (path, service) = (path.child("service"), field(spec, "service"));
     for name in ["namespace", "name"] {
         checks::required(errors, &path.child(name), text(service, name));
     }
+
     let port = int(service, "port").unwrap_or_default();
     let problems = names::is_valid_port_number(port);
     if !problems.is_empty() {
         let detail = format!("port is not valid: {}", problems.join(", "));
         errors.push(FieldError::invalid(&path.child("port"), port, detail));
     }
+
     if insecure && ca_bundle_len > 0 {
         errors.push(FieldError::invalid(&field_path, true, "may not be true if caBundle is present"));
     }

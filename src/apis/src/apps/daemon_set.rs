@@ -108,10 +108,12 @@ fn check(errors: &mut ErrorList, spec: &Value) {
     {
         workload::check_selector_matches(errors, &template_path, template, &parsed);
     }
+
     if !selector.is_null() && workload::is_empty(selector) {
         let detail = "empty selector is invalid for daemonset";
         errors.push(workload::invalid_selector(&path.child("selector"), selector, detail));
     }
+
     pod_template::check(errors, &template_path, template);
     check_disks(errors, &template_path.child("spec").child("volumes"), list(field(template, "spec"), "volumes"));
     pod_template::check_long_running(errors, &template_path, template, "DaemonSet");
@@ -143,15 +145,18 @@ fn check_strategy(errors: &mut ErrorList, path: &Path, strategy: &Value) {
             for name in ["maxUnavailable", "maxSurge"] {
                 workload::check_int_or_percent(errors, &path, rolling, name);
             }
+
             for name in ["maxUnavailable", "maxSurge"] {
                 workload::check_at_most_100_percent(errors, &path, rolling, name);
             }
+
             let [unavailable, surge] =
                 ["maxUnavailable", "maxSurge"].map(|name| workload::int_or_percent_value(field(rolling, name)) != 0);
             if unavailable && surge {
                 let detail = "may not be set when maxUnavailable is non-zero";
                 errors.push(FieldError::invalid(&path.child("maxSurge"), field(rolling, "maxSurge").clone(), detail));
             }
+
             if !unavailable && !surge {
                 errors.push(FieldError::required(&path.child("maxUnavailable"), "cannot be 0 when maxSurge is 0"));
             }

@@ -85,6 +85,7 @@ fn check(errors: &mut ErrorList, spec: &Value) {
     if let Some(selector) = workload::check_selector(errors, &path, spec, empty, "invalid label selector") {
         workload::check_replicated(errors, &path.child("template"), field(spec, "template"), &selector);
     }
+
     check_strategy(errors, &path.child("strategy"), field(spec, "strategy"));
     workload::check_counts(
         errors,
@@ -92,6 +93,7 @@ fn check(errors: &mut ErrorList, spec: &Value) {
         spec,
         &["minReadySeconds", "revisionHistoryLimit", "progressDeadlineSeconds"],
     );
+
     if let Some(deadline) = int(spec, "progressDeadlineSeconds")
         && deadline <= int(spec, "minReadySeconds").unwrap_or_default()
     {

@@ -59,9 +59,11 @@ impl Kind for StatefulSet {
                 default_string(policy, "whenDeleted", "Retain");
                 default_string(policy, "whenScaled", "Retain");
             }
+
             default(spec, "revisionHistoryLimit", 10);
             default(spec, "serviceName", "");
             pod_template::workload_defaults(spec);
+
             for_each_item(spec, "volumeClaimTemplates", |claim| {
                 set(claim, "apiVersion", "v1");
                 set(claim, "kind", "PersistentVolumeClaim");
@@ -103,6 +105,7 @@ impl Kind for StatefulSet {
             check_status(errors, field(new, "status"), field(old, "status"));
             return;
         }
+
         let (spec, old) = (field(new, "spec"), field(old, "spec"));
         check(errors, spec, false);
         let names = [spec, old].into_iter().filter_map(Value::as_object).flat_map(|fields| fields.keys());
@@ -147,25 +150,30 @@ fn check(errors: &mut ErrorList, spec: &Value, is_create: bool) {
         "" => errors.push(FieldError::required(&policy_path, "")),
         other => errors.push(FieldError::invalid(&policy_path, other, "must be 'OrderedReady' or 'Parallel'")),
     }
+
     check_strategy(errors, &path.child("updateStrategy"), field(spec, "updateStrategy"));
     let retention = path.child("persistentVolumeClaimRetentionPolicy");
     for name in ["whenDeleted", "whenScaled"] {
         let value = text(field(spec, "persistentVolumeClaimRetentionPolicy"), name);
         checks::one_of(errors, &retention.child(name), value, &["Retain", "Delete"]);
     }
+
     workload::check_counts(errors, &path, spec, &["replicas", "minReadySeconds"]);
     if let Some(ordinals) = non_null(spec, "ordinals") {
         workload::check_counts(errors, &path.child("ordinals"), ordinals, &["start"]);
     }
+
     let claims = list(spec, "volumeClaimTemplates");
     for (index, claim) in claims.iter().enumerate().filter(|_| is_create) {
         let path = path.child("volumeClaimTemplates").index(index).child("spec");
         claim_spec::check(errors, &path, field(claim, "spec"));
     }
+
     let empty = "empty selector is invalid for statefulset";
     let Some(selector) = workload::check_selector(errors, &path, spec, empty, "") else { return };
     let (template_path, template) = (path.child("template"), field(spec, "template"));
     workload::check_selector_matches(errors, &template_path, template, &selector);
+
     // Kubernetes reports these twice: here and in the generic template validation.
     let meta = field(template, "metadata");
     metadata::check_labels(field(meta, "labels"), &template_path.child("labels"), errors);

@@ -44,6 +44,7 @@ pub(crate) fn check_selector(
             errors.push(invalid_selector(&path, selector, empty_detail));
         }
     }
+
     let parsed = LabelSelector::from_value(selector).ok();
     if parsed.is_none() {
         errors.push(invalid_selector(&path, selector, invalid_detail));
@@ -213,6 +214,7 @@ mod tests {
             let detail = "spec.template.spec.restartPolicy: Unsupported value: \"Never\": supported values: \"Always\"";
             assert_eq!(errors, [detail], "{kind}");
         }
+
         let cases = [
             (
                 "Deployment",
@@ -254,6 +256,7 @@ mod tests {
         let mut new = old.clone();
         new["spec"]["replicas"] = 3.into();
         assert!(crate::validate_update("apps", "Deployment", None, &new, &old).is_empty());
+
         new["spec"]["selector"] = json!({"matchLabels": {"c": "d"}});
         let errors = crate::validate_update("apps", "Deployment", None, &new, &old);
         let errors: Vec<_> = errors.iter().map(ToString::to_string).collect();

@@ -39,6 +39,7 @@ impl Kind for CronJob {
             default(spec, "successfulJobsHistoryLimit", 3);
             default(spec, "failedJobsHistoryLimit", 1);
             default(spec, "jobTemplate", json!({}));
+
             with_field(spec, "jobTemplate", |template| {
                 default(template, "metadata", json!({}));
                 default(template, "spec", json!({}));
@@ -82,11 +83,13 @@ impl Kind for CronJob {
         if old.is_none() {
             pod::warn_workload_name(object, warnings);
         }
+
         let spec = field(object, "spec");
         let path = Path::new("spec").child("jobTemplate").child("spec");
         if workload::is_generation_changed(object, old) {
             job::spec_warnings(&path, field(field(spec, "jobTemplate"), "spec"), warnings);
         }
+
         if text(spec, "schedule").contains("TZ") {
             warnings.push(
                 "CRON_TZ or TZ used in spec.schedule is not officially supported, see \
@@ -112,6 +115,7 @@ fn check(errors: &mut ErrorList, object: &Value, old: Option<&Value>) {
     {
         check_time_zone(errors, &path.child("timeZone"), zone);
     }
+
     let policy = text(spec, "concurrencyPolicy");
     checks::required_one_of(errors, &path.child("concurrencyPolicy"), policy, &["Allow", "Forbid", "Replace"]);
     check_job(errors, &path.child("jobTemplate").child("spec"), field(field(spec, "jobTemplate"), "spec"));
@@ -124,6 +128,7 @@ fn check_schedule(errors: &mut ErrorList, path: &Path, spec: &Value, old: Option
     if !checks::required(errors, &path, schedule) {
         return;
     }
+
     let has_time_zone = schedule.contains("TZ");
     if has_time_zone {
         // An existing CronJob may keep a time zone in its schedule.
@@ -135,6 +140,7 @@ fn check_schedule(errors: &mut ErrorList, path: &Path, spec: &Value, old: Option
             errors.push(FieldError::invalid(&path, schedule, detail));
         }
     }
+
     let (_, expression) = cron::split_time_zone(schedule);
     if let Err(error) = cron::Schedule::parse(expression) {
         errors.push(FieldError::invalid(&path, schedule, error.to_string()));

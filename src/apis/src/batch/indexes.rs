@@ -8,6 +8,7 @@ pub(crate) fn count(text: &str, completions: i64) -> Result<i64, String> {
     if text.is_empty() {
         return Ok(0);
     }
+
     let (mut last, mut total) = (None, 0);
     for interval in text.split(',') {
         let (first, end) = parse_interval(interval, completions)?;
@@ -35,6 +36,7 @@ pub(crate) fn first_overlap(one: &str, other: &str, completions: i64) -> Option<
             others.next()
         };
     }
+
     None
 }
 
@@ -44,6 +46,7 @@ fn parse_interval(interval: &str, completions: i64) -> Result<(i64, i64), String
         let number: i64 = text.parse().map_err(|_| format!("cannot convert string to integer for index: {quoted}"))?;
         if number >= completions { Err(format!("too large index: {quoted}")) } else { Ok(number) }
     };
+
     let parts: Vec<_> = interval.split('-').collect();
     match parts[..] {
         [one] => number(one).map(|one| (one, one)),

@@ -45,6 +45,7 @@ impl Kind for Job {
                 default(spec, "completions", 1);
             }
             default(spec, "parallelism", 1);
+
             // With a per-index limit, the overall limit defaults to unlimited.
             default(spec, "backoffLimit", if has(spec, "backoffLimitPerIndex") { i32::MAX } else { 6 });
             default(spec, "completionMode", "NonIndexed");
@@ -55,6 +56,7 @@ impl Kind for Job {
             failure_policy_defaults(spec);
             pod_template::workload_defaults(spec);
         });
+
         let from_template = template_labels(object).as_object();
         if let Some(labels) = from_template.filter(|labels| !labels.is_empty()).cloned()
             && let Some(metadata) = object_at(object, "metadata")
@@ -75,6 +77,7 @@ impl Kind for Job {
                 generate_selector(spec, &uid, &name);
             }
         });
+
         if inherits_labels {
             let labels = template_labels(object).clone();
             if labels.is_object() {
@@ -147,6 +150,7 @@ fn generate_selector(spec: &mut Value, uid: &str, name: &str) {
             }
         }
     });
+
     if let Some(selector) = object_at(spec, "selector")
         && let Some(labels) = object_at(selector, "matchLabels")
     {
@@ -160,10 +164,12 @@ fn check_labels(errors: &mut ErrorList, job: &Value) {
     if flag(spec, "manualSelector") || !has(spec, "selector") {
         return;
     }
+
     let (uid, name) = (meta::uid(job), meta::name(job));
     if uid.is_empty() {
         errors.push(FieldError::required(&Path::new("metadata").child("uid"), ""));
     }
+
     let path = Path::new("spec").child("template").child("metadata").child("labels");
     let pod_labels = field(field(field(spec, "template"), "metadata"), "labels");
     let expected: Vec<_> =
@@ -177,6 +183,7 @@ fn check_labels(errors: &mut ErrorList, job: &Value) {
             Some(_) => {}
         }
     }
+
     let selector = field(spec, "selector");
     if let Ok(parsed) = LabelSelector::from_value(selector)
         && !parsed.matches_by(|key| expected.iter().find(|(other, _)| *other == key).map(|(_, value)| *value))
@@ -194,6 +201,7 @@ fn check(errors: &mut ErrorList, spec: &Value) {
     if selector.is_null() {
         errors.push(FieldError::required(&selector_path, ""));
     }
+
     labels::check_selector(errors, &selector_path, selector);
     if let Ok(parsed) = LabelSelector::from_value(selector)
         && !parsed.is_empty()
@@ -209,6 +217,7 @@ fn check_immutable_fields(errors: &mut ErrorList, spec: &Value, old: &Value, sta
     workload::check_selector_unchanged(errors, &path, spec, old);
     check_template(errors, &path.child("template"), spec, old, status);
     checks::immutable(errors, &path.child("completionMode"), spec, old, "completionMode");
+
     let check_struct = |errors: &mut ErrorList, name: &str, shape: &Struct| {
         checks::immutable_struct(errors, &path.child(name), field(spec, name), field(old, name), shape);
     };
@@ -224,10 +233,12 @@ fn check_completions(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Va
         checks::immutable(errors, path, spec, old, "completions");
         return;
     }
+
     let (completions, parallelism) = (int(spec, "completions"), int(spec, "parallelism"));
     if completions == int(old, "completions") || completions.is_none() || parallelism.is_none() {
         return;
     }
+
     if completions != parallelism {
         let detail = "can only be modified in tandem with spec.parallelism";
         errors.push(FieldError::invalid(path, completions.unwrap_or_default(), detail));
@@ -242,6 +253,7 @@ fn check_template(errors: &mut ErrorList, path: &Path, spec: &Value, old: &Value
     if new_pod == old_pod {
         return;
     }
+
     let never_started = flag(old, "suspend") && !has(status, "startTime");
     let expected =
         if never_started { Cow::Owned(with_mutable_fields(old_pod, new_pod)) } else { Cow::Borrowed(old_pod) };
@@ -257,6 +269,7 @@ fn with_mutable_fields(old: &Value, new: &Value) -> Value {
     for name in ["nodeSelector", "tolerations", "schedulingGates"] {
         copy_field(&mut expected, new, name);
     }
+
     let affinity = field(new, "affinity");
     if has(&expected, "affinity") || has(affinity, "nodeAffinity") {
         if let Some(expected_affinity) = object_at(&mut expected, "affinity") {
@@ -266,6 +279,7 @@ fn with_mutable_fields(old: &Value, new: &Value) -> Value {
             remove_field(&mut expected, "affinity");
         }
     }
+
     for name in ["containers", "initContainers"] {
         let containers = list(new, name);
         for (index, container) in expected.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten().enumerate()

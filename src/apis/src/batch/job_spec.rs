@@ -62,6 +62,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
         let path = path.child("backoffLimitPerIndex");
         errors.push(FieldError::required(&path, "when maxFailedIndexes is specified"));
     }
+
     if let Some(manager) = non_null(spec, "managedBy").and_then(Value::as_str) {
         let path = path.child("managedBy");
         checks::invalid(errors, &path, manager, names::is_domain_prefixed_path(manager));
@@ -69,10 +70,12 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
             errors.push(FieldError::too_long(&path, MANAGED_BY_MAX));
         }
     }
+
     check_completion_mode(errors, path, spec);
     if let Some(policy) = non_null(spec, "podFailurePolicy") {
         check_failure_policy(errors, &path.child("podFailurePolicy"), spec, policy);
     }
+
     if let Some(policy) = non_null(spec, "successPolicy") {
         let path = path.child("successPolicy");
         if text(spec, "completionMode") == "Indexed" {
@@ -82,11 +85,13 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &SUCCESS_POLICY.render(policy), detail));
         }
     }
+
     if let Some(policy) = non_null(spec, "podReplacementPolicy").and_then(Value::as_str) {
         let failed_only = has(spec, "podFailurePolicy");
         let supported: &[_] = if failed_only { &["Failed"] } else { &["Failed", "TerminatingOrFailed"] };
         checks::one_of(errors, &path.child("podReplacementPolicy"), policy, supported);
     }
+
     let template_path = path.child("template");
     pod_template::check(errors, &template_path, field(spec, "template"));
     let path = template_path.child("spec").child("restartPolicy");
@@ -96,6 +101,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
     } else {
         checks::one_of(errors, &path, policy, &["OnFailure", "Never"]);
     }
+
     if has(spec, "podFailurePolicy") && policy != "Never" {
         let detail = "only \"Never\" is supported when podFailurePolicy is specified";
         errors.push(FieldError::invalid(&path, policy, detail));
@@ -108,6 +114,7 @@ fn check_completion_mode(errors: &mut ErrorList, path: &Path, spec: &Value) {
     if let Some(mode) = mode {
         checks::one_of(errors, &path.child("completionMode"), mode, &["NonIndexed", "Indexed"]);
     }
+
     match mode {
         Some("Indexed") => check_indexed(errors, path, spec),
         None | Some("NonIndexed") => {
@@ -127,20 +134,24 @@ fn check_indexed(errors: &mut ErrorList, path: &Path, spec: &Value) {
     if completions.is_none() {
         errors.push(FieldError::required(&path.child("completions"), "when completion mode is Indexed"));
     }
+
     if let Some(pods) = parallelism.filter(|pods| *pods > PARALLELISM_MAX) {
         let detail = format!("must be less than or equal to {PARALLELISM_MAX} when completion mode is Indexed");
         errors.push(FieldError::invalid(&path.child("parallelism"), pods, detail));
     }
+
     if let Some(failed) = failed.filter(|failed| *failed > PARALLELISM_MAX) {
         let detail = format!("must be less than or equal to {PARALLELISM_MAX}");
         errors.push(FieldError::invalid(&path.child("maxFailedIndexes"), failed, detail));
     }
+
     if let (Some(completions), Some(failed)) = (completions, failed)
         && failed > completions
     {
         let detail = "must be less than or equal to completions";
         errors.push(FieldError::invalid(&path.child("maxFailedIndexes"), failed, detail));
     }
+
     if completions.is_some_and(|count| count > PARALLELISM_MAX) && has(spec, "backoffLimitPerIndex") {
         let name = path.child("maxFailedIndexes");
         let above = format!("when completions are above {PARALLELISM_MAX} and used with backoff limit per index");
@@ -155,6 +166,7 @@ fn check_indexed(errors: &mut ErrorList, path: &Path, spec: &Value) {
             }
             Some(_) => {}
         }
+
         if let Some(pods) = parallelism.filter(|pods| *pods > PARALLELISM_BY_INDEX_MAX) {
             errors.push(FieldError::invalid(&path.child("parallelism"), pods, limit_detail));
         }
@@ -185,15 +197,18 @@ fn check_failure_rule(errors: &mut ErrorList, path: &Path, spec: &Value, rule: &
         }
         action => checks::one_of(errors, &action_path, action, &["Count", "FailIndex", "FailJob", "Ignore"]),
     }
+
     let codes = non_null(rule, "onExitCodes");
     if let Some(codes) = codes {
         check_exit_codes(errors, &path.child("onExitCodes"), spec, codes);
     }
+
     let conditions = list(rule, "onPodConditions");
     let conditions_path = path.child("onPodConditions");
     if conditions.len() > RULES_MAX {
         errors.push(FieldError::too_many(&conditions_path, conditions.len(), RULES_MAX));
     }
+
     for (index, condition) in conditions.iter().enumerate() {
         let path = conditions_path.index(index);
         checks::label_name(errors, &path.child("type"), text(condition, "type"));
@@ -203,6 +218,7 @@ fn check_failure_rule(errors: &mut ErrorList, path: &Path, spec: &Value, rule: &
             status => checks::one_of(errors, &path, status, &["False", "True", "Unknown"]),
         }
     }
+
     let detail = match (codes.is_some(), !conditions.is_empty()) {
         (true, true) => "specifying both OnExitCodes and OnPodConditions is not supported",
         (false, false) => "specifying one of OnExitCodes and OnPodConditions is required",
@@ -217,6 +233,7 @@ fn check_exit_codes(errors: &mut ErrorList, path: &Path, spec: &Value, codes: &V
         "" => errors.push(FieldError::required(&path.child("operator"), "valid values: [\"In\" \"NotIn\"]")),
         other => checks::one_of(errors, &path.child("operator"), other, &["In", "NotIn"]),
     }
+
     if let Some(name) = non_null(codes, "containerName").and_then(Value::as_str) {
         let pod = field(field(spec, "template"), "spec");
         let mut all = ["containers", "initContainers"].into_iter().flat_map(|name| list(pod, name));
@@ -225,6 +242,7 @@ fn check_exit_codes(errors: &mut ErrorList, path: &Path, spec: &Value, codes: &V
             errors.push(FieldError::invalid(&path.child("containerName"), name, detail));
         }
     }
+
     let values = list(codes, "values");
     let path = path.child("values");
     if values.is_empty() {
@@ -232,6 +250,7 @@ fn check_exit_codes(errors: &mut ErrorList, path: &Path, spec: &Value, codes: &V
     } else if values.len() > VALUES_MAX {
         errors.push(FieldError::too_many(&path, values.len(), VALUES_MAX));
     }
+
     let mut seen = HashSet::new();
     let numbers: Vec<_> = values.iter().map(|value| value.as_i64().unwrap_or_default()).collect();
     for (index, number) in numbers.iter().enumerate() {
@@ -243,6 +262,7 @@ fn check_exit_codes(errors: &mut ErrorList, path: &Path, spec: &Value, codes: &V
             errors.push(FieldError::duplicate(&path, *number));
         }
     }
+
     if numbers.windows(2).any(|pair| pair[0] > pair[1]) {
         errors.push(FieldError::invalid(&path, values.to_vec(), "must be ordered"));
     }
@@ -255,9 +275,11 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
         let detail = "at least one rules must be specified when the successPolicy is specified";
         errors.push(FieldError::required(&path, detail));
     }
+
     if rules.len() > RULES_MAX {
         errors.push(FieldError::too_many(&path, rules.len(), RULES_MAX));
     }
+
     let completions = int(spec, "completions");
     for (index, rule) in rules.iter().enumerate() {
         let path = path.index(index);
@@ -267,6 +289,7 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
             let detail = "at least one of succeededCount or succeededIndexes must be specified";
             errors.push(FieldError::required(&path, detail));
         }
+
         let mut total = None;
         if let Some(text) = succeeded_indexes {
             let path = path.child("succeededIndexes");
@@ -281,6 +304,7 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
                 }
             }
         }
+
         let Some(count) = count else { continue };
         let path = path.child("succeededCount");
         checks::non_negative(errors, &path, Some(count));
@@ -288,6 +312,7 @@ fn check_success_policy(errors: &mut ErrorList, path: &Path, spec: &Value, polic
             let detail = format!("must be less than or equal to {all} (the number of specified completions)");
             errors.push(FieldError::invalid(&path, count, detail));
         }
+
         if let Some(all) = total.filter(|all| count > *all) {
             let detail = format!(
                 "must be less than or equal to {all} (the number of indexes in the specified succeededIndexes field)"

@@ -99,6 +99,7 @@ impl StatusUpdate<'_> {
         if complete && self.is_true("FailureTarget") && (complete_changed || self.condition_changed("FailureTarget")) {
             reject_conditions(errors, path, "cannot set Complete=True and FailureTarget=true conditions");
         }
+
         let (end, start, field_path) =
             (text(self.new, "completionTime"), text(self.new, "startTime"), path.child("completionTime"));
         let completion_time_changed = self.field_changed("completionTime");
@@ -111,10 +112,12 @@ impl StatusUpdate<'_> {
                 errors.push(FieldError::required(&field_path, "completionTime is required for Complete jobs"));
             }
         }
+
         // Timestamps are normalized RFC 3339, so string order is time order.
         if (completion_time_changed || self.field_changed("startTime")) && !end.is_empty() && end < start {
             errors.push(FieldError::invalid(&field_path, end, "must be equal to or after `startTime`"));
         }
+
         if failed
             && !self.is_true("FailureTarget")
             && (self.condition_changed("Failed") || self.field_changed("failedIndexes"))
@@ -125,6 +128,7 @@ impl StatusUpdate<'_> {
                 "cannot set Failed=True condition without the FailureTarget=true condition",
             );
         }
+
         if complete
             && !self.is_true("SuccessCriteriaMet")
             && (complete_changed || self.condition_changed("SuccessCriteriaMet"))
@@ -146,11 +150,13 @@ impl StatusUpdate<'_> {
         if active > 0 && (self.finished_changed() || self.field_changed("active")) {
             errors.push(FieldError::invalid(&path.child("active"), active, "active>0 is invalid for finished job"));
         }
+
         let never_starts = flag(self.spec, "suspend") && int(self.spec, "completions") == Some(0);
         if !has(self.new, "startTime") && !never_starts && (self.finished_changed() || self.field_changed("startTime"))
         {
             errors.push(FieldError::required(&path.child("startTime"), "startTime is required for finished job"));
         }
+
         let (name, uncounted) = ("uncountedTerminatedPods", field(self.new, "uncountedTerminatedPods"));
         let has_uncounted = ["succeeded", "failed"].iter().any(|name| !list(uncounted, name).is_empty());
         if has_uncounted && (self.finished_changed() || self.field_changed(name)) {
@@ -174,20 +180,24 @@ impl StatusUpdate<'_> {
                 format!("error parsing completedIndexes: {detail}"),
             ));
         }
+
         if let Some(failed) = failed.filter(|_| failed_changed && by_index)
             && let Some(detail) = parse_error(failed)
         {
             errors.push(FieldError::invalid(&failed_path, failed, format!("error parsing failedIndexes: {detail}")));
         }
+
         if completed_changed && !completed.is_empty() && text(self.spec, "completionMode") != "Indexed" {
             let detail = "cannot set non-empty completedIndexes when non-indexed completion mode";
             errors.push(FieldError::invalid(&completed_path, completed, detail));
         }
+
         let Some(failed) = failed else { return };
         if failed_changed && !by_index {
             let detail = "cannot set non-null failedIndexes when backoffLimitPerIndex is null";
             errors.push(FieldError::invalid(&failed_path, failed, detail));
         }
+
         if (completed_changed || failed_changed)
             && let Some(index) =
                 completions.and_then(|completions| indexes::first_overlap(completed, failed, completions))
@@ -229,6 +239,7 @@ impl StatusUpdate<'_> {
                 reject_conditions(errors, path, format!("cannot disable the terminal {kind}=True condition"));
             }
         }
+
         // Scaling down an elastic Indexed Job drops the indexes beyond `completions`, which can lower `succeeded`.
         let is_elastic = text(self.spec, "completionMode") == "Indexed"
             && int(self.spec, "completions") == int(self.spec, "parallelism");
@@ -239,20 +250,24 @@ impl StatusUpdate<'_> {
                 errors.push(FieldError::invalid(&path.child(name), count, detail));
             }
         }
+
         let is_overwritten = |name: &str| has(self.old, name) && self.field_changed(name);
         if has(self.new, "completionTime") && is_overwritten("completionTime") {
             let end = text(self.new, "completionTime");
             errors.push(FieldError::invalid(&path.child("completionTime"), end, "field is immutable"));
         }
+
         let resumes = self.was_true("Suspended") && condition_status(self.new, "Suspended") == "False";
         if is_overwritten("startTime") && !resumes && !flag(self.spec, "suspend") {
             let detail = "field is immutable for unsuspended job once set";
             errors.push(FieldError::invalid(&path.child("startTime"), field(self.new, "startTime").clone(), detail));
         }
+
         let (is_met, was_met) = (self.is_true("SuccessCriteriaMet"), self.was_true("SuccessCriteriaMet"));
         if was_met && !is_met {
             reject_conditions(errors, path, "cannot disable the SuccessCriteriaMet=True condition");
         }
+
         if self.was_true("Complete") && !was_met && is_met {
             let detail = "cannot set SuccessCriteriaMet=True for Job already has Complete=true conditions";
             reject_conditions(errors, path, detail);
@@ -290,11 +305,13 @@ mod tests {
             "status.startTime: Invalid value: \"2026-01-02T00:00:00Z\": field is immutable for unsuspended job once set",
         ];
         assert_eq!(errors_for(&json!({}), &old, &decreased), errors);
+
         let elastic = json!({"completionMode": "Indexed", "completions": 1, "parallelism": 1});
         assert_eq!(errors_for(&elastic, &old, &decreased), [errors[0], errors[2]]);
         let suspended = json!({"startTime": START, "conditions": conditions(&["Suspended"])});
         let resumed = json!({"startTime": END, "conditions": [{"type": "Suspended", "status": "False"}]});
         assert!(errors_for(&json!({}), &suspended, &resumed).is_empty());
+
         let done = json!({"startTime": START, "completionTime": END, "conditions": conditions(&["SuccessCriteriaMet", "Complete"])});
         let errors = errors_for(&json!({}), &done, &json!({"startTime": START}));
         assert_eq!(errors.len(), 2, "{errors:?}");

@@ -70,6 +70,7 @@ impl Kind for CertificateSigningRequest {
         if let Some(detail) = request_error(text(spec, "request")) {
             errors.push(FieldError::invalid(&path.child("request"), field(spec, "request").clone(), detail));
         }
+
         check_usages(list(spec, "usages"), &path.child("usages"), errors);
         let (field_path, signer) = (path.child("signerName"), text(spec, "signerName"));
         if signer == "kubernetes.io/legacy-unknown" {
@@ -78,6 +79,7 @@ impl Kind for CertificateSigningRequest {
         } else {
             check_signer(signer, &field_path, errors);
         }
+
         if let Some(seconds) = int(spec, "expirationSeconds").filter(|seconds| *seconds < EXPIRATION_SECONDS_MIN) {
             let detail = format!("may not specify a duration less than {EXPIRATION_SECONDS_MIN} seconds (10 minutes)");
             errors.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, detail));
@@ -92,6 +94,7 @@ impl Kind for CertificateSigningRequest {
         if subresource.is_none() {
             return;
         }
+
         let (path, status, old_status) = (Path::new("status"), field(new, "status"), field(old, "status"));
         let (conditions, field_path) = (list(status, "conditions"), path.child("conditions"));
         check_conditions(conditions, &field_path, errors);
@@ -100,6 +103,7 @@ impl Kind for CertificateSigningRequest {
         if certificate_changed && let Some(detail) = certificate_error(certificate) {
             errors.push(FieldError::invalid(&path.child("certificate"), "<certificate data>", detail));
         }
+
         check_approval_change(
             subresource == Some("approval"),
             conditions,
@@ -157,6 +161,7 @@ fn check_approval_change(may_approve: bool, new: &[Value], old: &[Value], path: 
             forbid("remove", kind);
         }
     }
+
     for kind in ["Approved", "Denied"] {
         if !may_approve && count_change(kind).is_gt() {
             forbid("add", kind);
@@ -200,6 +205,7 @@ fn check_signer(signer: &str, path: &Path, errors: &mut ErrorList) {
     if !checks::required(errors, path, signer) {
         return;
     }
+
     let parts: Vec<&str> = signer.split('/').collect();
     let [domain, rest] = parts.as_slice() else {
         let detail = "must be a fully qualified domain and path of the form 'example.com/signer-name'";
@@ -209,11 +215,13 @@ fn check_signer(signer: &str, path: &Path, errors: &mut ErrorList) {
     if domain.len() > names::SUBDOMAIN_MAX {
         errors.push(FieldError::too_long(path, names::SUBDOMAIN_MAX));
     }
+
     let labels: Vec<&str> = domain.split('.').collect();
     if labels.len() < 2 {
         let detail = "should be a domain with at least two segments separated by dots";
         errors.push(FieldError::invalid(path, *domain, detail));
     }
+
     let mut report = |value: &str, label: &str, problems: Vec<String>| {
         for problem in problems {
             errors.push(FieldError::invalid(path, value, format!("validating label {label:?}: {problem}")));
@@ -222,9 +230,11 @@ fn check_signer(signer: &str, path: &Path, errors: &mut ErrorList) {
     for label in labels {
         report(domain, label, names::is_dns1123_label(label));
     }
+
     for label in rest.split('.') {
         report(rest, label, names::is_dns1123_subdomain(label));
     }
+
     let longest = names::SUBDOMAIN_MAX + names::LABEL_MAX + 1;
     if rest.len() > longest {
         errors.push(FieldError::too_long(path, longest));
@@ -245,6 +255,7 @@ fn check_conditions(conditions: &[Value], path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::duplicate(&path.child("type"), kind));
         }
     }
+
     if seen.contains("Approved") && seen.contains("Denied") {
         let detail = "Approved and Denied conditions are mutually exclusive";
         let decisions = conditions.iter().map(|condition| text(condition, "type"));
@@ -293,6 +304,7 @@ mod tests {
         let (status, errors) = update("status", &old, report);
         assert!(errors.is_empty(), "{errors:?}");
         assert_eq!(status, json!({"conditions": [approved], "certificate": certificate}));
+
         let (_, errors) = update("status", &old, json!({"conditions": [{"type": "Denied", "status": "True"}]}));
         assert_eq!(
             errors,
@@ -301,6 +313,7 @@ mod tests {
                 "status.conditions: Forbidden: updates may not add a condition of type \"Denied\"",
             ]
         );
+
         let (_, errors) = update("status", &old, json!({"conditions": [approved], "certificate": "YQ=="}));
         let expected = "status.certificate: Invalid value: \"<certificate data>\": must contain one or more CERTIFICATE PEM blocks";
         assert_eq!(errors, [expected]);
@@ -316,9 +329,11 @@ mod tests {
         let (status, errors) = update("approval", &old, json!({"conditions": [approved], "certificate": "YQ=="}));
         assert!(errors.is_empty(), "{errors:?}");
         assert_eq!(status, json!({"conditions": [approved]}));
+
         old["status"] = status;
         let (_, errors) = update("approval", &old, json!({}));
         assert_eq!(errors, ["status.conditions: Forbidden: updates may not remove a condition of type \"Approved\""]);
+
         let both = json!({"conditions": [{"type": "Denied", "status": "True"}, approved]});
         let expected =
             "status.conditions: Invalid value: \"Approved\": Approved and Denied conditions are mutually exclusive";

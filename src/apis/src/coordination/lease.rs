@@ -58,6 +58,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if let Some(seconds) = int(spec, "leaseDurationSeconds").filter(|seconds| *seconds <= 0) {
         errors.push(FieldError::invalid(&path.child("leaseDurationSeconds"), seconds, "must be greater than 0"));
     }
+
     checks::non_negative(errors, &path.child("leaseTransitions"), int(spec, "leaseTransitions"));
     if has(spec, "strategy") {
         let path = path.child("strategy");

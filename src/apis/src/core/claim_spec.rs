@@ -20,10 +20,12 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
     if modes.is_empty() {
         errors.push(FieldError::required(&modes_path, "at least 1 access mode is required"));
     }
+
     labels::check_selector(errors, &path.child("selector"), field(spec, "selector"));
     for mode in modes {
         checks::one_of(errors, &modes_path, mode.as_str().unwrap_or_default(), ACCESS_MODES);
     }
+
     check_read_write_once_pod(errors, &modes_path, modes);
     let storage_path = path.child("resources").key("storage");
     match non_null(field(field(spec, "resources"), "requests"), "storage").and_then(parse_quantity) {
@@ -33,6 +35,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, spec: &Value) {
         }
         Some(_) => {}
     }
+
     check_class_name(errors, &path.child("storageClassName"), text(spec, "storageClassName"));
     if let Some(mode) = non_null(spec, "volumeMode").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("volumeMode"), mode, &["Block", "Filesystem"]);
@@ -66,6 +69,7 @@ fn check_data_sources(errors: &mut ErrorList, path: &Path, spec: &Value) {
             check_data_source(errors, &path.child(name), source);
         }
     }
+
     let [Some(source), reference] = sources else { return };
     let Some(reference) = reference else { return };
     let same = ["apiGroup", "kind", "name"].iter().all(|name| text(source, name) == text(reference, name));
@@ -82,6 +86,7 @@ fn check_data_source(errors: &mut ErrorList, path: &Path, source: &Value) {
     checks::required(errors, &path.child("name"), text(source, "name"));
     let kind = text(source, "kind");
     checks::required(errors, &path.child("kind"), kind);
+
     let group = text(source, "apiGroup");
     if group.is_empty() {
         if kind != "PersistentVolumeClaim" {
@@ -91,6 +96,7 @@ fn check_data_source(errors: &mut ErrorList, path: &Path, source: &Value) {
     } else {
         checks::dns_subdomain(errors, &path.child("apiGroup"), group);
     }
+
     let namespace = text(source, "namespace");
     if !namespace.is_empty() {
         checks::dns_label(errors, &path.child("namespace"), namespace);

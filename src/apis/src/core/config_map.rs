@@ -32,6 +32,7 @@ impl Kind for ConfigMap {
                 }
             }
         }
+
         metadata::validate(&|name| self.check_name(name), new, errors);
         validate(new, errors);
     }
@@ -48,11 +49,13 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         }
         size += value.as_str().map_or(0, str::len);
     }
+
     let path = Path::new("binaryData");
     for (key, value) in json::entries(object, "binaryData") {
         checks::invalid(errors, &path.key(key), key.as_str(), names::is_config_map_key(key));
         size += decoded_len(value);
     }
+
     if size > SIZE_MAX {
         let mut error = FieldError::too_long(&Path::root(), SIZE_MAX);
         error.field.clear();

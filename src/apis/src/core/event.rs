@@ -47,6 +47,7 @@ impl Event {
         if !self.strict {
             return name;
         }
+
         match name {
             "involvedObject" => "regarding",
             "message" => "note",
@@ -74,9 +75,11 @@ impl Event {
             let path = Path::new("involvedObject").child("namespace");
             errors.push(FieldError::invalid(&path, involved_namespace, "does not match event.namespace"));
         }
+
         if has_event_time {
             self.validate_with_event_time(event, errors);
         }
+
         let problems = if namespace.is_empty() { Vec::new() } else { names::is_dns1123_subdomain(namespace) };
         checks::invalid(errors, &Path::new("namespace"), namespace, problems);
     }
@@ -89,12 +92,14 @@ impl Event {
         if checks::required(errors, &reporter, controller) {
             checks::label_name(errors, &reporter, controller);
         }
+
         for name in ["reportingInstance", "action", "reason"] {
             let path = Path::new(name);
             if checks::required(errors, &path, value(name)) && value(name).len() > FIELD_LENGTH_MAX {
                 errors.push(FieldError::invalid(&path, "", format!("can have at most {FIELD_LENGTH_MAX} characters")));
             }
         }
+
         if value("message").len() > NOTE_MAX {
             let detail = format!("can have at most {NOTE_MAX} characters");
             errors.push(FieldError::invalid(&Path::new("message"), "", detail));
@@ -107,10 +112,12 @@ impl Event {
         if !has(event, "eventTime") {
             errors.push(FieldError::required(&Path::new("eventTime"), ""));
         }
+
         let kind = text(event, "type");
         if !matches!(kind, "Normal" | "Warning") {
             errors.push(FieldError::invalid(&Path::new("type"), "", format!("has invalid value: {kind}")));
         }
+
         let mut require_unset = |name: &str, is_set: bool| {
             if is_set {
                 errors.push(FieldError::invalid(&Path::new(name), "", "needs to be unset"));
@@ -237,6 +244,7 @@ mod tests {
             "reportingController": "c", "reportingInstance": "i", "action": "A", "reason": "R", "type": "Normal",
         });
         assert!(errors_for("events.k8s.io", &event).is_empty());
+
         let old = event.clone();
         event["deprecatedCount"] = 1.into();
         event["type"] = "x".into();
@@ -245,6 +253,7 @@ mod tests {
             errors_for("events.k8s.io", &event),
             ["reason: Required value", "type: Invalid value", "count: Invalid value"]
         );
+
         event["metadata"]["resourceVersion"] = "1".into();
         assert!(crate::validate_update("events.k8s.io", "Event", None, &event, &old).len() >= 4);
     }

@@ -41,6 +41,7 @@ fn item_defaults(item: &mut Value) {
     if text(item, "type") != "Container" {
         return;
     }
+
     for (to, from) in [("default", "max"), ("defaultRequest", "default"), ("defaultRequest", "min")] {
         let quantities: Vec<(String, Value)> =
             entries(item, from).map(|(key, value)| (key.clone(), value.clone())).collect();
@@ -50,6 +51,7 @@ fn item_defaults(item: &mut Value) {
             }
         }
     }
+
     for name in ["default", "defaultRequest"] {
         if map(item, name).is_some_and(serde_json::Map::is_empty) {
             crate::json::remove_field(item, name);
@@ -67,6 +69,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         if !seen.insert(kind) {
             errors.push(FieldError::duplicate(&path.child("type"), kind));
         }
+
         check_names(errors, &path, item, kind);
         let names = ["max", "min", "default", "defaultRequest", "maxLimitRequestRatio"];
         let resources: BTreeSet<&str> =
@@ -98,6 +101,7 @@ fn check_names(errors: &mut ErrorList, path: &Path, item: &Value, kind: &str) {
     };
     check(errors, "max");
     check(errors, "min");
+
     for name in ["default", "defaultRequest"] {
         if kind != "Pod" {
             check(errors, name);
@@ -105,6 +109,7 @@ fn check_names(errors: &mut ErrorList, path: &Path, item: &Value, kind: &str) {
             errors.push(FieldError::forbidden(&path.child(name), "may not be specified when `type` is 'Pod'"));
         }
     }
+
     if kind == "PersistentVolumeClaim" && ["min", "max"].iter().all(|name| field(item, name).get("storage").is_none()) {
         let detail = "either minimum or maximum storage value is required, but neither was provided";
         errors.push(FieldError::required(&path.child("limits"), detail));
@@ -117,6 +122,7 @@ fn check_order(errors: &mut ErrorList, path: &Path, item: &Value, resource: &str
     let quantity = |name: &str| field(item, name).get(resource).and_then(|value| Quantity::from_json(value).ok());
     let (min, max, default) = (quantity("min"), quantity("max"), quantity("default"));
     let (request, ratio) = (quantity("defaultRequest"), quantity("maxLimitRequestRatio"));
+
     let mut order =
         |field_name: &str, low: &Option<Quantity>, low_name: &str, high: &Option<Quantity>, high_name: &str| {
             if let (Some(low), Some(high)) = (low, high)
@@ -141,6 +147,7 @@ fn check_order(errors: &mut ErrorList, path: &Path, item: &Value, resource: &str
     if let Some(ratio) = ratio {
         check_ratio(errors, &path.child("maxLimitRequestRatio").key(resource), &ratio, min, max);
     }
+
     if let (Some(request), Some(default)) = (request, default)
         && request != default
         && !resources::may_be_overcommitted(resource)
@@ -197,6 +204,7 @@ mod tests {
             let errors = crate::validate_create("", "LimitRange", &limit_range(item));
             errors.iter().map(|error| error.to_string()).collect::<Vec<_>>()
         };
+
         assert!(
             errors_for(
                 json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "2"}})
@@ -207,6 +215,7 @@ mod tests {
             errors_for(json!({"type": "Pod", "min": {"cpu": "2"}, "max": {"cpu": "1"}})),
             ["spec.limits[0].min[cpu]: Invalid value: \"2\": min value 2 is greater than max value 1"]
         );
+
         assert_eq!(
             errors_for(
                 json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "3"}})

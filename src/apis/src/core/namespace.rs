@@ -42,6 +42,7 @@ impl Kind for Namespace {
         if finalizers.is_null() {
             *finalizers = json!([]);
         }
+
         if let Some(list) = finalizers.as_array_mut()
             && !list.iter().any(|finalizer| finalizer == "kubernetes")
         {

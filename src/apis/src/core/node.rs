@@ -110,6 +110,7 @@ fn validate(node: &Value, old: &Value, errors: &mut ErrorList) {
     for (index, cidr) in cidrs.iter().enumerate() {
         ip::check_cidr_legacy(errors, &path.index(index), cidr, &stored);
     }
+
     let families: HashSet<bool> = cidrs.iter().map(|cidr| ip::is_v6(cidr)).collect();
     if errors.len() == before && cidrs.len() > 1 && (cidrs.len() > 2 || families.len() < 2) {
         let detail = "may specify no more than one CIDR for each IP family";
@@ -128,6 +129,7 @@ fn check_taints(taints: &[Value], errors: &mut ErrorList) {
         if !problems.is_empty() {
             errors.push(FieldError::invalid(&path.child("value"), value, problems.join(";")));
         }
+
         checks::required_one_of(errors, &path.child("effect"), effect, EFFECTS);
         if !seen.insert((effect, key)) {
             let detail = "taints must be unique by key and effect pair";
@@ -151,6 +153,7 @@ fn check_update(new: &Value, old: &Value, errors: &mut ErrorList) {
     let status = field(new, "status");
     check_resources(status, errors);
     check_features(status, errors);
+
     let mut seen = HashSet::new();
     for (index, address) in list(status, "addresses").iter().enumerate() {
         if !seen.insert((text(address, "type"), text(address, "address"))) {
@@ -159,15 +162,18 @@ fn check_update(new: &Value, old: &Value, errors: &mut ErrorList) {
             errors.push(checks::rendered_error(ErrorKind::Duplicate, &path, &rendered, ""));
         }
     }
+
     if !list(old_spec, "podCIDRs").is_empty() && field(spec, "podCIDRs") != field(old_spec, "podCIDRs") {
         let detail = "node updates may not change podCIDR except from \"\" to valid";
         errors.push(FieldError::forbidden(&path.child("podCIDRs"), detail));
     }
+
     let old_provider_id = text(old_spec, "providerID");
     if !old_provider_id.is_empty() && old_provider_id != text(spec, "providerID") {
         let detail = "node updates may not change providerID except from \"\" to valid";
         errors.push(FieldError::forbidden(&path.child("providerID"), detail));
     }
+
     check_taints(list(spec, "taints"), errors);
     if text(spec, "externalID") != text(old_spec, "externalID") {
         errors.push(FieldError::forbidden(&path.child("externalID"), "may not be updated"));
@@ -187,6 +193,7 @@ fn check_features(status: &Value, errors: &mut ErrorList) {
         if index > 0 && features[index - 1] == *name {
             errors.push(FieldError::duplicate(&path, *name));
         }
+
         if !is_feature_name(name) {
             let detail = format!(
                 "invalid feature name {name:?}: must start with an UpperCamelCase segment, with subsequent segments separated by '/' (e.g., \

@@ -143,6 +143,7 @@ fn sync_data_sources(spec: &mut Value) {
     if non_null(spec, "dataSource").is_some_and(|source| !is_legacy_data_source(source)) {
         remove_field(spec, "dataSource");
     }
+
     match (non_null(spec, "dataSource").cloned(), non_null(spec, "dataSourceRef").cloned()) {
         (Some(source), None) => spec["dataSourceRef"] = source,
         (None, Some(mut source)) => {
@@ -171,6 +172,7 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
         // Binding sets `volumeName`.
         copy_field(&mut expected, spec, "volumeName");
     }
+
     check_class_change(new, old, &mut normalized, errors);
     if text(field(old, "status"), "phase") == "Bound" {
         let size = field(field(field(old_spec, "resources"), "requests"), "storage").clone();
@@ -179,6 +181,7 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
         });
         copy_field(&mut normalized, old_spec, "volumeAttributesClassName");
     }
+
     let (actual, expected) = (SPEC.render(&normalized), SPEC.render(&expected));
     if actual != expected {
         let diff = diff::diff_json(&expected, &actual);
@@ -187,6 +190,7 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
         );
         errors.push(FieldError::forbidden(&path, detail));
     }
+
     let quantity = |object: &Value, pointer: &str| {
         object.pointer(pointer).and_then(|value| Quantity::from_json(value).ok()).unwrap_or_default()
     };
@@ -197,6 +201,7 @@ fn validate_change(new: &Value, old: &Value, errors: &mut ErrorList) {
         let detail = "field can not be less than status.capacity";
         errors.push(FieldError::forbidden(&path.child("resources").child("requests").child("storage"), detail));
     }
+
     checks::immutable(errors, &Path::new("volumeMode"), spec, old_spec, "volumeMode");
     let class = "volumeAttributesClassName";
     if has(field(old, "status"), "currentVolumeAttributesClassName") && field(spec, class) != field(old_spec, class) {
@@ -221,6 +226,7 @@ fn check_class_change(new: &Value, old: &Value, normalized: &mut Value, errors: 
         remove_field(normalized, "storageClassName");
         return;
     }
+
     if new_class.unwrap_or_default() != old_class.unwrap_or_default() {
         let path = Path::new("metadata").child("annotations").child(CLASS_ANNOTATION);
         errors.push(FieldError::invalid(&path, new_class.unwrap_or_default(), checks::IMMUTABLE));
@@ -235,6 +241,7 @@ fn validate_status(new: &Value, errors: &mut ErrorList) {
     for (resource, quantity) in entries(status, "capacity") {
         check_quantity(errors, &path.child("capacity").key(resource), quantity);
     }
+
     let field_path = path.child("allocatedResourceStatuses");
     for (resource, state) in entries(status, "allocatedResourceStatuses") {
         check_resource(errors, &field_path, resource);
@@ -242,6 +249,7 @@ fn validate_status(new: &Value, errors: &mut ErrorList) {
             errors.push(FieldError::not_supported(&field_path, resource.as_str(), RESIZE_STATUSES));
         }
     }
+
     let field_path = path.child("allocatedResources");
     for (resource, quantity) in entries(status, "allocatedResources") {
         if check_resource(errors, &field_path, resource) {
@@ -294,6 +302,7 @@ mod tests {
             ["spec.accessModes: Required value", "spec.resources[storage]: Required value"]
         );
         assert_eq!(errors_for(size("0")), ["spec.resources[storage]: Invalid value"]);
+
         let mut conflicting = size("1");
         conflicting["accessModes"] = json!(["ReadWriteOncePod", "ReadOnlyMany"]);
         assert_eq!(errors_for(conflicting), ["spec.accessModes: Forbidden"]);
@@ -324,6 +333,7 @@ mod tests {
             }
             object
         };
+
         let check = |new: &Value, old: &Value| {
             let errors = crate::validate_update("", "PersistentVolumeClaim", None, new, old);
             errors.iter().map(|error| error.field.clone()).collect::<Vec<_>>()

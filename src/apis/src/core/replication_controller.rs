@@ -44,6 +44,7 @@ impl Kind for ReplicationController {
                 }
             });
         }
+
         with_field(object, "spec", |spec| {
             default(spec, "replicas", 1);
             with_field(spec, "template", pod_template::template_defaults);
@@ -85,12 +86,14 @@ fn check(errors: &mut ErrorList, spec: &Value) {
     if map(spec, "selector").is_none_or(serde_json::Map::is_empty) {
         errors.push(FieldError::required(&path.child("selector"), ""));
     }
+
     workload::check_counts(errors, &path, spec, &["replicas"]);
     let template_path = path.child("template");
     if !has(spec, "template") {
         errors.push(FieldError::required(&template_path, ""));
         return;
     }
+
     let template = field(spec, "template");
     workload::check_selector_matches(
         errors,

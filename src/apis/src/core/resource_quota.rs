@@ -85,6 +85,7 @@ impl Kind for ResourceQuota {
             }
             return;
         }
+
         let (spec, old_spec) = (field(new, "spec"), field(old, "spec"));
         validate_spec(spec, errors);
         let scopes = |spec| list(spec, "scopes").iter().filter_map(Value::as_str).collect::<HashSet<_>>();
@@ -149,6 +150,7 @@ fn check_scopes(spec: &Value, path: &Path, errors: &mut ErrorList) {
         }
         resources_outside_scope(spec, scope).for_each(|_| reject("unsupported scope applied to resource"));
     }
+
     for pair in CONFLICTS {
         if pair.iter().all(|scope| names.contains(scope)) {
             reject("conflicting scopes");
@@ -166,6 +168,7 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
         if !SCOPES.contains(&scope) {
             errors.push(FieldError::invalid(&path.child("scopeName"), scope, "unsupported scope"));
         }
+
         for _ in resources_outside_scope(spec, scope) {
             let detail = "unsupported scope applied to resource";
             errors.push(checks::rendered_error(ErrorKind::Invalid, path, &SELECTOR.render(selector), detail));
@@ -173,6 +176,7 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
         if EXISTS_ONLY_SCOPES.contains(&scope) && operator != "Exists" {
             errors.push(FieldError::invalid(&field_path, operator, EXISTS_ONLY_DETAIL));
         }
+
         match operator {
             "In" | "NotIn" if values.is_empty() => {
                 let detail = "must be at least one value when `operator` is 'In' or 'NotIn' for scope selector";
@@ -185,8 +189,10 @@ fn check_selector(spec: &Value, path: &Path, errors: &mut ErrorList) {
             "In" | "NotIn" | "Exists" | "DoesNotExist" => {}
             other => errors.push(FieldError::invalid(&field_path, other, "not a valid selector operator")),
         }
+
         seen.insert(scope);
     }
+
     for pair in CONFLICTS {
         if pair.iter().all(|scope| seen.contains(scope)) {
             errors.push(FieldError::invalid(path, field(spec, "scopes").clone(), "conflicting scopes"));
@@ -211,6 +217,7 @@ mod tests {
                 .is_empty()
         );
         assert!(errors_for(json!({"hard": {"pods": "1"}, "scopes": ["BestEffort"]})).is_empty());
+
         assert_eq!(
             errors_for(json!({"hard": {"services": "1"}, "scopes": ["BestEffort", "NotBestEffort"]})),
             [
@@ -219,6 +226,7 @@ mod tests {
                 "spec.scopes: conflicting scopes",
             ]
         );
+
         assert_eq!(
             errors_for(json!({"hard": {"storage": "1"}})),
             ["spec.hard[storage]: must be a standard resource for quota"]

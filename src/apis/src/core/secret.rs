@@ -52,6 +52,7 @@ impl Kind for Secret {
                     .lines()
                     .any(|line| line.starts_with("-----BEGIN ") && line.contains(label))
             };
+
             if !has_block("tls.crt", "CERTIFICATE") {
                 warnings.push("tls: failed to find any PEM data in certificate input".into());
             } else if !has_block("tls.key", "PRIVATE KEY") {
@@ -81,15 +82,18 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         checks::invalid(errors, &path.key(key), key.as_str(), names::is_config_map_key(key));
         size += decoded_len(value);
     }
+
     if size > SIZE_MAX {
         errors.push(FieldError::too_long(&path, SIZE_MAX));
     }
+
     let data = json::field(object, "data");
     let mut require = |name: &str, is_present: bool| {
         if !is_present {
             errors.push(FieldError::required(&path.key(name), ""));
         }
     };
+
     let has = |name: &str| data.get(name).is_some();
     match json::text(object, "type") {
         "kubernetes.io/service-account-token"
@@ -126,6 +130,7 @@ fn check_docker_config(errors: &mut ErrorList, path: &Path, value: Option<&Value
         errors.push(FieldError::required(path, ""));
         return;
     };
+
     let json_type = match serde_json::from_slice(&decoded(value)) {
         Ok(Value::Object(_) | Value::Null) => return,
         Ok(Value::Array(_)) => "array",
@@ -182,6 +187,7 @@ mod tests {
             ),
             ("Opaque", json!({"a b": ""}), &["data[a b]: Invalid value"]),
         ];
+
         for (kind, data, expected) in cases {
             let object = json!({"metadata": {"name": "s"}, "type": kind, "data": data});
             let errors = crate::validate_create("", "Secret", &object);

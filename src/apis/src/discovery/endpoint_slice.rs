@@ -58,10 +58,12 @@ impl Kind for EndpointSlice {
             warnings.push("spec.addressType: FQDN endpoints are deprecated".into());
             return;
         }
+
         // Skip slices from the EndpointSlice controller, which are numerous and already canonical.
         if meta::label(object, "endpointslice.kubernetes.io/managed-by") == Some("endpointslice-controller.k8s.io") {
             return;
         }
+
         for (endpoint_index, endpoint) in list(object, "endpoints").iter().enumerate() {
             for (index, address) in list(endpoint, "addresses").iter().enumerate() {
                 let path = Path::new("endpoints").index(endpoint_index).child("addresses").index(index);
@@ -74,6 +76,7 @@ impl Kind for EndpointSlice {
 fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     let kind = text(object, "addressType");
     checks::required_one_of(errors, &Path::new("addressType"), kind, TYPES);
+
     let path = Path::new("endpoints");
     let endpoints = list(object, "endpoints");
     if endpoints.len() > ENDPOINTS_MAX {
@@ -88,6 +91,7 @@ fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
             check_endpoint(endpoint, kind, &stored, &path.index(index), errors);
         }
     }
+
     check_ports(list(object, "ports"), &Path::new("ports"), errors);
 }
 
@@ -99,12 +103,14 @@ fn check_endpoint(endpoint: &Value, kind: &str, stored: &[&str], path: &Path, er
     } else if addresses.len() > ADDRESSES_MAX {
         errors.push(FieldError::too_many(&field_path, addresses.len(), ADDRESSES_MAX));
     }
+
     for (index, address) in addresses.iter().enumerate() {
         check_address(address.as_str().unwrap_or_default(), kind, stored, &field_path, index, errors);
     }
     if has(endpoint, "nodeName") {
         checks::dns_subdomain(errors, &path.child("nodeName"), text(endpoint, "nodeName"));
     }
+
     let field_path = path.child("deprecatedTopology");
     labels::check(errors, &field_path, field(endpoint, "deprecatedTopology"));
     if entries(endpoint, "deprecatedTopology").any(|(key, _)| key == NODE_LABEL) {
@@ -142,6 +148,7 @@ fn check_hints(hints: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::too_many(&field_path, hints.len(), HINTS_MAX));
             continue;
         }
+
         let mut seen = HashSet::new();
         for (index, hint) in hints.iter().enumerate() {
             let (field_path, name) = (field_path.index(index).child("name"), text(hint, "name"));
@@ -161,6 +168,7 @@ fn check_ports(ports: &[Value], path: &Path, errors: &mut ErrorList) {
         errors.push(FieldError::too_many(path, ports.len(), PORTS_MAX));
         return;
     }
+
     let mut seen = HashSet::new();
     for (index, port) in ports.iter().enumerate() {
         let (path, name) = (path.index(index), text(port, "name"));
@@ -170,11 +178,13 @@ fn check_ports(ports: &[Value], path: &Path, errors: &mut ErrorList) {
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path.child("name"), name));
         }
+
         if has(port, "protocol") {
             checks::one_of(errors, &path.child("protocol"), text(port, "protocol"), PROTOCOLS);
         } else {
             errors.push(FieldError::required(&path.child("protocol"), ""));
         }
+
         if has(port, "appProtocol") {
             checks::label_name(errors, &path.child("appProtocol"), text(port, "appProtocol"));
         }

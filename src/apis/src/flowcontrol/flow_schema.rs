@@ -71,6 +71,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if precedence == 1 && meta::name(object) != "exempt" {
         reject("only the schema named 'exempt' may have matchingPrecedence 1");
     }
+
     if has(spec, "distinguisherMethod") {
         let method = field(spec, "distinguisherMethod");
         if !matches!(text(method, "type"), "ByNamespace" | "ByUser") {
@@ -84,6 +85,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
             ));
         }
     }
+
     let (field_path, level) = (
         path.child("priorityLevelConfiguration").child("name"),
         text(field(spec, "priorityLevelConfiguration"), "name"),
@@ -93,6 +95,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     } else {
         checks::dns_subdomain(errors, &field_path, level);
     }
+
     for (index, rule) in list(spec, "rules").iter().enumerate() {
         check_rule(rule, &path.child("rules").index(index), errors);
     }
@@ -105,14 +108,17 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
     if subjects.is_empty() {
         errors.push(FieldError::required(&field_path, "subjects must contain at least one value"));
     }
+
     for (index, subject) in subjects.iter().enumerate() {
         check_subject(subject, &field_path.index(index), errors);
     }
+
     let (resources, urls) = (list(rule, "resourceRules"), list(rule, "nonResourceRules"));
     if resources.is_empty() && urls.is_empty() {
         let detail = "at least one of resourceRules and nonResourceRules has to be non-empty";
         errors.push(FieldError::required(path, detail));
     }
+
     for (index, rule) in resources.iter().enumerate() {
         check_resources(rule, &path.child("resourceRules").index(index), errors);
     }
@@ -139,6 +145,7 @@ fn check_subject(subject: &Value, path: &Path, errors: &mut ErrorList) {
         if checks::required(errors, &field_path, name) && kind == "ServiceAccount" && name != "*" {
             checks::dns_subdomain(errors, &field_path, name);
         }
+
         if kind == "ServiceAccount" {
             let (field_path, namespace) = (path.child(subject_field).child("namespace"), text(details, "namespace"));
             if namespace.is_empty() {
@@ -148,6 +155,7 @@ fn check_subject(subject: &Value, path: &Path, errors: &mut ErrorList) {
             }
         }
     }
+
     for (other, name) in SUBJECTS.iter().rev().filter(|(other, name)| *other != kind && has(subject, name)) {
         let detail = format!("{name} is forbidden when subject kind is not '{other}'");
         errors.push(FieldError::forbidden(&path.child(name), detail));
@@ -185,6 +193,7 @@ fn check_resources(rule: &Value, path: &Path, errors: &mut ErrorList) {
     if namespaces.is_empty() && flag(rule, "clusterScope") {
         return;
     }
+
     let empty_detail = "resource rules that are not cluster scoped must supply at least one namespace";
     check_list(rule, "namespaces", empty_detail, "namespaces", path, errors);
     let path = path.child("namespaces");
@@ -204,6 +213,7 @@ fn check_urls(rule: &Value, path: &Path, errors: &mut ErrorList) {
     if matches!(urls, [only] if only == "*") {
         return;
     }
+
     for (index, url) in urls.iter().enumerate() {
         let url = url.as_str().unwrap_or_default();
         if let Some(detail) = url_problem(url) {
@@ -219,6 +229,7 @@ fn url_problem(url: &str) -> Option<&'static str> {
     if url == "/" {
         return None;
     }
+
     let stars = url.matches('*').count();
     if !url.starts_with('/') {
         Some("must start with slash")
@@ -256,6 +267,7 @@ mod tests {
             )
             .is_empty()
         );
+
         assert_eq!(
             schema(json!({"subjects": [{"kind": "Group", "user": {"name": "u"}}], "resourceRules": resource_rules})),
             [
@@ -263,6 +275,7 @@ mod tests {
                 "spec.rules[0].subjects[0].user: user is forbidden when subject kind is not 'User'",
             ]
         );
+
         let urls = json!([{"verbs": ["get"], "nonResourceURLs": ["/a*/b"]}]);
         assert_eq!(schema(json!({"subjects": subjects, "nonResourceRules": urls})).len(), 1);
     }

@@ -35,6 +35,7 @@ impl Kind for PriorityLevelConfiguration {
                 default(exempt, "nominalConcurrencyShares", 0);
                 default(exempt, "lendablePercent", 0);
             });
+
             with_field(spec, "limited", |limited| {
                 default(limited, "nominalConcurrencyShares", 30);
                 default(limited, "lendablePercent", 0);
@@ -96,6 +97,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         }
         other => checks::one_of(errors, &path.child("type"), other, &["Exempt", "Limited"]),
     }
+
     check_status(object, errors);
 }
 
@@ -130,6 +132,7 @@ fn check_limited(limited: &Value, path: &Path, errors: &mut ErrorList) {
         }
         other => checks::one_of(errors, &field_path.child("type"), other, &["Queue", "Reject"]),
     }
+
     check_lendable(limited, path, errors);
     if let Some(percent) = int(limited, "borrowingLimitPercent").filter(|percent| *percent < 0) {
         let detail = "if specified, must be at least 0";
@@ -145,12 +148,14 @@ fn check_queuing(queuing: &Value, path: &Path, errors: &mut ErrorList) {
     if number("queueLengthLimit") <= 0 {
         reject("queueLengthLimit", "must be positive".into());
     }
+
     let (queues, hand) = (number("queues"), number("handSize"));
     if queues <= 0 {
         reject("queues", "must be positive".into());
     } else if queues > QUEUES_MAX {
         reject("queues", format!("must not be greater than {QUEUES_MAX}"));
     }
+
     if hand <= 0 {
         reject("handSize", "must be positive".into());
     } else if hand > queues {
@@ -189,6 +194,7 @@ mod tests {
                 .is_empty()
         );
         assert_eq!(errors_for(json!({"type": "Limited"})), ["spec.limited: Required value"]);
+
         let queuing = json!({"queues": 2, "handSize": 3});
         assert_eq!(
             errors_for(json!({"type": "Limited", "limited": {"limitResponse": {"type": "Queue", "queuing": queuing}}})),

@@ -94,12 +94,14 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         let detail = "either `defaultBackend` or `rules` must be specified";
         errors.push(FieldError::invalid(&path, field(spec, "rules").clone(), detail));
     }
+
     if has(spec, "defaultBackend") {
         check_backend(field(spec, "defaultBackend"), &path.child("defaultBackend"), errors);
     }
     for (index, rule) in rules.iter().enumerate() {
         check_rule(rule, &path.child("rules").index(index), errors);
     }
+
     for (index, tls) in list(spec, "tls").iter().enumerate() {
         let path = path.child("tls").index(index);
         for (index, host) in list(tls, "hosts").iter().enumerate() {
@@ -110,6 +112,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
             checks::dns_subdomain(errors, &path.child("secretName"), secret);
         }
     }
+
     if has(spec, "ingressClassName") {
         checks::dns_subdomain(errors, &path.child("ingressClassName"), text(spec, "ingressClassName"));
     }
@@ -130,6 +133,7 @@ fn check_rule(rule: &Value, path: &Path, errors: &mut ErrorList) {
         }
         check_host(host, &path, errors);
     }
+
     if has(rule, "http") {
         let path = path.child("http").child("paths");
         let paths = list(field(rule, "http"), "paths");
@@ -149,16 +153,19 @@ fn check_path(http_path: &Value, path: &Path, errors: &mut ErrorList) {
         errors.push(FieldError::required(&path.child("pathType"), "pathType must be specified"));
         return;
     }
+
     match text(http_path, "pathType") {
         "Exact" | "Prefix" => {
             if !url_path.starts_with('/') {
                 reject("must be an absolute path");
             }
+
             for part in ["//", "/./", "/../", "%2f", "%2F"] {
                 if url_path.contains(part) {
                     reject(&format!("must not contain '{part}'"));
                 }
             }
+
             for end in ["/..", "/."] {
                 if url_path.ends_with(end) {
                     reject(&format!("cannot end with '{end}'"));
@@ -172,6 +179,7 @@ fn check_path(http_path: &Value, path: &Path, errors: &mut ErrorList) {
         }
         other => errors.push(FieldError::not_supported(&path.child("pathType"), other, PATH_TYPES)),
     }
+
     check_backend(field(http_path, "backend"), &path.child("backend"), errors);
 }
 
@@ -190,6 +198,7 @@ fn check_service(service: &Value, backend: &Path, errors: &mut ErrorList) {
     if checks::required(errors, &path.child("name"), name) {
         checks::dns_label(errors, &path.child("name"), name);
     }
+
     let (path, port) = (path.child("port"), field(service, "port"));
     let (name, number) = (text(port, "name"), int(port, "number").unwrap_or_default());
     match (name, number) {
@@ -230,6 +239,7 @@ mod tests {
                 json!({"rules": [{"host": "*.a.example", "http": {"paths": [{"path": path, "pathType": kind, "backend": backend}]}}]}),
             )
         };
+
         let service = json!({"service": {"name": "s", "port": {"number": 80}}});
         assert!(path("/a", "Prefix", service.clone()).is_empty());
         assert!(path("", "ImplementationSpecific", service.clone()).is_empty());

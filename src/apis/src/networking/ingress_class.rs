@@ -62,6 +62,7 @@ fn check_parameters(spec: &Value, path: &Path, errors: &mut ErrorList) {
     if parameters.is_null() {
         return;
     }
+
     check_reference(parameters, &path, errors);
     let field_path = path.child("namespace");
     let namespace = has(parameters, "namespace").then(|| text(parameters, "namespace"));

@@ -36,10 +36,12 @@ impl Kind for IpAddress {
             errors.push(FieldError::required(&path, ""));
             return;
         }
+
         let group = text(parent, "group");
         if !group.is_empty() {
             checks::dns_subdomain(errors, &path.child("group"), group);
         }
+
         for (name, is_required) in [("resource", true), ("name", true), ("namespace", false)] {
             let (path, value) = (path.child(name), text(parent, name));
             if !value.is_empty() {

@@ -79,6 +79,7 @@ fn selectors(spec: &Value) -> impl Iterator<Item = &Value> {
 fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
     // An object stored with invalid label values may keep them.
     let values = if selectors(old).any(labels::has_invalid_value) { Values::Any } else { Values::Checked };
+
     let stored: Vec<&str> = peers(old)
         .map(|(_, peer)| field(peer, "ipBlock"))
         .flat_map(|block| list(block, "except").iter().chain([field(block, "cidr")]))
@@ -86,6 +87,7 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
         .collect();
     let path = Path::new("spec");
     labels::check_selector_with(errors, &path.child("podSelector"), field(spec, "podSelector"), values);
+
     for (name, peers) in DIRECTIONS {
         for (index, rule) in list(spec, name).iter().enumerate() {
             let path = path.child(name).index(index);
@@ -97,11 +99,13 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
             }
         }
     }
+
     let (path, types) = (path.child("policyTypes"), list(spec, "policyTypes"));
     if types.len() > 2 {
         errors.push(FieldError::invalid(&path, types.to_vec(), "may not specify more than two policyTypes"));
         return;
     }
+
     for (index, kind) in types.iter().enumerate() {
         checks::one_of(errors, &path.index(index), kind.as_str().unwrap_or_default(), &["Ingress", "Egress"]);
     }
@@ -111,6 +115,7 @@ fn check_port(port: &Value, path: &Path, errors: &mut ErrorList) {
     if has(port, "protocol") {
         checks::one_of(errors, &path.child("protocol"), text(port, "protocol"), &["TCP", "UDP", "SCTP"]);
     }
+
     let (field_path, end_path) = (path.child("port"), path.child("endPort"));
     let end = int(port, "endPort");
     let value = field(port, "port");
@@ -119,6 +124,7 @@ fn check_port(port: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&end_path, end, detail));
         }
     };
+
     if value.is_null() {
         reject_end_port("may not be specified when `port` is not specified", errors);
     } else if let Some(name) = value.as_str() {
@@ -145,6 +151,7 @@ fn check_peer(peer: &Value, values: Values, stored: &[&str], path: &Path, errors
             labels::check_selector_with(errors, &path.child(name), field(peer, name), values);
         }
     }
+
     if has(peer, "ipBlock") {
         check_ip_block(field(peer, "ipBlock"), stored, &path.child("ipBlock"), errors);
         if selected {
@@ -161,11 +168,13 @@ fn check_ip_block(block: &Value, stored: &[&str], path: &Path, errors: &mut Erro
     if !checks::required(errors, &field_path, cidr) {
         return;
     }
+
     let before = errors.len();
     ip::check_cidr_legacy(errors, &field_path, cidr, stored);
     if errors.len() > before {
         return;
     }
+
     let field_path = path.child("except");
     for (index, except) in list(block, "except").iter().enumerate() {
         let (field_path, except) = (field_path.index(index), except.as_str().unwrap_or_default());

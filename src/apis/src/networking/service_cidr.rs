@@ -24,6 +24,7 @@ impl Kind for ServiceCidr {
         if subresource == Some("status") {
             return;
         }
+
         let path = Path::new("spec").child("cidrs");
         let (new_cidrs, old_cidrs) = (list(field(new, "spec"), "cidrs"), list(field(old, "spec"), "cidrs"));
         // A second IP family may be added or removed. Existing entries are immutable.
@@ -31,11 +32,13 @@ impl Kind for ServiceCidr {
             errors.push(FieldError::required(&path, "at least one CIDR required"));
             return;
         }
+
         for (index, (cidr, stored)) in new_cidrs.iter().zip(old_cidrs).enumerate() {
             if cidr != stored {
                 errors.push(FieldError::invalid(&path.index(index), cidr.clone(), checks::IMMUTABLE));
             }
         }
+
         if new_cidrs.len() != old_cidrs.len() {
             check_cidrs(new_cidrs, &path, errors);
         }
@@ -59,6 +62,7 @@ fn check_cidrs(cidrs: &[Value], path: &Path, errors: &mut ErrorList) {
         }
         _ => {}
     }
+
     for (index, cidr) in strings.iter().enumerate() {
         ip::check_cidr(errors, &path.index(index), cidr);
     }

@@ -44,17 +44,20 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if checks::required(errors, &path, handler) {
         checks::dns_label(errors, &path, handler);
     }
+
     if let Some(fixed) = non_null(field(object, "overhead"), "podFixed") {
         let path = Path::new("overhead").child("podFixed");
         let limits = json!({"limits": fixed});
         resources::check(errors, &path, &limits, &BTreeSet::new(), resources::check_container_name);
     }
+
     if has(object, "scheduling") {
         let (path, scheduling) = (Path::new("scheduling"), field(object, "scheduling"));
         labels::check(errors, &path.child("nodeSelector"), field(scheduling, "nodeSelector"));
         let path = path.child("tolerations");
         let tolerations = list(scheduling, "tolerations");
         scheduling::check_tolerations(errors, &path, tolerations);
+
         for (index, toleration) in tolerations.iter().enumerate() {
             if tolerations[..index].contains(toleration) {
                 errors.push(checks::rendered_error(
@@ -80,9 +83,11 @@ mod tests {
         };
         let mut object = json!({"metadata": {"name": "r"}, "handler": "wasm", "overhead": {"podFixed": {"cpu": "1m"}}});
         assert!(errors_for(object.clone()).is_empty());
+
         object["overhead"]["podFixed"] = json!({"x": "1"});
         object["handler"] = "A b".into();
         assert_eq!(errors_for(object)[0], "handler: Invalid value");
+
         let tolerations = json!([{"operator": "Exists"}, {"operator": "Exists"}]);
         let object = json!({"metadata": {"name": "r"}, "handler": "w", "scheduling": {"tolerations": tolerations}});
         assert_eq!(errors_for(object), ["scheduling.tolerations[1]: Duplicate value"]);

@@ -72,11 +72,13 @@ fn validate(spec: &Value, old: &Value, errors: &mut ErrorList) {
         let detail = "minAvailable and maxUnavailable cannot be both set";
         errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &SPEC.render(spec), detail));
     }
+
     for name in ["minAvailable", "maxUnavailable"] {
         if has(spec, name) {
             check_int_or_percent(field(spec, name), &path.child(name), errors);
         }
     }
+
     let has_stored_invalid_value = labels::has_invalid_value(field(old, "selector"));
     let values = if has_stored_invalid_value { Values::Any } else { Values::Checked };
     labels::check_selector_with(errors, &path.child("selector"), field(spec, "selector"), values);

@@ -51,6 +51,7 @@ impl Role {
         for (index, rule) in list(role, "rules").iter().enumerate() {
             self.check_rule(rule, &Path::new("rules").index(index), errors);
         }
+
         if !self.namespaced && has(role, "aggregationRule") {
             let path = Path::new("aggregationRule").child("clusterRoleSelectors");
             let selectors = list(field(role, "aggregationRule"), "clusterRoleSelectors");
@@ -58,6 +59,7 @@ impl Role {
                 let detail = "at least one clusterRoleSelector required if aggregationRule is non-nil";
                 errors.push(FieldError::required(&path, detail));
             }
+
             for (index, selector) in selectors.iter().enumerate() {
                 let path = path.index(index);
                 labels::check_selector(errors, &path, selector);
@@ -75,12 +77,14 @@ impl Role {
             }
         };
         require("verbs", "verbs must contain at least one value");
+
         let urls = list(rule, "nonResourceURLs");
         if urls.is_empty() {
             require("apiGroups", "resource rules must supply at least one api group");
             require("resources", "resource rules must supply at least one resource");
             return;
         }
+
         let mut reject = |detail: &str| {
             errors.push(FieldError::invalid(&path.child("nonResourceURLs"), urls.to_vec(), detail));
         };

@@ -83,6 +83,7 @@ impl RoleBinding {
     fn check_subject(&self, subject: &Value, path: &Path, errors: &mut ErrorList) {
         let name = text(subject, "name");
         checks::required(errors, &path.child("name"), name);
+
         let (group, field_path) = (text(subject, "apiGroup"), path.child("apiGroup"));
         match text(subject, "kind") {
             "ServiceAccount" => {

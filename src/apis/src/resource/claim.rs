@@ -117,6 +117,7 @@ impl Kind for ResourceClaimTemplate {
 fn check_template_metadata(meta: &Value, path: &Path, errors: &mut ErrorList) {
     metadata::check_annotations(field(meta, "annotations"), &path.child("annotations"), errors);
     metadata::check_labels(field(meta, "labels"), &path.child("labels"), errors);
+
     for (name, error_name) in [
         ("name", "name"),
         ("generateName", "generateName"),
@@ -152,6 +153,7 @@ fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
     check_reserved_for(list(status, "reservedFor"), &path.child("reservedFor"), errors);
     let allocation = field(status, "allocation");
     check_devices(list(status, "devices"), allocation, &path.child("devices"), errors);
+
     if let (Some(_), true) = (non_null(old_status, "allocation"), !allocation.is_null()) {
         if field(old_status, "allocation") != allocation {
             let field_path = path.child("allocation");
@@ -160,6 +162,7 @@ fn check_status(new: &Value, old: &Value, errors: &mut ErrorList) {
     } else if !allocation.is_null() {
         check_allocation(allocation, &request_names, &path.child("allocation"), errors);
     }
+
     if allocation.is_null() && !list(status, "reservedFor").is_empty() {
         let detail = "may not be specified when `allocated` is not set";
         errors.push(FieldError::forbidden(&path.child("reservedFor"), detail));
@@ -187,6 +190,7 @@ fn check_allocation(allocation: &Value, request_names: &request::Names<'_>, path
     for (index, result) in results.iter().enumerate() {
         check_result(result, request_names, &field_path.child("results").index(index), errors);
     }
+
     let configs = list(devices, "config");
     request::check_size(configs, CONFIGS_MAX, &field_path.child("config"), errors);
     for (index, config) in configs.iter().enumerate() {
@@ -195,6 +199,7 @@ fn check_allocation(allocation: &Value, request_names: &request::Names<'_>, path
         request::check_names(list(config, "requests"), request_names, &path.child("requests"), errors);
         request::check_config(config, &path, errors);
     }
+
     if has(allocation, "nodeSelector") {
         check_node_selector(errors, &path.child("nodeSelector"), field(allocation, "nodeSelector"));
     }
@@ -214,6 +219,7 @@ fn check_uid(uid: &str, path: &Path, errors: &mut ErrorList) {
         && uid.bytes().enumerate().all(|(index, byte)| {
             if matches!(index, 8 | 13 | 18 | 23) { byte == b'-' } else { byte.is_ascii_hexdigit() }
         });
+
     let detail = if uid.len() != 36 {
         format!("error validating uid: invalid UUID length: {}", uid.len())
     } else if !is_well_formed {
@@ -247,6 +253,7 @@ pub(super) fn check_binding(device: &Value, path: &Path, errors: &mut ErrorList)
             }
         }
     }
+
     for (name, other) in BINDING_CONDITION_FIELDS {
         if !list(device, name).is_empty() && list(device, other).is_empty() {
             let detail = format!("{other} are required to use {name}");
@@ -261,6 +268,7 @@ fn check_network(network: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::too_long(&path.child(name), max));
         }
     }
+
     let (path, addresses) = (path.child("ips"), list(network, "ips"));
     request::check_size(addresses, ADDRESSES_MAX, &path, errors);
     let mut seen = HashSet::new();
@@ -284,6 +292,7 @@ fn check_devices(devices: &[Value], allocation: &Value, path: &Path, errors: &mu
             let detail = "must be an allocated device in the claim";
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &rendered, detail));
         }
+
         let conditions = list(device, "conditions");
         request::check_size(conditions, CONDITIONS_MAX, &path.child("conditions"), errors);
         conditions::check(errors, &path.child("conditions"), conditions);
@@ -331,6 +340,7 @@ mod tests {
         let new = claim(json!([{"name": "r", "exactly": {"deviceClassName": "b"}}]));
         let errors = crate::validate_update("resource.k8s.io", "ResourceClaim", None, &new, &old);
         assert_eq!(errors_for(&errors), ["spec: Invalid value"]);
+
         let mut new = old.clone();
         let result = json!({"request": "r", "driver": "d.example", "pool": "p", "device": "v"});
         new["status"] = json!({"allocation": {"devices": {"results": [result]}}});
@@ -338,6 +348,7 @@ mod tests {
             errors_for(&crate::validate_update("resource.k8s.io", "ResourceClaim", Some("status"), new, &old))
         };
         assert!(check(&new).is_empty());
+
         new["status"]["allocation"]["devices"]["results"][0]["request"] = "other".into();
         assert_eq!(check(&new), ["status.allocation.devices.results[0].request: Invalid value"]);
     }

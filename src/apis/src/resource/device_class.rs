@@ -42,6 +42,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     for (index, config) in configs.iter().enumerate() {
         request::check_config(config, &field_path.index(index), errors);
     }
+
     let name = text(spec, "extendedResourceName");
     if has(spec, "extendedResourceName") && !is_extended(name) {
         let detail = vec!["must be a valid extended resource name".to_owned()];

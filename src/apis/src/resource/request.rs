@@ -132,9 +132,11 @@ pub(super) fn check_name(name: &str, names: &Names<'_>, path: &Path, errors: &mu
         errors.push(FieldError::invalid(path, name, UNKNOWN_REQUEST));
         return;
     }
+
     for part in &parts {
         checks::dns_label(errors, path, part);
     }
+
     let exists = match parts.as_slice() {
         [request] => names.contains_key(request),
         [request, subrequest] => names.get(request).is_some_and(|subrequests| subrequests.contains(subrequest)),
@@ -158,11 +160,13 @@ pub(super) fn check(devices: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::duplicate(&path, text(request, "name")));
         }
     }
+
     let (field_path, constraints) = (path.child("constraints"), list(devices, "constraints"));
     check_size(constraints, REQUESTS_MAX, &field_path, errors);
     for (index, constraint) in constraints.iter().enumerate() {
         check_constraint(constraint, &request_names, &field_path.index(index), errors);
     }
+
     let (field_path, configs) = (path.child("config"), list(devices, "config"));
     check_size(configs, REQUESTS_MAX, &field_path, errors);
     for (index, config) in configs.iter().enumerate() {
@@ -207,6 +211,7 @@ fn check_devices(request: &Value, path: &Path, errors: &mut ErrorList) {
     if checks::required(errors, &field_path, class) {
         checks::dns_subdomain(errors, &field_path, class);
     }
+
     check_selectors(list(request, "selectors"), &path.child("selectors"), errors);
     let count = int(request, "count").unwrap_or_default();
     match text(request, "allocationMode") {
@@ -220,6 +225,7 @@ fn check_devices(request: &Value, path: &Path, errors: &mut ErrorList) {
         "All" | "ExactCount" => {}
         other => checks::one_of(errors, &path.child("allocationMode"), other, &["All", "ExactCount"]),
     }
+
     let (field_path, tolerations) = (path.child("tolerations"), list(request, "tolerations"));
     check_size(tolerations, TOLERATIONS_MAX, &field_path, errors);
     for (index, toleration) in tolerations.iter().enumerate() {
@@ -236,11 +242,13 @@ pub(super) fn check_selectors(selectors: &[Value], path: &Path, errors: &mut Err
             errors.push(FieldError::required(&path, ""));
             continue;
         }
+
         let (path, expression) = (path.child("expression"), text(field(selector, "cel"), "expression"));
         if expression.len() > EXPRESSION_MAX {
             errors.push(FieldError::too_long(&path, EXPRESSION_MAX));
             continue;
         }
+
         let problem = match cel::Program::compile(expression, &cel::device::environment()) {
             Err(error) => Some(format!("compilation failed: {error}")),
             Ok(program) => Some(program.result_type())
@@ -258,6 +266,7 @@ fn check_toleration(toleration: &Value, path: &Path, errors: &mut ErrorList) {
     if !key.is_empty() {
         checks::label_name(errors, &path.child("key"), key);
     }
+
     let field_path = path.child("value");
     match operator {
         "Exists" if !value.is_empty() => {
@@ -267,6 +276,7 @@ fn check_toleration(toleration: &Value, path: &Path, errors: &mut ErrorList) {
         "Equal" => checks::invalid(errors, &field_path, value, names::is_label_value(value)),
         other => checks::required_one_of(errors, &path.child("operator"), other, &["Equal", "Exists"]),
     }
+
     if !effect.is_empty() {
         checks::one_of(errors, &path.child("effect"), effect, &["NoExecute", "NoSchedule", "None"]);
     }
@@ -301,11 +311,13 @@ pub(super) fn check_qualified(name: &str, path: &Path, errors: &mut ErrorList) {
         check_id(name, path, errors);
         return;
     };
+
     if domain.is_empty() {
         errors.push(FieldError::required(path, "the domain must not be empty"));
     } else {
         check_driver(domain, path, errors);
     }
+
     if id.is_empty() {
         errors.push(FieldError::required(path, "the name must not be empty"));
     } else {
@@ -348,6 +360,7 @@ pub(super) fn check_parameters(parameters: &Value, path: &Path, errors: &mut Err
         errors.push(FieldError::required(path, ""));
         return;
     }
+
     if !parameters.is_object() {
         errors.push(checks::rendered_error(
             ErrorKind::Invalid,
@@ -356,6 +369,7 @@ pub(super) fn check_parameters(parameters: &Value, path: &Path, errors: &mut Err
             "must be a valid JSON object",
         ));
     }
+
     if parameters.to_string().len() > PARAMETERS_MAX {
         errors.push(FieldError::too_long(path, PARAMETERS_MAX));
     }

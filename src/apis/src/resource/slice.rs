@@ -72,21 +72,25 @@ fn validate(spec: &Value, old: Option<&Value>, path: &Path, errors: &mut ErrorLi
     if count <= 0 {
         errors.push(FieldError::invalid(&field_path.child("resourceSliceCount"), count, "must be greater than zero"));
     }
+
     if let Some(generation) = int(pool, "generation").filter(|generation| *generation < 0) {
         let detail = "must be greater than or equal to zero";
         errors.push(FieldError::invalid(&field_path.child("generation"), generation, detail));
     }
+
     if let Some(old) = old {
         let (pool, old_pool) = (field(spec, "pool"), field(old, "pool"));
         checks::immutable_string(errors, &path.child("pool").child("name"), pool, old_pool, "name");
         checks::immutable_string(errors, &path.child("driver"), spec, old, "driver");
         checks::immutable(errors, &path.child("nodeName"), spec, old, "nodeName");
     }
+
     check_node_selection(spec, &["allNodes", "perDeviceNodeSelection"], path, errors);
     let (devices, counters) = (list(spec, "devices"), list(spec, "sharedCounters"));
     if !devices.is_empty() && !counters.is_empty() {
         errors.push(FieldError::invalid(path, "", "only one of `sharedCounters` or `devices` is allowed"));
     }
+
     request::check_size(devices, DEVICES_MAX, &path.child("devices"), errors);
     let per_device = flag(spec, "perDeviceNodeSelection");
     let mut seen = HashSet::new();
@@ -113,6 +117,7 @@ fn check_node_selection(object: &Value, flags: &[&str], path: &Path, errors: &mu
             checks::dns_subdomain(errors, &path, name);
         }
     }
+
     if has(object, "nodeSelector") {
         set.push("`nodeSelector`");
         let (path, selector) = (path.child("nodeSelector"), field(object, "nodeSelector"));
@@ -125,6 +130,7 @@ fn check_node_selection(object: &Value, flags: &[&str], path: &Path, errors: &mu
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, terms.unwrap_or_default(), detail));
         }
     }
+
     for &name in flags {
         if !has(object, name) {
             continue;
@@ -135,6 +141,7 @@ fn check_node_selection(object: &Value, flags: &[&str], path: &Path, errors: &mu
             errors.push(FieldError::invalid(&path.child(name), false, "must be either unset or set to true"));
         }
     }
+
     match set.as_slice() {
         [] => errors.push(FieldError::required(path, NODE_SELECTION_DETAIL)),
         [_] => {}
@@ -156,11 +163,13 @@ fn check_device(device: &Value, per_device: bool, path: &Path, errors: &mut Erro
         let detail = format!("the total number of attributes and capacities must not exceed {ATTRIBUTES_MAX}");
         errors.push(FieldError::invalid(path, count, detail));
     }
+
     for (name, attribute) in entries(device, "attributes") {
         let path = path.child("attributes").key(name);
         request::check_qualified(name, &path, errors);
         check_attribute(attribute, &path, errors);
     }
+
     let allows_multiple = flag(device, "allowMultipleAllocations");
     for (name, capacity) in entries(device, "capacity") {
         let path = path.child("capacity").key(name);
@@ -170,9 +179,11 @@ fn check_device(device: &Value, per_device: bool, path: &Path, errors: &mut Erro
             errors.push(FieldError::forbidden(&path.child("requestPolicy"), detail));
         }
     }
+
     for (index, taint) in list(device, "taints").iter().enumerate() {
         check_taint(taint, &path.child("taints").index(index), errors);
     }
+
     check_consumed(list(device, "consumesCounters"), &path.child("consumesCounters"), errors);
     claim::check_binding(device, path, errors);
     let node_fields = ["nodeName", "nodeSelector", "allNodes"].into_iter().filter(|name| has(device, name));
@@ -237,6 +248,7 @@ fn check_counters(counters: &[Value], path: &Path, errors: &mut ErrorList) {
         if entries(set, "counters").next().is_none() {
             errors.push(FieldError::required(&path.child("counters"), ""));
         }
+
         for (counter, _) in entries(set, "counters") {
             checks::dns_label(errors, &path.child("counters"), counter);
         }
@@ -265,6 +277,7 @@ mod tests {
         assert!(errors_for(&|_| {}).is_empty());
         assert_eq!(errors_for(&|spec| spec["allNodes"] = true.into()), ["spec: Invalid value"]);
         assert_eq!(errors_for(&|spec| spec["nodeName"] = Value::Null), ["spec: Required value"]);
+
         let duplicate_devices = |spec: &mut Value| spec["devices"] = json!([{"name": "a"}, {"name": "a"}]);
         assert_eq!(errors_for(&duplicate_devices), ["spec.devices[1]: Duplicate value"]);
         let attributes = |spec: &mut Value| spec["devices"][0]["attributes"] = json!({"k": {"int": 1, "bool": true}});

@@ -50,6 +50,7 @@ impl Kind for PriorityClass {
             let detail = format!("maximum allowed value of a user defined priority is {USER_MAX}");
             errors.push(FieldError::forbidden(&Path::new("value"), detail));
         }
+
         checks::required_one_of(errors, &Path::new("preemptionPolicy"), text(object, "preemptionPolicy"), POLICIES);
     }
 

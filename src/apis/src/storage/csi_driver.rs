@@ -40,9 +40,11 @@ impl Kind for CsiDriver {
             ] {
                 default(spec, name, value);
             }
+
             if list(spec, "volumeLifecycleModes").is_empty() {
                 spec["volumeLifecycleModes"] = json!(["Persistent"]);
             }
+
             // This field's feature gate is disabled.
             remove_field(spec, "preventPodSchedulingIfMissing");
         });
@@ -95,6 +97,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
             errors.push(FieldError::required(&path.child(error_name), ""));
         }
     }
+
     let policy = text(spec, "fsGroupPolicy");
     if has(spec, "fsGroupPolicy") {
         let supported = ["File", "None", "ReadWriteOnceWithFSType"];
@@ -102,15 +105,18 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     } else {
         errors.push(FieldError::required(&path.child("fsGroupPolicy"), ""));
     }
+
     check_tokens(list(spec, "tokenRequests"), &path.child("tokenRequests"), errors);
     for mode in list(spec, "volumeLifecycleModes") {
         let mode = mode.as_str().unwrap_or_default();
         checks::one_of(errors, &path.child("volumeLifecycleModes"), mode, &["Persistent", "Ephemeral"]);
     }
+
     if let Some(seconds) = int(spec, "nodeAllocatableUpdatePeriodSeconds").filter(|seconds| *seconds < PERIOD_MIN) {
         let detail = format!("must be greater than or equal to {PERIOD_MIN} seconds");
         errors.push(FieldError::invalid(&path.child("nodeAllocatableUpdatePeriodSeconds"), seconds, detail));
     }
+
     let secret = field(spec, "serviceAccountTokenInSecrets");
     if !secret.is_null() && list(spec, "tokenRequests").is_empty() {
         let detail = "serviceAccountTokenInSecrets is set but no tokenRequests are specified";
@@ -126,6 +132,7 @@ fn check_tokens(requests: &[Value], path: &Path, errors: &mut ErrorList) {
         if !seen.insert(audience) {
             errors.push(FieldError::duplicate(&path.child("audience"), audience));
         }
+
         let Some(seconds) = int(request, "expirationSeconds") else { continue };
         let mut reject =
             |detail: &str| errors.push(FieldError::invalid(&path.child("expirationSeconds"), seconds, detail));

@@ -37,6 +37,7 @@ impl Kind for CsiNode {
     fn validate_update(&self, _subresource: Option<&str>, new: &Value, old: &Value, errors: &mut ErrorList) {
         metadata::validate(&|name| self.check_name(name), new, errors);
         validate(new, errors);
+
         // Drivers may be added and removed. Of an existing driver, only `allocatable` may change.
         let immutable_fields =
             |driver: &Value| [text(driver, "nodeID").to_owned(), field(driver, "topologyKeys").to_string()];
@@ -66,11 +67,13 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         if checks::required(errors, &path.child("nodeID"), id) && id.len() > ID_MAX {
             errors.push(FieldError::invalid(&path.child("nodeID"), id, format!("must be {ID_MAX} characters or less")));
         }
+
         let count = int(field(driver, "allocatable"), "count");
         checks::non_negative(errors, &path.child("allocatable").child("count"), count);
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path.child("name"), name));
         }
+
         let mut keys = HashSet::new();
         for key in list(driver, "topologyKeys").iter().map(|key| key.as_str().unwrap_or_default()) {
             checks::required(errors, &path, key);

@@ -54,6 +54,7 @@ fn check_parameters(object: &Value, may_be_empty: bool, errors: &mut ErrorList) 
             errors.push(FieldError::invalid(&path, "", "field can not be empty."));
         }
     }
+
     if count > PARAMETERS_MAX {
         errors.push(FieldError::too_long(&path, PARAMETERS_MAX));
     }

@@ -47,11 +47,13 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if checks::required(errors, &path, provisioner) {
         checks::label_name(errors, &path, &provisioner.to_lowercase());
     }
+
     check_parameters(object, true, errors);
     if !text(object, "reclaimPolicy").is_empty() {
         let policy = text(object, "reclaimPolicy");
         checks::one_of(errors, &Path::new("reclaimPolicy"), policy, &["Delete", "Retain"]);
     }
+
     let path = Path::new("volumeBindingMode");
     if has(object, "volumeBindingMode") {
         let mode = text(object, "volumeBindingMode");
@@ -78,6 +80,7 @@ fn check_topologies(terms: &[Value], errors: &mut ErrorList) {
             }
             keys.insert(key, values);
         }
+
         for _ in seen.iter().filter(|other| **other == keys) {
             errors.push(FieldError::duplicate(&path, ""));
         }
@@ -91,6 +94,7 @@ fn check_topology<'a>(expression: &'a Value, path: &Path, errors: &mut ErrorList
     if values.is_empty() {
         errors.push(FieldError::required(&field_path, ""));
     }
+
     let mut seen = BTreeSet::new();
     for (index, value) in values.iter().enumerate() {
         let value = value.as_str().unwrap_or_default();
@@ -98,6 +102,7 @@ fn check_topology<'a>(expression: &'a Value, path: &Path, errors: &mut ErrorList
             errors.push(FieldError::duplicate(&field_path.index(index), value));
         }
     }
+
     let key = text(expression, "key");
     checks::invalid(errors, &path.child("key"), key, names::is_qualified_name(key));
     seen

@@ -54,6 +54,7 @@ impl Kind for VolumeAttachment {
             text(spec, "attacher"),
             names::is_dns1123_subdomain(&text(spec, "attacher").to_lowercase()),
         );
+
         let source = field(spec, "source");
         if has(source, "persistentVolumeName") {
             let (field_path, name) =
@@ -82,6 +83,7 @@ impl Kind for VolumeAttachment {
 fn validate(object: &Value, errors: &mut ErrorList) {
     let (path, spec) = (Path::new("spec"), field(object, "spec"));
     checks::required(errors, &path.child("attacher"), text(spec, "attacher"));
+
     let (field_path, source) = (path.child("source"), field(spec, "source"));
     let detail = "must specify exactly one of inlineVolumeSpec and persistentVolumeName";
     match (has(source, "inlineVolumeSpec"), has(source, "persistentVolumeName")) {
@@ -96,6 +98,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
         }
         (false, true) => {}
     }
+
     checks::dns_subdomain(errors, &path.child("nodeName"), text(spec, "nodeName"));
     let (path, status) = (Path::new("status"), field(object, "status"));
     let bytes: usize =
@@ -103,6 +106,7 @@ fn validate(object: &Value, errors: &mut ErrorList) {
     if bytes > METADATA_MAX {
         errors.push(FieldError::too_long(&path.child("attachmentMetadata"), METADATA_MAX));
     }
+
     for name in ["attachError", "detachError"] {
         let (path, error) = (path.child(name), field(status, name));
         if text(error, "message").len() > MESSAGE_MAX {

@@ -97,6 +97,7 @@ async fn endpoints_changed(endpoints: &mut Cursor, services: &BTreeSet<(String, 
             let service = entry.labels.get("kubernetes.io/service-name");
             service.is_some_and(|service| services.contains(&(entry.namespace().to_owned(), service.clone())))
         };
+
         match endpoints.read(usize::MAX) {
             Ok(changes) if !changes.iter().any(|change| is_relevant(&change.entry)) => {}
             Ok(_) => return,
@@ -145,10 +146,12 @@ async fn check_all(core: &Arc<Core>) -> (BTreeSet<(String, String)>, bool) {
     if !services.iter().eq(core.table().api_services()) {
         core.tables.rcu(|table| Table::with(table.cloned_custom(), services.clone(), table.serves_metrics()));
     }
+
     // Set conditions after the table: a client that waits for `Available` may send a request immediately.
     for (entry, condition) in entries.iter().zip(conditions) {
         update_condition(core, (GROUP, RESOURCE), entry, "Available", condition).await;
     }
+
     let backends = services.iter().map(|service| {
         let service_field = |field: &str| service.spec["service"][field].as_str().unwrap_or_default().to_owned();
         (service_field("namespace"), service_field("name"))
@@ -179,6 +182,7 @@ fn resources(service: &ApiService, list: &Value) -> Vec<Resource> {
                 custom: None,
                 is_aggregated: true,
             });
+
             resources.len() - 1
         });
         let resource = &mut resources[index];
@@ -199,6 +203,7 @@ fn resources(service: &ApiService, list: &Value) -> Vec<Resource> {
             }
         }
     }
+
     resources
 }
 
@@ -215,6 +220,7 @@ mod tests {
             resources: None,
             openapi_url: None,
         };
+
         let item = |name: &str| json!({"name": name, "kind": "K", "namespaced": true, "verbs": ["get"]});
         let parsed = resources(&service, &json!({"resources": [item("a/b"), item("c"), item("c/d"), item("a")]}));
         let summary: Vec<_> = parsed

@@ -64,12 +64,14 @@ async fn get_json(core: &Core, service: &ApiService, path: &str) -> Result<Value
         .header(header::ACCEPT, "application/json")
         .body(Body::empty())
         .map_err(|error| error.to_string())?;
+
     let aggregator = UserInfo {
         name: "system:kube-aggregator".to_owned(),
         groups: vec!["system:masters".to_owned()],
         ..UserInfo::default()
     };
     set_identity_headers(&aggregator, request.headers_mut()).map_err(|status| status.message)?;
+
     let response = send(core, service, request).await.map_err(|status| status.message)?;
     let code = response.status();
     let body = Limited::new(response.into_body(), LIMIT).collect().await.map_err(|error| error.to_string())?;
@@ -121,6 +123,7 @@ fn set_identity_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
     for name in spoofed {
         headers.remove(name);
     }
+
     let mut add = |name: &str, value: &str| -> Result<(), Failure> {
         let invalid = |error: http::Error| Box::new(fail::internal(format!("failed to set header {name}: {error}")));
         let header = HeaderName::from_bytes(name.as_bytes()).map_err(|error| invalid(error.into()))?;
@@ -131,9 +134,11 @@ fn set_identity_headers(user: &UserInfo, headers: &mut HeaderMap) -> Result<(), 
     if !user.uid.is_empty() {
         add("x-remote-uid", &user.uid)?;
     }
+
     for group in &user.groups {
         add("x-remote-group", group)?;
     }
+
     for (key, values) in &user.extra {
         for value in values {
             add(&format!("x-remote-extra-{}", query::encode(key)), value)?;
@@ -152,6 +157,7 @@ mod tests {
         for name in ["x-remote-user", "x-remote-group", "x-remote-extra-a", "impersonate-user", "accept"] {
             headers.append(name, HeaderValue::from_static("root"));
         }
+
         let user = UserInfo {
             name: "jane".into(),
             groups: vec!["a".into(), "b".into()],
@@ -162,6 +168,7 @@ mod tests {
         let mut actual: Vec<String> =
             headers.iter().map(|(name, value)| format!("{name}: {}", value.to_str().unwrap())).collect();
         actual.sort();
+
         let expected = [
             "accept: root",
             "x-remote-extra-example.test%2fkey: v",

@@ -106,6 +106,7 @@ impl Entry {
         if let Some(cached) = cached.filter(|cached| !failed(&cached.result)) {
             return (cached.result.clone(), None);
         }
+
         let (sender, receiver) = oneshot::channel();
         let result = receiver.shared();
         conversions.retain(|cached| cached.api_version != api_version);

@@ -123,6 +123,7 @@ impl Cacher {
         if self.resource(&group, &plural).is_some() {
             return;
         }
+
         let cache = Arc::new(ResourceCache::new(&group, &plural));
         cache.load(Vec::new(), revision);
         self.resources.rcu(|caches| {
@@ -180,6 +181,7 @@ impl Cacher {
         for kv in response.kvs.iter().filter(|kv| kv.key.starts_with(crd_prefix.as_bytes())) {
             self.add_crd_cache(&kv.value, response.revision);
         }
+
         let mut loaded: HashMap<(String, String), Vec<Entry>> = HashMap::new();
         for kv in &response.kvs {
             let Some((cache, key)) = self.find(&kv.key) else { continue };
@@ -187,6 +189,7 @@ impl Cacher {
                 loaded.entry((cache.group.clone(), cache.resource.clone())).or_default().push(entry);
             }
         }
+
         for cache in self.resources() {
             let entries = loaded.remove(&(cache.group.clone(), cache.resource.clone())).unwrap_or_default();
             cache.load(entries, response.revision);
@@ -201,6 +204,7 @@ impl Cacher {
             if let Err(error) = self.apply_events(&mut revision).await {
                 tracing::warn!(%error, revision, "store watch failed; reloading the watch cache");
             }
+
             loop {
                 match self.load().await {
                     Ok(current) => {
@@ -225,6 +229,7 @@ impl Cacher {
             if batch.revision < *revision {
                 continue;
             }
+
             // Group by resource, so that a write to several objects becomes visible atomically.
             let mut changed: Vec<(Arc<ResourceCache>, Vec<Event>)> = Vec::with_capacity(1);
             for event in batch.events.iter() {
@@ -246,6 +251,7 @@ impl Cacher {
                     None => changed.push((cache, vec![event])),
                 }
             }
+
             let now = self.clock.now();
             for (cache, events) in changed {
                 cache.apply(events, now);
@@ -253,6 +259,7 @@ impl Cacher {
             *revision = batch.revision;
             self.revision.send_replace(batch.revision);
         }
+
         Ok(())
     }
 

@@ -180,6 +180,7 @@ impl ResourceCache {
                 }
             }
         }
+
         drop(state);
         self.wake();
     }
@@ -253,6 +254,7 @@ impl State {
         let now = change.at;
         self.changed = change.revision;
         self.history.push_back(Arc::new(change));
+
         while self.history.len() > HISTORY_MIN {
             let Some(oldest) = self.history.front() else { break };
             if self.history.len() <= HISTORY_MAX && now.duration_since(oldest.at) < HISTORY_AGE {
@@ -334,6 +336,7 @@ mod tests {
         cache.apply(vec![put("a/y", 6)], at(0));
         let mut cursor = cache.watch_from(5).unwrap();
         cache.apply(vec![delete("a/x", 7)], at(0));
+
         let changes = cursor.read(10).unwrap();
         assert_eq!(
             changes.iter().map(|change| (change.revision, change.deleted)).collect::<Vec<_>>(),

@@ -19,6 +19,7 @@ impl Authorizers {
         if attributes.user.groups.iter().any(|group| group == "system:masters") {
             return Decision::Allow(String::new());
         }
+
         let mut reasons = Vec::new();
         for authorize in
             [&(|| self.node.authorize(attributes)) as &dyn Fn() -> Decision, &|| self.rbac.authorize(attributes)]
@@ -61,11 +62,13 @@ pub fn forbidden_status(attributes: &Attributes, reason: &str) -> Status {
             attributes.path
         ));
     }
+
     let resource = if attributes.subresource.is_empty() {
         attributes.resource.clone()
     } else {
         format!("{}/{}", attributes.resource, attributes.subresource)
     };
+
     let scope = if attributes.namespace.is_empty() {
         "at the cluster scope".to_owned()
     } else {

@@ -45,6 +45,7 @@ pub fn impersonate(
             Err(failure) => first_denial = first_denial.or(Some(failure)),
         }
     }
+
     // If every mode is denied, report the first denial.
     Impersonator { verb: "impersonate", constrained: false, requester: &user, require }
         .authorize(&target)
@@ -61,6 +62,7 @@ fn parse_headers(headers: &HeaderMap) -> Result<Option<UserInfo>, Box<Status>> {
             target.extra.entry(query::decode_path(key)).or_default().push(value.to_owned());
         }
     }
+
     if !target.name.is_empty() {
         return Ok(Some(target));
     }
@@ -152,10 +154,12 @@ impl Impersonator<'_> {
                 user.groups = vec!["system:serviceaccounts".into(), format!("system:serviceaccounts:{namespace}")];
             }
         }
+
         (self.require)(&user_attributes)?;
         if !target.uid.is_empty() {
             (self.require)(&self.attributes(AUTHENTICATION, "uids", &target.uid))?;
         }
+
         self.groups(group, &target.groups)?;
         self.extra(target)?;
         let implied = if user.name == "system:anonymous" { "system:unauthenticated" } else { "system:authenticated" };
@@ -186,6 +190,7 @@ impl Impersonator<'_> {
                     forbidden_status(&attributes(""), "impersonating the empty string group is not allowed").into()
                 );
             }
+
             if groups.iter().any(|group| group == "system:masters") {
                 let msg = "impersonating the system:masters group is not allowed";
                 return Err(forbidden_status(&attributes("system:masters"), msg).into());
@@ -194,6 +199,7 @@ impl Impersonator<'_> {
                 return Ok(());
             }
         }
+
         groups.iter().try_for_each(|group| (self.require)(&attributes(group)))
     }
 
@@ -202,6 +208,7 @@ impl Impersonator<'_> {
             subresource: key.into(),
             ..self.attributes(AUTHENTICATION, "userextras", value)
         };
+
         if self.constrained {
             if let Some(msg) = target.extra.iter().find_map(|(key, values)| validate_extra(key, values)) {
                 return Err(forbidden_status(&attributes("", ""), &msg).into());
@@ -211,6 +218,7 @@ impl Impersonator<'_> {
                 return Ok(());
             }
         }
+
         for (key, values) in &target.extra {
             values.iter().try_for_each(|value| (self.require)(&attributes(key, value)))?;
         }
@@ -249,6 +257,7 @@ mod tests {
             resource_request: true,
             ..Attributes::default()
         };
+
         let require = |attributes: &Attributes| {
             let allowed = permissions.contains(&(attributes.verb.as_str(), attributes.resource.as_str()));
             if allowed { Ok(()) } else { Err(forbidden_status(attributes, "").into()) }

@@ -56,11 +56,13 @@ pub async fn handle(core: Arc<Core>, request: Request<Body>) -> Response<Body> {
     if pretty_print {
         response = pretty::print(response).await;
     }
+
     for warning in warnings.take() {
         if let Ok(value) = HeaderValue::from_str(&format!("299 - {}", quoted(&warning))) {
             response.headers_mut().append(header::WARNING, value);
         }
     }
+
     response.headers_mut().insert(AUDIT_ID, id);
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-cache, private"));
     core.metrics.end(observation, response.status(), core.clock.now().duration_since(started));
@@ -132,11 +134,13 @@ async fn filter_and_route(
             }
         },
     };
+
     // Credentials are not needed past this point and must not leak into proxied requests.
     strip_token(request.headers_mut());
     let require = |requested: &Attributes| authorize::require(&core, requested);
     let user = impersonate::impersonate(request.headers(), user, &|user| attributes(&info, user), &require)?;
     span.record("user", user.name.as_str());
+
     let read = info.is_read();
     let permit = if info.is_long_running(request.uri()) {
         None
@@ -149,16 +153,19 @@ async fn filter_and_route(
         };
         Some(permit)
     };
+
     if info.is_resource {
         // If the local replica of the store is not serving, the watch cache may be just as wrong.
         core.store.check_serving().map_err(|error| fail::store(&error))?;
     }
+
     let requested = attributes(&info, &user);
     if authorize::require(&core, &requested).is_err() {
         // The permission may have been granted by an acknowledged write that the cache has not applied yet.
         core.cacher.sync().await?;
         authorize::require(&core, &requested)?;
     }
+
     let context = Context { info, user, uri: request.uri().clone(), headers: request.headers().clone(), warnings };
     let result = endpoints::route(&core, context, request).await;
     drop(permit);
@@ -197,10 +204,12 @@ fn strip_token(headers: &mut HeaderMap) {
     if !lines.iter().any(|line| line.contains(TOKEN_PROTOCOL)) {
         return;
     }
+
     let others: Vec<_> = lines.iter().flat_map(|line| line.split(',')).map(str::trim).collect();
     let others =
         others.into_iter().filter(|protocol| !protocol.starts_with(TOKEN_PROTOCOL)).collect::<Vec<_>>().join(", ");
     headers.remove(header::SEC_WEBSOCKET_PROTOCOL);
+
     // Valid as a header value, since it was taken from one.
     if let Some(others) = HeaderValue::from_str(&others).ok().filter(|others| !others.is_empty()) {
         headers.insert(header::SEC_WEBSOCKET_PROTOCOL, others);
@@ -239,6 +248,7 @@ pub fn attributes(info: &RequestInfo, user: &UserInfo) -> Attributes {
 fn quoted(text: &str) -> String {
     let mut out = String::with_capacity(text.len() + 2);
     out.push('"');
+
     for character in text.chars() {
         match character {
             '"' | '\\' => {
@@ -249,6 +259,7 @@ fn quoted(text: &str) -> String {
             character => out.push(character),
         }
     }
+
     out.push('"');
     out
 }

@@ -43,6 +43,7 @@ impl RequestInfo {
             }
             _ => return info,
         }
+
         info.is_resource = true;
         info.version.clone_from(&parts[0]);
         parts = &parts[1..];
@@ -51,6 +52,7 @@ impl RequestInfo {
             info.verb = "watch".into();
             parts = &parts[1..];
         }
+
         if parts[0] == "namespaces"
             && let Some(namespace) = parts.get(1)
         {
@@ -60,6 +62,7 @@ impl RequestInfo {
                 parts = &parts[2..];
             }
         }
+
         info.resource = parts.first().cloned().unwrap_or_default();
         info.name = parts.get(1).cloned().unwrap_or_default();
         info.subresource = parts.get(2).cloned().unwrap_or_default();
@@ -67,6 +70,7 @@ impl RequestInfo {
         if info.name.is_empty() && matches!(info.verb.as_str(), "get" | "delete") {
             info.verb = if info.verb == "delete" { "deletecollection".into() } else { "list".into() };
         }
+
         if matches!(info.verb.as_str(), "list" | "watch" | "deletecollection") {
             let query = crate::query::Query::from_uri(uri);
             if info.verb == "list" && query.flag("watch") {

@@ -79,11 +79,13 @@ fn from_annotation(v1: &Value, part: &str) -> Value {
             let pointer = pointer.replace('*', part);
             *pointer.split('/').skip(1).fold(&mut metric[*kind], |parent, name| &mut parent[name]) = value.clone();
         }
+
         let Some(values) = metric[*kind][part].as_object_mut() else { continue };
         // Kubernetes writes zero for an unset value.
         if values.len() > 1 && values.get("value").is_some_and(|value| value == "0") {
             values.remove("value");
         }
+
         if part == "target" {
             let has = |name: &str| values.contains_key(name);
             let target = match (has("averageUtilization"), has("averageValue")) {
@@ -94,6 +96,7 @@ fn from_annotation(v1: &Value, part: &str) -> Value {
             values.insert("type".into(), target.into());
         }
     }
+
     metric
 }
 
@@ -127,6 +130,7 @@ pub fn to_v1(object: &mut Value) {
     if let Some(current) = current.iter().rev().find_map(|metric| cpu_utilization(metric, "current")) {
         object["status"]["currentCPUUtilizationPercentage"] = current.clone();
     }
+
     let others = metrics.iter().filter(|metric| cpu_utilization(metric, "target").is_none());
     let others: Vec<Value> = others.map(|metric| to_annotation(metric, "target")).collect();
     let current: Vec<Value> = current.iter().map(|metric| to_annotation(metric, "current")).collect();
@@ -160,6 +164,7 @@ pub fn from_v1(object: &mut Value) {
             }
         }
     });
+
     let utilization =
         |part: &str, values: Value| json!({"type": "Resource", "resource": {"name": "cpu", part: values}});
     let list = |name: &str, part: &str| -> Option<Vec<Value>> {
@@ -175,6 +180,7 @@ pub fn from_v1(object: &mut Value) {
             spec.insert("behavior".into(), map_key_case(behavior, char::to_ascii_lowercase));
         }
     }
+
     if let Some(status) = object.get_mut("status").and_then(Value::as_object_mut) {
         let current = status.remove("currentCPUUtilizationPercentage");
         let current = current.map(|current| vec![utilization("current", json!({"averageUtilization": current}))]);
@@ -231,6 +237,7 @@ mod tests {
         to_v1(&mut v1);
         assert_eq!(v1["spec"], json!({"maxReplicas": 3, "targetCPUUtilizationPercentage": 70}));
         assert_eq!(v1["status"], json!({"currentReplicas": 1, "currentCPUUtilizationPercentage": 0}));
+
         let annotation = |name: &str| -> Value {
             serde_json::from_str(v1["metadata"]["annotations"][name].as_str().unwrap()).unwrap()
         };
@@ -239,6 +246,7 @@ mod tests {
             json!({"type": "Pods", "pods": {"metricName": "m", "targetAverageValue": "5"}})
         );
         assert_eq!(annotation(BEHAVIOR)["ScaleDown"]["Policies"][0]["PeriodSeconds"], 60);
+
         from_v1(&mut v1);
         assert_eq!(v1, object);
     }

@@ -38,14 +38,17 @@ pub fn mark_terminating(crd: &mut Value, now: jiff::Timestamp) {
     if !str_at(crd, "/metadata/deletionTimestamp").is_empty() {
         return;
     }
+
     let mut finalizers: Vec<String> = meta::list(crd, "finalizers").into_iter().map(str::to_owned).collect();
     if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
     }
+
     meta::set_finalizers(crd, finalizers);
     if !crd["status"].is_object() {
         crd["status"] = json!({});
     }
+
     let message =
         "CustomResourceDefinition marked for deletion; CustomResource deletion will be issued as soon as possible";
     let pending = ("True", "InstanceDeletionPending", message.to_owned());
@@ -70,6 +73,7 @@ pub async fn sync_table(core: &Core) {
     if *last == fingerprint {
         return;
     }
+
     let established =
         crds.iter().map(|entry| entry.object()).filter(|crd| condition(crd, "Established") == Some("True"));
     let served: Vec<Resource> = established.flat_map(|crd| resources(&crd)).collect();
@@ -129,6 +133,7 @@ async fn reconcile_all(core: &Arc<Core>) -> Requeue {
             }
         }
     }
+
     sync_table(core).await;
     for entry in &crds {
         let crd = entry.object();
@@ -171,6 +176,7 @@ fn names_in_use(group: &str, name: &str, crds: &[Arc<Entry>]) -> NamesInUse {
         used.names.extend(string_vec_at(accepted, "/shortNames"));
         used.kinds.extend([str_at(accepted, "/kind"), str_at(accepted, "/listKind")].map(str::to_owned));
     }
+
     used.names.retain(|name| !name.is_empty());
     used.kinds.retain(|kind| !kind.is_empty());
     used
@@ -207,21 +213,25 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
             Some(message) => conflict = Some(("False", reason, message)),
         }
     }
+
     accepted["categories"] = names["categories"].clone();
     for field in ["shortNames", "categories"] {
         if accepted[field].is_null() {
             accepted.as_object_mut().map(|fields| fields.remove(field));
         }
     }
+
     for field in ["plural", "kind"] {
         if accepted[field].is_null() {
             accepted[field] = "".into();
         }
     }
+
     status["acceptedNames"] = accepted;
     if let Some(approval) = apis::approval_condition(crd) {
         set_condition(&mut status, "KubernetesAPIApprovalPolicyConformant", approval, &now);
     }
+
     let accepted = conflict.unwrap_or_else(|| ("True", "NoConflicts", "no conflicts found".to_owned()));
     let was_established = condition(crd, "Established") == Some("True");
     let established = if accepted.0 == "True" || was_established {
@@ -229,6 +239,7 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
     } else {
         ("False", "NotAccepted", "not all names are accepted".to_owned())
     };
+
     set_condition(&mut status, "NamesAccepted", accepted, &now);
     set_condition(&mut status, "Established", established, &now);
     let mut stored = string_vec_at(&status, "/storedVersions");
@@ -239,6 +250,7 @@ fn desired_status(core: &Core, crd: &Value, crds: &[Arc<Entry>]) -> Value {
             stored.push(name);
         }
     }
+
     status["storedVersions"] = stored.into();
     status
 }
@@ -261,6 +273,7 @@ pub fn set_condition(status: &mut Value, kind: &str, (state, reason, message): (
     if !status["conditions"].is_array() {
         status["conditions"] = json!([]);
     }
+
     let Some(conditions) = status["conditions"].as_array_mut() else { return };
     let build = |transition_time: Value| json!({"type": kind, "status": state, "reason": reason, "message": message, "lastTransitionTime": transition_time});
     match conditions.iter_mut().find(|condition| condition["type"] == kind) {
@@ -282,6 +295,7 @@ async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Re
     let (group, plural) = (str_at(crd, "/spec/group"), str_at(crd, "/spec/names/plural"));
     let table = core.table();
     let served = table.custom().filter(|resource| resource.group == group && resource.name == plural);
+
     // Prefer the storage version, which needs no conversion.
     let resource = served.min_by_key(|resource| {
         resource.custom.as_ref().is_some_and(|custom| custom.storage_version != resource.version)
@@ -300,18 +314,21 @@ async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Re
                 }
             }
         }
+
         core.cacher.sync().await.ok();
         if !cache.is_empty() {
             requeue.terminating = true;
             return;
         }
     }
+
     let mut updated = crd.clone();
     let finalizers: Vec<String> = meta::list(crd, "finalizers")
         .into_iter()
         .filter(|finalizer| *finalizer != FINALIZER)
         .map(str::to_owned)
         .collect();
+
     let key = keys::full(GROUP, RESOURCE, "", entry.name());
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision);
@@ -321,6 +338,7 @@ async fn finalize(core: &Arc<Core>, entry: &Entry, crd: &Value, requeue: &mut Re
         meta::set_finalizers(&mut updated, finalizers);
         mutation.put(key, encoding::encode(&updated).stored().clone());
     }
+
     if let Err(error) = mutation.commit(&core.store).await {
         tracing::warn!(%error, crd = entry.name(), "failed to remove CRD cleanup finalizer");
         requeue.failed = true;

@@ -63,6 +63,7 @@ impl Webhook {
         if converted.len() != objects.len() {
             return Err(format!("{prefix} returned {} objects, expected {}", converted.len(), objects.len()));
         }
+
         let validated = objects.iter().zip(converted).enumerate().map(|(index, (original, converted))| {
             validate_converted(original, converted, api_version, index)
                 .map_err(|msg| format!("{prefix} returned {msg}"))
@@ -80,16 +81,19 @@ fn parse_response(review: Value, version: &str, uid: &str) -> Result<Vec<Value>,
     if is_strict && kind(&review) != expected {
         return Err(format!("expected webhook response of {expected}, got {}", kind(&review)));
     }
+
     let response = webhooks::response(review).ok_or("no response provided")?;
     let response_uid = str_at(&response, "/uid");
     if is_strict && response_uid != uid {
         return Err(format!("expected response.uid={}, got {}", gotext::quote(uid), gotext::quote(response_uid)));
     }
+
     match (str_at(&response, "/result/status"), str_at(&response, "/result/message")) {
         ("Success", _) => {}
         (status, "") => return Err(format!("response.result.status was '{status}', not 'Success'")),
         (_, message) => return Err(message.to_owned()),
     }
+
     match response {
         Value::Object(mut response) => match response.remove("convertedObjects") {
             Some(Value::Array(objects)) => Ok(objects),
@@ -115,6 +119,7 @@ fn validate_converted(
     if converted["kind"] != original["kind"] {
         return Err(mismatch("kind", str_at(original, "/kind"), str_at(&converted, "/kind")));
     }
+
     for (field, name) in [("name", "name"), ("namespace", "namespace"), ("uid", "UID")] {
         let get = |object| str_at(object, &format!("/metadata/{field}")).to_owned();
         let (before, after) = (get(original), get(&converted));
@@ -122,6 +127,7 @@ fn validate_converted(
             return Err(format!("invalid object: must have the same {name}: {before} != {after}"));
         }
     }
+
     let merged = merge_metadata(original, &mut converted).map_err(|msg| format!("invalid metadata: {msg}"))?;
     converted["metadata"] = merged.into();
     Ok(converted)
@@ -135,6 +141,7 @@ fn merge_metadata(original: &Value, converted: &mut Value) -> Result<Map<String,
             return Err(format!("invalid metadata of type {} in converted object", gotext::type_name(&other)));
         }
     };
+
     let mut metadata = original.get("metadata").and_then(Value::as_object).cloned().unwrap_or_default();
     for name in ["labels", "annotations"] {
         let before = metadata.remove(name);
@@ -152,6 +159,7 @@ fn merge_metadata(original: &Value, converted: &mut Value) -> Result<Map<String,
             let kind = gotext::type_name(value);
             return Err(format!("metadata.{name}[{key}] must be a string, but is {kind} in converted object"));
         }
+
         let after = Value::Object(after);
         if before.as_ref() != Some(&after) {
             let errors =
@@ -161,6 +169,7 @@ fn merge_metadata(original: &Value, converted: &mut Value) -> Result<Map<String,
         }
         metadata.insert(name.to_owned(), after);
     }
+
     Ok(metadata)
 }
 
@@ -199,10 +208,12 @@ pub async fn convert_entries(
         converted.push((index, result));
         missing.extend(sender.map(|sender| (entry.clone(), sender)));
     }
+
     if !missing.is_empty() {
         // Spawned so that it survives cancellation of this request, since other requests may await the result.
         tokio::spawn(convert_missing(core.clone(), custom.clone(), api_version, missing));
     }
+
     for (index, result) in converted {
         let result = result.await.unwrap_or_else(|_| Err("conversion was interrupted; try again".to_owned()));
         entries[index] = result.map_err(|msg| Box::new(fail::unknown(msg)))?;
@@ -257,6 +268,7 @@ mod tests {
         let success = json!({"status": "Success"});
         assert_eq!(parse_response(review("u", success.clone()), "v1", "u").unwrap(), [json!(1)]);
         assert!(parse_response(review("", success.clone()), "v1beta1", "u").is_ok());
+
         let expected =
             "expected webhook response of apiextensions.k8s.io/v1, Kind=ConversionReview, got v1, Kind=Status";
         for (review, msg) in [
@@ -280,6 +292,7 @@ mod tests {
         let changed = validated("g/v2", json!({"name": "n", "uid": "u", "generation": 7, "annotations": {"c": "d"}}));
         let expected = json!({"name": "n", "uid": "u", "generation": 1, "annotations": {"c": "d"}});
         assert_eq!(changed.unwrap()["metadata"], expected);
+
         for (version, metadata, msg) in [
             ("g/v1", json!({}), "invalid object at index 0: invalid groupVersion (expected g/v2, received g/v1)"),
             ("g/v2", json!({"name": "m"}), "invalid object: must have the same name: n != m"),
@@ -292,6 +305,7 @@ mod tests {
         ] {
             assert_eq!(validated(version, metadata).unwrap_err(), msg);
         }
+
         let error = validated("g/v2", json!({"name": "n", "uid": "u", "labels": {"a": "/"}})).unwrap_err();
         assert!(error.starts_with("invalid metadata: metadata.labels: Invalid value: \"/\": "), "{error}");
     }

@@ -161,10 +161,12 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
         "" => format!("{kind}List"),
         explicit => explicit.to_owned(),
     };
+
     let all: Vec<&Value> = crd.pointer("/spec/versions").and_then(Value::as_array).into_iter().flatten().collect();
     let storage = all.iter().find(|version| version["storage"] == true).map_or("", |version| str_at(version, "/name"));
     let mut served: Vec<&Value> = all.iter().copied().filter(|version| version["served"] == true).collect();
     served.sort_by(|a, b| compare_versions(str_at(a, "/name"), str_at(b, "/name")));
+
     let schema_of = |version: &Value| version.pointer("/schema/openAPIV3Schema").cloned().map(Arc::new);
     let preserve_unknown = crd["spec"]["preserveUnknownFields"] == true;
     let compiled = |version: &&Value| {
@@ -186,6 +188,7 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
                 .filter(|text| !text.is_empty())
                 .and_then(JsonPath::parse),
         });
+
         let mut subresources = Vec::new();
         let mut add = |name: &str, group: &str, version: &str, kind: &str| {
             subresources.push(Subresource {
@@ -202,6 +205,7 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
         if scale.is_some() {
             add("scale", "autoscaling", "v1", "Scale");
         }
+
         let deprecation = (version["deprecated"] == true).then(|| match str_at(version, "/deprecationWarning") {
             "" => match replacement(&served, name) {
                 Some(better) => format!("{group}/{name} {kind} is deprecated; use {group}/{better} {kind}"),
@@ -209,10 +213,12 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
             },
             explicit => explicit.to_owned(),
         });
+
         let selectable = version["selectableFields"].as_array().into_iter().flatten().filter_map(|field| {
             let path = str_at(field, "/jsonPath");
             Some((path.trim_start_matches('.').to_owned(), JsonPath::parse(path)?))
         });
+
         let schema = schema_of(version);
         let rules = schema.as_deref().and_then(Rules::from_schema).map(Arc::new);
         let custom = CrdVersion {
@@ -234,6 +240,7 @@ pub fn resources(crd: &Value) -> Vec<Resource> {
             deprecation,
             is_terminating: !str_at(crd, "/metadata/deletionTimestamp").is_empty(),
         };
+
         Resource {
             group: group.to_owned(),
             version: name.to_owned(),
@@ -274,6 +281,7 @@ pub fn compare_versions(a: &str, b: &str) -> std::cmp::Ordering {
         };
         Some((stability, major, minor.parse().ok()?))
     }
+
     match (rank(a), rank(b)) {
         (Some(a), Some(b)) => b.cmp(&a),
         (Some(_), None) => std::cmp::Ordering::Less,
@@ -310,8 +318,10 @@ mod tests {
         let resources = resources(&crd);
         let versions: Vec<&str> = resources.iter().map(|resource| resource.version.as_str()).collect();
         assert_eq!(versions, ["v1", "v1beta1"]);
+
         let subresources: Vec<&str> = resources[0].subresources.iter().map(|sub| sub.name.as_str()).collect();
         assert_eq!(subresources, ["status", "scale"]);
+
         let old = resources[1].custom.as_ref().unwrap();
         assert_eq!(
             old.deprecation.as_deref(),

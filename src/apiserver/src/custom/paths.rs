@@ -31,6 +31,7 @@ impl JsonPath {
                 rest = &inner[end + 1..];
                 continue;
             }
+
             let inner = rest.strip_prefix('.')?;
             // A backslash escapes a dot in a field name.
             let mut name = String::new();
@@ -49,6 +50,7 @@ impl JsonPath {
                     }
                 }
             }
+
             rest = &inner[at..];
             match name.as_str() {
                 "" if rest.is_empty() || rest.starts_with('[') => {}
@@ -57,6 +59,7 @@ impl JsonPath {
                 _ => steps.push(Step::Field(name)),
             }
         }
+
         Some(Self { text: text.to_owned(), steps })
     }
 
@@ -128,6 +131,7 @@ fn closing_bracket(text: &str) -> Option<usize> {
             _ => {}
         }
     }
+
     None
 }
 
@@ -145,6 +149,7 @@ fn parse_bracket(text: &str) -> Option<Step> {
     if let Ok(index) = text.parse() {
         return Some(Step::Index(index));
     }
+
     let (path, expected) = text.strip_prefix("?(")?.strip_suffix(')')?.split_once("==")?;
     let path = path.trim().strip_prefix("@.")?.split('.').map(str::to_owned).collect();
     let expected = expected.trim();
@@ -179,6 +184,7 @@ mod tests {
             let parsed = JsonPath::parse(path).unwrap_or_else(|| panic!("{path} is a path"));
             assert_eq!(json!(parsed.find(&object)), want, "{path}");
         }
+
         for path in ["spec", ".a[", ".a..b", ".a[?(x)]"] {
             assert_eq!(JsonPath::parse(path), None, "{path}");
         }

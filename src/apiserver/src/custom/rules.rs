@@ -80,6 +80,7 @@ impl Node {
             Some(decl) => declared.map(|rule| Rule::compile(rule, schema, decl)).collect(),
             None => Vec::new(),
         };
+
         let properties = schema.get("properties").and_then(Value::as_object).into_iter().flatten();
         let fields: BTreeMap<String, Self> = properties
             .filter_map(|(name, property)| {
@@ -87,6 +88,7 @@ impl Node {
                 Some((name.clone(), Self::build(property, child)?))
             })
             .collect();
+
         let element = ["items", "additionalProperties"]
             .iter()
             .find_map(|name| schema.get(name).filter(|child| child.is_object()));
@@ -97,6 +99,7 @@ impl Node {
         if rules.is_empty() && fields.is_empty() && element.is_none() {
             return None;
         }
+
         let list = str_field(schema, "x-kubernetes-list-type");
         let keys = schema.get("x-kubernetes-list-map-keys").and_then(Value::as_array).into_iter().flatten();
         let kind = str_field(schema, "type").to_owned();
@@ -162,12 +165,14 @@ impl Evaluation {
         if new.is_null() || self.stopped {
             return;
         }
+
         let old = old.filter(|old| !old.is_null());
         if !node.rules.is_empty()
             && let Some(decl) = &node.decl
         {
             self.rules(node, decl, path, new, old, unchanged);
         }
+
         match new {
             Value::Array(items) => {
                 let Some(element) = &node.element else { return };
@@ -200,6 +205,7 @@ impl Evaluation {
             if rule.uses_old && old_value.is_none() && !rule.optional_old {
                 continue;
             }
+
             let program = match &rule.program {
                 Ok(program) => program,
                 Err(msg) => {
@@ -211,6 +217,7 @@ impl Evaluation {
                     continue;
                 }
             };
+
             let old_self = match (rule.optional_old, &old_value) {
                 (true, old_value) => CelValue::optional(old_value.clone()),
                 (false, Some(old_value)) => old_value.clone(),
@@ -226,11 +233,13 @@ impl Evaluation {
                 );
                 return self.stop(FieldError::invalid(path, node.kind.as_str(), detail));
             }
+
             if cost > self.budget {
                 let detail =
                     "validation failed due to running out of cost budget, no further validation rules will be run";
                 return self.stop(FieldError::invalid(path, node.kind.as_str(), detail));
             }
+
             self.budget -= cost;
             match outcome {
                 Ok(value) if value.is_true() => continue,
@@ -249,6 +258,7 @@ impl Evaluation {
                     continue;
                 }
             }
+
             let at = if rule.field_path.is_empty() { path.clone() } else { path.child(&rule.field_path) };
             let detail = self.message(rule, &variables).unwrap_or_else(|| {
                 if rule.message.is_empty() { format!("failed rule: {}", rule.text) } else { rule.message.clone() }

@@ -77,6 +77,7 @@ impl CrdVersion {
         if subresource != Some("status") {
             apis::validate_embedded(schema, new, &Path::root(), &mut errors);
         }
+
         // Ratcheting: list-type violations are allowed if the old object already had some.
         if schema::validate_lists(schema, old).is_empty() {
             errors.extend(schema::validate_lists(schema, new));
@@ -98,12 +99,14 @@ impl CrdVersion {
                     | ErrorKind::TypeInvalid
             )
         };
+
         if errors.iter().any(blocks) {
             let msg = "some validation rules were not checked because the object was invalid; correct the existing errors to complete \
                        validation";
             errors.push(FieldError::invalid(&Path::root(), Value::Null, msg));
             return Vec::new();
         }
+
         let (rule_errors, warnings) = rules.validate(new, old);
         errors.extend(rule_errors);
         warnings
@@ -131,6 +134,7 @@ impl CrdVersion {
         if subresource != Some("status") {
             check(&scale.spec);
         }
+
         check(&scale.status);
         if let Some(path) = &scale.selector
             && let Some(value) = path.first(object).filter(|value| !value.is_string())
@@ -147,6 +151,7 @@ impl CrdVersion {
             meta::list(new, "finalizers").into_iter().filter(|finalizer| !before.contains(finalizer)).collect();
         added.sort_unstable();
         added.dedup();
+
         let mut warnings = Vec::new();
         for finalizer in added {
             let quoted = gotext::quote(finalizer);
@@ -160,6 +165,7 @@ impl CrdVersion {
                 "prefer a domain-qualified finalizer name{with_path} to avoid accidental conflicts with other finalizer writers"
             ));
         }
+
         warnings
     }
 
@@ -179,6 +185,7 @@ impl CrdVersion {
         if subresource == Some("status") {
             let (status, metadata) = (new.get("status").cloned(), new["metadata"].take());
             *new = old.clone();
+
             let fields = new.as_object_mut();
             match (status, fields) {
                 (Some(status), Some(fields)) => {
@@ -189,12 +196,14 @@ impl CrdVersion {
                 }
                 _ => {}
             }
+
             // A status update may change no metadata except `managedFields`.
             if let Some(managed) = metadata.get("managedFields") {
                 meta::set(new, "managedFields", managed.clone());
             }
             return;
         }
+
         if self.has_status {
             match old.get("status") {
                 Some(status) => new["status"] = status.clone(),
@@ -203,6 +212,7 @@ impl CrdVersion {
                 }
             }
         }
+
         let generation_fields = |object: &Value| {
             let mut object = object.clone();
             if let Some(fields) = object.as_object_mut() {
@@ -214,6 +224,7 @@ impl CrdVersion {
             }
             object
         };
+
         let generation = meta::number(old, "generation").unwrap_or(0);
         let changed = generation_fields(new) != generation_fields(old);
         meta::set(new, "generation", if changed { generation + 1 } else { generation });
@@ -228,15 +239,18 @@ impl CrdVersion {
                 metadata[field] = value.clone();
             }
         }
+
         let mut spec = json!({});
         if let Some(replicas) = scale.spec.first(object).filter(|replicas| replicas.as_i64() != Some(0)) {
             spec["replicas"] = replicas.clone();
         }
+
         let mut status = json!({"replicas": scale.status.first(object).cloned().unwrap_or_else(|| json!(0))});
         let selector = scale.selector.as_ref().and_then(|path| path.first(object)).and_then(Value::as_str);
         if let Some(selector) = selector.filter(|selector| !selector.is_empty()) {
             status["selector"] = selector.into();
         }
+
         Some(json!({
             "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata, "spec": spec, "status": status,
         }))
@@ -271,6 +285,7 @@ mod tests {
             "x-kubernetes-validations": [{"rule": "self.size < 4", "message": "too much"}]}}}));
         let validate = |spec: Value| texts(&custom.validate_create(&json!({"metadata": {"name": "a"}, "spec": spec})));
         assert!(validate(json!({"size": 3, "replicas": 1})).is_empty());
+
         assert_eq!(
             validate(json!({"size": 6})),
             [
@@ -278,6 +293,7 @@ mod tests {
                 "spec: Invalid value: too much"
             ]
         );
+
         let unchecked = "<nil>: Invalid value: null: some validation rules were not checked because the object was invalid; correct the \
                          existing errors to complete validation";
         assert_eq!(validate(json!({"size": "a"}))[1], unchecked);
@@ -292,6 +308,7 @@ mod tests {
         let custom = custom(&json!({"type": "object"}));
         let object = json!({"metadata": {"name": "a", "finalizers": ["mine", "a.example", "a.example/b", "orphan"]}});
         assert!(custom.validate_create(&object).is_empty());
+
         let end = "to avoid accidental conflicts with other finalizer writers";
         assert_eq!(
             custom.warnings(&object, None),

@@ -21,12 +21,14 @@ pub fn columns(version: &Value) -> Vec<Column> {
     let declared = version["additionalPrinterColumns"].as_array().filter(|columns| !columns.is_empty());
     let age = json!([{"name": "Age", "type": "date", "description": AGE, "jsonPath": ".metadata.creationTimestamp"}]);
     let columns = declared.or(age.as_array()).cloned().unwrap_or_default();
+
     let read = |column: &Value| {
         let path = str_at(column, "/jsonPath");
         let description = match str_at(column, "/description") {
             "" => format!("Custom resource definition column (in JSONPath format): {path}"),
             declared => declared.to_owned(),
         };
+
         Some(Column {
             definition: json!({
                 "name": str_at(column, "/name"), "type": str_at(column, "/type"), "format": str_at(column, "/format"),

@@ -45,6 +45,7 @@ pub async fn apply(
         create::check_namespace(resource, &mut applied, &namespace)?;
         Ok(applied)
     };
+
     let key = keys::object(&namespace, &context.info.name);
     let exists = || resource.cache(&core.cacher).get(&key).is_some();
     for _ in 0..MAX_ATTEMPTS {
@@ -57,6 +58,7 @@ pub async fn apply(
                     format!("uid mismatch: the provided object specified uid {uid}, and no existing object was found");
                 return Err(fail::conflict(&resource.group, &resource.name, &context.info.name, &msg).into());
             }
+
             let mut attributes = chain::attributes(&context.info, &context.user);
             attributes.verb = "create".into();
             authorize::require(core, &attributes)?;
@@ -65,6 +67,7 @@ pub async fn apply(
                 created => return Ok((StatusCode::CREATED, created?)),
             }
         }
+
         let transform = |live: Value| transform(Some(&live));
         match update::update_object(core, context, resource, subresource, UpdatedObject::Computed(&transform), &options)
             .await
@@ -73,6 +76,7 @@ pub async fn apply(
             updated => return Ok((StatusCode::OK, updated?)),
         }
     }
+
     Err(fail::conflict(
         &resource.group,
         &resource.name,

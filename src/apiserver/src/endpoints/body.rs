@@ -88,6 +88,7 @@ pub fn decode(
     } else {
         check_type_meta(core, target, &mut object)?;
     }
+
     check(target, &json, &mut object, validation, warnings)?;
     apis::set_defaults(&target.group, &target.version, &target.kind, &mut object);
     Ok(object)
@@ -101,6 +102,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
     if bytes.is_empty() {
         return Ok(None);
     }
+
     let target =
         Target { group: "meta.k8s.io".into(), version: "v1".into(), kind: "DeleteOptions".into(), custom: None };
     let json = match negotiate::body_type(headers) {
@@ -114,6 +116,7 @@ pub fn decode_options(headers: &HeaderMap, bytes: &Bytes) -> Result<Option<Value
     if kind != "DeleteOptions" {
         return Err(fail::bad_request(format!("decoded object cannot be converted to DeleteOptions: {kind}")).into());
     }
+
     check(&target, &json, &mut options, FieldValidation::Ignore, &Warnings::default())?;
     Ok(Some(options))
 }
@@ -174,6 +177,7 @@ fn parse(target: &Target, json: &Bytes) -> Result<Value, Failure> {
              Kind string \"json:\\\"kind,omitempty\\\"\" }}"
         )));
     }
+
     Ok(object)
 }
 
@@ -182,6 +186,7 @@ fn check_type_meta(core: &Core, target: &Target, object: &mut Value) -> Result<(
     let text = |field: &str| str_field(object, field).to_owned();
     let (kind, api_version) = (text("kind"), text("apiVersion"));
     let expected = target.api_version();
+
     // Clients older than Kubernetes 1.22 send this version, which has the same fields.
     let is_v1beta1_eviction = target.kind == "Eviction" && api_version == "policy/v1beta1";
     let actual_version = if api_version.is_empty() || is_v1beta1_eviction { expected.clone() } else { api_version };
@@ -197,18 +202,21 @@ fn check_type_meta(core: &Core, target: &Target, object: &mut Value) -> Result<(
                 "no kind {actual_kind:?} is registered for version {actual_version:?} in scheme \"pkg/api/legacyscheme/scheme.go:30\""
             ));
         }
+
         if actual_kind == target.kind {
             let message = format!(
                 "the API version in the data ({actual_version}) does not match the expected API version ({expected})"
             );
             return Err(fail::bad_request(message).into());
         }
+
         return reject(format!(
             "converting ({version}.{actual_kind}) to ({}.{}): unknown conversion",
             internal_package(target),
             target.kind
         ));
     }
+
     object["apiVersion"] = expected.into();
     object["kind"] = actual_kind.into();
     Ok(())
@@ -222,11 +230,13 @@ fn check_custom_type_meta(target: &Target, object: &Value, json: &Bytes) -> Resu
         let msg = format!("Object 'Kind' is missing in '{}'", String::from_utf8_lossy(json));
         return Err(unrecognized(target, &msg, json).into());
     }
+
     if api_version != expected {
         let msg =
             format!("the API version in the data ({api_version}) does not match the expected API version ({expected})");
         return Err(fail::bad_request(msg).into());
     }
+
     if kind != target.kind {
         let name = object.pointer("/metadata/name").and_then(Value::as_str).unwrap_or_default();
         let msg = format!("Invalid value: {kind:?}: must be {}", target.kind);
@@ -260,6 +270,7 @@ fn check(
         FieldValidation::Strict if problems.is_empty() => {}
         FieldValidation::Strict => return Err(reject(format!("strict decoding error: {}", problems.join(", ")))),
     }
+
     Ok(())
 }
 

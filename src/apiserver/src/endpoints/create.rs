@@ -57,16 +57,19 @@ pub async fn create_object(
     core.cacher.sync().await?;
     let namespace = resource.namespace_of(&context.info).to_owned();
     check_namespace(resource, &mut object, &namespace)?;
+
     // An unparsable resourceVersion is treated as unset.
     if meta::str_field(&object, "resourceVersion").parse::<u64>().is_ok_and(|version| version > 0) {
         return Err(fail::unknown("resourceVersion should not be set on objects to be created").into());
     }
+
     let base = meta::str_field(&object, "generateName").to_owned();
     let generate_name = !base.is_empty() && meta::str_field(&object, "name").is_empty();
     meta::omit_empty(&mut object);
     for field in ["resourceVersion", "deletionTimestamp", "deletionGracePeriodSeconds", "selfLink"] {
         meta::remove(&mut object, field);
     }
+
     meta::dedup_owner_references(&mut object, "").into_iter().for_each(|warning| context.warnings.add(warning));
     if generate_name {
         // Retry on a name collision rather than fail the request.
@@ -94,12 +97,14 @@ async fn try_create(
     if !base.is_empty() {
         meta::set(&mut object, "name", meta::generated(base, &core.entropy.suffix(meta::SUFFIX)));
     }
+
     meta::set(&mut object, "uid", core.entropy.uuid());
     meta::set(&mut object, "creationTimestamp", meta::time(now));
     let manager = context.field_manager(options.field_manager.as_deref());
     if !options.is_apply {
         managed_fields::on_create(resource, &mut object, &manager, now);
     }
+
     let admission = admit::Admission::new(core, context, resource, None, options.dry_run);
     admission.mutate(Operation::Create, &mut object, None).await?;
     meta::dedup_owner_references(&mut object, meta::AFTER_ADMISSION)
@@ -107,6 +112,7 @@ async fn try_create(
         .for_each(|warning| context.warnings.add(warning));
     escalation::check(core, context, resource, &object, None)?;
     object = convert::to_internal(resource, object);
+
     match &resource.custom {
         Some(custom) => custom.prepare_for_create(&mut object),
         None => {
@@ -114,6 +120,7 @@ async fn try_create(
             warnings.into_iter().for_each(|warning| context.warnings.add(warning));
         }
     }
+
     requester::stamp(resource, &mut object, &context.user);
     times::on_create(resource, &mut object, now);
     let name = meta::str_field(&object, "name").to_owned();
@@ -122,6 +129,7 @@ async fn try_create(
         Some(custom) => custom.validate_create(&object),
         None => apis::validate_create(&resource.group, &resource.kind, &object),
     });
+
     admit::reject_invalid(resource, &name, &errors)?;
     let warnings = match &resource.custom {
         Some(custom) => custom.warnings(&object, None),
@@ -129,6 +137,7 @@ async fn try_create(
     };
     warnings.into_iter().for_each(|warning| context.warnings.add(warning));
     admission.validate(Operation::Create, Some(&*convert::from_internal(resource, &object)), None).await?;
+
     let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, namespace, &name);
     let cached = resource.cache(&core.cacher).get(&keys::object(namespace, &name));
@@ -141,12 +150,14 @@ async fn try_create(
         return convert::to_served_version(core, resource, convert::to_storage_version(core, resource, object).await?)
             .await;
     }
+
     for _ in 0..MAX_ATTEMPTS {
         let mut candidate = object.clone();
         let reservations = services::on_create(core, resource, &mut candidate, false)?;
         let charges = admission.charges(Operation::Create, &mut candidate, None)?;
         let stored = convert::to_storage_version(core, resource, candidate).await?;
         let encoded = encoding::encode(&stored);
+
         // Convert before committing, so that nothing can fail after the write.
         let mut created = convert::to_served_version(core, resource, stored).await?;
         let mut mutation = Mutation::default();
@@ -156,6 +167,7 @@ async fn try_create(
             .and(reservations.into_mutation())
             .and(charges)
             .and(admission.namespace_precondition(&name)?);
+
         match mutation.commit(&core.store).await.map_err(|error| Box::new(fail::store(&error)))? {
             Outcome::Done(revision) => {
                 encoding::set_resource_version(&mut created, revision);
@@ -170,6 +182,7 @@ async fn try_create(
             }
         }
     }
+
     Err(fail::internal("too many conflicts while allocating a cluster IP, node port or quota; try again").into())
 }
 
@@ -182,14 +195,17 @@ pub fn check_namespace(resource: &Resource, object: &mut Value, namespace: &str)
         meta::remove(object, "namespace");
         return Ok(());
     }
+
     let actual = meta::str_field(object, "namespace");
     if actual.is_empty() {
         meta::set(object, "namespace", namespace);
         return Ok(());
     }
+
     if actual == namespace {
         return Ok(());
     }
+
     let msg = "the namespace of the provided object does not match the namespace sent on the request";
     Err(fail::bad_request(msg).into())
 }

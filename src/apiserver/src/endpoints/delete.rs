@@ -52,6 +52,7 @@ pub async fn delete(
     if let Some(msg) = strategy::undeletable(&resource.group, &resource.name, &context.info.name) {
         return Err(fail::forbidden(&resource.group, &resource.name, &context.info.name, msg).into());
     }
+
     let deleted = delete_object(core, context, resource, &context.info.name, &options).await?;
     match deleted {
         DeleteOutcome::Removed(object) if !strategy::returns_deleted(&resource.group, &resource.name) => {
@@ -117,12 +118,14 @@ async fn try_delete(
     check_preconditions(resource, &object, options)?;
     let admission = admit::Admission::named(core, context, resource, name, options.dry_run);
     admission.validate(Operation::Delete, None, Some(&object)).await?;
+
     let (group, stored_name) = strategy::storage_resource(&resource.group, &resource.name);
     let key = keys::full(group, stored_name, entry.namespace(), name);
     let now = core.clock.now();
     if (group, stored_name) == ("apiextensions.k8s.io", "customresourcedefinitions") {
         custom::mark_terminating(&mut stored, now);
     }
+
     let action = if group.is_empty() && stored_name == "namespaces" {
         namespace_action(&stored, now)
     } else {
@@ -133,8 +136,10 @@ async fn try_delete(
         };
         deletion::decide(&stored, options, delete_strategy, now)
     };
+
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision);
+
     let (last_state, removed) = match action {
         DeleteAction::Pending => return Ok(Some(DeleteOutcome::Terminating(object))),
         DeleteAction::Mark(marked) => {
@@ -152,12 +157,14 @@ async fn try_delete(
     };
     let mut last_state = convert::to_served_version(core, resource, last_state).await?;
     encoding::set_resource_version(&mut last_state, entry.revision);
+
     if !options.dry_run {
         match mutation.commit(&core.store).await.map_err(|error| Box::new(fail::store(&error)))? {
             Outcome::Done(revision) => encoding::set_resource_version(&mut last_state, revision),
             Outcome::Conflict => return Ok(None),
         }
     }
+
     Ok(Some(if removed { DeleteOutcome::Removed(last_state) } else { DeleteOutcome::Terminating(last_state) }))
 }
 
@@ -168,12 +175,14 @@ fn namespace_action(namespace: &Value, now: jiff::Timestamp) -> DeleteAction {
     if meta::str_field(namespace, "deletionTimestamp").is_empty() {
         meta::set(&mut marked, "deletionTimestamp", meta::time(now));
     }
+
     let has_finalizers =
         namespace.pointer("/spec/finalizers").and_then(Value::as_array).is_some_and(|list| !list.is_empty())
             || !meta::list(namespace, "finalizers").is_empty();
     if !has_finalizers {
         return DeleteAction::Remove;
     }
+
     marked["status"]["phase"] = "Terminating".into();
     if marked == *namespace { DeleteAction::Pending } else { DeleteAction::Mark(marked) }
 }
@@ -189,6 +198,7 @@ fn check_preconditions(resource: &Resource, object: &Value, options: &DeleteOpti
             )));
         }
     }
+
     if let Some(version) = &options.resource_version {
         let record = meta::str_field(object, "resourceVersion");
         if version != record {
@@ -212,6 +222,7 @@ pub async fn collection(
     let body_options = body::decode_options(&context.headers, &bytes)?;
     let options = DeleteOptions::parse(&context.uri, body_options.as_ref())?;
     warn_about_orphans(context, resource, &options);
+
     let list_options = ListOptions::parse(&context.uri, false)?;
     let scope = resource.scope_of(&context.info);
     let page = list::page(core, resource, &scope, &list_options).await?;
@@ -223,5 +234,6 @@ pub async fn collection(
             Err(failure) => return Err(failure),
         }
     }
+
     renderer.list(&page)
 }

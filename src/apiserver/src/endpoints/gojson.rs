@@ -49,6 +49,7 @@ impl Scanner<'_> {
                     open.push(b'{');
                     self.push_depth()?;
                     self.skip_whitespace();
+
                     match self.next()? {
                         b'}' => {
                             open.pop();
@@ -92,6 +93,7 @@ impl Scanner<'_> {
             loop {
                 let Some(inside) = open.last() else { return Ok(()) };
                 self.skip_whitespace();
+
                 let byte = self.next()?;
                 match (inside, byte) {
                     (b'{', b',') => {
@@ -166,6 +168,7 @@ impl Scanner<'_> {
         if first != b'0' {
             self.digits();
         }
+
         if self.peek() == Some(b'.') {
             self.offset += 1;
             let byte = self.next()?;
@@ -174,6 +177,7 @@ impl Scanner<'_> {
             }
             self.digits();
         }
+
         if matches!(self.peek(), Some(b'e' | b'E')) {
             self.offset += 1;
             let mut byte = self.next()?;
@@ -237,6 +241,7 @@ mod tests {
         ] {
             assert_eq!(syntax_error(text.as_bytes()).as_deref(), Some(want), "{text}");
         }
+
         let garbage = [0x81, 0xaa];
         assert_eq!(
             syntax_error(&garbage).as_deref(),

@@ -56,6 +56,7 @@ async fn read_page(core: &Core, resource: &Resource, scope: &Scope, options: &Li
         if options.resource_version.as_deref().is_some_and(|version| version != "0") {
             return Err(fail::bad_request("specifying resource version is not allowed when using continue").into());
         }
+
         return match token.revision {
             Some(revision) => {
                 page_at_revision(core, resource, scope, &selection, options, revision, &token.start).await
@@ -66,6 +67,7 @@ async fn read_page(core: &Core, resource: &Resource, scope: &Scope, options: &Li
             }
         };
     }
+
     let requested = requested_revision(options)?;
     match (requested, options.resource_version_match) {
         (Some(revision), Some(Match::Exact)) => {
@@ -135,6 +137,7 @@ fn paginate(mut entries: Vec<Arc<Entry>>, revision: u64, limit: usize, scope: &S
     if limit == 0 || entries.len() <= limit {
         return Page { entries, revision, continue_token: String::new(), remaining: None };
     }
+
     let remaining = (entries.len() - limit) as u64;
     entries.truncate(limit);
     let last = entries.last().map_or("", |entry| entry.key.as_str());
@@ -187,6 +190,7 @@ async fn page_at_revision(
         let entries = filter_converted(core, resource, selection, entries).await?;
         return Ok(paginate(entries, revision, options.limit, scope, selection));
     }
+
     let (group, name) = strategy::storage_resource(&resource.group, &resource.name);
     let prefix = keys::prefix(group, name) + &scope.prefix();
     let end = KeyRange::prefix(prefix.clone()).end;
@@ -202,6 +206,7 @@ async fn page_at_revision(
         }
         Err(error) => return Err(fail::store(&error).into()),
     };
+
     let mut entries = Vec::new();
     for kv in response.kvs {
         let Some((_, _, key)) = keys::split(&kv.key) else { continue };
@@ -211,6 +216,7 @@ async fn page_at_revision(
             entries.push(Arc::new(entry));
         }
     }
+
     let entries = filter_converted(core, resource, selection, entries).await?;
     Ok(paginate(entries, revision, options.limit, scope, selection))
 }

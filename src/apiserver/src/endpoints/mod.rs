@@ -109,15 +109,18 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
         crate::custom::sync_table(core).await;
         table = core.table();
     }
+
     if let Some(service) = aggregated_service(&table, info) {
         return aggregator::forward(core, &context, service, request).await;
     }
+
     if !info.is_resource {
         if info.path.starts_with("/coracle/") {
             return route_extra(core, context, request).await;
         }
         return paths::route(core, &context);
     }
+
     let Some(resource) = table.find(&info.group, &info.version, &info.resource) else {
         if !info.group.is_empty() && table.versions(&info.group).is_empty() {
             return Ok(respond::text(StatusCode::NOT_FOUND, "404 page not found\n"));
@@ -128,6 +131,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     if let Some(warning) = strategy::deprecation(&info.group, &info.version, &info.resource) {
         context.warnings.add(warning);
     }
+
     if let Some(custom) = &resource.custom {
         if let Some(warning) = &custom.deprecation {
             context.warnings.add(warning);
@@ -137,6 +141,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
             return Err(fail::status(405, "MethodNotAllowed", msg, Some(serde_json::json!({}))).into());
         }
     }
+
     if !resource.namespaced && !info.namespace.is_empty() && resource.name != "namespaces" {
         return Err(fail::no_resource().into());
     }
@@ -152,6 +157,7 @@ pub async fn route(core: &Arc<Core>, context: Context, request: Request<Body>) -
     if !resource.is_stored() {
         return reviews::route(core, &context, &resource, request).await;
     }
+
     match info.verb.as_str() {
         "get" => read::get(core, &context, &resource).await,
         "list" => list::list(core, &context, &resource).await,

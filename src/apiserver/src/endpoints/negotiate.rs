@@ -63,6 +63,7 @@ impl<'a> MediaRange<'a> {
                 _ => {}
             }
         }
+
         range
     }
 
@@ -72,6 +73,7 @@ impl<'a> MediaRange<'a> {
             "application/yaml" => true,
             _ => return None,
         };
+
         let representation = match (self.kind, self.group, self.version) {
             ("", ..) => Representation::Object,
             ("Table", "meta.k8s.io", "v1" | "v1beta1") => Representation::Table,

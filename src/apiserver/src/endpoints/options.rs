@@ -60,6 +60,7 @@ impl WriteOptions {
                 causes.push(cause("fieldManager", "FieldValueInvalid", message));
             }
         }
+
         let field_validation = match query.text("fieldValidation") {
             None | Some("Warn") => FieldValidation::Warn,
             Some("Ignore") => FieldValidation::Ignore,
@@ -71,6 +72,7 @@ impl WriteOptions {
                 FieldValidation::Warn
             }
         };
+
         check(kind, &causes)?;
         Ok(Self {
             dry_run: !query.all("dryRun").is_empty(),
@@ -159,6 +161,7 @@ impl ListOptions {
             if send_initial_events.is_some() {
                 causes.push(forbid("sendInitialEvents", "sendInitialEvents is forbidden for list".into()));
             }
+
             if let Some(match_option) = match_option {
                 if resource_version.is_none() {
                     causes.push(forbid(
@@ -166,14 +169,17 @@ impl ListOptions {
                         "resourceVersionMatch is forbidden unless resourceVersion is provided".into(),
                     ));
                 }
+
                 if query.text("continue").is_some() {
                     causes.push(forbid(field, "resourceVersionMatch is forbidden when continue is provided".into()));
                 }
+
                 if !matches!(match_option, "Exact" | "NotOlderThan") {
                     let message =
                         format!("Unsupported value: {match_option:?}: supported values: \"Exact\", \"NotOlderThan\"");
                     causes.push(cause(field, "FieldValueNotSupported", message));
                 }
+
                 if match_option == "Exact" && resource_version.as_deref() == Some("0") {
                     causes.push(forbid(
                         field,
@@ -182,6 +188,7 @@ impl ListOptions {
                 }
             }
         }
+
         check("ListOptions", &causes)?;
         Ok(Self {
             label_selector: query.get("labelSelector").unwrap_or_default().to_owned(),
@@ -257,6 +264,7 @@ impl DeleteOptions {
             propagation = query.text("propagationPolicy").map(str::to_owned).or(propagation);
             dry_run.extend(query.all("dryRun").into_iter().map(str::to_owned));
         }
+
         if options.orphan_dependents.is_some() && propagation.is_some() {
             let message = format!(
                 "Invalid value: {:?}: orphanDependents and deletionPropagation cannot be both set",
@@ -264,6 +272,7 @@ impl DeleteOptions {
             );
             causes.push(cause("propagationPolicy", "FieldValueInvalid", message));
         }
+
         options.propagation = match propagation.as_deref() {
             None => None,
             Some("Orphan") => Some(Propagation::Orphan),
@@ -277,6 +286,7 @@ impl DeleteOptions {
                 None
             }
         };
+
         causes.extend(dry_run_causes(&dry_run.iter().map(String::as_str).collect::<Vec<_>>()));
         check("DeleteOptions", &causes)?;
         options.dry_run = !dry_run.is_empty();

@@ -45,6 +45,7 @@ pub async fn patch(
     check_media(&media, resource)?;
     let options = WriteOptions::parse(&context.uri, "PatchOptions")?;
     check_options(&options, &media)?;
+
     let bytes = body::read(request).await?;
     let target = body::Target::for_resource(resource);
     if media == APPLY_YAML {
@@ -52,6 +53,7 @@ pub async fn patch(
         let (code, object) = apply::apply(core, context, resource, subresource, &config, options).await?;
         return renderer.object(code, object);
     }
+
     let name = context.info.name.clone();
     let transform = |current: Value| -> Result<Value, Failure> {
         let mut patched = apply_patch(&target, &media, &bytes, &current, options.field_validation, &context.warnings)?;
@@ -118,6 +120,7 @@ pub fn apply_patch(
                     format!("json: cannot unmarshal {} into Go value of type []handlers.jsonPatchOp", go_kind(&patch));
                 return Err(reject(&msg));
             };
+
             if operations.len() > OPERATIONS_MAX {
                 let message = format!(
                     "The allowed maximum operations in a JSON patch is {OPERATIONS_MAX}, got {}",
@@ -143,20 +146,24 @@ pub fn apply_patch(
     if !patched.is_object() {
         return Err(fail::unprocessable().into());
     }
+
     // A patch cannot change the object's type.
     patched["apiVersion"] = target.api_version().into();
     patched["kind"] = target.kind.clone().into();
+
     // kube-apiserver's error quotes the patch for a strategic merge patch, and otherwise the patched object.
     let bad_value = if media == STRATEGIC_PATCH { gotext::plain(&patch) } else { gotext::json(&patched) };
     let invalid = |msg: String| {
         let message = format!("Invalid value: {}: {msg}", gotext::quote(&bad_value));
         Box::new(fail::invalid_one("", "", "", "patch", "FieldValueInvalid", &message))
     };
+
     if media == STRATEGIC_PATCH
         && let Some(schema) = schemas::lookup(target)
     {
         check_conversion(&schema, &patched).map_err(&invalid)?;
     }
+
     problems.extend(schemas::canonicalize(target, &mut patched).map_err(&invalid)?);
     match validation {
         FieldValidation::Ignore => {}
@@ -164,6 +171,7 @@ pub fn apply_patch(
         FieldValidation::Strict if problems.is_empty() => {}
         FieldValidation::Strict => return Err(invalid(format!("strict decoding error: {}", problems.join(", ")))),
     }
+
     apis::set_defaults(&target.group, &target.version, &target.kind, &mut patched);
     Ok(patched)
 }

@@ -22,6 +22,7 @@ pub fn route(core: &Arc<Core>, context: &Context) -> HandlerResult {
     {
         return Ok(respond::text(StatusCode::METHOD_NOT_ALLOWED, "405 method not allowed\n"));
     }
+
     match parts.as_slice() {
         [] => Ok(respond::json(StatusCode::OK, &json!({"paths": root_paths(core)}))),
         ["api"] | ["apis"] => discovery_root(core, context, parts == ["api"]),
@@ -85,6 +86,7 @@ fn discovery_root(core: &Core, context: &Context, is_core: bool) -> HandlerResul
         };
         return Ok(respond::json(StatusCode::OK, &body));
     }
+
     let table = core.table();
     let (body, etag) = table.aggregated(is_core);
     let matches = context.headers.get(header::IF_NONE_MATCH).is_some_and(|value| value.as_bytes() == etag.as_bytes());
@@ -101,6 +103,7 @@ fn discovery_root(core: &Core, context: &Context, is_core: bool) -> HandlerResul
     if let Ok(etag) = HeaderValue::from_str(etag) {
         response.headers_mut().insert(header::ETAG, etag);
     }
+
     response.headers_mut().insert(header::VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
@@ -122,6 +125,7 @@ fn root_paths(core: &Core) -> Vec<String> {
     ]
     .map(str::to_owned)
     .to_vec();
+
     let table = core.table();
     for group in table.groups().filter(|group| !group.is_empty()) {
         paths.push(format!("/apis/{group}"));

@@ -91,11 +91,13 @@ fn messages() -> &'static Messages {
             else {
                 continue;
             };
+
             let (cardinality, code) = match code.as_bytes().first() {
                 Some(b'*') => (Cardinality::List, &code[1..]),
                 Some(b'{') => (Cardinality::Map, &code[1..]),
                 _ => (Cardinality::Single, code),
             };
+
             let kind = match code {
                 "s" => Type::Text,
                 "y" => Type::Bytes,
@@ -117,6 +119,7 @@ fn messages() -> &'static Messages {
             };
             messages.entry(current).or_default().insert(number, Field { name, cardinality, kind });
         }
+
         messages
     })
 }
@@ -153,11 +156,14 @@ pub fn decode(body: &[u8]) -> DecodeResult<Value> {
             4 => content_type = text(wire)?,
             _ => {}
         }
+
         Ok(())
     })?;
+
     if content_type == "application/json" {
         return serde_json::from_slice(raw).map_err(|_| ProtobufError::Malformed("malformed embedded JSON"));
     }
+
     let name = message_name(&api_version, &kind)
         .ok_or_else(|| ProtobufError::Unknown { api_version: api_version.clone(), kind: kind.clone() })?;
     let mut object = Map::new();
@@ -204,6 +210,7 @@ fn varint(bytes: &mut &[u8]) -> DecodeResult<u64> {
             return Ok(value);
         }
     }
+
     Err(ProtobufError::Malformed("integer overflow"))
 }
 
@@ -237,6 +244,7 @@ fn for_each_field<'b>(
         };
         visit(tag >> 3, wire)?;
     }
+
     Ok(())
 }
 
@@ -249,6 +257,7 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
     if depth > DEPTH_MAX {
         return Err(ProtobufError::Malformed("exceeded max nesting depth"));
     }
+
     // Messages that are not in the table (empty or newer ones) decode to nothing.
     let Some(fields) = messages().get(name) else { return Ok(()) };
     for_each_field(bytes, |number, wire| {
@@ -259,6 +268,7 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
             }
             return Ok(());
         }
+
         match field.cardinality {
             Cardinality::Single => {
                 let value = value(field.kind, wire, depth)?;
@@ -292,6 +302,7 @@ fn message(name: &str, bytes: &[u8], object: &mut Map<String, Value>, depth: usi
                 object.entry(field.name).or_insert_with(|| json!({}))[key] = inner;
             }
         }
+
         Ok(())
     })
 }
@@ -383,6 +394,7 @@ fn schema_or(kind: Type, bytes: &[u8], depth: usize) -> DecodeResult<Value> {
         }
         Ok(())
     })?;
+
     Ok(match (kind, schema) {
         (_, Some(schema)) => schema,
         (Type::SchemaOrBool, None) => allows.into(),
@@ -400,6 +412,7 @@ fn time(bytes: &[u8], micro: bool) -> DecodeResult<Value> {
         }
         Ok(())
     })?;
+
     // An unset time and Go's zero time are both `null`.
     if (seconds, nanoseconds) == (0, 0) || seconds == -62_135_596_800 {
         return Ok(Value::Null);
@@ -447,8 +460,10 @@ mod tests {
         let spec = [&[0x08, 3][..], &field(4, &strategy)].concat();
         let decoded = decode(&body("apps/v1", "Deployment", &field(2, &spec))).unwrap();
         assert_eq!(decoded["spec"]["replicas"], 3);
+
         let rolling = json!({"maxUnavailable": 1, "maxSurge": "25%"});
         assert_eq!(decoded["spec"]["strategy"], json!({"type": "RollingUpdate", "rollingUpdate": rolling}));
+
         // VolumeSource is inlined in Volume.
         let volume = [field(1, b"v"), field(2, &field(1, &field(1, b"/x")))].concat();
         let decoded = decode(&body("v1", "Pod", &field(2, &field(1, &volume)))).unwrap();
@@ -464,6 +479,7 @@ mod tests {
             assert!(decode(&complete[..cut]).is_err(), "cut at {cut}");
         }
         assert!(matches!(decode(&body("v1", "Nothing", b"")), Err(ProtobufError::Unknown { .. })));
+
         let mut nested = Vec::new();
         for _ in 0..50 {
             nested = field(28, &nested.iter().copied().take(100).collect::<Vec<_>>());

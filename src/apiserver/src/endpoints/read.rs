@@ -13,6 +13,7 @@ pub async fn get(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) 
         Some(Ok(revision)) => list::wait_for_revision(core, revision).await?,
         Some(Err(msg)) => return Err(fail::unknown(msg).into()),
     };
+
     let info = &context.info;
     let namespace = resource.namespace_of(info);
     let entry = resource.cache(&core.cacher).get(&keys::object(namespace, &info.name));

@@ -45,6 +45,7 @@ impl Renderer {
         if format.representation == Representation::Discovery {
             return Err(fail::not_acceptable().into());
         }
+
         let include = match Query::from_uri(&context.uri).text("includeObject") {
             _ if format.representation != Representation::Table => Include::Metadata,
             None | Some("Metadata") => Include::Metadata,
@@ -137,6 +138,7 @@ impl Renderer {
         if let Some(remaining) = page.remaining {
             metadata["remainingItemCount"] = remaining.into();
         }
+
         match self.format.representation {
             Representation::Table => {
                 let objects = page.entries.iter().map(|entry| self.decode(entry)).collect();
@@ -169,6 +171,7 @@ impl Renderer {
                     self.resource.list_kind()
                 );
                 out.extend_from_slice(head.as_bytes());
+
                 for (index, entry) in page.entries.iter().enumerate() {
                     if index > 0 {
                         out.push(b',');
@@ -179,6 +182,7 @@ impl Renderer {
                         entry.encoded.write_item(&mut out, entry.revision);
                     }
                 }
+
                 out.extend_from_slice(b"]}\n");
                 Ok(respond::json_bytes(StatusCode::OK, out))
             }
@@ -191,6 +195,7 @@ impl Renderer {
         out.extend_from_slice(b"{\"type\":\"");
         out.extend_from_slice(kind.as_bytes());
         out.extend_from_slice(b"\",\"object\":");
+
         if self.can_copy_bytes(entry) {
             entry.encoded.write_object(&mut out, &self.resource.api_version(), &self.resource.kind, entry.revision);
         } else {
@@ -205,6 +210,7 @@ impl Renderer {
             };
             out.extend_from_slice(rendered.to_string().as_bytes());
         }
+
         out.extend_from_slice(b"}\n");
         out
     }
@@ -225,6 +231,7 @@ impl Renderer {
         if initial_events_end {
             object["metadata"]["annotations"] = json!({"k8s.io/initial-events-end": "true"});
         }
+
         if self.format.representation == Representation::Table {
             object["columnDefinitions"] = Value::Null;
             object["rows"] = json!([{"cells": [], "object": partial_metadata(object.clone())}]);
@@ -247,6 +254,7 @@ impl Renderer {
             Some(custom) => custom.table(&objects, self.now),
             None => tables::table(group, &self.resource.version, name, &objects, self.now),
         };
+
         if let Some(rows) = table.get_mut("rows").and_then(Value::as_array_mut) {
             for (row, object) in rows.iter_mut().zip(objects) {
                 row["object"] = match self.include {
@@ -256,6 +264,7 @@ impl Renderer {
                 };
             }
         }
+
         table["metadata"] = metadata;
         if !columns {
             table["columnDefinitions"] = Value::Null;

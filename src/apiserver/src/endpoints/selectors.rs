@@ -59,6 +59,7 @@ impl Selection {
             let parsed = LabelSelector::parse(&options.label_selector);
             Some(parsed.map_err(|msg| Box::new(fail::bad_request(msg.to_string())))?)
         };
+
         let fields = if options.field_selector.is_empty() {
             Vec::new()
         } else {
@@ -122,6 +123,7 @@ fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<Fie
             requirements.push(FieldRequirement { field, value: value.to_owned(), equal, path });
             continue;
         }
+
         // Besides their selectable fields, custom resources support only the name and, if namespaced, the namespace.
         if resource.custom.is_some()
             && field != "metadata.name"
@@ -129,11 +131,13 @@ fn requirements(resource: &Resource, selector: &FieldSelector) -> Result<Vec<Fie
         {
             return Err(fail::bad_request(format!("field label not supported: {field}")).into());
         }
+
         if !cacher::is_selectable(group, name, &field) {
             return Err(fail::bad_request(cacher::unsupported(group, name, &field)).into());
         }
         requirements.push(FieldRequirement { field, value: value.to_owned(), equal, path: None });
     }
+
     Ok(requirements)
 }
 

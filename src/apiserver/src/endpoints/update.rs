@@ -50,11 +50,13 @@ pub async fn update(
     let namespace = resource.namespace_of(&context.info);
     create::check_namespace(resource, &mut object, namespace)?;
     check_name(&object, &context.info.name)?;
+
     if subresource.is_some() || !strategy::creates_on_update(&resource.group, &resource.name) {
         let object =
             update_object(core, context, resource, subresource, UpdatedObject::Provided(object), &options).await?;
         return renderer.object(StatusCode::OK, object);
     }
+
     let key = keys::object(namespace, &context.info.name);
     let exists = || resource.cache(&core.cacher).get(&key).is_some();
     for _ in 0..MAX_ATTEMPTS {
@@ -72,6 +74,7 @@ pub async fn update(
                 }
             }
         }
+
         match update_object(core, context, resource, subresource, UpdatedObject::Provided(object.clone()), &options)
             .await
         {
@@ -80,6 +83,7 @@ pub async fn update(
             updated => return renderer.object(StatusCode::OK, updated?),
         }
     }
+
     Err(fail::modified(&resource.group, &resource.name, &context.info.name).into())
 }
 
@@ -117,8 +121,10 @@ pub async fn update_object(
     let key = keys::object(namespace, name);
     let cache = resource.cache(&core.cacher);
     let missing = || Box::new(fail::not_found(&resource.group, &resource.name, name));
+
     // Admission lookups and no-op detection must also see all acknowledged writes.
     core.cacher.sync().await?;
+
     let mut entry = cache.get(&key).ok_or_else(missing)?;
     let mut is_retry = false;
     for _ in 0..MAX_ATTEMPTS {
@@ -138,10 +144,12 @@ pub async fn update_object(
                 }
             }
         }
+
         core.cacher.sync().await?;
         entry = cache.get(&key).ok_or_else(missing)?;
         is_retry = true;
     }
+
     Err(fail::modified(&resource.group, &resource.name, name).into())
 }
 
@@ -173,6 +181,7 @@ async fn try_update(
     if matches!(updated, UpdatedObject::Provided(_)) {
         check_uid(resource, &new, &old)?;
     }
+
     let now = core.clock.now();
     meta::omit_empty(&mut new);
     meta::dedup_owner_references(&mut new, "").into_iter().for_each(|warning| context.warnings.add(warning));
@@ -182,12 +191,14 @@ async fn try_update(
     if !options.is_apply {
         managed_fields::on_update(resource, subresource, &mut new, &old, &manager, now);
     }
+
     let admission = admit::Admission::new(core, context, resource, subresource, options.dry_run);
     admission.mutate(Operation::Update, &mut new, Some(&old)).await?;
     meta::dedup_owner_references(&mut new, meta::AFTER_ADMISSION)
         .into_iter()
         .for_each(|warning| context.warnings.add(warning));
     meta::preserve_system_fields(&mut new, &old);
+
     let internal_old = convert::internal_old(resource, entry, &old);
     new = convert::to_internal(resource, new);
     match &resource.custom {
@@ -195,6 +206,7 @@ async fn try_update(
         None => apis::prepare_for_update(&resource.group, &resource.kind, subresource, &mut new, &internal_old),
     }
     times::on_update(resource, subresource, &mut new, &internal_old, now);
+
     // A binding is not a client's Pod update: `subresources::binding` has already built and validated the change.
     if subresource != Some("binding") {
         let (errors, warnings) = match &resource.custom {
@@ -204,6 +216,7 @@ async fn try_update(
             }
         };
         warnings.into_iter().for_each(|warning| context.warnings.add(warning));
+
         let allocates = subresource == Some("status")
             && new.pointer("/status/allocation") != internal_old.pointer("/status/allocation");
         let mut all_errors =
@@ -211,6 +224,7 @@ async fn try_update(
         all_errors.extend(errors);
         admit::reject_invalid(resource, name, &all_errors)?;
     }
+
     let warnings = match &resource.custom {
         Some(_) if subresource == Some("status") => Vec::new(),
         Some(custom) => custom.warnings(&new, Some(&internal_old)),
@@ -219,6 +233,7 @@ async fn try_update(
     warnings.into_iter().for_each(|warning| context.warnings.add(warning));
     admission.validate(Operation::Update, Some(&*convert::from_internal(resource, &new)), Some(&old)).await?;
     escalation::check(core, context, resource, &new, Some(&old))?;
+
     let charges = admission.charges(Operation::Update, &mut new, Some(&old))?;
     let reservations = services::on_update(core, resource, &mut new, &internal_old, options.dry_run)?;
     let stored = convert::to_storage_version(core, resource, new).await?;
@@ -231,12 +246,14 @@ async fn try_update(
         encoding::set_resource_version(&mut response, entry.revision);
         return Ok(Attempt::Done(response));
     }
+
     if !completes_deletion && reservations.is_empty() && is_noop(&encoded, entry) {
         // A no-op update writes nothing and produces no watch event.
         encoding::set_resource_version(&mut response, entry.revision);
         keep_managed_fields(&mut response, &old);
         return Ok(Attempt::Done(response));
     }
+
     let mut mutation = Mutation::default();
     mutation.unchanged(key.clone(), entry.revision).and(reservations.into_mutation()).and(charges);
     if completes_deletion {
@@ -244,6 +261,7 @@ async fn try_update(
     } else {
         mutation.put(key, encoded.stored().clone());
     }
+
     match mutation.commit(&core.store).await {
         Err(error) => Ok(Attempt::Failed(fail::store(&error).into())),
         Ok(Outcome::Done(revision)) => {
@@ -297,6 +315,7 @@ fn registry_key(resource: &Resource, namespace: &str, name: &str) -> String {
         ("networking.k8s.io", "ingresses") => "ingress",
         _ => plural,
     };
+
     let is_grouped = resource.custom.is_some() || matches!(group, "apiextensions.k8s.io" | "apiregistration.k8s.io");
     let path = [if is_grouped { group } else { "" }, prefix, namespace, name];
     path.iter().filter(|part| !part.is_empty()).fold("/registry".to_owned(), |key, part| format!("{key}/{part}"))
@@ -316,10 +335,12 @@ fn check_version(resource: &Resource, new: &Value, old: &Value, revision: u64, p
         }
         return Ok(false);
     }
+
     if provided == revision.to_string() {
         // A patch that does not set resourceVersion inherits it from the current object.
         return Ok(!patched);
     }
+
     if provided.parse::<u64>().is_err() {
         let msg = super::list::parse_version(provided).err().unwrap_or_default();
         return Err(fail::bad_request(format!("invalid resource version: {msg}")).into());

@@ -53,15 +53,18 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
         // The legacy `/watch/` path names a single object.
         options.field_selector = format!("metadata.name={name}");
     }
+
     let selection = Selection::new(resource, &options)?;
     if !name.is_empty() && selection.name() != Some(name.as_str()) {
         return Err(fail::bad_request("fieldSelector metadata.name doesn't match requested name").into());
     }
+
     let scope = resource.scope_of(&context.info);
     let requested = match &options.resource_version {
         None => None,
         Some(version) => Some(list::parse_version(version).map_err(|msg| Box::new(fail::unknown(msg)))?),
     };
+
     let cache = resource.cache(&core.cacher);
     let initial_events = options.send_initial_events.unwrap_or(matches!(requested, None | Some(0)));
     let (initial, initial_revision, cursor) = if initial_events {
@@ -86,6 +89,7 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
         Ok(cursor) => cursor,
         Err(expired) => return Ok(Body::from(error_event(&expired))),
     };
+
     let timeout = options.timeout_seconds.filter(|seconds| *seconds > 0).map_or_else(
         || {
             let mut byte = [0; 2];
@@ -94,6 +98,7 @@ async fn events(core: &Arc<Core>, context: &Context, resource: &Arc<Resource>) -
         },
         Duration::from_secs,
     );
+
     let watcher = Watcher {
         core: core.clone(),
         resource: resource.clone(),
@@ -154,9 +159,11 @@ impl Watcher {
         if let Some(chunk) = self.initial_chunk() {
             return Some(chunk);
         }
+
         loop {
             // Read the revision before draining the cursor, so that a bookmark never gets ahead of the events.
             self.progress = self.progress.max(self.core.cacher.revision());
+
             let mut chunk = Vec::new();
             loop {
                 match self.cursor.read(READ_BATCH) {
@@ -181,10 +188,12 @@ impl Watcher {
                         return Some(chunk.into());
                     }
                 }
+
                 if chunk.len() >= CHUNK_BYTES {
                     return Some(chunk.into());
                 }
             }
+
             let now = Instant::now();
             if now >= self.deadline {
                 self.ended = true;
@@ -195,12 +204,14 @@ impl Watcher {
                 self.bookmark_at = now + BOOKMARK_INTERVAL;
                 chunk.extend_from_slice(&self.renderer.bookmark(self.progress, false));
             }
+
             if !chunk.is_empty() {
                 return Some(chunk.into());
             }
             if self.ended {
                 return None;
             }
+
             let wake_at = if self.bookmarks { self.deadline.min(self.bookmark_at) } else { self.deadline };
             tokio::select! {
                 () = self.cursor.changed() => {}
@@ -238,6 +249,7 @@ impl Watcher {
                 break;
             }
         }
+
         entries.drain(..sent);
         if entries.is_empty() {
             self.initial = None;
@@ -254,6 +266,7 @@ impl Watcher {
         if !self.scope.contains(&change.entry.key) {
             return;
         }
+
         let matches = !change.deleted && self.selection.selects(&change.entry);
         let matched = change.before.as_ref().is_some_and(|before| self.selection.selects(before));
         let first = self.first;
@@ -268,6 +281,7 @@ impl Watcher {
             }
             (false, false) => return,
         };
+
         self.first = false;
         chunk.extend_from_slice(&event);
     }

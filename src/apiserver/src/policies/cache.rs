@@ -68,6 +68,7 @@ impl ExpressionCache {
         {
             return compiled.clone();
         }
+
         let compiled = Arc::new(compile());
         let mut entries = self.0.lock();
         if entries.len() >= MAX_ENTRIES {

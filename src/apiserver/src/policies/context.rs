@@ -53,6 +53,7 @@ impl Authorizer for UserAuthorizer {
             Some((namespace, name)) => auth::authn::service_account_user(namespace, name, ""),
             None => self.user.clone(),
         };
+
         let attributes = Attributes {
             user,
             verb: check.verb.clone(),
@@ -65,6 +66,7 @@ impl Authorizer for UserAuthorizer {
             path: check.path.clone(),
             resource_request: check.path.is_empty(),
         };
+
         match self.authorizers.decide(&attributes) {
             auth::Decision::Allow(reason) => Decision { allowed: true, reason, error: String::new() },
             auth::Decision::Deny(reason) | auth::Decision::NoOpinion(reason) => {
@@ -87,6 +89,7 @@ impl<'c> EvalContext<'c> {
         let (kind, plural) = webhooks::kind_and_resource(resource);
         let (requested_kind, requested_plural) = webhooks::kind_and_resource(attrs.requested);
         let request_namespace = resource.namespace_of(&attrs.context.info);
+
         let mut request = json!({
             "kind": kind, "resource": plural, "requestKind": requested_kind, "requestResource": requested_plural,
             "name": attrs.name, "operation": webhooks::operation(attrs.operation),
@@ -95,10 +98,12 @@ impl<'c> EvalContext<'c> {
         if !request_namespace.is_empty() {
             request["namespace"] = request_namespace.into();
         }
+
         if !attrs.subresource.is_empty() {
             request["subResource"] = attrs.subresource.into();
             request["requestSubResource"] = attrs.subresource.into();
         }
+
         let value = |json: Option<&Value>| json.map_or(CelValue::Null, CelValue::from_json);
         Self {
             request: CelValue::from_json(&request),
@@ -172,6 +177,7 @@ impl Activation for EvalContext<'_> {
         if let Some(cached) = self.variables.borrow().get(field) {
             return Some(cached.clone());
         }
+
         let (_, expression) = self.compiled.variables.iter().find(|(cached, _)| cached == field)?;
         let value = match expression {
             Ok(program) => {

@@ -37,12 +37,14 @@ fn bound_policies(attrs: &AdmissionAttributes<'_>, policies: &str, bindings: &st
     if resource.group == GROUP || matches!(resource.group.as_str(), "authentication.k8s.io" | "authorization.k8s.io") {
         return Vec::new();
     }
+
     let Some(bindings) = attrs.core.cacher.resource(GROUP, bindings).filter(|cache| !cache.is_empty()) else {
         return Vec::new();
     };
     let bindings: Vec<Arc<Value>> =
         bindings.list(&Scope::All, None, |_| true).0.iter().map(|entry| entry.object()).collect();
     let policies = cache.list(&Scope::All, None, |_| true).0;
+
     let with_bindings = |policy: Arc<Entry>| {
         let name = policy.name().to_owned();
         let matching_bindings: Vec<_> =
@@ -92,6 +94,7 @@ fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> R
     if !kind.is_object() || !param_ref.is_object() {
         return Ok(vec![None]);
     }
+
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let (api_version, kind) = (text(&kind["apiVersion"]), text(&kind["kind"]));
     let (group, version) = kinds::split_api_version(&api_version);
@@ -114,12 +117,14 @@ fn params(attrs: &AdmissionAttributes<'_>, policy: &Value, binding: &Value) -> R
     } else {
         Scope::All
     };
+
     let name = text(&param_ref["name"]);
     let selector = Some(&param_ref["selector"]).filter(|selector| selector.is_object());
     let selector = selector
         .map(apimachinery::selectors::LabelSelector::from_value)
         .transpose()
         .map_err(|error| error.to_string())?;
+
     let list = resource.cache(&attrs.core.cacher).list(&scope, None, |_| true).0;
     let params: Vec<Option<Arc<Value>>> = list
         .iter()

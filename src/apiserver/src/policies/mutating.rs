@@ -28,6 +28,7 @@ pub fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Option<&
             invoked.push((index, object.clone()));
         }
     }
+
     for (index, after_invocation) in invoked {
         let (policy, binding) = &bound[index];
         let policy = policy.object();
@@ -51,6 +52,7 @@ fn invoke(
     if !matched {
         return Ok(false);
     }
+
     let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
     let reject = |msg: String| -> Result<bool, Failure> {
         if policy["spec"]["failurePolicy"] == "Ignore" {
@@ -68,6 +70,7 @@ fn invoke(
         Ok(param_objects) => param_objects,
         Err(msg) => return reject(format!("failed to configure binding: {msg}")),
     };
+
     let compiled = attrs.core.policies.policy(policy);
     for params in param_objects {
         for (index, (is_patch, expression)) in compiled.mutations.iter().enumerate() {
@@ -81,6 +84,7 @@ fn invoke(
                     MatchResult::Error(msg) => return reject(msg),
                 }
             }
+
             let changed = if *is_patch {
                 apply_json_patch(&eval, expression, object)
             } else {
@@ -92,6 +96,7 @@ fn invoke(
             }
         }
     }
+
     let target = Target::for_resource(attrs.resource);
     schemas::canonicalize(&target, object).or_else(|msg| reject(msg).map(|_| Vec::new()))?;
     apis::set_defaults(&target.group, &target.version, &target.kind, object);
@@ -121,20 +126,24 @@ fn apply_configuration(
     if !config.is_object() {
         return Err(format!("unsupported return type from ApplyConfiguration expression: {config}"));
     }
+
     for field in ["apiVersion", "kind"] {
         config[field] = object[field].clone();
     }
     if config.pointer("/metadata/managedFields").is_some() {
         return Err("managedFields must not be set by an ApplyConfiguration".into());
     }
+
     let (name, object_namespace) = (meta::str_field(object, "name"), meta::str_field(object, "namespace"));
     if !config["metadata"].is_object() {
         config["metadata"] = json!({});
     }
+
     config["metadata"]["name"] = name.into();
     if !object_namespace.is_empty() {
         config["metadata"]["namespace"] = object_namespace.into();
     }
+
     let now = attrs.core.clock.now();
     let manager = "mutatingadmissionpolicy";
     let mut changed = managed_fields::apply(attrs.resource, None, Some(object), &config, manager, true, now)
@@ -156,6 +165,7 @@ fn check_type_names(value: &CelValue, path: &str) -> Result<(), String> {
         );
         return Err(msg);
     }
+
     for (key, field) in fields {
         let Key::String(key) = key else { continue };
         let child_path = format!("{path}.{key}");

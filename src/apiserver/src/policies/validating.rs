@@ -33,6 +33,7 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
     if bound.is_empty() {
         return Ok(());
     }
+
     let namespace_object = namespace(attrs, object, old);
     let mut denied: Vec<Violation> = Vec::new();
     for (policy, binding) in bound {
@@ -42,6 +43,7 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
         if !matched {
             continue;
         }
+
         let name = |object: &Value| object["metadata"]["name"].as_str().unwrap_or_default().to_owned();
         let (policy_name, binding_name) = (name(&policy), name(&binding));
         let fail_closed = policy["spec"]["failurePolicy"] != "Ignore";
@@ -59,6 +61,7 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
                 violations
             }
         };
+
         let actions: Vec<&str> =
             binding["spec"]["validationActions"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
         for violation in violations {
@@ -68,6 +71,7 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
                     violation.message
                 ));
             }
+
             // A binding without `validationActions` denies.
             if actions.contains(&"Deny") || actions.is_empty() {
                 let denial = format!(
@@ -78,6 +82,7 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
             }
         }
     }
+
     let Some(first) = denied.first() else { return Ok(()) };
     let resource = GroupResource::new(&attrs.resource.group, &attrs.resource.name);
     let mut status = Status::forbidden(&resource, attrs.name, &first.message);
@@ -88,6 +93,7 @@ pub fn validate(attrs: &AdmissionAttributes<'_>, object: Option<&Value>, old: Op
         "RequestEntityTooLarge" => 413,
         _ => 422,
     };
+
     if let Some(details) = &mut status.details {
         let cause =
             |violation: &Violation| StatusCause { message: violation.message.clone(), ..StatusCause::default() };
@@ -114,6 +120,7 @@ fn evaluate(
             return;
         }
     }
+
     let specs = policy["spec"]["validations"].as_array().map_or(&[][..], Vec::as_slice);
     for (validation, spec) in compiled.validations.iter().zip(specs) {
         let text = |field: &str| spec[field].as_str().unwrap_or_default().trim();
@@ -130,6 +137,7 @@ fn evaluate(
                     (None, "") => format!("failed expression: {}", text("expression")),
                     (None, message) => message.to_owned(),
                 };
+
                 let reason = match text("reason") {
                     "" => "Invalid",
                     reason => reason,

@@ -14,6 +14,7 @@ pub fn check(core: &Core, resource: &Resource, subresource: Option<&str>, object
     if resource.group != "resource.k8s.io" {
         return None;
     }
+
     let (list, field, path) = match (resource.name.as_str(), subresource) {
         ("resourceclaims", Some("status")) => {
             let path = Path::new("status").child("allocation").child("devices").child("results");
@@ -30,6 +31,7 @@ pub fn check(core: &Core, resource: &Resource, subresource: Option<&str>, object
     if namespace.is_some_and(|namespace| namespace.labels.get(LABEL).is_some_and(|value| value == "true")) {
         return None;
     }
+
     let msg = format!("admin access to devices requires the `{LABEL}: true` label on the containing namespace");
     Some(FieldError::forbidden(&path.index(index).child("adminAccess"), msg))
 }

@@ -48,6 +48,7 @@ pub fn decide(object: &Value, options: &DeleteOptions, strategy: DeleteStrategy,
     if let Some(finalizers) = finalizers {
         meta::set_finalizers(&mut marked, finalizers);
     }
+
     let has_finalizers = !meta::list(&marked, "finalizers").is_empty();
     match grace {
         None if has_finalizers => {
@@ -75,6 +76,7 @@ fn apply_grace_period(
     if !strategy.graceful {
         return GraceState::Immediate;
     }
+
     let requested = options.grace_period_seconds.map(|seconds| if seconds < 0 { 1 } else { seconds });
     let deleted = meta::str_field(object, "deletionTimestamp").to_owned();
     if !deleted.is_empty() {
@@ -90,6 +92,7 @@ fn apply_grace_period(
         meta::set(object, "deletionGracePeriodSeconds", requested);
         return GraceState::Graceful(requested);
     }
+
     let pod_default = object.pointer("/spec/terminationGracePeriodSeconds").and_then(Value::as_i64);
     let mut seconds = requested.or(pod_default).unwrap_or(0);
     let text = |pointer: &str| object.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
@@ -97,6 +100,7 @@ fn apply_grace_period(
         // No container is running, so there is nothing to terminate gracefully.
         seconds = 0;
     }
+
     let seconds = if seconds < 0 { 1 } else { seconds };
     let at = now.checked_add(SignedDuration::from_secs(seconds)).unwrap_or(now);
     meta::set(object, "deletionTimestamp", meta::time(at));
@@ -130,11 +134,13 @@ fn finalizers(object: &Value, options: &DeleteOptions, orphan_by_default: bool) 
         (None, None) if has(FOREGROUND) => false,
         (None, None) => orphan_by_default,
     };
+
     let foreground = match (options.orphan_dependents, options.propagation) {
         (Some(_), _) => false,
         (None, Some(policy)) => policy == Propagation::Foreground,
         (None, None) => has(FOREGROUND) && !has(ORPHAN),
     };
+
     let mut desired: Vec<String> = existing
         .iter()
         .filter(|finalizer| !matches!(**finalizer, ORPHAN | FOREGROUND))
@@ -146,6 +152,7 @@ fn finalizers(object: &Value, options: &DeleteOptions, orphan_by_default: bool) 
     if foreground {
         desired.push(FOREGROUND.into());
     }
+
     let same = desired.len() == existing.len() && desired.iter().all(|finalizer| has(finalizer));
     (!same).then_some(desired)
 }
@@ -207,6 +214,7 @@ mod tests {
     fn propagation_policies_add_finalizers() {
         let object = json!({"metadata": {"name": "x"}});
         assert_eq!(decide(&object, &DeleteOptions::default(), OTHERS, now()), DeleteAction::Remove);
+
         let foreground = DeleteOptions { propagation: Some(Propagation::Foreground), ..DeleteOptions::default() };
         let terminating = marked(decide(&object, &foreground, OTHERS, now()));
         assert_eq!(terminating["metadata"]["finalizers"], json!(["foregroundDeletion"]));
@@ -215,6 +223,7 @@ mod tests {
             DeleteAction::Pending,
             "a repeated delete is a no-op"
         );
+
         let orphan_by_default = DeleteStrategy { orphan_by_default: true, ..OTHERS };
         let terminating = marked(decide(&object, &DeleteOptions::default(), orphan_by_default, now()));
         assert_eq!(terminating["metadata"]["finalizers"], json!(["orphan"]));

@@ -112,6 +112,7 @@ fn require_permissions(
     if missing.is_empty() {
         return Ok(());
     }
+
     let lines: BTreeSet<String> = compact(missing).iter().map(format_rule).collect();
     let lines: Vec<String> = lines.into_iter().collect();
     let user = &context.user;
@@ -157,6 +158,7 @@ fn format_rule(rule: &PolicyRule) -> String {
             parts.push(format!("{name}:{}", quoted(items)));
         }
     }
+
     format!("{{{}}}", parts.join(", "))
 }
 

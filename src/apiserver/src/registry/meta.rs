@@ -72,9 +72,11 @@ pub fn preserve_system_fields(new: &mut Value, old: &Value) {
             None => remove(new, field),
         }
     }
+
     if let Some(value) = old_field("deletionTimestamp") {
         set(new, "deletionTimestamp", value);
     }
+
     for field in ["uid", "deletionGracePeriodSeconds"] {
         if let Some(value) = old_field(field) {
             metadata(new).entry(field).or_insert(value);
@@ -96,6 +98,7 @@ pub fn dedup_owner_references(object: &mut Value, when: &str) -> Option<String> 
             unique.push(owner);
         }
     }
+
     *owners = unique;
     let uids = duplicates.join(", ");
     (!duplicates.is_empty()).then(|| {

@@ -10,10 +10,12 @@ pub fn stamp(resource: &Resource, object: &mut Value, user: &UserInfo) {
     if (resource.group.as_str(), resource.kind.as_str()) != ("certificates.k8s.io", "CertificateSigningRequest") {
         return;
     }
+
     let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
     for field in ["username", "uid", "groups", "extra"] {
         spec.remove(field);
     }
+
     spec.insert("username".to_owned(), json!(user.name));
     spec.insert("groups".to_owned(), json!(user.groups));
     if !user.uid.is_empty() {

@@ -152,10 +152,12 @@ pub fn on_update(
     if !is_service(resource) {
         return Ok(reservations);
     }
+
     allocate(core, service, old, &mut reservations)?;
     for address in cluster_ips(old).into_iter().filter(|address| !cluster_ips(service).contains(address)) {
         reservations.released.push(ip_key(&address));
     }
+
     let retained = node_ports(service);
     for port in node_ports(old).into_iter().filter(|port| !retained.contains(port)) {
         reservations.released.push(port_key(port));
@@ -181,6 +183,7 @@ pub fn repairs(core: &Core) -> Vec<Mutation> {
     else {
         return Vec::new();
     };
+
     let created = meta::time(core.clock.now());
     let services: Vec<_> = services.list(&Scope::All, None, |_| true).0.iter().map(|entry| entry.object()).collect();
     let mut repairs = Vec::new();
@@ -194,6 +197,7 @@ pub fn repairs(core: &Core) -> Vec<Mutation> {
             }
         }
     }
+
     for entry in ip_addresses.list(&Scope::All, None, |_| true).0 {
         let object = entry.object();
         let is_managed = object.pointer("/metadata/labels/ipaddress.kubernetes.io~1managed-by").and_then(Value::as_str)
@@ -206,6 +210,7 @@ pub fn repairs(core: &Core) -> Vec<Mutation> {
             repairs.push(repair);
         }
     }
+
     repairs
 }
 
@@ -218,6 +223,7 @@ fn cluster_ips(service: &Value) -> Vec<String> {
     if service.is_null() || service_type(service) == "ExternalName" {
         return Vec::new();
     }
+
     let primary = service.pointer("/spec/clusterIP").and_then(Value::as_str).filter(|ip| !matches!(*ip, "" | "None"));
     let list = service.pointer("/spec/clusterIPs").and_then(Value::as_array);
     let mut cluster_ips: Vec<String> = list
@@ -225,6 +231,7 @@ fn cluster_ips(service: &Value) -> Vec<String> {
             list.iter().filter_map(Value::as_str).filter(|ip| !matches!(*ip, "" | "None")).map(str::to_owned).collect()
         })
         .unwrap_or_default();
+
     if let Some(primary) = primary
         && !cluster_ips.iter().any(|address| address == primary)
     {
@@ -238,6 +245,7 @@ fn node_ports(service: &Value) -> Vec<u16> {
     if !matches!(service_type(service), "NodePort" | "LoadBalancer") {
         return Vec::new();
     }
+
     let ports = service.pointer("/spec/ports").and_then(Value::as_array).into_iter().flatten();
     let health = service.pointer("/spec/healthCheckNodePort");
     let mut list: Vec<u16> = ports
@@ -278,11 +286,13 @@ fn allocate_cluster_ip(
     if requested.is_empty() {
         requested = text(service, "/spec/clusterIPs/0");
     }
+
     let current = cluster_ips(old);
     if requested.is_empty() {
         // An update that omits the cluster IP keeps the current one.
         requested = current.first().cloned().unwrap_or_default();
     }
+
     if requested != "None" {
         if requested.is_empty() {
             let address = pick_free_ip(core)?;
@@ -293,6 +303,7 @@ fn allocate_cluster_ip(
             reservations.allocate_ip(address, service, &meta::time(core.clock.now()), core.entropy.uuid());
         }
     }
+
     let spec = &mut service["spec"];
     spec["clusterIPs"] = json!([requested]);
     spec["clusterIP"] = requested.into();
@@ -318,6 +329,7 @@ fn pick_free_ip(core: &Core) -> Result<Ipv4Addr, Box<Status>> {
     let upper = range.size - 1 - reserved;
     let mut bytes = [0; 4];
     core.entropy.fill(&mut bytes);
+
     let start = u32::from_be_bytes(bytes) % upper.max(1);
     let offsets = (0..upper).map(|step| reserved + (start + step) % upper).chain(1..reserved);
     for offset in offsets.filter(|offset| *offset > 0) {
@@ -326,6 +338,7 @@ fn pick_free_ip(core: &Core) -> Result<Ipv4Addr, Box<Status>> {
             return Ok(address);
         }
     }
+
     Err(fail::internal("failed to allocate a serviceIP: range is full").into())
 }
 
@@ -377,6 +390,7 @@ fn allocate_node_ports(
                 .and_then(|port| u16::try_from(port).ok())
                 .unwrap_or(0);
         }
+
         if requested == 0 && auto_allocate {
             // The same Service port with different protocols shares one node port.
             let shared = |(_, other): &&(u16, String)| *other != protocol;
@@ -396,11 +410,13 @@ fn allocate_node_ports(
         {
             validate_requested_port(core, &copy, &format!("spec.ports[{index}].nodePort"), requested)?;
         }
+
         if requested != 0 {
             port["nodePort"] = requested.into();
         }
         chosen.push((requested, protocol));
     }
+
     let local = service.pointer("/spec/externalTrafficPolicy").and_then(Value::as_str) == Some("Local");
     if service_type(service) == "LoadBalancer" && local {
         let requested = service.pointer("/spec/healthCheckNodePort").and_then(Value::as_u64).unwrap_or(0);
@@ -415,6 +431,7 @@ fn allocate_node_ports(
         };
         service["spec"]["healthCheckNodePort"] = port.into();
     }
+
     for port in node_ports(service).into_iter().filter(|port| !current.contains(port)) {
         reservations.allocate_port(port, &copy);
     }
@@ -426,6 +443,7 @@ fn pick_free_port(core: &Core, chosen: &[(u16, String)]) -> Result<u16, Box<Stat
     let size = u32::from(last - first) + 1;
     let mut bytes = [0; 4];
     core.entropy.fill(&mut bytes);
+
     let start = u32::from_be_bytes(bytes) % size;
     for step in 0..size {
         let port = first + u16::try_from((start + step) % size).unwrap_or(0);

@@ -56,6 +56,7 @@ fn default_condition_times(condition: &mut Value, old_status: &Value, now: Times
     if is_unset(condition, "lastUpdateTime") {
         condition.insert("lastUpdateTime".to_owned(), now());
     }
+
     if is_unset(condition, "lastTransitionTime") {
         let same = |other: &&Value| ["type", "status"].iter().all(|field| other.get(field) == condition.get(*field));
         let existing = old_status["conditions"].as_array().into_iter().flatten().filter(same);

@@ -33,6 +33,7 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
         // kube-apiserver reports an empty kind, because its decoded object has none.
         return Err(Box::new(Status::invalid(&GroupKind::new("authorization.k8s.io", ""), "", &errors)));
     }
+
     let resource = spec_field(review, "resourceAttributes");
     let spec_attributes = resource.or_else(|| spec_field(review, "nonResourceAttributes"));
     let attribute = |field: &str| {
@@ -50,6 +51,7 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
         path: attribute("path"),
         resource_request: resource.is_some(),
     };
+
     let (allowed, denied, reason) = match core.authorizers.decide(&attributes) {
         Decision::Allow(reason) => (true, false, reason),
         Decision::Deny(reason) => (false, true, reason),
@@ -62,6 +64,7 @@ pub fn evaluate(core: &Core, review: &Value, kind: Kind, user: UserInfo) -> Resu
     if !reason.is_empty() {
         status["reason"] = reason.into();
     }
+
     let ignored = resource.map(ignored_selectors).unwrap_or_default();
     if !ignored.is_empty() {
         status["evaluationError"] = ignored.join("; ").into();
@@ -83,6 +86,7 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
         Value::Null,
         |non_resource| json!({"Path": str_field(non_resource, "path"), "Verb": str_field(non_resource, "verb")}),
     );
+
     let (resource_path, non_resource_path) = (spec.child("resourceAttributes"), spec.child("nonResourceAttributes"));
     match (resource, non_resource) {
         (Some(_), Some(_)) => {
@@ -95,6 +99,7 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
         }
         _ => {}
     }
+
     let spec_value = review.get("spec").unwrap_or(&Value::Null);
     if kind != Kind::SelfSubject
         && str_field(spec_value, "user").is_empty()
@@ -102,10 +107,12 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
     {
         errors.push(FieldError::invalid(&spec.child("user"), "", "at least one of user or group must be specified"));
     }
+
     if let Some(resource) = resource {
         check_selector(&mut errors, &resource_path.child("fieldSelector"), resource.get("fieldSelector"), false);
         check_selector(&mut errors, &resource_path.child("labelSelector"), resource.get("labelSelector"), true);
     }
+
     check_metadata(&mut errors, review, kind);
     if kind == Kind::Local {
         let namespace = resource.map(|resource| str_field(resource, "namespace"));
@@ -117,6 +124,7 @@ fn check(review: &Value, kind: Kind) -> ErrorList {
             errors.push(FieldError::invalid(&non_resource_path, bad_value, "disallowed on this kind of request"));
         }
     }
+
     errors
 }
 
@@ -137,17 +145,20 @@ fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>,
         let msg = "may not specified at the same time as requirements";
         errors.push(FieldError::invalid(&path.child("rawSelector"), raw, msg));
     }
+
     let requirements_path = path.child("requirements");
     if raw.is_empty() && requirements.is_empty() {
         let msg = format!("when {path} is specified, requirements or rawSelector is required");
         errors.push(FieldError::required(&requirements_path, msg));
     }
+
     for (index, requirement) in requirements.iter().enumerate() {
         let path = requirements_path.index(index);
         let key = str_field(requirement, "key");
         if !is_label_selector && key.is_empty() {
             errors.push(FieldError::required(&path.child("key"), "must be specified"));
         }
+
         let values = array_field(requirement, "values");
         // Unknown operators are allowed, since the client may be newer than the server.
         match str_field(requirement, "operator") {
@@ -161,9 +172,11 @@ fn check_selector(errors: &mut ErrorList, path: &Path, selector: Option<&Value>,
             }
             _ => {}
         }
+
         if !is_label_selector {
             continue;
         }
+
         errors.extend(
             names::is_qualified_name(key).into_iter().map(|msg| FieldError::invalid(&path.child("key"), key, msg)),
         );
@@ -180,6 +193,7 @@ fn ignored_selectors(resource: &Value) -> Vec<String> {
         let how = if invalid < total { "partially ignored" } else { "ignored" };
         (invalid > 0).then(|| format!("spec.resourceAttributes.{field} {how} due to parse error"))
     };
+
     let count = |field: &str, is_valid: &dyn Fn(&Value) -> bool, parses: &dyn Fn(&str) -> bool| {
         let selector = resource.get(field)?;
         let requirements = array_field(selector, "requirements");
@@ -188,6 +202,7 @@ fn ignored_selectors(resource: &Value) -> Vec<String> {
         }
         describe(field, requirements.iter().filter(|requirement| !is_valid(requirement)).count(), requirements.len())
     };
+
     let operator = |requirement: &Value| str_field(requirement, "operator").to_owned();
     let fields = count(
         "fieldSelector",
@@ -196,6 +211,7 @@ fn ignored_selectors(resource: &Value) -> Vec<String> {
         },
         &|raw| apimachinery::selectors::FieldSelector::parse(raw).is_ok(),
     );
+
     let labels = count(
         "labelSelector",
         &|requirement| matches!(operator(requirement).as_str(), "In" | "NotIn" | "Exists" | "DoesNotExist"),
@@ -218,6 +234,7 @@ mod tests {
             "metadata": {"name": "x", "managedFields": []},
             "spec": {"resourceAttributes": {}, "nonResourceAttributes": {"verb": "get", "path": "/x"}},
         });
+
         assert_eq!(
             errors(&both, Kind::Subject),
             [
@@ -226,6 +243,7 @@ mod tests {
                 r#"metadata: Invalid value: {"managedFields":[],"name":"x"}: must be empty"#,
             ]
         );
+
         let none = json!({"metadata": {}, "spec": {}});
         let expected = "spec.resourceAttributes: Invalid value: null: exactly one of nonResourceAttributes or \
                       resourceAttributes must be specified";
@@ -260,6 +278,7 @@ mod tests {
                  `operator` is 'In' or 'NotIn'",
             ]
         );
+
         let unknown = review_with(
             json!({"requirements": [{"key": "a", "operator": "Newer"}, {"key": "b", "operator": "Exists"}]}),
         );
@@ -268,6 +287,7 @@ mod tests {
             ignored_selectors(&unknown["spec"]["resourceAttributes"]),
             ["spec.resourceAttributes.labelSelector partially ignored due to parse error"]
         );
+
         let raw = review_with(json!({"rawSelector": "a in ("}));
         assert_eq!(
             ignored_selectors(&raw["spec"]["resourceAttributes"]),

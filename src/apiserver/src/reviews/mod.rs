@@ -35,6 +35,7 @@ pub async fn route(
     if resource.name == "bindings" {
         return subresources::bind_named(core, context, request).await;
     }
+
     let renderer = Renderer::negotiate(core, context, resource)?;
     let options = WriteOptions::parse(&context.uri, "CreateOptions")?;
     let bytes = body::read(request).await?;
@@ -45,6 +46,7 @@ pub async fn route(
     check_namespace(resource, &mut review, resource.namespace_of(&context.info))?;
     let manager = context.field_manager(options.field_manager.as_deref());
     managed_fields::on_create(resource, &mut review, &manager, core.clock.now());
+
     let status = match resource.name.as_str() {
         "tokenreviews" => token(core, &review)?,
         "selfsubjectreviews" => {
@@ -89,6 +91,7 @@ fn token(core: &Core, review: &Value) -> Result<Value, Failure> {
     if token.is_empty() {
         return Err(fail::bad_request("token is required for TokenReview in authentication").into());
     }
+
     let audiences = string_vec_at(review, "/spec/audiences");
     Ok(match core.authenticator.review_token(token, &audiences) {
         Ok((user, audiences)) => {
@@ -118,6 +121,7 @@ fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
     if user.groups.iter().any(|group| group == "system:masters") {
         rules.extend(auth::rbac::all_permissions());
     }
+
     let (mut resource_rules, mut path_rules) = (Vec::new(), Vec::new());
     for rule in rules {
         if let Some(urls) = rule.non_resource_urls.filter(|urls| !urls.is_empty()) {
@@ -131,6 +135,7 @@ fn rules(core: &Core, user: &UserInfo, namespace: &str) -> Value {
             resource_rules.push(resource_rule);
         }
     }
+
     json!({"resourceRules": resource_rules, "nonResourceRules": path_rules, "incomplete": false})
 }
 
@@ -143,6 +148,7 @@ fn component_statuses(core: &Arc<Core>, context: &Context, resource: &Arc<Resour
             "conditions": [{"type": "Healthy", "status": "True", "message": "ok"}],
         })
     };
+
     let names = ["controller-manager", "etcd-0", "scheduler"];
     if context.info.verb == "get" {
         let name = &context.info.name;
@@ -151,6 +157,7 @@ fn component_statuses(core: &Arc<Core>, context: &Context, resource: &Arc<Resour
         }
         return renderer.object(StatusCode::OK, status(name));
     }
+
     let items: Vec<Value> = names.iter().map(|name| status(name)).collect();
     renderer.objects(items)
 }

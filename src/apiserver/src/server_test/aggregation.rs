@@ -17,6 +17,7 @@ async fn serve(listener: TcpListener, acceptor: TlsAcceptor) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let Ok(stream) = acceptor.accept(stream).await else { continue };
+
         let service = service_fn(|request: Request<Incoming>| async move {
             let path = request.uri().to_string();
             let body = if path == "/apis/a.example/v1" {
@@ -54,6 +55,7 @@ async fn api_service_is_discovered_and_proxied() {
         "metadata": {"name": "s", "labels": {"kubernetes.io/service-name": "s"}},
         "endpoints": [{"addresses": ["127.100.0.1"]}], "ports": [{"name": "", "port": port}],
     });
+
     let api = json!({
         "apiVersion": "apiregistration.k8s.io/v1", "kind": "APIService", "metadata": {"name": "v1.a.example"},
         "spec": {
@@ -62,6 +64,7 @@ async fn api_service_is_discovered_and_proxied() {
         },
     });
     let services = "/apis/apiregistration.k8s.io/v1/apiservices";
+
     // The APIService is created before its Service, since the order must not matter.
     for (path, object) in [
         (services, api),
@@ -71,6 +74,7 @@ async fn api_service_is_discovered_and_proxied() {
         let (status, created) = cluster.call("POST", path, Some(object)).await;
         assert_eq!(status, StatusCode::CREATED, "{created}");
     }
+
     let available = async {
         loop {
             let (_, service) = cluster.call("GET", &format!("{services}/v1.a.example"), None).await;
@@ -89,9 +93,11 @@ async fn api_service_is_discovered_and_proxied() {
     let thing = "/apis/a.example/v1/namespaces/default/things/x?y=z";
     let (_, echo) = cluster.call("GET", thing, None).await;
     assert_eq!(echo, json!({"path": thing, "user": "admin", "group": "system:masters"}));
+
     let (_, index) = cluster.call("GET", "/openapi/v3", None).await;
     assert_eq!(index["paths"]["apis/a.example/v1"]["serverRelativeURL"], OPENAPI_URL);
     assert_eq!(cluster.call("GET", OPENAPI_URL, None).await.1["path"], OPENAPI_URL);
+
     let unprivileged = UserInfo { name: "jane".into(), ..UserInfo::default() };
     let denial = cluster.call_as(&unprivileged, "GET", thing, "application/json", None).await;
     assert_eq!(denial.0, StatusCode::FORBIDDEN);

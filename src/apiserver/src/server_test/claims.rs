@@ -15,6 +15,7 @@ async fn admin_access_requires_namespace_label() {
     };
     let (status, denial) = cluster.call("POST", claims, Some(claim(true))).await;
     assert_eq!(status, StatusCode::UNPROCESSABLE_ENTITY, "{denial}");
+
     let cause = &denial["details"]["causes"][0];
     assert_eq!(cause["field"], "spec.devices.requests[0].adminAccess");
     assert_eq!(
@@ -23,6 +24,7 @@ async fn admin_access_requires_namespace_label() {
          namespace"
     );
     assert_eq!(cluster.call("POST", claims, Some(claim(false))).await.0, StatusCode::CREATED);
+
     let label = json!({"metadata": {"labels": {"resource.kubernetes.io/admin-access": "true"}}});
     assert_eq!(cluster.call("PATCH", "/api/v1/namespaces/default", Some(label)).await.0, StatusCode::OK);
     let (status, created) = cluster.call("POST", claims, Some(claim(true))).await;

@@ -21,6 +21,7 @@ fn convert(calls: &Calls, review: &Value) -> Value {
         if name == "bad" {
             result = json!({"status": "Failure", "message": "not this one"});
         }
+
         calls.lock().push((name, desired.to_owned()));
         let spec = &object["spec"];
         object["spec"] = if desired == "example.test/v2" {
@@ -31,6 +32,7 @@ fn convert(calls: &Calls, review: &Value) -> Value {
         };
         object["apiVersion"] = desired.into();
         object["metadata"]["labels"]["made"] = "yes".into();
+
         // The server must discard this change.
         object["metadata"]["generation"] = json!(77);
         object
@@ -49,6 +51,7 @@ fn crd(url: &str, bundle: &str, stored: &str) -> Value {
         version.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         version
     };
+
     json!({
         "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition", "metadata": {"name": "places.example.test"},
         "spec": {"group": "example.test", "scope": "Namespaced", "names": {"plural": "places", "kind": "Place"},
@@ -75,6 +78,7 @@ async fn conversion_webhook_converts_between_versions() {
     let (url, bundle) = serve(dir.path(), move |review| convert(&seen, &review)).await;
     let (status, created) = cluster.call("POST", CRDS, Some(crd(&url, &bundle, "v1"))).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let [old, new] = ["v1", "v2"].map(|version| format!("/apis/example.test/{version}/namespaces/default/places"));
     let deadline = tokio::time::Instant::now() + Duration::from_secs(10);
     while cluster.call("GET", &new, None).await.0 != StatusCode::OK {
@@ -101,6 +105,7 @@ async fn conversion_webhook_converts_between_versions() {
     })
     .await;
     assert_eq!(created.0, StatusCode::CREATED, "{}", created.1);
+
     let (_, list) = cluster.call("GET", &new, None).await;
     let hosts: Vec<&Value> = list["items"].as_array().unwrap().iter().map(|item| &item["spec"]["host"]).collect();
     assert_eq!(hosts, ["a", "b"], "{list}");
@@ -113,6 +118,7 @@ async fn conversion_webhook_converts_between_versions() {
     let status = json!({"status": {"up": true}});
     let (_, patched) = cluster.call("PATCH", &format!("{new}/work/status"), Some(status)).await;
     assert_eq!(patched["status"]["up"], true, "{patched}");
+
     let applied = place_object("v2", "work", json!({"port": 4})).to_string().into_bytes();
     let apply = format!("{new}/work?fieldManager=me&force=true");
     let (code, applied) =
@@ -129,6 +135,7 @@ async fn conversion_webhook_converts_between_versions() {
     // An object that fails conversion is still accessible in its storage version.
     let bad = place_object("v1", "bad", json!({"address": "c:5"}));
     assert_eq!(cluster.call("POST", &old, Some(bad)).await.0, StatusCode::CREATED);
+
     for path in [format!("{new}/bad"), new.clone()] {
         let (code, failure) = cluster.call("GET", &path, None).await;
         let msg = "conversion webhook for example.test/v1, Kind=Place failed: not this one";
@@ -144,6 +151,7 @@ async fn conversion_webhook_converts_between_versions() {
             "rules": [{"operations": ["CREATE"], "apiGroups": ["example.test"], "apiVersions": ["v1"], "resources": ["places"]}]}]});
     let configurations = "/apis/admissionregistration.k8s.io/v1/mutatingwebhookconfigurations";
     assert_eq!(cluster.call("POST", configurations, Some(configuration)).await.0, StatusCode::CREATED);
+
     let shop = place_object("v2", "shop", json!({"host": "e", "port": 7}));
     let (code, created) = cluster.call("POST", &new, Some(shop)).await;
     assert_eq!((code, &created["spec"]), (StatusCode::CREATED, &json!({"host": "e", "port": 7})), "{created}");
@@ -156,10 +164,12 @@ async fn conversion_webhook_converts_between_versions() {
     current["spec"] = crd(&url, &bundle, "v2")["spec"].clone();
     let (code, changed) = cluster.call("PUT", &format!("{CRDS}/places.example.test"), Some(current)).await;
     assert_eq!(code, StatusCode::OK, "{changed}");
+
     let both = |event: &Value| event["object"]["status"]["storedVersions"] == json!(["v1", "v2"]);
     until(&cluster, &format!("{CRDS}?watch=1"), both).await;
     let cabin = place_object("v2", "cabin", json!({"host": "d", "port": 6}));
     assert_eq!(cluster.call("POST", &new, Some(cabin)).await.0, StatusCode::CREATED);
+
     let (_, list) = cluster.call("GET", &old, None).await;
     let addresses: Vec<&Value> =
         list["items"].as_array().unwrap().iter().map(|item| &item["spec"]["address"]).collect();
@@ -181,6 +191,7 @@ async fn hpa_update_through_v1_preserves_v2_fields() {
         "spec": {"maxReplicas": 3, "scaleTargetRef": target, "metrics": [metric], "behavior": behavior}});
     let (status, created) = cluster.call("POST", &new, Some(object)).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let conditions = json!([{"type": "AbleToScale", "status": "True", "reason": "r", "message": "m"}]);
     let status = json!({"status": {"currentReplicas": 1, "desiredReplicas": 1, "conditions": conditions}});
     let (_, before) = cluster.call("PATCH", &format!("{new}/h/status"), Some(status)).await;
@@ -188,6 +199,7 @@ async fn hpa_update_through_v1_preserves_v2_fields() {
     v1_object["spec"]["maxReplicas"] = json!(4);
     let (status, changed) = cluster.call("PUT", &format!("{old}/h"), Some(v1_object)).await;
     assert_eq!(status, StatusCode::OK, "{changed}");
+
     let (_, mut after) = cluster.call("GET", &format!("{new}/h"), None).await;
     assert_eq!(after["spec"]["maxReplicas"], 4);
     after["spec"]["maxReplicas"] = json!(3);

@@ -55,11 +55,13 @@ async fn failed_crd_status_update_is_retried() {
         cluster.create_crd(plural, "Same").await;
         cluster.until_established(plural, established).await;
     }
+
     let full = Alarm { member: Alarm::CLUSTER, kind: AlarmKind::NoSpace };
     cluster.store.set_alarm(full, true).await.unwrap();
     let mut first = Mutation::default();
     first.delete(keys::full("apiextensions.k8s.io", "customresourcedefinitions", "", "firsts.example.test"));
     first.commit(&(Arc::new(cluster.store.clone()) as _)).await.unwrap();
+
     // The kind is now free. The controller's failed status write is not observable, so give it time.
     tokio::time::sleep(Duration::from_millis(200)).await;
     cluster.store.set_alarm(full, false).await.unwrap();

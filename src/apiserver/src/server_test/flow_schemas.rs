@@ -11,6 +11,7 @@ async fn dangling_condition_tracks_priority_level() {
     let spec = json!({"matchingPrecedence": 9000, "priorityLevelConfiguration": {"name": "late"}});
     let (status, created) = cluster.call("POST", &schemas, Some(object("FlowSchema", "s", spec))).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let wait_for_dangling = async |expected: &str| {
         loop {
             let (_, schema) = cluster.call("GET", &format!("{schemas}/s"), None).await;
@@ -25,9 +26,11 @@ async fn dangling_condition_tracks_priority_level() {
         tokio::time::timeout(Duration::from_secs(30), wait_for_dangling("True")).await.expect("Dangling becomes True");
     let prefix = "This FlowSchema references the PriorityLevelConfiguration object named \"late\"";
     assert_eq!(missing, format!("{prefix} but there is no such object"));
+
     let level = object("PriorityLevelConfiguration", "late", json!({"type": "Exempt"}));
     let (status, created) = cluster.call("POST", &levels, Some(level)).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let found = tokio::time::timeout(Duration::from_secs(30), wait_for_dangling("False"))
         .await
         .expect("Dangling becomes False");

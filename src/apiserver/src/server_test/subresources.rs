@@ -20,9 +20,11 @@ async fn binding_and_eviction_names_must_match_url() {
     let pod = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "c", "image": "i"}]}});
     let (code, message) = send(&cluster, "POST", PODS, pod).await;
     assert_eq!(code, 201, "{message}");
+
     let target = json!({"metadata": {}, "target": {"name": "n"}});
     let denial = send(&cluster, "POST", &format!("{PODS}/p/binding"), target).await;
     assert_eq!(denial, (400, "name in URL does not match name in Binding object".into()));
+
     let evict = |name: &str| json!({"apiVersion": "policy/v1beta1", "kind": "Eviction", "metadata": {"name": name}});
     let denial = send(&cluster, "POST", &format!("{PODS}/p/eviction"), evict("q")).await;
     assert_eq!(denial, (400, "name in URL does not match name in Eviction object".into()));
@@ -38,6 +40,7 @@ async fn token_request_must_match_service_account() {
     let (_, token) = cluster.call("POST", &path, Some(json!({"metadata": {"labels": {"l": "v"}}}))).await;
     assert_eq!(token["metadata"]["uid"], account["metadata"]["uid"]);
     assert_eq!(token["metadata"]["labels"]["l"], "v");
+
     let (code, message) = send(&cluster, "POST", &path, json!({"metadata": {"name": "b"}})).await;
     assert_eq!(code, 422);
     assert!(message.ends_with("must match the service account name if specified"), "{message}");

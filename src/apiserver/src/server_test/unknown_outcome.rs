@@ -72,6 +72,7 @@ async fn committed_write_with_lost_response_is_timeout_not_conflict() {
     object["data"]["k"] = "w".into();
     let (status, reply) = cluster.call("PUT", &path, Some(object)).await;
     assert_eq!((status, reply["reason"].as_str()), (StatusCode::GATEWAY_TIMEOUT, Some("Timeout")), "{reply}");
+
     let (status, reply) = cluster.call("POST", CONFIG_MAPS, Some(config_map("b"))).await;
     assert_eq!((status, reply["reason"].as_str()), (StatusCode::GATEWAY_TIMEOUT, Some("Timeout")), "{reply}");
     cluster.server = original;

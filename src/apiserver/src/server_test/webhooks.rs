@@ -34,6 +34,7 @@ pub async fn serve(dir: &Path, respond: impl Fn(Value) -> Value + Clone + Send +
             tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
         }
     });
+
     (url, STANDARD.encode(ca.certificate_pem()))
 }
 
@@ -70,6 +71,7 @@ async fn create_fails_if_namespace_is_deleted_during_webhook_call() {
         tokio::task::block_in_place(|| tokio::runtime::Handle::current().block_on(delete)).unwrap();
         admit(review)
     };
+
     let dir = tempfile::tempdir().unwrap();
     let (url, bundle) = serve(dir.path(), deleting).await;
     cluster.call("POST", CONFIGURATIONS, Some(configuration(&url, &bundle, "Fail"))).await;
@@ -86,15 +88,18 @@ async fn webhook_mutates_denies_and_honours_failure_policy() {
     let (url, bundle) = serve(dir.path(), admit).await;
     let (status, created) = cluster.call("POST", CONFIGURATIONS, Some(configuration(&url, &bundle, "Fail"))).await;
     assert_eq!(status, StatusCode::CREATED, "{created}");
+
     let (status, labelled) = cluster.call("POST", CONFIG_MAPS, Some(config_map("good"))).await;
     assert_eq!(
         (status, labelled["metadata"]["labels"]["seen"].as_str()),
         (StatusCode::CREATED, Some("CREATE")),
         "{labelled}"
     );
+
     let (status, denial) = cluster.call("POST", CONFIG_MAPS, Some(config_map("bad"))).await;
     assert_eq!(status, StatusCode::FORBIDDEN);
     assert_eq!(denial["message"], "admission webhook \"w.example.test\" denied the request: not this one");
+
     // Nothing listens on port 1.
     for (policy, want) in [("Fail", StatusCode::INTERNAL_SERVER_ERROR), ("Ignore", StatusCode::CREATED)] {
         cluster.call("DELETE", &format!("{CONFIGURATIONS}/w"), None).await;

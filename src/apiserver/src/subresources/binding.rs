@@ -60,15 +60,18 @@ async fn apply_binding(
     if meta::str_field(binding, "name") != name {
         return Err(fail::bad_request("name in URL does not match name in Binding object").into());
     }
+
     let kind = binding.pointer("/target/kind").and_then(Value::as_str).unwrap_or_default();
     if !matches!(kind, "" | "Node") {
         let msg = format!("target.kind: Unsupported value: {kind:?}: supported values: \"Node\", \"<empty>\"");
         return Err(fail::unknown(msg).into());
     }
+
     let node = binding.pointer("/target/name").and_then(Value::as_str).unwrap_or_default().to_owned();
     if node.is_empty() {
         return Err(fail::unknown("target.name: Required value").into());
     }
+
     // Copy the node's topology labels to the Pod (`PodTopologyLabels`).
     let labels = core.cacher.resource("", "nodes").and_then(|nodes| nodes.get(&node));
     let topology: Vec<(String, Value)> = labels
@@ -77,6 +80,7 @@ async fn apply_binding(
         .filter(|(key, _)| matches!(key.as_str(), "topology.kubernetes.io/zone" | "topology.kubernetes.io/region"))
         .map(|(key, value)| (key.clone(), Value::from(value.as_str())))
         .collect();
+
     let now = core.clock.now();
     let transform = |pod: Value| -> Result<Value, Failure> {
         let conflict = |msg: String| -> Failure { Box::new(fail::conflict("", "pods/binding", name, &msg)) };
@@ -131,6 +135,7 @@ async fn apply_binding(
         Ok(pod)
     };
     update_object(core, context, resource, Some("binding"), UpdatedObject::Computed(&transform), options).await?;
+
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(respond::json(StatusCode::CREATED, &status))
 }

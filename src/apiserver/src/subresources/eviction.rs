@@ -45,6 +45,7 @@ pub async fn evict(
     if meta::str_field(&eviction, "name") != info.name {
         return Err(fail::bad_request("name in URL does not match name in Eviction object").into());
     }
+
     let mut options = DeleteOptions::parse(&context.uri, eviction.get("deleteOptions"))?;
     options.dry_run |= write.dry_run;
     core.cacher.sync().await?;
@@ -56,6 +57,7 @@ pub async fn evict(
     if !options.dry_run {
         add_disruption_condition(core, context, resource).await?;
     }
+
     delete_object(core, context, resource, &info.name, &options).await?;
     let status = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
     Ok(respond::json(StatusCode::CREATED, &status))
@@ -92,6 +94,7 @@ async fn add_disruption_condition(
         }
         Ok(pod)
     };
+
     let options = WriteOptions::default();
     update_object(core, context, resource, Some("status"), UpdatedObject::Computed(&transform), &options)
         .await
@@ -112,6 +115,7 @@ async fn check_and_decrement(core: &Core, pod: &Entry, namespace: &str, dry_run:
                 selector.is_some_and(|selector| selector.is_ok_and(|selector| selector.matches(&pod.labels)))
             })
             .collect();
+
         let pdb = match matching.as_slice() {
             [] => return Ok(()),
             [pdb] => *pdb,
@@ -125,6 +129,7 @@ async fn check_and_decrement(core: &Core, pod: &Entry, namespace: &str, dry_run:
         if dry_run {
             return Ok(());
         }
+
         let key = keys::full("policy", "poddisruptionbudgets", namespace, pdb.name());
         let mut mutation = Mutation::default();
         mutation.unchanged(key.clone(), pdb.revision).put(key, encoding::encode(&updated).stored().clone());
@@ -133,6 +138,7 @@ async fn check_and_decrement(core: &Core, pod: &Entry, namespace: &str, dry_run:
             return Ok(());
         }
     }
+
     Err(pdb_violation("too many conflicts while updating the PodDisruptionBudget; try again", 10))
 }
 
@@ -145,6 +151,7 @@ fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Va
         .into_iter()
         .flatten()
         .any(|condition| condition["type"] == "Ready" && condition["status"] == "True");
+
     if !is_ready {
         let always = pdb.pointer("/spec/unhealthyPodEvictionPolicy") == Some(&json!("AlwaysAllow"));
         let healthy = number("currentHealthy") >= number("desiredHealthy") && number("desiredHealthy") > 0;
@@ -152,6 +159,7 @@ fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Va
             return Ok(None);
         }
     }
+
     let allowed = number("disruptionsAllowed");
     let forbidden = |msg: &str| -> Result<Option<Value>, Failure> {
         Err(fail::forbidden("policy", "poddisruptionbudgets", name, msg).into())
@@ -162,12 +170,14 @@ fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Va
             10,
         ));
     }
+
     if allowed < 0 {
         return forbidden("pdb disruptions allowed is negative");
     }
     if pdb.pointer("/status/disruptedPods").and_then(Value::as_object).is_some_and(|pods| pods.len() > DISRUPTED_MAX) {
         return forbidden("DisruptedPods map too big - too many evictions not confirmed by PDB controller");
     }
+
     if allowed == 0 {
         let text = format!(
             "The disruption budget {name} needs {} healthy pods and has {} currently",
@@ -176,12 +186,14 @@ fn decrement(pdb: &Value, pod: &Value, now: jiff::Timestamp) -> Result<Option<Va
         );
         return Err(pdb_violation(&text, 0));
     }
+
     let mut changed = pdb.clone();
     let status = &mut changed["status"];
     status["disruptionsAllowed"] = (allowed - 1).into();
     if !status["disruptedPods"].is_object() {
         status["disruptedPods"] = json!({});
     }
+
     status["disruptedPods"][meta::str_field(pod, "name")] = meta::time(now).into();
     let is_allowed_condition =
         |condition: &&mut Value| condition["type"] == "DisruptionAllowed" && condition["status"] == "True";
@@ -218,6 +230,7 @@ mod tests {
         let updated = decrement(&pdb(1, 2), &ready, now).unwrap().unwrap();
         assert_eq!(updated["status"]["disruptionsAllowed"], 0);
         assert_eq!(updated["status"]["disruptedPods"], json!({"p": "2026-01-01T00:00:00Z"}));
+
         for (pdb, cause) in [
             (pdb(0, 2), "The disruption budget b needs 2 healthy pods and has 1 currently"),
             (pdb(1, 1), "The disruption budget b is still being processed by the server."),
@@ -226,6 +239,7 @@ mod tests {
             assert_eq!(fail::code_of(&failure), 429);
             assert_eq!(failure.details.unwrap().causes[0].message, cause);
         }
+
         let mut lenient = pdb(0, 2);
         lenient["spec"] = json!({"unhealthyPodEvictionPolicy": "AlwaysAllow"});
         assert_eq!(decrement(&lenient, &json!({}), now).unwrap(), None);

@@ -68,6 +68,7 @@ impl KubeletClient {
             );
             Box::new(fail::status(502, "BadGateway", message, None))
         };
+
         let Some(tls) = &self.tls else {
             return Err(fail::unavailable("this API server has no kubelet client certificate").into());
         };
@@ -84,6 +85,7 @@ impl KubeletClient {
                 tracing::debug!(%error, "kubelet connection failed");
             }
         });
+
         *request.version_mut() = Version::HTTP_11;
         if let Ok(host) = format!("{}:{}", location.host, location.port).parse() {
             request.headers_mut().insert(header::HOST, host);
@@ -120,6 +122,7 @@ pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, Str
         let stream = TcpStream::connect((host.as_str(), *port)).await.map_err(|error| dial_error(&error))?;
         return Ok(Box::new(stream));
     };
+
     let status = |status: Box<Status>| status.message;
     let location = locate(core, node).map_err(status)?;
     let connect = request(Method::CONNECT, &format!("{host}:{port}")).map_err(status)?;
@@ -128,6 +131,7 @@ pub async fn dial(core: &Core, backend: &Backend) -> Result<Box<dyn Stream>, Str
         let msg = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
         return Err(String::from_utf8_lossy(&msg).into_owned());
     }
+
     let stream = hyper::upgrade::on(response).await.map_err(|error| error.to_string())?;
     Ok(Box::new(TokioIo::new(stream)))
 }

@@ -33,6 +33,7 @@ pub async fn log(
     let entry = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let pod = entry.ok_or_else(|| Box::new(fail::not_found("", "pods", &info.name)))?.object();
     check_options(&query, &info.name)?;
+
     let container = container(&pod, query.text("container"), &info.name)?;
     let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
     if node.is_empty() {
@@ -41,6 +42,7 @@ pub async fn log(
         *response.status_mut() = StatusCode::NO_CONTENT;
         return Ok(response);
     }
+
     let location = kubelet::locate(core, node)?;
     let mut path = format!("/containerLogs/{}/{}/{container}", info.namespace, info.name);
     let mut separator = '?';
@@ -51,6 +53,7 @@ pub async fn log(
             path.push_str(&format!("{option}={}", query::encode(value)));
         }
     }
+
     let upstream = core.kubelets.send(&location, kubelet::request(Method::GET, &path)?).await?;
     let status = upstream.status();
     let (parts, body) = upstream.into_parts();
@@ -60,6 +63,7 @@ pub async fn log(
         let text = String::from_utf8_lossy(&bytes).trim().to_owned();
         return Err(kubelet_error(status, &text, &info.name).into());
     }
+
     if websocket::is_websocket(request.headers()) {
         return websocket::send_log(request, Body::new(body)).await;
     }
@@ -84,6 +88,7 @@ fn check_options(query: &Query, name: &str) -> Result<(), Failure> {
     if let Some(since) = query.text("sinceTime") {
         time::seconds(since).map_err(|msg| Box::new(fail::bad_request(msg)))?;
     }
+
     let mut causes = Vec::new();
     for (option, min) in [("tailLines", 0), ("limitBytes", 1), ("sinceSeconds", 1)] {
         let value = query.integer(option).map_err(|msg| Box::new(fail::bad_request(msg)))?;
@@ -96,6 +101,7 @@ fn check_options(query: &Query, name: &str) -> Result<(), Failure> {
             causes.push((option.to_owned(), "FieldValueInvalid".to_owned(), message));
         }
     }
+
     if query.text("sinceSeconds").is_some() && query.text("sinceTime").is_some() {
         let message = "Forbidden: at most one of `sinceTime` or `sinceSeconds` may be specified".to_owned();
         causes.push((String::new(), "FieldValueForbidden".to_owned(), message));

@@ -44,10 +44,12 @@ pub async fn route(
     if info.name.is_empty() || (resource.namespaced && info.namespace.is_empty()) {
         return Err(fail::no_method().into());
     }
+
     // Streaming subresources list both `get` and `create` as verbs.
     if !sub.verbs.contains(&info.verb) {
         return Err(fail::no_method().into());
     }
+
     match (resource.group.as_str(), resource.name.as_str(), info.subresource.as_str()) {
         ("", "pods", "binding") => binding::bind(core, context, resource, request).await,
         ("", "pods", "eviction") => eviction::evict(core, context, resource, request).await,

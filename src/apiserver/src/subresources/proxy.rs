@@ -69,6 +69,7 @@ pub async fn proxy(core: &Arc<Core>, context: &Context, resource: &Resource, req
         let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
         authorize::require(core, &attributes)?;
     }
+
     let backend = match resource.name.as_str() {
         "nodes" => {
             let mut location = kubelet::locate(core, target.name)?;
@@ -103,12 +104,14 @@ where
     *outgoing.method_mut() = parts.method;
     *outgoing.uri_mut() = uri;
     *outgoing.headers_mut() = if upgrade { parts.headers } else { without_hop_by_hop(&parts.headers) };
+
     let mut response = send(outgoing).await?;
     if let Some(client) = client.filter(|_| kubelet::is_switching_protocols(&response)) {
         stream::splice(client, hyper::upgrade::on(&mut response));
         let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, Body::empty()));
     }
+
     let (mut parts, body) = response.into_parts();
     for name in HOP_BY_HOP {
         parts.headers.remove(*name);
@@ -146,6 +149,7 @@ fn pod_backend(core: &Core, context: &Context, target: &Target<'_>) -> Result<Ba
     if address.is_empty() {
         return Err(fail::bad_request("address not allowed").into());
     }
+
     let containers = pod.pointer("/spec/containers").and_then(Value::as_array).into_iter().flatten();
     let ports = || containers.clone().flat_map(|container| container["ports"].as_array().into_iter().flatten());
     let named = |name: &str| ports().find(|port| port["name"] == name).and_then(|port| port["containerPort"].as_u64());
@@ -156,6 +160,7 @@ fn pod_backend(core: &Core, context: &Context, target: &Target<'_>) -> Result<Ba
             None => Some(parse_port(text)?),
         },
     };
+
     let node = pod.pointer("/spec/nodeName").and_then(Value::as_str).map(str::to_owned);
     Ok(Backend { host: address.to_owned(), port: port.unwrap_or(80), node })
 }
@@ -185,6 +190,7 @@ pub fn backend(core: &Core, namespace: &str, name: &str, service_port: &str) -> 
         if slice.labels.get("kubernetes.io/service-name").map(String::as_str) != Some(name) {
             continue;
         }
+
         let slice = slice.object();
         let list = |field: &str| slice[field].as_array().cloned().unwrap_or_default();
         let number = list("ports")
@@ -192,12 +198,14 @@ pub fn backend(core: &Core, namespace: &str, name: &str, service_port: &str) -> 
             .find(|port| port["name"].as_str().unwrap_or_default() == port_name)
             .and_then(|port| port["port"].as_u64())
             .and_then(|port| u16::try_from(port).ok());
+
         let ready = list("endpoints").into_iter().filter(|endpoint| endpoint["conditions"]["ready"] != false);
         backends.extend(ready.filter_map(|endpoint| {
             let node = endpoint["nodeName"].as_str().map(str::to_owned);
             Some(Backend { host: endpoint["addresses"][0].as_str()?.to_owned(), port: number?, node })
         }));
     }
+
     let mut byte = [0; 2];
     core.entropy.fill(&mut byte);
     let count = backends.len();
@@ -235,6 +243,7 @@ pub async fn send(
             tracing::debug!(%error, "proxied connection failed");
         }
     });
+
     if let Ok(host) = format!("{host}:{port}").parse() {
         request.headers_mut().insert(header::HOST, host);
     }

@@ -33,6 +33,7 @@ pub async fn scale(
     let renderer = Renderer::negotiate(core, context, resource)?;
     let info = &context.info;
     core.cacher.sync().await?;
+
     let cache = resource.cache(&core.cacher);
     let entry = cache.get(&keys::object(resource.namespace_of(info), &info.name));
     let missing = || Box::new(fail::not_found(&resource.group, &resource.name, &info.name));
@@ -44,12 +45,14 @@ pub async fn scale(
         }
         return renderer.write(StatusCode::OK, &to_scale(resource, &object));
     }
+
     let kind = if info.verb == "patch" { "PatchOptions" } else { "UpdateOptions" };
     let options = WriteOptions::parse(&context.uri, kind)?;
     let media = negotiate::content_type(&context.headers).to_owned();
     if info.verb == "patch" {
         patch::check_options(&options, &media)?;
     }
+
     let bytes = body::read(request).await?;
     let target = body::Target { group: "autoscaling".into(), version: "v1".into(), kind: "Scale".into(), custom: None };
     let provided = if info.verb == "update" {
@@ -61,6 +64,7 @@ pub async fn scale(
     } else {
         None
     };
+
     if info.verb == "patch" && media == APPLY_YAML {
         let scale = apply::read(&target, &bytes)?;
         check(resource, &scale, &info.name)?;
@@ -68,6 +72,7 @@ pub async fn scale(
             apply::apply(core, context, resource, Some("scale"), &workload_config(resource, &scale), options).await?;
         return renderer.write(code, &to_scale(resource, &object));
     }
+
     let transform = |object: Value| -> Result<Value, Failure> {
         let desired = match &provided {
             Some(provided) => provided.clone(),
@@ -77,6 +82,7 @@ pub async fn scale(
                 if missing.is_some() {
                     current["spec"]["replicas"] = UNSET_REPLICAS.into();
                 }
+
                 let patched =
                     apply_patch(&target, &media, &bytes, &current, FieldValidation::Ignore, &context.warnings)?;
                 if let Some(path) =
@@ -84,6 +90,7 @@ pub async fn scale(
                 {
                     return Err(fail::bad_request(format!("the spec replicas field {path:?} cannot be empty")).into());
                 }
+
                 check(resource, &patched, &info.name)?;
                 patched
             }
@@ -144,16 +151,19 @@ fn to_scale(resource: &Resource, object: &Value) -> Value {
     if let Some(scale) = resource.custom.as_ref().and_then(|custom| custom.scale_of(object)) {
         return scale;
     }
+
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         if let Some(value) = object.pointer(&format!("/metadata/{field}")) {
             metadata[field] = value.clone();
         }
     }
+
     let mut spec = json!({});
     if let Some(replicas) = object.pointer("/spec/replicas").filter(|replicas| replicas.as_i64() != Some(0)) {
         spec["replicas"] = replicas.clone();
     }
+
     let replicas = object.pointer("/status/replicas").cloned().unwrap_or_else(|| json!(0));
     let mut status = json!({"replicas": replicas});
     let selector = selector_text(object.pointer("/spec/selector").unwrap_or(&Value::Null));
@@ -174,6 +184,7 @@ fn selector_text(selector: &Value) -> String {
             parts.push((key.clone(), format!("{key}={value}")));
         }
     }
+
     for expression in expressions.into_iter().flatten() {
         let key = expression.get("key").and_then(Value::as_str).unwrap_or_default();
         let mut values: Vec<&str> = expression
@@ -184,6 +195,7 @@ fn selector_text(selector: &Value) -> String {
             .filter_map(Value::as_str)
             .collect();
         values.sort_unstable();
+
         let values = values.join(",");
         let text = match expression.get("operator").and_then(Value::as_str).unwrap_or_default() {
             "In" => format!("{key} in ({values})"),
@@ -193,6 +205,7 @@ fn selector_text(selector: &Value) -> String {
         };
         parts.push((key.to_owned(), text));
     }
+
     parts.sort();
     parts.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join(",")
 }
@@ -215,6 +228,7 @@ mod tests {
         assert_eq!(scale["spec"], json!({"replicas": 3}));
         assert_eq!(scale["status"], json!({"replicas": 2, "selector": "a=1,b=2,c in (y,z)"}));
         assert!(scale["metadata"].get("labels").is_none());
+
         let config = workload_config(
             resource,
             &json!({"metadata": {"name": "d", "labels": {"x": "y"}}, "spec": {"replicas": 5}}),
@@ -222,6 +236,7 @@ mod tests {
         let expected =
             json!({"apiVersion": "apps/v1", "kind": "Deployment", "metadata": {"name": "d"}, "spec": {"replicas": 5}});
         assert_eq!(config, expected);
+
         let plain = json!({"metadata": {}, "spec": {"selector": {"app": "x"}}});
         assert_eq!(to_scale(resource, &plain)["status"]["selector"], "app=x");
     }

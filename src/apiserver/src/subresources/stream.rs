@@ -36,9 +36,11 @@ pub async fn stream(
 ) -> HandlerResult {
     let info = &context.info;
     core.cacher.sync().await?;
+
     // A WebSocket handshake is a GET, but `get` permission must not allow running commands.
     let attributes = Attributes { verb: "create".to_owned(), ..chain::attributes(info, &context.user) };
     authorize::require(core, &attributes)?;
+
     let entry = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let pod = entry.ok_or_else(|| Box::new(fail::not_found("", "pods", &info.name)))?.object();
     let path = path(context, &pod)?;
@@ -49,9 +51,11 @@ pub async fn stream(
     if !request.headers().contains_key(header::UPGRADE) {
         return Err(fail::bad_request("Upgrade request required").into());
     }
+
     let location = kubelet::locate(core, node)?;
     let mut outgoing = kubelet::request(request.method().clone(), &path)?;
     *outgoing.headers_mut() = upgrade_headers(request.headers());
+
     let mut upstream = core.kubelets.send(&location, outgoing).await?;
     if !kubelet::is_switching_protocols(&upstream) {
         let (parts, body) = upstream.into_parts();
@@ -62,6 +66,7 @@ pub async fn stream(
         }
         return Ok(response);
     }
+
     splice(hyper::upgrade::on(&mut request), hyper::upgrade::on(&mut upstream));
     let mut response = Response::new(Body::empty());
     *response.status_mut() = upstream.status();
@@ -115,6 +120,7 @@ fn path(context: &Context, pod: &Value) -> Result<String, Failure> {
             format!("/{kind}/{}/{}/{container}", info.namespace, info.name)
         }
     };
+
     let parameters: Vec<String> =
         parameters.iter().map(|(name, value)| format!("{name}={}", query::encode(value))).collect();
     Ok(if parameters.is_empty() { base } else { format!("{base}?{}", parameters.join("&")) })

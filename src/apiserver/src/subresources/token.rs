@@ -38,6 +38,7 @@ pub async fn request(
         kind: "TokenRequest".into(),
         custom: None,
     };
+
     let info = &context.info;
     let mut token_request =
         body::decode(core, &target, &context.headers, &bytes, options.field_validation, &context.warnings)?;
@@ -48,12 +49,14 @@ pub async fn request(
     let manager = context.field_manager(options.field_manager.as_deref());
     managed_fields::on_create(&review, &mut token_request, &manager, core.clock.now());
     core.cacher.sync().await?;
+
     let account = resource.cache(&core.cacher).get(&keys::object(&info.namespace, &info.name));
     let account = account.ok_or_else(|| Box::new(fail::not_found("", "serviceaccounts", &info.name)))?.object();
     check_uid(&token_request, &account)?;
     let seconds =
         token_request.pointer("/spec/expirationSeconds").and_then(Value::as_i64).unwrap_or(DEFAULT_EXPIRATION_SECONDS);
     check_expiration(seconds)?;
+
     let requested = string_vec_at(&token_request, "/spec/audiences");
     let audiences = if requested.is_empty() { vec![core.config.issuer.clone()] } else { requested };
     let bound = token_request.pointer("/spec/boundObjectRef").filter(|reference| !reference.is_null()).cloned();
@@ -61,6 +64,7 @@ pub async fn request(
         Some(reference) => Some(bound_object(core, &account, reference, &info.namespace)?),
         None => None,
     };
+
     let account_ref = auth::tokens::ServiceAccountRef {
         namespace: info.namespace.clone(),
         name: info.name.clone(),
@@ -72,15 +76,18 @@ pub async fn request(
         .sign(&account_ref, bound_to.as_ref(), &audiences, seconds, now)
         .map_err(|error| Box::new(fail::internal(error)))?;
     let expires = now.checked_add(jiff::SignedDuration::from_secs(seconds)).unwrap_or(now);
+
     // The response echoes the request's metadata, with the ServiceAccount's name and UID.
     for (field, value) in [("name", &info.name), ("uid", &account_ref.uid), ("creationTimestamp", &meta::time(now))] {
         meta::set(&mut token_request, field, value.as_str());
     }
+
     for entry in
         token_request.pointer_mut("/metadata/managedFields").and_then(Value::as_array_mut).into_iter().flatten()
     {
         entry["subresource"] = "token".into();
     }
+
     let response = json!({
         "kind": "TokenRequest",
         "apiVersion": "authentication.k8s.io/v1",
@@ -165,6 +172,7 @@ fn bound_object(
             return Err(fail::bad_request(msg).into());
         }
     }
+
     let actual_uid = meta::str_field(&object, "uid");
     if !uid.is_empty() && uid != actual_uid {
         let msg = format!(
@@ -172,12 +180,14 @@ fn bound_object(
         );
         return Err(fail::conflict("", kind, name, &msg).into());
     }
+
     let node = object.pointer("/spec/nodeName").and_then(Value::as_str).unwrap_or_default();
     let node_uid = core
         .cacher
         .resource("", "nodes")
         .and_then(|nodes| nodes.get(node))
         .map(|node| meta::str_field(&node.object(), "uid").to_owned());
+
     Ok(auth::tokens::BoundObject {
         kind: kind.to_owned(),
         name: name.to_owned(),

@@ -78,6 +78,7 @@ async fn forward(mut source: BodyDataStream, to_messages: impl Fn(Bytes) -> Vec<
     let (mut output, mut input) = socket.split();
     // Client messages are ignored; they are only read to detect a disconnect.
     let mut disconnected = pin!(async { while let Some(Ok(_)) = input.next().await {} });
+
     let writer = async {
         while let Some(Ok(chunk)) = source.next().await {
             for message in to_messages(chunk) {

@@ -46,12 +46,14 @@ fn resolve(core: &Core, config: &Value, seconds: u64) -> Result<Endpoint, String
             url: url.to_owned(),
         });
     }
+
     let (namespace, name) = (str_at(config, "/service/namespace"), str_at(config, "/service/name"));
     let port = config.pointer("/service/port").and_then(Value::as_u64).unwrap_or(443);
     let path = match str_at(config, "/service/path") {
         "" => "/",
         explicit => explicit,
     };
+
     let dns = format!("{name}.{namespace}.svc");
     let url = format!("https://{dns}:{port}{path}");
     let backend = backend(core, namespace, name, &port.to_string()).map_err(|status| {
@@ -122,6 +124,7 @@ async fn post(core: &Core, endpoint: &Endpoint, config: &Value, seconds: u64, re
             tracing::debug!(%error, "webhook connection failed");
         }
     });
+
     let separator = if endpoint.path.contains('?') { '&' } else { '?' };
     let request = Request::post(format!("{}{separator}timeout={seconds}s", endpoint.path))
         .header(header::HOST, &endpoint.name)

@@ -38,6 +38,7 @@ pub fn matches_rule(rule: &Value, subject: &Subject<'_>, name: &str) -> bool {
         Some("Namespaced") => !subject.namespace.is_empty(),
         _ => true,
     };
+
     let mut names = strs_field(rule, "resourceNames").peekable();
     let named = names.peek().is_none() || names.any(|pattern| pattern == name);
     scope
@@ -94,6 +95,7 @@ mod tests {
                 "{webhook}"
             );
         }
+
         assert!(!matches_rules(&webhook(json!(["pods"]), "*"), &Subject { operation: "DELETE", ..pods }));
     }
 

@@ -74,6 +74,7 @@ pub async fn mutate(attrs: &AdmissionAttributes<'_>, object: &mut Value, old: Op
             invoked.push((index, object.clone()));
         }
     }
+
     // Reinvoke `IfNeeded` webhooks if the object changed after their call.
     for (index, after_invocation) in invoked {
         let (configuration, webhook) = &webhooks[index];
@@ -97,6 +98,7 @@ pub async fn validate(
     if attrs.operation == Operation::Delete {
         all.extend(webhooks(attrs, "mutatingwebhookconfigurations"));
     }
+
     all.extend(webhooks(attrs, "validatingwebhookconfigurations"));
     for (configuration, webhook) in all {
         let mut copy = object.cloned();
@@ -106,6 +108,7 @@ pub async fn validate(
             return Err(fail::internal(msg).into());
         }
     }
+
     Ok(())
 }
 
@@ -122,6 +125,7 @@ fn webhooks(attrs: &AdmissionAttributes<'_>, configurations: &str) -> Vec<(Arc<V
     if attrs.resource.group == GROUP {
         return Vec::new();
     }
+
     let list = cache.list(&Scope::All, None, |_| true).0;
     let with_webhooks = |configuration: Arc<Value>| {
         let hooks = configuration["webhooks"].as_array().cloned().unwrap_or_default();
@@ -145,6 +149,7 @@ fn equivalent_resource(attrs: &AdmissionAttributes<'_>, webhook: &Value) -> Opti
     if webhook["matchPolicy"] == "Exact" {
         return None;
     }
+
     let (resource, table) = (attrs.resource, attrs.core.table());
     let storage = strategy::storage_resource(&resource.group, &resource.name);
     let groups = table.groups().filter(|group| strategy::storage_resource(group, &resource.name) == storage);
@@ -173,6 +178,7 @@ async fn dispatch(
     if !is_exact && other.is_none() {
         return Ok(false);
     }
+
     let namespace = attrs.resource.namespace_of(&attrs.context.info);
     let is_namespace = attrs.resource.group.is_empty() && attrs.resource.name == "namespaces";
     let namespace_object: Option<Arc<Value>> = if is_namespace {
@@ -181,15 +187,18 @@ async fn dispatch(
         let cache = attrs.core.cacher.resource("", "namespaces");
         cache.and_then(|namespaces| namespaces.get(namespace)).map(|entry| entry.object())
     };
+
     if let Some(namespace) = &namespace_object
         && !matching::matches_selector(webhook, "namespaceSelector", &[&**namespace])
     {
         return Ok(false);
     }
+
     let objects: Vec<&Value> = object.as_deref().into_iter().chain(old).collect();
     if !matching::matches_selector(webhook, "objectSelector", &objects) {
         return Ok(false);
     }
+
     let Some(other) = other else { return invoke(attrs, configuration, webhook, object, old).await };
     let convert = async |from: &Resource, to: &Resource, object: Option<&Value>| match object {
         Some(object) => convert::between(attrs.core, from, to, object.clone()).await.map(Some),
@@ -200,6 +209,7 @@ async fn dispatch(
     let converted_attrs = AdmissionAttributes { resource: &other, ..*attrs };
     let was_called =
         invoke(&converted_attrs, configuration, webhook, converted.as_mut(), converted_old.as_ref()).await?;
+
     if let Some(object) = object.filter(|_| converted != before)
         && let Some(changed) = convert(&other, attrs.resource, converted.as_ref()).await?
     {
@@ -226,10 +236,12 @@ async fn invoke(
         }
         MatchResult::Error(msg) => return Err(fail::internal(format!("failed calling webhook {name:?}: {msg}")).into()),
     }
+
     let supports_dry_run = matches!(webhook["sideEffects"].as_str(), Some("None" | "NoneOnDryRun"));
     if attrs.dry_run && !supports_dry_run {
         return Err(fail::bad_request(format!("admission webhook {name:?} does not support dry run")).into());
     }
+
     match send_review(attrs, webhook, object.as_deref(), old).await {
         Ok(response) => apply_response(attrs, name, &response, object).map(|()| true),
         Err(msg) if webhook["failurePolicy"] == "Ignore" => {
@@ -277,6 +289,7 @@ async fn send_review(
         Operation::Update => "UpdateOptions",
         _ => "DeleteOptions",
     };
+
     let mut request = json!({
         "uid": uid, "kind": kind, "resource": plural, "requestKind": requested_kind,
         "requestResource": requested_plural, "name": attrs.name,
@@ -288,10 +301,12 @@ async fn send_review(
     if !namespace.is_empty() {
         request["namespace"] = namespace.into();
     }
+
     if !attrs.subresource.is_empty() {
         request["subResource"] = attrs.subresource.into();
         request["requestSubResource"] = attrs.subresource.into();
     }
+
     let review = json!({"kind": "AdmissionReview", "apiVersion": "admission.k8s.io/v1", "request": request});
     let config = webhook.get("clientConfig").unwrap_or(&Value::Null);
     let seconds = webhook.get("timeoutSeconds").and_then(Value::as_u64).unwrap_or(10);
@@ -322,6 +337,7 @@ fn apply_response(
     if response["allowed"] != true {
         return Err(Box::new(denial(name, &response["status"])));
     }
+
     let patch = response["patch"].as_str().unwrap_or_default();
     let Some(object) = object.filter(|_| !patch.is_empty()) else { return Ok(()) };
     let invalid_patch = |msg: String| -> Failure {
@@ -331,6 +347,7 @@ fn apply_response(
         base64::engine::general_purpose::STANDARD.decode(patch).map_err(|error| invalid_patch(error.to_string()))?;
     let patch: json_patch::Patch = serde_json::from_slice(&bytes).map_err(|error| invalid_patch(error.to_string()))?;
     json_patch::patch(object, &patch).map_err(|error| invalid_patch(error.to_string()))?;
+
     let target = Target::for_resource(attrs.resource);
     schemas::canonicalize(&target, object).map_err(invalid_patch)?;
     apis::set_defaults(&target.group, &target.version, &target.kind, object);

@@ -201,6 +201,7 @@ fn service_account(args: &[Value]) -> EvalResult {
     if !names::is_dns1123_label(namespace).is_empty() {
         return fail("Invalid service account namespace");
     }
+
     let account = Some((namespace.to_owned(), name.to_owned()));
     Ok(Opaque::Authorizer(Check { account, ..check.clone() }).into())
 }

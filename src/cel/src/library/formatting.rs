@@ -32,11 +32,14 @@ fn format(args: &[Value]) -> EvalResult {
             rest = after;
             continue;
         }
+
         if rest.is_empty() {
             return fail("unexpected end of string");
         }
+
         let operand = operands.next();
         count += 1;
+
         let Some((_, operand)) = operand else { return fail(format!("index {} out of range", count - 1)) };
         let mut precision = None;
         if let Some(after) = rest.strip_prefix('.') {
@@ -53,11 +56,14 @@ fn format(args: &[Value]) -> EvalResult {
                 let message = format!("precision {requested} exceeds maximum allowed precision {PRECISION_MAX}");
                 return fail(format!("error while parsing precision: {message}"));
             }
+
             precision = Some(requested);
             rest = &after[digits..];
         }
+
         let Some(clause) = rest.chars().next() else { return fail("unexpected end of string") };
         rest = &rest[clause.len_utf8()..];
+
         match clause {
             's' => out.push_str(&format_string(operand)?),
             'd' => out.push_str(&decimal(operand)?),
@@ -72,6 +78,7 @@ fn format(args: &[Value]) -> EvalResult {
             }
         }
     }
+
     out.push_str(rest);
     Ok(Value::string(&out))
 }

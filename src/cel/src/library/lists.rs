@@ -139,6 +139,7 @@ fn slice(args: &[Value]) -> EvalResult {
     if from > to {
         return fail(format!("cannot slice({start}, {end}), start index must be less than or equal to end index"));
     }
+
     match items.get(from..to) {
         Some(part) => Ok(Value::list(part.to_vec())),
         None => fail(format!("cannot slice({start}, {end}), list is length {}", items.len())),
@@ -154,6 +155,7 @@ fn flatten(args: &[Value]) -> EvalResult {
             }
         }
     }
+
     let depth = match args.get(1) {
         None => 1,
         Some(Value::Int(depth)) if *depth >= 0 => *depth,
@@ -171,6 +173,7 @@ fn sorted_indexes(keys: &[Value]) -> Result<Vec<usize>, EvalError> {
     if let [first, ..] = keys {
         first.compare(first).map_err(|_| EvalError::other("list elements must be comparable"))?;
     }
+
     let mut indexes: Vec<usize> = (0..keys.len()).collect();
     indexes.sort_by(|one, other| match keys[*one].compare(&keys[*other]) {
         Ok(order) if keys[*one].type_of().is_exactly(&keys[*other].type_of()) => order.unwrap_or(Ordering::Equal),

@@ -188,6 +188,7 @@ fn concat_lists(one: &List, other: &List) -> List {
             },
         }
     }
+
     List { items, kind: one.kind.clone() }
 }
 
@@ -275,6 +276,7 @@ pub(crate) fn index(args: &[Value]) -> EvalResult {
             None => Ok(Value::Optional(None)),
         };
     }
+
     match element_at(container, index)? {
         Some(existing) => Ok(existing),
         None if matches!(container, Value::List(_)) => {
@@ -329,6 +331,7 @@ pub(crate) fn insert(
             super::conversions::stringify(&key.value()).unwrap_or_default()
         ))),
     };
+
     match operands {
         [key, value] => {
             let key = Key::from_value(key).ok_or_else(|| EvalError::other("unsupported key type"))?;
@@ -348,6 +351,7 @@ fn includes(args: &[Value]) -> EvalResult {
         },
         _ => one == other,
     };
+
     match args {
         [Value::List(list), needle] => Ok(Value::Bool(list.items.iter().any(|item| same(item, needle)))),
         [value, needle] => Ok(Value::Bool(same(value, needle))),

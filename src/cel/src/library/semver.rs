@@ -37,6 +37,7 @@ fn normalized(text: &str) -> Result<String, String> {
             *component = format!("{zero}{rest}");
         }
     }
+
     if parts.len() < 3 && parts.last().is_some_and(|component| component.contains(['+', '-'])) {
         return Err("short version cannot contain PreRelease/Build meta data".into());
     }

@@ -97,6 +97,7 @@ fn last_index_of(args: &[Value]) -> EvalResult {
         [Value::List(_), ..] => return super::lists::last_index_of(args),
         _ => return no_overload(),
     };
+
     // A match must start at or before `last`, but may extend past it.
     let mut end = (last + part.len()).min(text.len());
     while !text.is_char_boundary(end) {
@@ -127,6 +128,7 @@ fn split(args: &[Value]) -> EvalResult {
         }
         _ => return no_overload(),
     };
+
     let parts: Vec<Value> = if limit == 0 {
         Vec::new()
     } else if separator.is_empty() {
@@ -140,6 +142,7 @@ fn split(args: &[Value]) -> EvalResult {
             parts.push(Value::string(&rest[..first.len_utf8()]));
             rest = &rest[first.len_utf8()..];
         }
+
         if !rest.is_empty() {
             parts.push(Value::string(rest));
         }
@@ -194,6 +197,7 @@ fn quote(text: &str) -> String {
             other => quoted.push(other),
         }
     }
+
     quoted.push('"');
     quoted
 }

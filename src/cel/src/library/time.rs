@@ -56,6 +56,7 @@ fn zone(name: &str) -> Result<TimeZone, EvalError> {
         let offset = offset.and_then(|seconds| jiff::tz::Offset::from_seconds(sign * seconds).ok());
         return offset.map(TimeZone::fixed).ok_or_else(unknown);
     }
+
     if matches!(name, "" | "UTC") {
         return Ok(TimeZone::UTC);
     }

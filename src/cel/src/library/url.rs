@@ -41,6 +41,7 @@ impl Url {
         if text.is_empty() {
             return Err(error("empty url"));
         }
+
         let scheme_end = text.find(|c: char| !(c.is_ascii_alphanumeric() || matches!(c, '+' | '-' | '.')));
         let (scheme, rest) = match scheme_end {
             Some(0) if text.starts_with(':') => return Err(error("missing protocol scheme")),
@@ -56,6 +57,7 @@ impl Url {
             }
             return Ok(Self { scheme, host: String::new(), path: String::new(), query: query.to_owned() });
         }
+
         let (host, path) = match rest.strip_prefix("//").filter(|_| !scheme.is_empty()) {
             Some(authority) => {
                 let end = authority.find('/').unwrap_or(authority.len());
@@ -67,6 +69,7 @@ impl Url {
         if host.contains(' ') {
             return Err(error("invalid character \" \" in host name"));
         }
+
         let port = host.rsplit_once(':').filter(|(before, _)| !before.contains('[') || before.ends_with(']'));
         if let Some((_, port)) = port.filter(|(_, port)| !port.bytes().all(|byte| byte.is_ascii_digit())) {
             return Err(error(&format!("invalid port {:?} after host", format!(":{port}"))));
@@ -74,6 +77,7 @@ impl Url {
         if host.starts_with('[') && !host.contains(']') {
             return Err(error("missing ']' in host"));
         }
+
         let mut escapes =
             path.match_indices('%').map(|(index, _)| path.get(index + 1..index + 3).unwrap_or(&path[index + 1..]));
         if let Some(bad) =
@@ -134,6 +138,7 @@ fn unescape_query(text: &str) -> Option<String> {
             other => bytes.push(*other),
         }
     }
+
     Some(String::from_utf8_lossy(&bytes).into_owned())
 }
 

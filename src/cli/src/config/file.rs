@@ -120,19 +120,23 @@ pub fn parse(path: &Path, text: &str, role: Role, catalog: &OptionCatalog) -> Re
     if text.lines().map(str::trim).all(|line| line.is_empty() || line.starts_with('#')) {
         return Ok(Vec::new());
     }
+
     let entries = match serde_yaml_ng::from_str::<Node>(text).map_err(|error| syntax(error.to_string()))? {
         Node::Null => Vec::new(),
         Node::Map(entries) => entries,
         other => return Err(syntax(format!("expected a mapping of options, found {}", other.type_name()))),
     };
+
     let reader = Reader { path, text, catalog };
     reader.check_duplicates(None, &entries)?;
+
     let (mut top_level, mut overrides) = (Vec::new(), Vec::new());
     for (key, node) in &entries {
         let Some(section) = Role::from_name(key) else {
             top_level.extend(reader.setting(None, key, node)?.filter(|_| catalog.has(role, key)));
             continue;
         };
+
         let section_entries = match node {
             Node::Map(section_entries) => section_entries,
             Node::Null => continue,
@@ -143,6 +147,7 @@ pub fn parse(path: &Path, text: &str, role: Role, catalog: &OptionCatalog) -> Re
             overrides.extend(reader.setting(Some(section), key, node)?.filter(|_| section == role));
         }
     }
+
     top_level.retain(|setting: &Setting| overrides.iter().all(|other: &Setting| other.key != setting.key));
     top_level.extend(overrides);
     Ok(top_level)
@@ -215,6 +220,7 @@ fn lines_of(text: &str, section: Option<&str>, key: &str) -> Vec<usize> {
             found.push(index + 1);
         }
     }
+
     found
 }
 
@@ -321,6 +327,7 @@ impl<'de> Deserialize<'de> for Node {
                 Ok(Node::Map(map))
             }
         }
+
         deserializer.deserialize_any(NodeVisitor)
     }
 }
@@ -402,6 +409,7 @@ mod tests {
                 }
             }
         }
+
         let missing =
             read(Path::new("/nonexistent/c.yaml"), Role::Up, &OptionCatalog::new()).expect_err("file is missing");
         assert!(missing.to_string().contains("/nonexistent/c.yaml"), "{missing}");

@@ -73,6 +73,7 @@ pub fn merge(arguments: impl IntoIterator<Item = OsString>) -> Result<MergedArgu
         file: None,
         settings: Vec::new(),
     };
+
     // Validation happens later, on the merged arguments. `--help` needs no file.
     let parse = |arguments: &[OsString]| Arguments::command().ignore_errors(true).try_get_matches_from(arguments);
     let Ok(mut matches) = parse(&merged.arguments) else { return Ok(merged) };
@@ -83,10 +84,12 @@ pub fn merge(arguments: impl IntoIterator<Item = OsString>) -> Result<MergedArgu
             Err(_) => return Ok(merged),
         }
     }
+
     let Some((role, path, role_matches)) = selected_role(&matches) else { return Ok(merged) };
     merged.path = path;
     let named = ConfigFile::from_arg_matches(role_matches).ok().and_then(|named| named.config);
     merged.file = named.or_else(default_file);
+
     let Some(file) = &merged.file else { return Ok(merged) };
     let catalog = OptionCatalog::new();
     let settings = file::read(file, role, &catalog)?;
@@ -97,6 +100,7 @@ pub fn merge(arguments: impl IntoIterator<Item = OsString>) -> Result<MergedArgu
         if on_command_line || in_environment {
             continue;
         }
+
         let switch = matches!(option.get_action(), clap::ArgAction::SetTrue);
         for value in &setting.values {
             match (switch, value.as_str()) {
@@ -107,6 +111,7 @@ pub fn merge(arguments: impl IntoIterator<Item = OsString>) -> Result<MergedArgu
         }
         merged.settings.push(setting);
     }
+
     Ok(merged)
 }
 
@@ -128,6 +133,7 @@ pub fn data_dirs(roles: &[Role]) -> Result<Vec<PathBuf>, ConfigError> {
             Err(error) => return Err(error),
         }
     }
+
     Ok(found)
 }
 
@@ -180,6 +186,7 @@ impl MergedArguments {
                 sources.push(format!("{key} is set by {name}"));
             }
         }
+
         let reason = first.strip_prefix("error: ").unwrap_or(first);
         (!sources.is_empty()).then(|| CliError::Usage(format!("{reason} ({})", sources.join(", "))))
     }
@@ -198,6 +205,7 @@ impl MergedArguments {
             let setting = self.settings.iter().find(|setting| setting.key == key);
             let values =
                 role_matches.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy().into_owned());
+
             let source = match (role_matches.value_source(id), setting) {
                 (_, Some(setting)) => Source::File(setting.at.clone()),
                 (Some(ValueSource::CommandLine), None) => Source::Flag,

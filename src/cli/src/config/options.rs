@@ -153,12 +153,14 @@ mod tests {
                 let variable = argument.get_env().map(|name| name.to_string_lossy().into_owned());
                 let expected = format!("CORACLE_{}", name.to_ascii_uppercase().replace('-', "_"));
                 assert_eq!(variable.as_deref(), Some(expected.as_str()), "variable of {name} in {role:?}");
+
                 let list = ValueKind::of(argument).list;
                 assert_eq!(
                     list,
                     argument.get_value_delimiter() == Some(','),
                     "list options must be comma-separated: {name}"
                 );
+
                 for secret in ["token", "password", "secret", "key"] {
                     assert!(!name.ends_with(secret), "{name} would expose a secret; take a file instead");
                 }

@@ -51,6 +51,7 @@ pub(super) fn yaml(effective: &EffectiveOptions) -> Result<String, CliError> {
         Some(file) => format!("# coracle {role}, with {}\n", file.display()),
         None => format!("# coracle {role}, without a configuration file\n"),
     };
+
     for option in &effective.options {
         let value = value(option);
         if value.is_null() {
@@ -80,6 +81,7 @@ fn value(option: &EffectiveOption) -> Value {
         (_, true) => text.parse::<u64>().map_or(Value::Null, Value::from),
         _ => Value::from(text.as_str()),
     };
+
     match option.values.as_slice() {
         values if option.kind.list => values.iter().map(typed).collect(),
         [] => Value::Null,

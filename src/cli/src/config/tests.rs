@@ -52,6 +52,7 @@ fn flag_overrides_file_and_file_overrides_default() {
     ] {
         assert_eq!(value_and_source(&effective, name), (value, source.to_owned()), "{name}");
     }
+
     let effective = parse(text, &["--log", "info", "up", "--merge-kubeconfig=false"]).expect("valid configuration");
     assert_eq!(value_and_source(&effective, "max-pods"), (5.into(), "c.yaml:5".to_owned()));
     assert_eq!(
@@ -66,6 +67,7 @@ fn flag_overrides_file_and_file_overrides_default() {
 fn config_show_output_round_trips_as_config_file() {
     let text = "server:\n  node-name: x\n";
     assert!(parse(text, &["config", "show", "server"]).expect_err("not a server option").contains("\"node-name\""));
+
     let text = "up: {node-name: '7'}\nregistry-ca: [/a, /b]\n";
     let effective =
         parse(text, &["config", "show", "-o", "json", "up", "--max-pods", "9"]).expect("valid configuration");
@@ -80,6 +82,7 @@ fn config_show_output_round_trips_as_config_file() {
             "{name}"
         );
     }
+
     let without_role =
         merge(["coracle", "config", "show", "-o", "json"].map(OsString::from)).expect("valid command line");
     assert_eq!(without_role.path, ["config", "show", "up"]);
@@ -103,6 +106,7 @@ fn file_values_are_validated_like_flags_and_errors_name_the_line() {
             assert!(message.contains(part), "{part:?} is not in {message:?}");
         }
     }
+
     let missing = ["coracle", "server", "--config", "/nonexistent/c.yaml"].map(OsString::from);
     let message = merge(missing).err().expect("file is missing").to_string();
     assert!(message.contains("/nonexistent/c.yaml") && message.contains("--config"), "{message}");
@@ -139,6 +143,7 @@ fn table() -> String {
             cell(&options, help),
         );
     }
+
     text
 }
 
@@ -152,6 +157,7 @@ fn cell(options: &[(Role, &Arg)], render: impl Fn(&Arg) -> String) -> String {
             None => groups.push((text, vec![role.name()])),
         }
     }
+
     if let [(text, _)] = &groups[..] {
         return text.clone();
     }

@@ -41,8 +41,10 @@ pub fn put(own: Range, aliases: Range) -> io::Result<()> {
     if unless(netlink::ask(NETLINK_NETFILTER, vec![there]).map(|_| ()), Errno::ENOENT)? {
         return Ok(());
     }
+
     let from_pods = [meta(MetaKey::Iifname), compare(Operator::Equal, LINK_PREFIX.as_bytes())];
     let guard = from_pods.into_iter().chain(within(own, DESTINATION)).chain([verdict(DROP)]);
+
     let to_others = [
         meta(MetaKey::Oifname),
         compare(Operator::NotEqual, LINK_PREFIX.as_bytes()),

@@ -48,6 +48,7 @@ pub fn make(name: &str, address: Ipv4Addr, namespace: i32) -> Request {
     };
     let mut theirs = end(POD_END_NAME, vec![LinkAttribute::NetNsFd(namespace)]);
     theirs.header.index = POD_END;
+
     // It is made first, and cannot be up alone.
     theirs.header.flags = LinkFlags::Noarp;
     let info = vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(theirs)))];

@@ -129,10 +129,12 @@ fn make(address: Ipv4Addr, range: Range, users: Option<&ops::Range<u32>>) -> Res
     let addresses = [address, alias(address)];
     let namespace =
         users.map_or_else(Namespace::new, Namespace::of_users).map_err(failed("make a network namespace"))?;
+
     // Only if it is not so: saying it again would undo what was set for single links.
     if !fs::read_to_string(FORWARDING).is_ok_and(|text| text.trim() == "1") {
         set(FORWARDING, "1")?;
     }
+
     // Who dials the pod does so from one of them.
     own(range)?;
     // Of a pod that had this address and is not quite gone.
@@ -140,11 +142,14 @@ fn make(address: Ipv4Addr, range: Range, users: Option<&ops::Range<u32>>) -> Res
     let link = link::make(&name, address, namespace.as_fd().as_raw_fd());
     link::ask(vec![link]).map_err(failed(format!("make link {name}")))?;
     filter::put(OWN, ALIASES).map_err(failed("set the rules for pods (nftables)"))?;
+
     // Only the second version of the protocol has addresses that are not ours to give.
     let _ = fs::write(format!("/proc/sys/net/ipv6/conf/{name}/disable_ipv6"), "1");
     set(&format!("/proc/sys/net/ipv4/conf/{name}/route_localnet"), "1")?;
+
     // Who sends from another address than its own is not heard.
     set(&format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "1")?;
+
     let inside = namespace.enter(|| {
         let _ = fs::write("/proc/sys/net/ipv6/conf/eth0/disable_ipv6", "1");
         set("/proc/sys/net/ipv4/conf/eth0/route_localnet", "1")?;
@@ -154,6 +159,7 @@ fn make(address: Ipv4Addr, range: Range, users: Option<&ops::Range<u32>>) -> Res
         link::ask(link::inside(addresses, [CLUSTER, range])).map_err(failed("set a pod's addresses"))
     });
     inside.map_err(failed("enter a pod's network"))??;
+
     let number = link::number(&name).map_err(failed(format!("find link {name}")))?;
     let node = Ipv4Addr::from(u32::from(range.first) + 1);
     link::ask(link::outside(addresses, number, node)).map_err(failed(format!("set the way to {address}")))?;

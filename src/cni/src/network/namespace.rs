@@ -166,6 +166,7 @@ fn while_held<T>(work: impl FnOnce(i32) -> io::Result<T>) -> io::Result<T> {
             libc::_exit(0)
         }
     }
+
     let holder = i32::try_from(holder).ok().filter(|holder| *holder > 0).ok_or_else(io::Error::last_os_error)?;
     let outcome = work(holder);
     // It is a child of this process, and is there until it is reaped here.

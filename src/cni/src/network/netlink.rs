@@ -62,6 +62,7 @@ impl Connection {
             packet.resize(start + message.buffer_len().next_multiple_of(4), 0);
             message.serialize(&mut packet[start..]);
         }
+
         self.socket.send(&packet, 0)?;
         let mut told = Vec::new();
         while waiting > 0 {
@@ -81,6 +82,7 @@ impl Connection {
                 rest = rest.get(length..).unwrap_or_default();
             }
         }
+
         Ok(told)
     }
 }

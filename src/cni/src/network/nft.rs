@@ -77,6 +77,7 @@ pub fn within(range: Range, place: u32) -> [Expressions; 3] {
         Payload::Offset(place),
         Payload::Len(4),
     ]);
+
     let mask = Expressions::Bitwise(vec![
         Bitwise::SourceRegister(Register::Reg1),
         Bitwise::DestinationRegister(Register::Reg1),

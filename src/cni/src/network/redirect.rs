@@ -53,6 +53,7 @@ impl Redirect {
             put.push(chain(&name, from, "nat", hook, PRIORITY_DESTINATION_NAT));
             put.extend(ranges.iter().map(|range| rule(&name, from, lead(*range, port))));
         }
+
         batch(&mut owner, put)?;
         Ok(Self { _owner: owner })
     }
@@ -63,6 +64,7 @@ fn lead(range: Range, port: u16) -> Vec<Expressions> {
         let value = DataAttribute::Value(value.to_vec());
         Expressions::Immediate(vec![Immediate::DestinationRegister(Register::from(register)), Immediate::Data(value)])
     };
+
     let nat = NAT.map(|(kind, value)| DefaultNla::new(kind, value.to_be_bytes().to_vec()));
     let to = [
         meta(MetaKey::L4Proto),

@@ -74,6 +74,7 @@ fn pods_with_and_without_a_network_of_their_own_reach_each_other_and_see_who_spe
     assert_eq!(seen(&pod, &one, "127.0.0.1:80"), address("127.0.0.1"), "its own localhost");
     assert_eq!(seen(&pod, &one, "127.64.0.5:80"), address("127.64.0.5"), "itself");
     assert!(dial(&two, "127.0.0.1:80").is_err(), "another's localhost");
+
     // As a guest does that says who it is.
     let names = one.enter(|| UdpSocket::bind("0.0.0.0:53")).expect("entered").expect("a socket");
     let asker = node.network.enter(|| UdpSocket::bind("127.64.0.9:0")).expect("entered").expect("a socket");
@@ -82,6 +83,7 @@ fn pods_with_and_without_a_network_of_their_own_reach_each_other_and_see_who_spe
     asker.send_to(b"?", "127.64.0.5:53").expect("sent");
     let (_, from) = names.recv_from(&mut [0; 9]).expect("a question");
     assert_eq!(from, asker.local_addr().expect("an address"));
+
     names.send_to(b"!", from).expect("sent");
     let (_, from) = asker.recv_from(&mut [0; 9]).expect("an answer");
     assert_eq!(from.to_string(), "127.64.0.5:53");
@@ -95,6 +97,7 @@ fn addresses_may_be_of_any_range() {
     let node = Node { range: range("10.244.0.0/24"), ..node };
     let taken = || own(node.range).and_then(|()| own(range("10.96.0.10/32")));
     node.network.enter(taken).expect("entered").expect("they are the node's");
+
     let (one, two) = (node.pod("10.244.0.5"), node.pod("10.244.0.6"));
     let guest = listen(&node.network, "10.244.0.9:80");
     let service = listen(&node.network, "10.96.0.10:53");
@@ -112,6 +115,7 @@ fn what_the_node_has_for_itself_on_loopback_no_pod_reaches() {
     let node = Node::new();
     let pod = node.pod("127.64.0.5");
     let trusting = listen(&node.network, "127.0.0.1:99");
+
     // A container with the right to it can send whatever it likes.
     let tried = pod.enter(|| {
         let localhost = Range { first: Ipv4Addr::LOCALHOST, bits: 10 };
@@ -119,6 +123,7 @@ fn what_the_node_has_for_itself_on_loopback_no_pod_reaches() {
     });
     tried.expect("entered").expect("a way to the node's own addresses");
     assert_eq!(seen(&trusting, &pod, "127.0.0.1:99"), None);
+
     // It is the rules that keep it out.
     node.network.enter(filter::remove).expect("entered").expect("removed");
     assert!(seen(&trusting, &pod, "127.0.0.1:99").is_some());
@@ -131,6 +136,7 @@ fn who_says_it_is_another_is_not_heard() {
     let (one, _two) = (node.pod("127.64.0.5"), node.pod("127.64.0.6"));
     let guest = node.network.enter(|| UdpSocket::bind("127.64.0.9:53")).expect("entered").expect("a socket");
     guest.set_read_timeout(Some(SILENCE)).expect("a time");
+
     let say = |from: &str| {
         let one_more = || link::ask(vec![link::address(2, Range::one(ip(from)), AddressScope::Universe)]);
         one.enter(one_more).expect("entered").expect("an address");
@@ -155,6 +161,7 @@ fn the_world_sees_the_node_and_answers() {
     node.network.enter(made).expect("entered").expect("an uplink");
     let addresses = || link::ask(vec![link::up(2), link::address(2, own("192.0.2.9"), AddressScope::Universe)]);
     world.enter(addresses).expect("entered").expect("an address");
+
     let addresses = || {
         let uplink = link::number("uplink")?;
         let address = link::address(uplink, own("192.0.2.1"), AddressScope::Universe);
@@ -163,6 +170,7 @@ fn the_world_sees_the_node_and_answers() {
     node.network.enter(addresses).expect("entered").expect("an address");
     let server = listen(&world, "192.0.2.9:80");
     assert_eq!(seen(&server, &pod, "192.0.2.9:80"), Some(ip("192.0.2.1").into()));
+
     let nodes_own = listen(&node.network, "192.0.2.1:80");
     assert_eq!(seen(&nodes_own, &pod, "192.0.2.1:80"), Some(ip("240.64.0.5").into()), "the node's other address");
 }
@@ -175,6 +183,7 @@ fn nothing_is_left_of_a_network_that_nobody_uses() {
     let pod = node.pod("127.64.0.5");
     let kept = node.pod("127.64.0.6");
     assert_eq!(links(), 2);
+
     // As after the end of all its processes and of this one.
     drop(pod);
     let begun = Instant::now();
@@ -182,11 +191,14 @@ fn nothing_is_left_of_a_network_that_nobody_uses() {
         assert!(begun.elapsed() < DEADLINE, "the kernel takes the link away");
         std::thread::sleep(Duration::from_millis(5));
     }
+
     let guest = listen(&node.network, "127.64.0.5:80");
     assert!(seen(&guest, &kept, "127.64.0.5:80").is_some(), "the address is free for others");
+
     // As when the pod ends while somebody still has its network.
     node.unlink("127.64.0.6");
     assert_eq!(links(), 0);
+
     let had_rules = node.network.enter(filter::remove).expect("entered").expect("removed");
     assert!(!had_rules, "the last pod takes them along");
     node.unlink("127.64.0.6");
@@ -206,6 +218,7 @@ fn connections_to_a_range_are_led_elsewhere_with_who_and_where_to() {
     let ranges = ["127.64.64.0/18", "127.64.128.0/18"].map(|text| Range::parse(text).expect("a range"));
     let made = || Redirect::new(&ranges, port);
     let redirect = node.network.enter(made).expect("entered").expect("led elsewhere");
+
     let seen = |from: &Namespace, to: &str| {
         let _connection = dial(from, to).ok()?;
         let (accepted, who) = door.accept().expect("a connection");
@@ -216,6 +229,7 @@ fn connections_to_a_range_are_led_elsewhere_with_who_and_where_to() {
     assert_eq!(seen(&pod, "127.64.64.9:80").as_deref(), Some("127.64.0.5 to 127.64.64.9:80"));
     assert_eq!(seen(&node.network, "127.64.128.1:8080").as_deref(), Some("127.0.0.1 to 127.64.128.1:8080"));
     assert_eq!(seen(&node.network, "127.64.0.9:80"), None, "an address of this node");
+
     drop(redirect);
     assert_eq!(seen(&pod, "127.64.64.9:80"), None, "nothing is left");
 }

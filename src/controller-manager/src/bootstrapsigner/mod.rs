@@ -53,6 +53,7 @@ pub fn start(context: &Context) {
             watch_queue.add(());
         }
     });
+
     let (watch_queue, watch_state) = (queue.clone(), state.clone());
     context.tasks.spawn(NAME, async move {
         let config = watcher::Config::default().fields(&format!("type={}", plan::TYPE));
@@ -70,6 +71,7 @@ pub fn start(context: &Context) {
             watch_queue.add(());
         }
     });
+
     let (clock, retry_queue) = (context.clock.clone(), queue.clone());
     spawn_workers(context, NAME, 1, &queue, move |()| {
         let (config_maps, state, clock, retry_queue) =

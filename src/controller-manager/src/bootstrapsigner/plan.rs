@@ -37,6 +37,7 @@ pub fn token(secret: &Secret, now: Timestamp) -> Option<Token> {
         Some(expiry) => Some(expiry.parse::<Timestamp>().ok()?),
         None => None,
     };
+
     let name_matches =
         secret.metadata.name.as_deref().and_then(|name| name.strip_prefix(SECRET_NAME_PREFIX)) == Some(&id);
     let valid = secret.type_.as_deref() == Some(TYPE)

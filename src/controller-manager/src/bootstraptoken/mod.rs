@@ -39,6 +39,7 @@ pub fn start(context: &Context) {
             }
         });
     }
+
     let (clock, retry_queue) = (context.clock.clone(), queue.clone());
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
         let (secrets, clock, retry_queue) = (secrets.clone(), clock.clone(), retry_queue.clone());

@@ -62,6 +62,7 @@ pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
     let csr_queue = queue.clone();
     requests.on_change(move |change| csr_queue.add(Key::of(&**change.object())));
     let nodes = context.informers.of::<Node>();
+
     // A kubelet can submit its CSR before the cache has the Node addresses that the CSR names.
     let (csrs, node_queue) = (requests.clone(), queue.clone());
     nodes.on_change(move |change| {
@@ -74,6 +75,7 @@ pub fn start(context: &Context, signer: Arc<dyn CertificateSigner>) {
             pending.for_each(|csr| node_queue.add(Key::of(&*csr)));
         }
     });
+
     let controller = Arc::new(Controller {
         api: CachedApi::new(client.clone(), requests.clone(), context.clock.clone()),
         client,
@@ -99,6 +101,7 @@ impl Controller {
             self.api.delete(&*csr).await?;
             return Ok(Outcome::Done);
         }
+
         let decided = plan::has_condition(&csr, "Approved") || plan::has_condition(&csr, "Denied");
         if !decided {
             self.approve(&csr).await?;
@@ -109,6 +112,7 @@ impl Controller {
         {
             self.sign(&csr).await?;
         }
+
         let at = self.requests.get(key).and_then(|csr| plan::expiry(&csr));
         Ok(at.map_or(Outcome::Done, |at| {
             Outcome::RequeueAfter(Duration::try_from(at.duration_since(now)).unwrap_or_default())
@@ -129,6 +133,7 @@ impl Controller {
                     .await;
             }
         }
+
         Ok(())
     }
 
@@ -189,6 +194,7 @@ impl Controller {
         if let Some(certificate) = certificate {
             status.certificate = Some(ByteString(certificate.into_bytes()));
         }
+
         let api = Api::<CertificateSigningRequest>::all(self.client.clone());
         match api.replace_subresource(subresource, &csr.name_any(), &PostParams::default(), &updated).await {
             Ok(written) => self.requests.observe_write(written),

@@ -44,6 +44,7 @@ pub fn subject(request: &[u8]) -> Result<Subject, String> {
     let parsed = X509CertificationRequest::from_der(&pem.contents)
         .map_err(|error| format!("malformed certificate request: {error}"))?;
     let info = &parsed.1.certification_request_info;
+
     let strings = |mut attributes: Box<dyn Iterator<Item = &x509_parser::x509::AttributeTypeAndValue<'_>> + '_>| {
         let mut strings = Vec::new();
         for attribute in attributes.by_ref() {
@@ -51,11 +52,13 @@ pub fn subject(request: &[u8]) -> Result<Subject, String> {
         }
         strings
     };
+
     let mut subject = Subject {
         common_name: strings(Box::new(info.subject.iter_common_name())).pop().unwrap_or_default(),
         organizations: strings(Box::new(info.subject.iter_organization())),
         ..Subject::default()
     };
+
     for extension in parsed.1.requested_extensions().into_iter().flatten() {
         if let ParsedExtension::SubjectAlternativeName(names) = extension {
             for name in &names.general_names {
@@ -77,6 +80,7 @@ pub fn subject(request: &[u8]) -> Result<Subject, String> {
             }
         }
     }
+
     Ok(subject)
 }
 
@@ -134,6 +138,7 @@ pub fn validate(csr: &CertificateSigningRequest, subject: &Subject) -> Result<()
             Err(format!("usages did not match [{}]", allowed.join(" ")))
         }
     };
+
     let [dns, ips, emails, uris] = subject.san_counts;
     let node = || {
         if subject.organizations != [NODES_GROUP] {
@@ -144,6 +149,7 @@ pub fn validate(csr: &CertificateSigningRequest, subject: &Subject) -> Result<()
         }
         Ok(())
     };
+
     let forbid_sans = |count: usize, san_type: &str| {
         if count == 0 { Ok(()) } else { Err(format!("{san_type} subjectAltNames are not allowed")) }
     };
@@ -260,6 +266,7 @@ mod tests {
             expiry(&csr(CLIENT, &[], json!({"conditions": [condition], "certificate": certificate})))
                 .map(|at| at.to_string())
         };
+
         assert_eq!(
             expiry(&csr(CLIENT, &[], json!({}))).map(|at| at.to_string()).as_deref(),
             Some("2026-01-02T00:00:00Z")

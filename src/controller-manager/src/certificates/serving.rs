@@ -72,12 +72,14 @@ mod tests {
                 "usages": ["digital signature", "server auth"], "request": "", "username": user}}))
             .expect("a request")
         };
+
         let subject = |hosts: &[&str]| Subject {
             common_name: "system:node:n".into(),
             organizations: vec!["system:nodes".into()],
             san_counts: [hosts.len(), 0, 0, 0],
             hosts: hosts.iter().map(|host| (*host).to_owned()).collect(),
         };
+
         for (user, hosts, expected) in [
             ("system:node:n", &["n", "10.0.0.7", "kubernetes-1"][..], true),
             ("system:node:m", &["n"], false),
@@ -90,6 +92,7 @@ mod tests {
                 "{user} {hosts:?}"
             );
         }
+
         for host in api_server_hosts {
             assert!(permission(&csr("system:node:n"), &subject(&["n", host]), Some(&node), &api).is_none(), "{host}");
         }

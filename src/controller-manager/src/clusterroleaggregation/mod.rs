@@ -26,6 +26,7 @@ pub fn start(context: &Context) {
             role_queue.add(Key::of(&**change.object()));
         }
     });
+
     let roles = CachedApi::new(client, roles, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let roles = roles.clone();

@@ -16,6 +16,7 @@ pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Result<Option<Vec<P
     let mut by_name: Vec<&ClusterRole> =
         all.iter().map(|other| &**other).filter(|other| other.metadata.name != role.metadata.name).collect();
     by_name.sort_by_key(|role| role.metadata.name.clone());
+
     for selector in aggregation.cluster_role_selectors.iter().flatten() {
         let selector = parse_selector(Some(selector))?;
         for other in by_name.iter().filter(|other| selector.matches(labels_of(**other))) {
@@ -26,6 +27,7 @@ pub fn plan(role: &ClusterRole, all: &[Arc<ClusterRole>]) -> Result<Option<Vec<P
             }
         }
     }
+
     Ok((role.rules.as_deref().unwrap_or_default() != rules).then_some(rules))
 }
 
@@ -58,6 +60,7 @@ mod tests {
         let rules = plan(&aggregate, &all).expect("selectors").expect("changed");
         let verbs: Vec<_> = rules.iter().map(|rule| rule.verbs[0].as_str()).collect();
         assert_eq!(verbs, ["list", "get"]);
+
         let mut synced = ClusterRole::clone(&aggregate);
         synced.rules = Some(rules);
         assert_eq!(plan(&synced, &all).expect("selectors"), None);

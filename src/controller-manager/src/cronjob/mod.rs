@@ -39,6 +39,7 @@ pub fn start(context: &Context) {
     crons.on_change(move |change| cron_queue.add(Key::of(&**change.object())));
     let job_queue = queue.clone();
     jobs.on_change(move |change| enqueue_controller::<CronJob, _>(&job_queue, change));
+
     let controller = Arc::new(Controller {
         crons: CachedApi::new(client.clone(), crons, context.clock.clone()),
         jobs: CachedApi::new(client, jobs, context.clock.clone()),
@@ -60,11 +61,13 @@ impl Controller {
         for event in &plan.events {
             self.recorder.event(&*cron, event.severity, event.reason, event.message.clone());
         }
+
         let result = self.apply_plan(&cron, &mut plan).await;
         if cron.status.as_ref() != Some(&plan.status) {
             let updated = CronJob { status: Some(plan.status), ..CronJob::clone(&cron) };
             self.crons.replace_status(&updated).await?;
         }
+
         if let Some(time) = plan.requeue_at {
             self.queue.add_at(key, time);
         }
@@ -76,11 +79,13 @@ impl Controller {
             self.delete(cron, &job).await?;
             plan.deleted(&job);
         }
+
         if let Some((job, scheduled)) = plan.start.take()
             && let Some(started) = self.create(cron, &job).await?
         {
             plan.started(started, scheduled);
         }
+
         for job in std::mem::take(&mut plan.prune) {
             self.delete(cron, &job).await?;
             plan.deleted(&job);

@@ -83,6 +83,7 @@ impl Plan {
                 _ => {}
             }
         }
+
         let existing: HashSet<&String> = jobs.iter().filter_map(|job| job.metadata.uid.as_ref()).collect();
         let (mut remaining, mut missing) = (Vec::new(), Vec::new());
         for job in self.status.active.take().into_iter().flatten() {
@@ -92,9 +93,11 @@ impl Plan {
                 _ => remaining.push(job),
             }
         }
+
         for name in missing {
             self.add_event(Severity::Normal, "MissingJob", format!("Active job went missing: {name}"));
         }
+
         self.status.active = Some(remaining).filter(|remaining| !remaining.is_empty());
         let successes = jobs.iter().filter(|job| finished_condition(job) == Some("Complete"));
         let last = successes.filter_map(|job| job.status.as_ref()?.completion_time.clone()).max_by_key(|time| time.0);
@@ -111,6 +114,7 @@ impl Plan {
             let message = format!("invalid timeZone: \"{zone_name}\": unknown time zone {zone_name}");
             return self.add_event(Severity::Warning, "UnknownTimeZone", message);
         };
+
         let schedule = match Schedule::parse(expression) {
             Ok(schedule) => schedule,
             Err(error) => {
@@ -119,6 +123,7 @@ impl Plan {
             }
         };
         self.requeue_at = schedule.next(now, &zone);
+
         let since = self.since(cron, spec, now);
         let Some((due, missed)) = due(&schedule, &zone, since, now) else { return };
         if missed > MAX_MISSED_STARTS {
@@ -126,6 +131,7 @@ impl Plan {
                 "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
             self.add_event(Severity::Warning, "TooManyMissedTimes", message.to_owned());
         }
+
         let deadline = spec.starting_deadline_seconds.map(SignedDuration::from_secs);
         let too_late = deadline.is_some_and(|deadline| due.checked_add(deadline).is_ok_and(|last| last < now));
         if too_late {
@@ -136,12 +142,14 @@ impl Plan {
                 format!("Missed scheduled time to start a job: {time}"),
             );
         }
+
         let name = job_name(cron, due);
         let running = |job: &ObjectReference| job.name.as_deref() == Some(&name);
         let last = self.status.last_schedule_time.as_ref().map(|time| time.0);
         if self.status.active.iter().flatten().any(running) || last == Some(due) {
             return;
         }
+
         let active: HashSet<_> = self.status.active.iter().flatten().filter_map(|job| job.uid.as_ref()).collect();
         match spec.concurrency_policy.as_deref() {
             Some("Forbid") if !active.is_empty() => {
@@ -154,6 +162,7 @@ impl Plan {
             }
             _ => {}
         }
+
         self.start = Some((Box::new(job(cron, spec, name, due, &zone)), due));
     }
 
@@ -190,6 +199,7 @@ fn due(schedule: &Schedule, zone: &TimeZone, since: Timestamp, now: Timestamp) -
     if missed <= MAX_MISSED_STARTS || matches!(schedule, Schedule::Every(_)) {
         return times(since).take_while(|time| *time <= now).last().map(|time| (time, missed));
     }
+
     // Search backwards from now in doubling windows, to avoid iterating over every missed time.
     let mut span = SignedDuration::from_mins(1);
     loop {
@@ -224,6 +234,7 @@ fn job(cron: &CronJob, spec: &CronJobSpec, name: String, scheduled: Timestamp, z
     let local = scheduled.to_zoned(zone.clone());
     let format = if local.offset().is_zero() { "%Y-%m-%dT%H:%M:%SZ" } else { "%Y-%m-%dT%H:%M:%S%:z" };
     annotations.insert(SCHEDULED_TIMESTAMP.to_owned(), local.strftime(format).to_string());
+
     Job {
         metadata: ObjectMeta {
             name: Some(name),
@@ -254,6 +265,7 @@ fn over_history_limit(spec: &CronJobSpec, jobs: &[Arc<Job>]) -> Vec<Arc<Job>> {
         over_history_limit
             .extend(finished.into_iter().take(count).filter(|job| job.metadata.deletion_timestamp.is_none()));
     }
+
     over_history_limit
 }
 

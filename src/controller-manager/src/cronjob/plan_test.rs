@@ -37,11 +37,13 @@ fn starts_due_job_and_requeues_for_next_time() {
     assert_eq!(early.requeue_at, Some(at("2024-01-01T00:10:00Z")));
     let mut due = plan(&cron(json!({"spec": {"timeZone": "Asia/Tokyo"}})), &[], at("2024-01-01T00:10:00Z"));
     assert_eq!(due.requeue_at, Some(at("2024-01-01T00:20:00Z")));
+
     let (job, scheduled) = due.start.take().expect("due");
     let metadata = serde_json::to_value(&job.metadata).expect("encodes");
     assert_eq!(metadata["name"], format!("cron-{}", scheduled.as_second() / 60));
     assert_eq!(metadata["annotations"], json!({SCHEDULED_TIMESTAMP: "2024-01-01T09:10:00+09:00"}));
     assert_eq!(metadata["labels"], json!({"a": "b"}));
+
     due.started(ObjectReference { uid: Some("j".to_owned()), ..Default::default() }, scheduled);
     let cron = CronJob { status: Some(due.status), ..cron(json!({})) };
     let again = plan(&cron, &[named_job("j", None, "2024-01-01T00:10:00Z")], at("2024-01-01T00:10:05Z"));
@@ -57,10 +59,12 @@ fn starts_only_latest_missed_job_within_deadline() {
     };
     let some = |time: &str| Some(time.to_owned());
     assert_eq!(starts(json!({}), "2024-01-01T02:05:00Z"), (some("2024-01-01T02:00:00Z"), String::new()));
+
     let long = starts(json!({}), "2025-01-01T00:05:00Z");
     assert_eq!(long, (some("2025-01-01T00:00:00Z"), "TooManyMissedTimes".to_owned()));
     let long_deadline = json!({"spec": {"startingDeadlineSeconds": 600}});
     assert_eq!(starts(long_deadline, "2025-01-01T00:05:00Z"), (some("2025-01-01T00:00:00Z"), String::new()));
+
     let short_deadline = json!({"spec": {"startingDeadlineSeconds": 60}});
     assert_eq!(starts(short_deadline, "2025-01-01T00:05:00Z"), (None, String::new()));
     assert_eq!(starts(json!({"spec": {"suspend": true}}), "2024-01-01T02:05:00Z"), (None, String::new()));
@@ -102,6 +106,7 @@ fn finished_jobs_update_status_and_oldest_are_pruned() {
     assert_eq!(reasons(&plan), ["SawCompletedJob", "UnexpectedJob", "MissingJob"]);
     assert_eq!(plan.events[0].message, "Saw completed job: new, condition: Complete");
     assert_eq!(plan.prune.iter().map(|job| name(job)).collect::<Vec<_>>(), ["old"]);
+
     let status = serde_json::to_value(&plan.status).expect("encodes");
     assert_eq!(status, json!({"lastSuccessfulTime": "2024-01-01T00:08:00Z"}));
 }

@@ -60,6 +60,7 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     let set_queue = queue.clone();
     sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
+
     let (pod_queue, owners) = (queue.clone(), sets.clone());
     pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
     let revision_queue = queue.clone();
@@ -70,6 +71,7 @@ pub fn start(context: &Context) {
             owners.list().iter().for_each(|set| node_queue.add(Key::of(&**set)));
         }
     });
+
     let clock = &context.clock;
     let controller = Arc::new(Controller {
         sets: CachedApi::new(client.clone(), sets, clock.clone()),
@@ -110,9 +112,11 @@ impl Controller {
             self.recorder.warning(&*set, "SelectingAll", message);
             return Ok(Outcome::Done);
         }
+
         if set.metadata.deletion_timestamp.is_some() {
             return Ok(Outcome::Done);
         }
+
         let all = revisions::claim_all(&self.revisions, &self.sets, &*set, &selector).await?;
         let current = self.current(&set, &all).await?;
         let hash = labels_of(&*current).get(template::REVISION).cloned().unwrap_or_default();
@@ -124,6 +128,7 @@ impl Controller {
         let observed =
             |pods| Observed { set: &set, template: &template, hash: &hash, nodes: &nodes, pods, now: self.clock.now() };
         let result = self.apply_plan(&key, &set, &observed(&pods)).await;
+
         // Re-read the Pods: the cache already includes the writes above.
         let pods = self.pods.cache().controlled_by(uid);
         let status = plan::status(&observed(&pods));
@@ -131,6 +136,7 @@ impl Controller {
             let updated = DaemonSet { status: Some(status), ..DaemonSet::clone(&set) };
             self.sets.replace_status(&updated).await?;
         }
+
         result?;
         self.prune_history(&set, &all, &current, &pods).await?;
         Ok(pods::next_availability(&pods, plan::min_ready_seconds(&set), now(&self.clock).0).into())
@@ -143,6 +149,7 @@ impl Controller {
                 delete.push(pod);
             }
         }
+
         create.truncate(BURST_REPLICAS);
         delete.truncate(BURST_REPLICAS);
         let pods: Vec<Pod> = create.iter().map(|node| template::pod_for(set, observed.template, node)).collect();
@@ -191,6 +198,7 @@ impl Controller {
             self.recorder.normal(set, "SucceededDaemonPod", message);
             return true;
         }
+
         let now = self.clock.now();
         let mut failures = self.failures.lock();
         let failure = failures.entry((key.clone(), node.to_owned()));
@@ -203,6 +211,7 @@ impl Controller {
             self.queue.add_after(key.clone(), Duration::try_from(backoff - since).unwrap_or_default());
             return false;
         }
+
         // The backoff resets after twice its maximum passes without a failure.
         let reset = backoff.is_zero() || since > MAX_BACKOFF * 2;
         let next = if reset { INITIAL_BACKOFF } else { (backoff * 2).min(MAX_BACKOFF) };
@@ -228,11 +237,13 @@ impl Controller {
             }
             return Ok(Arc::new(revisions::renumber(&self.revisions, current, number).await?));
         }
+
         let mut collisions = set.status.as_ref().and_then(|status| status.collision_count);
         loop {
             let hash = hash::of(&spec.template, collisions);
             let mut labels = spec.template.metadata.as_ref().and_then(|meta| meta.labels.clone()).unwrap_or_default();
             labels.insert(template::REVISION.to_owned(), hash.clone());
+
             let revision = ControllerRevision {
                 metadata: ObjectMeta {
                     name: Some(format!("{}-{hash}", set.metadata.name.as_deref().unwrap_or_default())),
@@ -245,6 +256,7 @@ impl Controller {
                 data: Some(RawExtension(history::data_of(&spec.template))),
                 revision: number,
             };
+
             if let Some(created) = revisions::create(&self.revisions, &revision, &spec.template).await? {
                 if collisions != set.status.as_ref().and_then(|status| status.collision_count) {
                     let mut updated = set.clone();
@@ -253,6 +265,7 @@ impl Controller {
                 }
                 return Ok(Arc::new(created));
             }
+
             collisions = Some(collisions.unwrap_or_default() + 1);
         }
     }
@@ -272,6 +285,7 @@ impl Controller {
         };
         let mut live: Vec<&str> = sorted.iter().filter(used).map(|revision| history::name(revision)).collect();
         live.push(history::name(current));
+
         // Revisions in use count toward the limit but are never deleted.
         let old = sorted.iter().filter(|revision| history::name(revision) != history::name(current)).count();
         let excess = old.saturating_sub(usize::try_from(limit).unwrap_or_default());

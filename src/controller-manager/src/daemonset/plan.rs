@@ -52,6 +52,7 @@ pub fn plan(observed: &Observed<'_>) -> Plan {
     for (node, eligibility) in &by_node.nodes {
         plan_node(observed, node, *eligibility, by_node.pods_on(node), &mut plan);
     }
+
     // Pods that target a deleted node can never be scheduled.
     let known: HashSet<&str> = observed.nodes.iter().map(|node| nodes::name(node)).collect();
     let targets_deleted_node = |pod: &&Arc<Pod>| {
@@ -80,6 +81,7 @@ impl<'a> ByNode<'a> {
                 by_node.entry(node).or_default().push(pod);
             }
         }
+
         // Scheduled Pods first, then oldest first.
         let order = |pod: &&Arc<Pod>| {
             let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -104,10 +106,12 @@ fn plan_node(observed: &Observed<'_>, node: &str, eligibility: Eligibility, node
         plan.delete.extend(node_pods.iter().filter(|pod| !pods::is_deleting(pod)).map(|pod| Arc::clone(pod)));
         return;
     }
+
     if node_pods.is_empty() {
         plan.create.extend(eligibility.should_run.then(|| node.to_owned()));
         return;
     }
+
     let (finished, running): (Vec<_>, Vec<_>) =
         node_pods.iter().filter(|pod| !pods::is_deleting(pod)).partition(|pod| pods::is_finished(pod));
     plan.finished.extend(finished.into_iter().map(|pod| (node.to_owned(), Arc::clone(pod))));
@@ -115,11 +119,13 @@ fn plan_node(observed: &Observed<'_>, node: &str, eligibility: Eligibility, node
         plan.delete.extend(running.into_iter().skip(1).cloned());
         return;
     }
+
     if running.is_empty() && node_pods.iter().all(|pod| pods::is_deleting(pod)) && eligibility.should_run {
         // With surge, the replacement does not wait for the terminating Pod.
         plan.create.push(node.to_owned());
         return;
     }
+
     if running.len() > 1 {
         plan.delete.extend(surplus(observed, &running));
     }
@@ -138,6 +144,7 @@ fn surplus(observed: &Observed<'_>, running: &[&Arc<Pod>]) -> Vec<Arc<Pod>> {
             Some(_) => surplus.push(Arc::clone(pod)),
         }
     }
+
     if let (Some(new), Some(old)) = (new, old)
         && (!pods::is_ready(&old) || is_available(observed, &new))
     {
@@ -180,6 +187,7 @@ fn plan_rolling_update(observed: &Observed<'_>, by_node: &ByNode<'_>, plan: &mut
         .filter(|(node, eligibility)| eligibility.should_run || !by_node.pods_on(node).is_empty())
         .map(|(node, _)| *node)
         .collect();
+
     if surge == 0 {
         roll_by_deleting(observed, by_node, &nodes, unavailable, plan)
     } else {
@@ -207,6 +215,7 @@ fn roll_by_deleting(
             _ => missing += 1,
         }
     }
+
     plan.delete.extend(candidates.into_iter().take(max_unavailable.saturating_sub(missing)));
 }
 
@@ -285,6 +294,7 @@ pub fn status(observed: &Observed<'_>) -> DaemonSetStatus {
         available += i32::from(is_available(observed, pod));
         updated += i32::from(template::is_updated(pod, observed.hash, generation));
     }
+
     let non_zero = |count: i32| Some(count).filter(|count| *count != 0);
     DaemonSetStatus {
         current_number_scheduled: scheduled,

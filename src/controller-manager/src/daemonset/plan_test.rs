@@ -25,6 +25,7 @@ fn pod(name: &str, node: &str, hash: &str, state: &str) -> Arc<Pod> {
     let set = set(json!({}));
     let mut pod = template::pod_for(&set, &template::build(&set, hash), node);
     pod.metadata.name = Some(name.to_owned());
+
     let (phase, ready) = match state {
         "ready" | "terminating" => ("Running", "True"),
         "failed" => ("Failed", "False"),
@@ -127,6 +128,7 @@ fn rolling_update_respects_max_unavailable_and_max_surge() {
         let pods = ["a", "b", "c"].iter().zip(state);
         pods.map(|(node, state)| pod(node, node, "old", state)).collect::<Vec<_>>()
     };
+
     let strategy = |rolling: Value| json!({"spec": {"updateStrategy": {"rollingUpdate": rolling}}});
     let ready = old(["ready"; 3]);
     let with = |extra: Arc<Pod>| [ready.clone(), vec![extra]].concat();

@@ -37,6 +37,7 @@ pub fn target_node(pod: &Pod) -> Option<&str> {
     if !scheduled_on.is_empty() {
         return Some(scheduled_on);
     }
+
     let affinity = pod.spec.as_ref()?.affinity.as_ref()?.node_affinity.as_ref()?;
     let terms = &affinity.required_during_scheduling_ignored_during_execution.as_ref()?.node_selector_terms;
     let fields = terms.iter().flat_map(|term| term.match_fields.iter().flatten());
@@ -91,6 +92,7 @@ fn add_tolerations(spec: &mut PodSpec) {
         ("pid-pressure", "NoSchedule"),
         ("unschedulable", "NoSchedule"),
     ];
+
     let on_host = spec.host_network == Some(true);
     let on_host = on_host.then_some(("network-unavailable", "NoSchedule"));
     let tolerations = spec.tolerations.get_or_insert_default();
@@ -101,6 +103,7 @@ fn add_tolerations(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
+
         let same = |existing: &Toleration| {
             existing.key == toleration.key
                 && existing.effect == toleration.effect

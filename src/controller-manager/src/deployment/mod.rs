@@ -53,6 +53,7 @@ pub fn start(context: &Context) {
     sets.on_change(move |change| enqueue_controller_or_adopters(&set_queue, &owners, change, selector));
     let (pod_queue, owners, set_cache) = (queue.clone(), deployments.clone(), sets.clone());
     pods.on_change(move |change| enqueue_recreate_deployment(&pod_queue, &owners, &set_cache, change));
+
     let controller = Arc::new(Controller {
         deployments: CachedApi::new(client.clone(), deployments, context.clock.clone()),
         sets: CachedApi::new(client, sets, context.clock.clone()),
@@ -99,6 +100,7 @@ impl Controller {
         if selector.is_empty() {
             return self.reject_empty_selector(&deployment).await;
         }
+
         let uid = deployment.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.sets.cache().claimable(&key.namespace, uid);
         let sets = self.sets.claim(&self.deployments, &*deployment, &selector, candidates).await?;
@@ -106,11 +108,13 @@ impl Controller {
         let now = now(&self.clock);
         let Plan { steps, mut status, revision, requeue_at } =
             plan::plan(Observed { deployment: &deployment, sets, running, now: now.clone() });
+
         // A plan can update a ReplicaSet twice, so track the resource version between steps.
         let mut versions = HashMap::new();
         for step in steps {
             self.apply_step(&deployment, step, &mut versions).await?;
         }
+
         status::fill_timestamps(&mut status, &now);
         self.update_status(&deployment, status, revision).await?;
         if let Some(time) = requeue_at {
@@ -154,12 +158,14 @@ impl Controller {
                 });
                 let changed = self.sets.patch(&key, &patch).await?;
                 versions.insert(key, changed.metadata.resource_version);
+
                 if let Some((from, to)) = scaled {
                     let direction = if to > from { "up" } else { "down" };
                     let name = set.metadata.name.as_deref().unwrap_or_default();
                     let message = format!("Scaled {direction} replica set {name} from {from} to {to}");
                     self.recorder.normal(deployment, "ScalingReplicaSet", message);
                 }
+
                 Ok(())
             }
             Step::Delete(set) => Ok(self.sets.delete(&*set).await?),
@@ -205,6 +211,7 @@ impl Controller {
                 "failed to create ReplicaSet {key}: it already exists but was not cached"
             )));
         }
+
         let mut status = deployment.status.clone().unwrap_or_default();
         status.collision_count = Some(status.collision_count.unwrap_or_default() + 1);
         self.update_status(deployment, status, None).await?;

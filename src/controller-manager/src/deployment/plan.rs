@@ -64,6 +64,7 @@ pub fn plan(observed: Observed<'_>) -> Plan {
     if deployment.metadata.deletion_timestamp.is_some() {
         return rollout.finish();
     }
+
     status::record_pause(deployment, &mut rollout.status, &rollout.now);
     rollout.sync_newest();
     if deployment.spec.as_ref().and_then(|spec| spec.paused) == Some(true) {
@@ -71,10 +72,12 @@ pub fn plan(observed: Observed<'_>) -> Plan {
         rollout.prune_history();
         return rollout.finish();
     }
+
     if rollout.is_scaling() {
         rollout.scale_all();
         return rollout.finish();
     }
+
     let acted = if sets::is_rolling_update(deployment) { rollout.rolling_update() } else { rollout.recreate() };
     if !acted && status::is_complete(deployment, &status::calculate(deployment, &rollout.status, &rollout.all())) {
         rollout.prune_history();
@@ -100,6 +103,7 @@ impl<'a> Rollout<'a> {
     fn new(observed: Observed<'a>) -> Self {
         let Observed { deployment, mut sets, running, now } = observed;
         sets.sort_by(|a, b| sets::by_age(a, b));
+
         let template = deployment.spec.as_ref().map(|spec| &spec.template);
         let is_newest = |set: &Arc<ReplicaSet>| {
             let set_template = set.spec.as_ref().and_then(|spec| spec.template.as_ref());
@@ -142,6 +146,7 @@ impl<'a> Rollout<'a> {
             spec.min_ready_seconds = min_ready;
             self.steps.push(Step::Update { set: Box::new(newest.clone()), scaled: None });
         }
+
         self.revision = sets::annotation(newest.metadata.annotations.as_ref(), REVISION).map(str::to_owned);
         status::record_found(self.deployment, &mut self.status, newest, &self.now);
     }
@@ -150,6 +155,7 @@ impl<'a> Rollout<'a> {
         if self.newest.is_some() {
             return;
         }
+
         let (deployment, spec) = (self.deployment, sets::spec(self.deployment));
         let mut template = spec.template;
         let hash = hash::of(&template, self.status.collision_count);
@@ -158,6 +164,7 @@ impl<'a> Rollout<'a> {
         let labels = labels.clone();
         let mut match_labels = spec.selector.match_labels.unwrap_or_default();
         match_labels.insert(TEMPLATE_HASH.to_owned(), hash.clone());
+
         let selector = LabelSelector { match_labels: Some(match_labels), ..spec.selector };
         let mut set = ReplicaSet {
             metadata: ObjectMeta {
@@ -175,6 +182,7 @@ impl<'a> Rollout<'a> {
             }),
             status: None,
         };
+
         let revision = self.next_revision();
         let mut annotations = sets::annotations_of_newest(deployment, &set, revision);
         annotations.insert(DESIRED_REPLICAS.to_owned(), sets::desired_replicas(deployment).to_string());
@@ -225,6 +233,7 @@ impl<'a> Rollout<'a> {
         if old_pods == 0 {
             return false;
         }
+
         let (_, unavailable) = sets::rollout_limits(self.deployment);
         let min_available = sets::desired_replicas(self.deployment) - unavailable;
         let newest_unavailable = self.newest.as_ref().map_or(0, |newest| replicas(newest) - sets::available(newest));
@@ -234,6 +243,7 @@ impl<'a> Rollout<'a> {
         if max_scale_down <= 0 {
             return false;
         }
+
         let mut cleaned = 0;
         for index in 0..self.old.len() {
             let (current, available) = (replicas(&self.old[index]), sets::available(&self.old[index]));
@@ -243,6 +253,7 @@ impl<'a> Rollout<'a> {
                 cleaned += scale_down;
             }
         }
+
         let available = sets::sum(self.old.iter().chain(&self.newest), sets::available);
         let (mut shrunk, max_scale_down) = (0, available - min_available);
         for index in 0..self.old.len() {
@@ -265,6 +276,7 @@ impl<'a> Rollout<'a> {
         if scaled || self.has_old_pods_running() {
             return true;
         }
+
         self.create_newest();
         if self.newest.as_ref().is_some_and(|newest| replicas(newest) != sets::desired_replicas(self.deployment)) {
             self.scale_newest(sets::desired_replicas(self.deployment));
@@ -321,6 +333,7 @@ impl<'a> Rollout<'a> {
         let size = |index: &Option<usize>| self.set_at(*index).map_or(0, replicas);
         let allowed = if desired_replicas > 0 { sets::max_replicas(self.deployment) } else { 0 };
         let to_add = allowed - order.iter().map(size).sum::<i32>();
+
         // Largest first. Ties go to the newer ReplicaSet when scaling up and to the older when scaling down.
         order.sort_by(|a, b| {
             let age =
@@ -328,6 +341,7 @@ impl<'a> Rollout<'a> {
             let ages = if to_add > 0 { age(b).cmp(&age(a)) } else { age(a).cmp(&age(b)) };
             size(b).cmp(&size(a)).then(ages)
         });
+
         let (mut added, mut sizes) = (0, Vec::new());
         for index in &order {
             let Some(set) = self.set_at(*index) else { continue };
@@ -335,9 +349,11 @@ impl<'a> Rollout<'a> {
             added += share;
             sizes.push((*index, replicas(set) + share));
         }
+
         if let Some((_, largest)) = sizes.first_mut() {
             *largest = (*largest + to_add - added).max(0);
         }
+
         for (index, size) in sizes {
             match index {
                 Some(index) => self.scale_old(index, size),
@@ -357,6 +373,7 @@ impl<'a> Rollout<'a> {
         if current == 0 || allowed == 0 {
             return 0;
         }
+
         let fraction = if sets::desired_replicas(self.deployment) == 0 {
             -current
         } else {
@@ -392,6 +409,7 @@ impl<'a> Rollout<'a> {
         let mut cleanable: Vec<ReplicaSet> = self.old.iter().filter(alive).cloned().collect();
         let surplus = cleanable.len().saturating_sub(usize::try_from(limit).unwrap_or_default());
         cleanable.sort_by_key(|set| (sets::revision(set), sets::created(set)));
+
         for set in cleanable.into_iter().take(surplus) {
             let status = set.status.clone().unwrap_or_default();
             let status_is_stale =
@@ -437,6 +455,7 @@ fn scale(deployment: &Deployment, set: &mut ReplicaSet, size: i32) -> (bool, Opt
     if current == size && !changes {
         return (false, None);
     }
+
     annotations.insert(DESIRED_REPLICAS.to_owned(), desired_replicas);
     annotations.insert(MAX_REPLICAS.to_owned(), max_replicas);
     set.spec.get_or_insert_default().replicas = Some(size);

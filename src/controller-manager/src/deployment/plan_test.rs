@@ -54,6 +54,7 @@ impl Cluster {
         for step in steps {
             self.apply(step);
         }
+
         status::fill_timestamps(&mut status, &self.now);
         changed |= self.deployment.status.as_ref() != Some(&status);
         self.deployment.status = Some(status);
@@ -150,20 +151,24 @@ fn new_deployment_creates_replica_set_and_reports_progress() {
     let hash =
         set.spec.as_ref().expect("a spec").selector.match_labels.as_ref().expect("labels")[TEMPLATE_HASH].clone();
     assert_eq!(set.metadata.name, Some(format!("web-{hash}")));
+
     let annotations = json!({"team": "a", REVISION: "1", DESIRED_REPLICAS: "4", MAX_REPLICAS: "5"});
     assert_eq!(serde_json::to_value(&set.metadata.annotations).expect("encodes"), annotations);
     assert_eq!(cluster.condition("Progressing").1, "NewReplicaSetCreated");
     assert_eq!(cluster.condition("Available").1, "MinimumReplicasUnavailable");
+
     let name = set.metadata.name.clone().expect("a name");
     cluster.sync_pods(|_| 2);
     cluster.reconcile();
     let progressing =
         ("True".to_owned(), "ReplicaSetUpdated".to_owned(), format!("ReplicaSet \"{name}\" is progressing."));
     assert_eq!(cluster.condition("Progressing"), progressing);
+
     cluster.settle();
     let message = format!("ReplicaSet \"{name}\" has successfully progressed.");
     assert_eq!(cluster.condition("Progressing"), ("True".to_owned(), "NewReplicaSetAvailable".to_owned(), message));
     assert_eq!(cluster.condition("Available").1, "MinimumReplicasAvailable");
+
     let writes = cluster.writes;
     assert!(!cluster.reconcile(), "a complete Deployment needs no writes");
     assert_eq!(cluster.writes, writes);
@@ -177,10 +182,12 @@ fn rolling_update_is_gradual_and_rollback_reuses_old_replica_set() {
     cluster.settle();
     assert_eq!(cluster.log, ["create 1", "1: 3→2", "2: 1→2", "1: 2→1", "2: 2→3", "1: 1→0"]);
     assert_eq!(cluster.deployment.metadata.annotations.as_ref().expect("annotations")[REVISION], "2");
+
     cluster.change(image("v1"));
     cluster.settle();
     assert_eq!(cluster.sizes(), [3, 0], "the first ReplicaSet is reused");
     assert_eq!((sets::revision(&cluster.sets[0]), sets::revision(&cluster.sets[1])), (3, 2));
+
     let annotations = cluster.sets[0].metadata.annotations.as_ref();
     assert_eq!(sets::annotation(annotations, sets::REVISION_HISTORY), Some("1"));
 }
@@ -193,10 +200,12 @@ fn recreate_never_runs_two_templates_at_once() {
     cluster.change(image("v2"));
     cluster.reconcile();
     assert_eq!(cluster.log, ["1: 3→0"]);
+
     cluster.reconcile();
     assert_eq!(cluster.sizes(), [0], "the old pods are still running");
     cluster.settle();
     assert_eq!(cluster.log, ["1: 3→0", "create 3"]);
+
     let max_replicas = sets::annotation(cluster.sets[1].metadata.annotations.as_ref(), MAX_REPLICAS);
     assert_eq!(max_replicas, Some("3"));
 }
@@ -211,6 +220,7 @@ fn stalled_rollout_times_out_and_recovers() {
         cluster.reconcile();
         cluster.sync_pods(bad);
     }
+
     assert_eq!(cluster.sizes(), [3, 2], "one pod unavailable and one surged");
     cluster.now = later(7);
     cluster.reconcile();
@@ -218,6 +228,7 @@ fn stalled_rollout_times_out_and_recovers() {
     assert_eq!((status.as_str(), reason.as_str()), ("False", "ProgressDeadlineExceeded"));
     assert!(message.ends_with("has timed out progressing."), "{message}");
     assert_eq!(cluster.condition("Available").0, "True");
+
     cluster.change(image("v3"));
     cluster.settle();
     assert_eq!(cluster.sizes(), [0, 0, 4]);
@@ -244,6 +255,7 @@ fn paused_deployment_scales_but_does_not_roll_out() {
     cluster.settle();
     assert_eq!(cluster.sizes(), [6]);
     assert_eq!(cluster.condition("Progressing").2, "Deployment is paused");
+
     cluster.change(json!({"spec": {"paused": false}}));
     cluster.reconcile();
     assert_eq!(cluster.sizes().len(), 2);
@@ -256,6 +268,7 @@ fn scaling_during_rollout_is_proportional() {
     // ReplicaSet sizes (newest last), maxSurge, old replicas, new replicas, and the sizes that kube-controller-manager
     // produces.
     type Case<'a> = (&'a [i32], i32, i32, i32, &'a [i32]);
+
     let cases: &[Case<'_>] = &[
         (&[5, 5], 0, 10, 12, &[6, 6]),
         (&[5, 5], 0, 10, 5, &[2, 3]),
@@ -264,6 +277,7 @@ fn scaling_during_rollout_is_proportional() {
         (&[10], 0, 10, 12, &[12]),
         (&[8, 4], 2, 10, 0, &[0, 0]),
     ];
+
     for (sizes, surge, before, after, expected) in cases {
         let strategy = json!({"rollingUpdate": {"maxSurge": surge, "maxUnavailable": 1}});
         let original = deployment(json!({"spec": {"replicas": before, "strategy": strategy}}));
@@ -277,6 +291,7 @@ fn scaling_during_rollout_is_proportional() {
             set.metadata.creation_timestamp = Some(later(i64::try_from(index).expect("fits in i64")));
             cluster.sets.push(set);
         }
+
         cluster.sync_pods(|_| 0);
         cluster.change(json!({"spec": {"replicas": after}}));
         cluster.reconcile();
@@ -311,6 +326,7 @@ proptest! {
         let mut cluster = Cluster::new(deployment(json!({"spec": {"replicas": desired_replicas, "strategy": strategy}})));
         cluster.settle();
         cluster.change(image("v2"));
+
         let min_available = desired_replicas - unavailable.min(desired_replicas);
         for increment in ready_increments {
             cluster.reconcile();
@@ -321,6 +337,7 @@ proptest! {
             prop_assert!(sets::sum(&cluster.sets, replicas) <= desired_replicas + surge, "{:?}", cluster.log);
             prop_assert!(sets::sum(&cluster.sets, sets::available) >= min_available, "{:?}", cluster.log);
         }
+
         cluster.settle();
         prop_assert_eq!(cluster.sizes(), vec![0, desired_replicas]);
     }

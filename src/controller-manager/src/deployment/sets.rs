@@ -71,6 +71,7 @@ pub fn rollout_limits(deployment: &Deployment) -> (i32, i32) {
     if !is_rolling_update(deployment) {
         return (0, 0);
     }
+
     let strategy = deployment.spec.as_ref().and_then(|spec| spec.strategy.as_ref());
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let desired_replicas = desired_replicas(deployment);
@@ -144,6 +145,7 @@ pub fn annotations_of_newest(deployment: &Deployment, set: &ReplicaSet, revision
     let inherited = deployment.metadata.annotations.iter().flatten();
     let inherited = inherited.filter(|(name, _)| !NOT_INHERITED.contains(&name.as_str()));
     annotations.extend(inherited.map(|(name, value)| (name.clone(), value.clone())));
+
     if self::revision(set) < revision {
         let previous = annotations.insert(REVISION.to_owned(), revision.to_string());
         if let Some(previous) = previous {

@@ -54,6 +54,7 @@ pub fn calculate(deployment: &Deployment, before: &DeploymentStatus, sets: &Sets
         collision_count: before.collision_count,
         conditions: before.conditions.clone(),
     };
+
     let (_, max_unavailable) = sets::rollout_limits(deployment);
     let max_unavailable = if sets::desired_replicas(deployment) == 0 { 0 } else { max_unavailable };
     let condition = if available >= sets::desired_replicas(deployment) - max_unavailable {
@@ -94,11 +95,13 @@ impl NewCondition {
         if before.is_some_and(|before| before.status == value && before.reason.as_deref() == Some(reason)) {
             return;
         }
+
         let transition =
             before.filter(|before| before.status == value).map(|before| before.last_transition_time.clone());
         if let Some(index) = existing {
             conditions.remove(index);
         }
+
         conditions.push(DeploymentCondition {
             type_: type_.to_owned(),
             status: value.to_owned(),
@@ -225,6 +228,7 @@ pub fn record_progress(
         Some(newest) => format!("ReplicaSet \"{}\"", name(newest)),
         None => format!("Deployment \"{}\"", deployment.metadata.name.as_deref().unwrap_or_default()),
     };
+
     if progress_deadline(deployment).is_none() {
         remove(status, PROGRESSING);
     } else {
@@ -247,6 +251,7 @@ pub fn record_progress(
             progressing(status, "False", TIMED_OUT, format!("{subject} has timed out progressing."), now);
         }
     }
+
     record_replica_failure(status, *sets);
 }
 
@@ -261,6 +266,7 @@ fn record_replica_failure(status: &mut DeploymentStatus, sets: Sets<'_>) {
     if existing.is_some_and(|existing| existing.status == failure.status && existing.reason == failure.reason) {
         return;
     }
+
     remove(status, REPLICA_FAILURE);
     status.conditions.get_or_insert_default().push(DeploymentCondition {
         type_: failure.type_,

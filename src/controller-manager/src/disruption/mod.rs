@@ -55,6 +55,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
     let (queue, stale) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
     let budget_queue = queue.clone();
     budgets.on_change(move |change| budget_queue.add(Key::of(&**change.object())));
+
     let (pod_queue, budget_cache, stale_queue, pod_recorder) =
         (queue.clone(), budgets.clone(), stale.clone(), recorder.clone());
     pods.on_change(move |Change { old, new }| {
@@ -73,6 +74,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
                     matching.push(budget.name_any());
                 }
             }
+
             if let ([first, _, ..], Some(pod)) = (matching.as_slice(), new) {
                 let name = pod.name_any();
                 let message = format!(
@@ -81,12 +83,14 @@ pub fn start(context: &Context, inventory: &Inventory) {
                 pod_recorder.warning(&**pod, "MultiplePodDisruptionBudgets", message);
             }
         }
+
         if let Some(pod) = new
             && let Some(at) = stale_at(pod)
         {
             stale_queue.add_at(Key::of(&**pod), at);
         }
     });
+
     let controller = Arc::new(Controller {
         client: client.clone(),
         budgets: CachedApi::new(client.clone(), budgets, context.clock.clone()),
@@ -104,6 +108,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
         let controller = budget_controller.clone();
         async move { controller.sync(&key).await }
     });
+
     spawn_workers(context, NAME, 1, &stale, move |key| {
         let controller = stale_controller.clone();
         async move { controller.reset_stale_condition(&key).await }
@@ -143,6 +148,7 @@ impl Controller {
         if selected.is_empty() {
             self.recorder.normal(budget, "NoPods", "No matching pods found");
         }
+
         let expected = match plan::expected(budget) {
             ExpectedCount::SelectedPods => i32::try_from(selected.len()).unwrap_or(i32::MAX),
             ExpectedCount::Scale => self.expected_scale(&selected, key, budget).await.inspect_err(|error| {
@@ -150,12 +156,14 @@ impl Controller {
                 self.recorder.warning(budget, "CalculateExpectedPodCountFailed", message);
             })?,
         };
+
         let now = self.clock.now();
         let plan = plan::plan(budget, &selected, expected, now);
         for pod in selected.iter().filter(|pod| plan.overdue.contains(&pod.name_any())) {
             let message = format!("Pod was expected by PDB {key} to be deleted but it wasn't");
             self.recorder.warning(*pod, "NotDeleted", message);
         }
+
         self.write(budget, plan.status).await?;
         Ok(plan.recheck.map_or(Outcome::Done, |at| {
             Outcome::RequeueAfter(Duration::try_from(at.duration_since(now)).unwrap_or_default())
@@ -185,6 +193,7 @@ impl Controller {
                 found.ok_or_else(|| SyncError::Other(format!("found no controllers for pod {:?}", pod.name_any())))?;
             scales.insert(uid, scale);
         }
+
         if unmanaged {
             let selector = format_selector(budget.spec.as_ref().and_then(|spec| spec.selector.as_ref()));
             self.recorder.warning(budget, "UnmanagedPods", format!(
@@ -212,6 +221,7 @@ impl Controller {
                     let deployment = self.deployments.get(&Key::new(namespace, owner.name.as_str()))?;
                     (deployment.uid().as_ref() == Some(&owner.uid)).then_some(deployment)
                 });
+
                 match parent {
                     Some(deployment) => {
                         (deployment.uid(), deployment.spec.as_ref().map_or(1, |spec| replicas(spec.replicas)))
@@ -273,12 +283,14 @@ impl Controller {
         if stale_at(&pod).is_none_or(|at| at > now) {
             return Ok(Outcome::Done);
         }
+
         let mut conditions = pod.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
         for condition in conditions.iter_mut().filter(|condition| condition.type_ == "DisruptionTarget") {
             condition.status = "False".to_owned();
             (condition.reason, condition.message) = (None, None);
             condition.last_transition_time = Some(Time(now));
         }
+
         let meta = json!({"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version});
         match self.pods.patch_status(key, &json!({"metadata": meta, "status": {"conditions": conditions}})).await {
             Err(error) if !is_not_found(&error) => Err(error.into()),

@@ -65,6 +65,7 @@ pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now:
         (None, Some(min)) => scaled(min),
         (None, None) => 0,
     };
+
     let (mut disrupted, mut recheck, mut overdue) = (BTreeMap::new(), None, Vec::new());
     for pod in selected.iter().filter(|pod| !pods::is_deleting(pod)) {
         let name = pod.metadata.name.as_deref().unwrap_or_default();
@@ -77,6 +78,7 @@ pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now:
             disrupted.insert(name.to_owned(), time.clone());
         }
     }
+
     let is_healthy = |pod: &&&Pod| {
         let evicted = disrupted.contains_key(pod.metadata.name.as_deref().unwrap_or_default());
         !pods::is_deleting(pod) && !evicted && pods::is_ready(pod)
@@ -92,6 +94,7 @@ pub fn plan(budget: &PodDisruptionBudget, selected: &[&Pod], expected: i32, now:
         observed_generation: budget.metadata.generation,
         conditions: current.conditions,
     };
+
     let (value, reason) = if allowed > 0 { ("True", "SufficientPods") } else { ("False", "InsufficientPods") };
     set_condition(&mut status, value, reason, String::new(), now);
     Plan { status, recheck, overdue }
@@ -158,6 +161,7 @@ mod tests {
         let none = json!({"currentHealthy": 0, "desiredHealthy": 0, "disruptionsAllowed": 0, "expectedPods": 0});
         let (a, b, c) = (pod("a", true), pod("b", true), pod("c", false));
         type Case<'a> = (Value, &'a [&'a Pod], i32, (i32, i32, i32));
+
         let cases: [Case<'_>; 6] = [
             (json!({"minAvailable": 2}), &[&a, &b, &c], 3, (2, 2, 0)),
             (json!({"minAvailable": 1}), &[&a, &b, &c], 3, (2, 1, 1)),
@@ -166,6 +170,7 @@ mod tests {
             (json!({"maxUnavailable": 9}), &[&a, &b], 2, (2, 0, 2)),
             (json!({"maxUnavailable": 1}), &[], 0, (0, 0, 0)),
         ];
+
         for (spec, pods, expected, counts) in cases {
             let status = plan(&budget(&spec, &none), pods, expected, now()).status;
             let actual = [status.current_healthy, status.desired_healthy, status.disruptions_allowed];
@@ -185,6 +190,7 @@ mod tests {
             (fresh.status.current_healthy, fresh.recheck.map(|time| time.to_string())),
             (Some(1), Some("2026-01-01T00:11:00Z".to_owned()))
         );
+
         let old = plan(&budget(&json!({"minAvailable": 1}), &evicted("2026-01-01T00:07:00Z")), &[&a, &b], 2, now());
         assert_eq!(
             (old.status.current_healthy, old.overdue, old.status.disrupted_pods),

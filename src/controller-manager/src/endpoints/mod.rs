@@ -27,12 +27,14 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     enqueue_on_service_change(&services, &queue);
     enqueue_on_pod_change(&pods, &services, &queue);
+
     let endpoints_queue = queue.clone();
     endpoints.on_change(move |change| {
         if change.new.is_none() {
             endpoints_queue.add(Key::of(&**change.object()));
         }
     });
+
     // Enqueue all Endpoints once, to clean up after Services that were deleted while the controller was not running.
     let (startup_queue, informers, endpoints_cache) = (queue.clone(), context.informers.clone(), endpoints.clone());
     context.tasks.spawn(NAME, async move {
@@ -44,6 +46,7 @@ pub fn start(context: &Context) {
             .filter(|endpoints| !is_leader_lock(endpoints))
             .for_each(|endpoints| startup_queue.add(Key::of(&**endpoints)));
     });
+
     let endpoints = CachedApi::new(client, endpoints, context.clock.clone());
     let controller = std::sync::Arc::new(Controller { services, pods, endpoints, recorder });
     spawn_workers(context, NAME, 5, &queue, move |key| {
@@ -89,6 +92,7 @@ impl Controller {
         if !plan::is_managed(&service) {
             return Ok(Outcome::Done);
         }
+
         let pods = self.pods.in_namespace(&key.namespace);
         let selected = pods.iter().map(|pod| &**pod).filter(|pod| plan::selects(&service, pod));
         let action = plan::plan(&service, selected, current.as_deref());
@@ -103,6 +107,7 @@ impl Controller {
                 (result, "FailedToUpdateEndpoint", format!("Failed to update endpoint {key}"))
             }
         };
+
         match result {
             Ok(_) => Ok(Outcome::Done),
             Err(error) if is_not_found(&error) || is_terminating(&error) => Ok(Outcome::Done),

@@ -77,6 +77,7 @@ pub fn plan<'a>(
     if !has_cluster_ip(service) {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
+
     labels.insert(MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
     let is_marked_truncated = |endpoints: &Endpoints| {
         endpoints.metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(OVER_CAPACITY))
@@ -88,6 +89,7 @@ pub fn plan<'a>(
     {
         return None;
     }
+
     let mut metadata = current.map_or_else(
         || ObjectMeta {
             name: service.metadata.name.clone(),
@@ -98,11 +100,13 @@ pub fn plan<'a>(
     );
     metadata.managed_fields = None;
     metadata.labels = Some(labels);
+
     let annotations = metadata.annotations.get_or_insert_default();
     match trigger_time(service, &pods) {
         Some(time) => annotations.insert(LAST_CHANGE_TRIGGER_TIME.to_owned(), meta::time(time)),
         None => annotations.remove(LAST_CHANGE_TRIGGER_TIME),
     };
+
     if truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), "truncated".to_owned());
     } else {
@@ -152,6 +156,7 @@ pub fn find_port(pod: &Pod, port: &ServicePort) -> Option<i32> {
         None => return Some(port.port),
         Some(IntOrString::String(name)) => name,
     };
+
     let spec = pod.spec.as_ref()?;
     let sidecars = spec.init_containers.iter().flatten();
     let sidecars = sidecars.filter(|container| container.restart_policy.as_deref() == Some("Always"));
@@ -204,6 +209,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
     let Some(spec) = &service.spec else { return Vec::new() };
     let publish = spec.publish_not_ready_addresses.unwrap_or_default();
     let ports = spec.ports.as_deref().unwrap_or_default();
+
     // Keyed by the port's digest, so that ports are in the same order as in Kubernetes.
     let mut by_port: BTreeMap<[u8; 16], PortAddresses> = BTreeMap::new();
     for pod in pods.iter().filter(|pod| has_endpoint(pod, publish)) {
@@ -213,6 +219,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
             by_port.entry([0; 16]).or_default().1.push((address, ready));
             continue;
         }
+
         for port in ports {
             let Some(number) = find_port(pod, port) else { continue };
             let port = EndpointPort {
@@ -225,11 +232,13 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
             by_port.entry(digest).or_insert_with(|| (Some(port), Vec::new())).1.push((address.clone(), ready));
         }
     }
+
     let mut subsets: Vec<EndpointSubset> = Vec::new();
     let mut subset_indexes: HashMap<Vec<(String, String, bool)>, usize> = HashMap::new();
     for (port, mut entries) in by_port.into_values() {
         let uid = |address: &EndpointAddress| address.target_ref.as_ref().and_then(|target| target.uid.clone());
         entries.sort_by_key(|(address, _)| (address.ip.clone(), uid(address)));
+
         let key = entries.iter().map(|(address, ready)| (address.ip.clone(), uid(address).unwrap_or_default(), *ready));
         let index = *subset_indexes.entry(key.collect()).or_insert_with(|| {
             let (ready, not_ready): (Vec<_>, Vec<_>) = entries.into_iter().partition(|(_, ready)| *ready);
@@ -243,6 +252,7 @@ fn subsets(service: &Service, pods: &[&Pod]) -> Vec<EndpointSubset> {
             subsets[index].ports.get_or_insert_default().push(port);
         }
     }
+
     subsets
 }
 
@@ -266,8 +276,10 @@ fn truncate(subsets: &mut [EndpointSubset]) -> bool {
     if ready + not_ready <= MAX_ADDRESSES {
         return false;
     }
+
     let mut ready_capacity = ready.min(MAX_ADDRESSES);
     let mut not_ready_capacity = MAX_ADDRESSES - ready_capacity;
+
     let cut = |list: &mut Option<Vec<EndpointAddress>>, capacity: &mut usize| {
         if let Some(addresses) = list {
             addresses.truncate(*capacity);
@@ -326,10 +338,12 @@ mod tests {
             endpoints["metadata"]["labels"],
             json!({"l": "1", "endpoints.kubernetes.io/managed-by": "endpoint-controller"})
         );
+
         let subset = &endpoints["subsets"][0];
         assert_eq!(subset["ports"], json!([{"name": "h", "port": 8080, "protocol": "TCP"}]));
         assert_eq!(subset["addresses"][0]["targetRef"]["name"], "a");
         assert_eq!(subset["notReadyAddresses"][0]["ip"], "10.1.0.2");
+
         let Some(Action::Create(current)) = first else { panic!("expected a create") };
         assert_eq!(plan(&service, &pods, Some(&current)), None, "up-to-date Endpoints need no write");
         let without_pods = plan(&service, &[], Some(&current));
@@ -343,6 +357,7 @@ mod tests {
         let service = service(json!({"clusterIP": "10.0.0.1", "selector": {"app": "w"}, "ports": ports}));
         let mut other = pod("b", "10.1.0.2", true);
         other.spec.as_mut().expect("a spec").containers[0].ports = None;
+
         let endpoints = to_json(plan(&service, &[pod("a", "10.1.0.1", true), other], None));
         let mut sizes: Vec<(usize, usize)> = endpoints["subsets"]
             .as_array()

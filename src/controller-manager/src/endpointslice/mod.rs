@@ -42,6 +42,7 @@ pub fn start(context: &Context) {
     endpoints::enqueue_on_pod_change(&pods, &services, &queue);
     enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
     enqueue_on_node_change(&nodes, &services, &queue);
+
     let slices = CachedApi::new(client, slices, context.clock.clone());
     let controller = Arc::new(Controller { services, pods, nodes, slices, recorder });
     spawn_workers(context, NAME, 5, &queue, move |key| {
@@ -122,6 +123,7 @@ pub(crate) async fn apply(slices: &CachedApi<EndpointSlice>, namespace: &str, pl
             result => result?,
         };
     }
+
     for slice in &plan.update {
         slices.replace(slice).await?;
     }

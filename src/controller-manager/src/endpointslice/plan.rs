@@ -61,6 +61,7 @@ pub fn plan(
         [] => BTreeSet::from(["IPv4"]),
         families => families.iter().map(String::as_str).collect(),
     };
+
     let slices: Vec<_> = slices.iter().filter(|slice| slice.metadata.deletion_timestamp.is_none()).cloned().collect();
     plan.delete.extend(slices.iter().filter(|slice| !types.contains(slice.address_type.as_str())).cloned());
     for address_type in types {
@@ -68,6 +69,7 @@ pub fn plan(
             slices.iter().filter(|slice| slice.address_type == address_type).cloned().collect();
         plan_address_type(&mut plan, service, pods, &slices_of_type, address_type, &zone);
     }
+
     let selected: Vec<&Pod> = pods.iter().map(|pod| &**pod).collect();
     if let Some(time) = endpoints::trigger_time(service, &selected) {
         for slice in plan.create.iter_mut().chain(&mut plan.update) {
@@ -75,6 +77,7 @@ pub fn plan(
             annotations.insert(LAST_CHANGE_TRIGGER_TIME.to_owned(), meta::time(time));
         }
     }
+
     if service.metadata.deletion_timestamp.is_some() {
         // The garbage collector is deleting its slices.
         plan.create.clear();
@@ -130,6 +133,7 @@ fn plan_address_type(
             for_ports.endpoints.insert(identity(&endpoint), endpoint);
         }
     }
+
     add_hints(service, &mut desired);
     let (mut create, mut update, mut delete) = (Vec::new(), Vec::new(), Vec::new());
     let mut existing: BTreeMap<Ports, Vec<Arc<EndpointSlice>>> = BTreeMap::new();
@@ -140,11 +144,13 @@ fn plan_address_type(
             delete.push(slice.clone());
         }
     }
+
     for (key, desired) in desired {
         let slices = existing.remove(&key).unwrap_or_default();
         distribute(service, address_type, &slices, desired, &mut create, &mut update, &mut delete);
     }
     delete.extend(existing.into_values().flatten());
+
     // A Service without endpoints keeps an empty placeholder slice.
     if delete.len() == slices.len() && create.is_empty() {
         let placeholder = new_slice(service, address_type, Vec::new());
@@ -153,6 +159,7 @@ fn plan_address_type(
             _ => create.push(placeholder),
         }
     }
+
     // Turn each pair of a delete and a create into one update.
     delete.retain(|slice| {
         if !owned_by(slice, service) {
@@ -164,6 +171,7 @@ fn plan_address_type(
         update.push(reused);
         false
     });
+
     plan.create.extend(create);
     plan.update.extend(update);
     plan.delete.extend(delete);
@@ -188,6 +196,7 @@ fn distribute(
                 retained.push(updated);
             }
         }
+
         let labels = labels(service);
         if retained.is_empty() && !endpoints_of(slice).is_empty() {
             delete.push(slice.clone());
@@ -203,10 +212,12 @@ fn distribute(
             unchanged.push(slice);
         }
     }
+
     let mut unplaced = desired.endpoints.into_values();
     // Fill the fullest slices first, to keep the number of partly filled slices low.
     changed.sort_by_key(|slice| std::cmp::Reverse(endpoints_of(slice).len()));
     changed.iter_mut().for_each(|slice| fill_slice(slice, &mut unplaced));
+
     while unplaced.len() > 0 {
         let fits = |slice: &Arc<EndpointSlice>| endpoints_of(slice).len() + unplaced.len() <= MAX_ENDPOINTS;
         let fullest = (0..unchanged.len())
@@ -219,6 +230,7 @@ fn distribute(
         fill_slice(&mut slice, &mut unplaced);
         if slice.metadata.name.is_some() { changed.push(slice) } else { create.push(slice) }
     }
+
     update.extend(changed);
 }
 
@@ -317,6 +329,7 @@ fn add_hints(service: &Service, desired: &mut BTreeMap<Ports, Desired>) {
         Some("PreferClose" | "PreferSameZone") => false,
         _ => return,
     };
+
     for endpoint in desired.values_mut().flat_map(|desired| desired.endpoints.values_mut()) {
         if endpoint.conditions.as_ref().and_then(|conditions| conditions.ready) != Some(true) {
             continue;
@@ -374,6 +387,7 @@ mod tests {
                 .expect("updated slice exists");
             slices[index] = Arc::new(update.clone());
         }
+
         for create in &plan.create {
             let mut slice = create.clone();
             *names += 1;
@@ -387,6 +401,7 @@ mod tests {
     fn conditions_distinguish_ready_serving_and_terminating() {
         let mut terminating = Pod::clone(&pod(1, true));
         terminating.metadata.deletion_timestamp = serde_json::from_value(json!("2026-01-01T00:00:00Z")).ok();
+
         let cases = [
             (plain(), Arc::new(terminating), json!({"ready": false, "serving": true, "terminating": true})),
             (plain(), pod(1, true), json!({"ready": true, "serving": true, "terminating": false})),
@@ -396,6 +411,7 @@ mod tests {
                 json!({"ready": true, "serving": false, "terminating": false}),
             ),
         ];
+
         for (service, pod, conditions) in cases {
             let plan = plan(&service, &[pod], &[], in_z1);
             let endpoint = serde_json::to_value(&endpoints_of(&plan.create[0])[0]).expect("JSON");

@@ -34,6 +34,7 @@ pub fn start(context: &Context) {
     endpointslice::index_by_service(&slices);
     let queue = Queue::new(context.clock.clone());
     endpoints::enqueue_on_service_change(&services, &queue);
+
     let endpoints_queue = queue.clone();
     endpoints.on_change(move |change| endpoints_queue.add(Key::of(&**change.object())));
     endpointslice::enqueue_on_slice_change(&slices, plan::CONTROLLER, &queue);
@@ -56,12 +57,14 @@ impl Controller {
         if mirrored.plan.is_empty() {
             return Ok(Outcome::Done);
         }
+
         if let Some(endpoints) = endpoints {
             if mirrored.invalid > 0 {
                 let message =
                     format!("Skipped {} invalid IP addresses when mirroring to EndpointSlices", mirrored.invalid);
                 self.recorder.warning(&*endpoints, "InvalidIPAddress", message);
             }
+
             if mirrored.skipped > 0 {
                 let message = format!(
                     "A max of {} addresses can be mirrored to EndpointSlices per Endpoints subset. {} addresses were skipped",
@@ -71,6 +74,7 @@ impl Controller {
                 self.recorder.warning(&*endpoints, "TooManyAddressesToMirror", message);
             }
         }
+
         endpointslice::apply(&self.slices, &key.namespace, &mirrored.plan).await?;
         Ok(Outcome::Done)
     }

@@ -47,6 +47,7 @@ pub fn plan(service: Option<&Service>, endpoints: Option<&Endpoints>, slices: &[
         let key = (slice.address_type.clone(), ports_key(slice.ports.as_deref().unwrap_or_default()));
         existing.entry(key).or_default().push(slice.clone());
     }
+
     for slice in endpoints.map(|endpoints| desired_slices(endpoints, &mut mirrored)).unwrap_or_default() {
         let key = (slice.address_type.clone(), ports_key(slice.ports.as_deref().unwrap_or_default()));
         let current = existing.get_mut(&key).and_then(Vec::pop);
@@ -62,6 +63,7 @@ pub fn plan(service: Option<&Service>, endpoints: Option<&Endpoints>, slices: &[
             }
         }
     }
+
     mirrored.plan.delete.extend(existing.into_values().flatten());
     mirrored
 }
@@ -97,6 +99,7 @@ fn desired_slices(endpoints: &Endpoints, mirrored: &mut MirrorPlan) -> Vec<Endpo
                 mirrored.skipped += 1;
                 continue;
             }
+
             let Ok(ip) = address.ip.parse::<IpAddr>() else {
                 mirrored.invalid += 1;
                 continue;
@@ -113,6 +116,7 @@ fn desired_slices(endpoints: &Endpoints, mirrored: &mut MirrorPlan) -> Vec<Endpo
             }
         }
     }
+
     slices.into_values().collect()
 }
 
@@ -144,6 +148,7 @@ fn new_slice(endpoints: &Endpoints, address_type: &str, ports: Vec<EndpointPort>
     let mut annotations = endpoints.metadata.annotations.clone().unwrap_or_default();
     let dropped = BTreeSet::from([LAST_CHANGE_TRIGGER_TIME, LAST_APPLIED]);
     annotations.retain(|key, _| !dropped.contains(key.as_str()));
+
     EndpointSlice {
         metadata: ObjectMeta {
             generate_name: Some(format!("{name}-")),
@@ -184,6 +189,7 @@ mod tests {
         let slices = json!(mirrored.plan.create);
         assert_eq!(slices.as_array().map(Vec::len), Some(2));
         assert_eq!(mirrored.invalid, 1);
+
         let ready: Vec<_> = slices[0]["endpoints"]
             .as_array()
             .expect("a list")
@@ -192,8 +198,10 @@ mod tests {
             .collect();
         assert_eq!(ready, [json!({"ready": true}), json!({"ready": false})]);
         assert_eq!(slices[0]["metadata"]["annotations"], json!({"a": "1"}));
+
         let current: Vec<_> = mirrored.plan.create.into_iter().map(Arc::new).collect();
         assert!(plan(Some(&bare), Some(&source), &current).plan.is_empty(), "up-to-date slices need no write");
+
         let selecting = service(&json!({"app": "w"}));
         for (service, endpoints) in [(Some(&selecting), Some(&source)), (None, Some(&source)), (Some(&bare), None)] {
             assert_eq!(

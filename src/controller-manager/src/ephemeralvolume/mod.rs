@@ -26,6 +26,7 @@ pub fn start(context: &Context) {
             pod_queue.add(Key::of(&**pod));
         }
     });
+
     let (claim_queue, pod_cache) = (queue.clone(), pods.clone());
     claims.on_change(move |change| {
         if change.new.is_none() {
@@ -33,6 +34,7 @@ pub fn start(context: &Context) {
             pod_cache.by_index(BY_CLAIM, &key.to_string()).iter().for_each(|pod| claim_queue.add(Key::of(&**pod)));
         }
     });
+
     let claims = CachedApi::new(client, claims, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (claims, pods, recorder) = (claims.clone(), pods.clone(), recorder.clone());
@@ -53,6 +55,7 @@ pub fn start(context: &Context) {
                     Ok(_) => {}
                 }
             }
+
             if let Some(name) = not_owned.first() {
                 let message = format!("PVC {}/{name} was not created for pod {key} (pod is not owner)", key.namespace);
                 recorder.warning(&*pod, "FailedBinding", format!("ephemeral volume controller: {message}"));

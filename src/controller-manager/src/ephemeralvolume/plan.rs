@@ -20,6 +20,7 @@ pub fn plan(
     if pods::is_deleting(pod) {
         return (missing, not_owned);
     }
+
     for volume in pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten()) {
         let template = volume.ephemeral.as_ref().and_then(|source| source.volume_claim_template.as_ref());
         let (Some(template), Some(name)) = (template, claim_name(pod, volume)) else { continue };
@@ -44,6 +45,7 @@ pub fn plan(
             }
         }
     }
+
     (missing, not_owned)
 }
 
@@ -67,6 +69,7 @@ mod tests {
             (&claim["metadata"]["name"], &claim["metadata"]["ownerReferences"][0]["uid"]),
             (&json!("p-v"), &json!("1"))
         );
+
         let owned = Arc::new(created[0].clone());
         assert_eq!(plan(&pod, |_| Some(owned.clone())), (Vec::new(), Vec::new()));
         let other = Arc::new(PersistentVolumeClaim::default());

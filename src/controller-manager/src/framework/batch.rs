@@ -25,11 +25,13 @@ where
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
+
         if failure.is_some() {
             return (succeeded, failure);
         }
         (done, size) = (done + batch_size, size * 2);
     }
+
     (succeeded, None)
 }
 

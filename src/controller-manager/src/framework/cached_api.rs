@@ -133,6 +133,7 @@ where
             Err(error) => return Err(error),
             Ok(_) => {}
         }
+
         self.informer.observe_delete(&key, uid.as_deref().unwrap_or_default(), Time(self.clock.now()));
         Ok(())
     }
@@ -178,6 +179,7 @@ where
                 _ => {}
             }
         }
+
         if !claimed.adopt.is_empty() {
             // Re-read the owner before adopting, because the cache may not show its deletion yet.
             let key = Key::of(owner);
@@ -189,6 +191,7 @@ where
                 )));
             }
         }
+
         let controller = controller_ref(owner);
         for object in &claimed.adopt {
             match self.patch(&Key::of(&**object), &adopt_patch(&**object, &controller, finalizer)).await {

@@ -47,6 +47,7 @@ mod tests {
                 calls.fetch_add(1, Ordering::Relaxed);
             });
         }
+
         let clock = Arc::new(ManualClock::new(Timestamp::UNIX_EPOCH));
         let mut task = Box::pin(handlers.run(clock.clone()));
         for times in 0..3 {

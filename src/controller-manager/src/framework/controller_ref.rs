@@ -65,6 +65,7 @@ pub fn claim<O: Resource, K: Resource>(
             None => claim.adopt.push(object),
         }
     }
+
     claim
 }
 
@@ -73,6 +74,7 @@ pub fn adopt_patch<K: Resource>(object: &K, controller: &OwnerReference, finaliz
     let meta = object.meta();
     let mut owners = meta.owner_references.clone().unwrap_or_default();
     owners.push(controller.clone());
+
     let mut patch =
         json!({"metadata": {"uid": meta.uid, "resourceVersion": meta.resource_version, "ownerReferences": owners}});
     if let Some(finalizer) = finalizer {
@@ -82,6 +84,7 @@ pub fn adopt_patch<K: Resource>(object: &K, controller: &OwnerReference, finaliz
         }
         patch["metadata"]["finalizers"] = json!(finalizers);
     }
+
     patch
 }
 

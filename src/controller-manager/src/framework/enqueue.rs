@@ -39,6 +39,7 @@ pub fn enqueue_controller_or_adopters<O, K>(
     if unchanged {
         return;
     }
+
     for owner in owners.in_namespace(new.meta().namespace.as_deref().unwrap_or_default()) {
         if selector(&owner).is_ok_and(|selector| selector.matches(labels_of(&**new))) {
             queue.add(Key::of(&*owner));

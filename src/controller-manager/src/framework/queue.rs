@@ -99,6 +99,7 @@ impl<T: Clone + Debug + Eq + Hash + Ord> Queue<T> {
                 self.0.changed.notify_one();
                 return key;
             }
+
             tokio::select! {
                 () = changed => {}
                 () = sleep_until_deadline(deadline) => {}

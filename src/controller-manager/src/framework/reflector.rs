@@ -77,6 +77,7 @@ where
             }
             Err(error) => Err(error),
         };
+
         if let Err(error) = result {
             tracing::warn!(%error, kind = source.0, "failed to list or watch; retrying");
             tokio::time::sleep(backoff).await;

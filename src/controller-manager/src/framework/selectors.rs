@@ -29,6 +29,7 @@ pub fn format_selector(selector: Option<&v1::LabelSelector>) -> String {
     for (key, value) in selector.match_labels.iter().flatten() {
         let _ = write!(text, "{key}: {value},");
     }
+
     text.push_str("},MatchExpressions:[]LabelSelectorRequirement{");
     for requirement in selector.match_expressions.iter().flatten() {
         let values = requirement.values.as_deref().unwrap_or_default().join(" ");
@@ -38,6 +39,7 @@ pub fn format_selector(selector: Option<&v1::LabelSelector>) -> String {
             requirement.key, requirement.operator
         );
     }
+
     text.push_str("},}");
     text
 }

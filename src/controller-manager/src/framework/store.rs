@@ -192,6 +192,7 @@ impl<K: Resource + Clone> Store<K> {
             .collect();
         let mut changes: Vec<_> = removed.iter().filter_map(|key| self.remove_and_unindex(key)).collect();
         changes.extend(objects.into_iter().filter_map(|object| self.insert_if_newer(object)));
+
         let alive: std::collections::HashSet<&str> =
             self.objects.values().filter_map(|object| object.meta().uid.as_deref()).collect();
         self.deleting.retain(|uid, _| alive.contains(uid.as_str()));

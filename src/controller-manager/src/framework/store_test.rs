@@ -28,6 +28,7 @@ fn indexes_track_namespace_controller_and_labels() {
             map.metadata.labels.iter().flat_map(|labels| labels.get("color").cloned()).collect()
         }),
     );
+
     store.applied(object("c", 3, json!({"labels": {"color": "red"}})));
     let names = |store: &Store<ConfigMap>, index: &str, value: &str| {
         store.by_index(index, value).iter().filter_map(|map| map.metadata.name.clone()).collect::<Vec<_>>()
@@ -37,6 +38,7 @@ fn indexes_track_namespace_controller_and_labels() {
         (names(&store, CONTROLLER, "u"), names(&store, ORPHAN, "default")),
         (vec!["a".to_owned()], vec!["b".to_owned(), "c".to_owned()])
     );
+
     store.applied(object("c", 4, json!({"labels": {"color": "blue"}})));
     assert!(names(&store, "color", "red").is_empty());
     assert_eq!(names(&store, "color", "blue"), ["c"]);
@@ -53,6 +55,7 @@ fn deleted_object_stays_terminating_until_watch_confirms() {
     store.applied(object("a", 1, json!({})));
     assert!(store.observe_delete(&key, "another", time()).is_none(), "a different UID is ignored");
     assert!(store.observe_delete(&key, "a", time()).is_some());
+
     store.applied(object("a", 2, json!({"labels": {"written": "before"}})));
     assert_eq!(is_terminating(&store), Some(true), "an older update does not clear the deletion");
     store.applied(object("a", 3, json!({"deletionTimestamp": "2024-01-01T00:00:09Z"})));
@@ -93,6 +96,7 @@ proptest! {
         let mut log: Vec<(u64, usize, bool)> = Vec::new();
         let mut delivered = 0;
         let build = |name: usize, version: u64| object(&name.to_string(), version, json!({}));
+
         let state = |log: &[(u64, usize, bool)], upto: usize| -> BTreeMap<usize, u64> {
             let mut state = BTreeMap::new();
             for (version, name, deleted) in &log[..upto] {
@@ -100,6 +104,7 @@ proptest! {
             }
             state
         };
+
         for step in steps {
             match step {
                 Step::Write { name, delete } => {
@@ -126,9 +131,11 @@ proptest! {
                 Step::Watch | Step::Response(_) => {}
             }
         }
+
         for (version, name, deleted) in &log[delivered..] {
             if *deleted { store.deleted(&build(*name, *version)); } else { store.applied(build(*name, *version)); }
         }
+
         let seen: BTreeMap<usize, u64> = store.all().iter().map(|map| {
             let ObjectMeta { name, .. } = &map.metadata;
             (name.as_ref().and_then(|name| name.parse().ok()).expect("a number"), super::version(&**map))

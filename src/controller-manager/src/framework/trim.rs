@@ -26,6 +26,7 @@ fn trim_pod(pod: &mut Pod) {
         volumes.retain(|volume| volume.persistent_volume_claim.is_some() || volume.ephemeral.is_some());
         volumes.shrink_to_fit();
     }
+
     spec.ephemeral_containers = None;
     spec.security_context = None;
     spec.dns_config = None;

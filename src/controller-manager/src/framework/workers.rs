@@ -44,6 +44,7 @@ where
     let sync = Arc::new(sync);
     let delayed = queue.clone();
     context.clock_jumps.add(move || delayed.requeue_delayed());
+
     for _ in 0..count {
         let (queue, sync, informers) = (queue.clone(), sync.clone(), context.informers.clone());
         context.tasks.spawn(name, async move {

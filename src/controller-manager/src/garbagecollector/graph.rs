@@ -147,6 +147,7 @@ impl Graph {
             // Most updates do not affect ownership or deletion.
             return work;
         }
+
         let owners: Box<[OwnerRef]> = meta.owner_references.iter().map(|owner| self.intern_owner(owner)).collect();
         let uid: Uid =
             match (self.nodes.get_key_value(meta.uid.as_str()), self.dependents.get_key_value(meta.uid.as_str())) {
@@ -154,6 +155,7 @@ impl Graph {
                 (None, Some((uid, _))) => uid.clone(),
                 (None, None) => meta.uid.as_str().into(),
             };
+
         let node = Node {
             resource: resource.clone(),
             namespace: self.intern(&meta.namespace),
@@ -179,6 +181,7 @@ impl Graph {
                 }
             }
         }
+
         let old_owners = before.as_ref().map(|before| before.owners.clone()).unwrap_or_default();
         for old in &old_owners {
             let current = node.owners.iter().find(|owner| owner.uid == old.uid);
@@ -193,6 +196,7 @@ impl Graph {
                 work.delete.push(old.uid.clone());
             }
         }
+
         for owner in node.owners.iter().filter(|owner| !old_owners.iter().any(|old| old.uid == owner.uid)) {
             self.dependents.entry(owner.uid.clone()).or_default().insert(uid.clone());
             match self.nodes.get(&owner.uid) {
@@ -206,6 +210,7 @@ impl Graph {
                 None => work.delete.push(uid.clone()),
             }
         }
+
         self.enqueue_deletion_transitions(&uid, before.as_ref(), &node, &mut work);
         work
     }
@@ -229,6 +234,7 @@ impl Graph {
                 work.delete.push(owner.uid.clone());
             }
         }
+
         if let Some(dependents) = self.dependents.get(&uid) {
             work.delete.extend(dependents.iter().cloned());
             if self.absent_owners.insert(uid.clone()) {
@@ -255,6 +261,7 @@ impl Graph {
             })
             .map(|(uid, _)| uid.clone())
             .collect();
+
         let mut work = Work::default();
         for uid in missing {
             work.delete.extend(self.remove(&uid).delete);
@@ -305,6 +312,7 @@ mod tests {
             uid: format!("u-{name}"),
             block_owner_deletion: *blocks,
         };
+
         Meta {
             namespace: "n".to_owned(),
             name: name.to_owned(),

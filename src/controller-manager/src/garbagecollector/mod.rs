@@ -53,6 +53,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
     });
     let handler = collector.clone();
     inventory.on_change(move |change| handler.handle_event(change));
+
     let (deleter, orphaner) = (collector.clone(), collector.clone());
     spawn_workers(context, NAME, WORKERS, &collector.delete, move |uid| {
         let collector = deleter.clone();
@@ -61,6 +62,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             collector.attempt_to_delete(&uid).await.map(|()| Outcome::Done)
         }
     });
+
     spawn_workers(context, NAME, 2, &collector.orphan, move |uid| {
         let collector = orphaner.clone();
         async move {
@@ -96,6 +98,7 @@ impl Collector {
                 uid: Some(uid.to_string()),
                 ..ObjectReference::default()
             };
+
             let message = format!(
                 "ownerRef [{}/{}, namespace: {}, name: {}, uid: {}] does not exist in namespace {:?}",
                 owner.api_version, owner.kind, node.namespace, owner.name, owner.uid, &*node.namespace
@@ -114,6 +117,7 @@ impl Collector {
             // The object is already terminating. Its dependents are processed once it is deleted.
             return Ok(());
         }
+
         let Some(latest) = self.get(&node.resource, &node.namespace, &node.name).await? else { return Ok(()) };
         if latest.uid != **uid {
             return Ok(());
@@ -121,16 +125,19 @@ impl Collector {
         if node.foreground {
             return self.process_dependents(uid, &node).await;
         }
+
         let mut states = Vec::with_capacity(latest.owner_references.len());
         for owner in &latest.owner_references {
             states.push(self.classify_owner(owner, &node).await?);
         }
+
         let (has_dependents, may_have_cycle) = {
             let graph = self.graph.lock();
             let mut dependents = graph.dependents(uid).peekable();
             let has_dependents = dependents.peek().is_some();
             (has_dependents, dependents.any(|uid| graph.get(uid).is_some_and(|node| node.foreground)))
         };
+
         match plan::plan(&latest, &states, has_dependents) {
             Step::Keep => Ok(()),
             Step::RemoveOwners(uids) => self.remove_owners(&node, uid, &uids).await,
@@ -176,6 +183,7 @@ impl Collector {
         if self.graph.lock().is_absent(&owner.uid) {
             return Ok(OwnerState::Dangling);
         }
+
         let (group, _) = apimachinery::kinds::split_api_version(&owner.api_version);
         let resource = self.inventory.resource_for_kind(group, &owner.kind).ok_or_else(|| {
             let cause = self.inventory.last_discovery().error.map(|error| format!(" ({error})")).unwrap_or_default();
@@ -188,6 +196,7 @@ impl Collector {
             // A cluster-scoped object cannot have a namespaced owner. Leave the object alone.
             return Ok(OwnerState::Solid);
         }
+
         Ok(match self.get(&resource, &dependent_node.namespace, &owner.name).await? {
             Some(found) if found.uid != owner.uid => OwnerState::Dangling,
             Some(found)
@@ -262,6 +271,7 @@ impl Collector {
         if meta["uid"].as_str() != Some(&**uid) || before == after {
             return Ok(());
         }
+
         let patch = json!({"metadata": {"uid": &**uid, "resourceVersion": meta["resourceVersion"], field: after}});
         self.patch(node, &patch).await
     }

@@ -33,10 +33,12 @@ pub fn plan(object: &Meta, states: &[OwnerState], has_dependents: bool) -> Step 
     if states.is_empty() || !any_owner(OwnerState::Dangling) && !any_owner(OwnerState::Waiting) {
         return Step::Keep;
     }
+
     if any_owner(OwnerState::Solid) {
         let stale = object.owner_references.iter().zip(states).filter(|(_, state)| **state != OwnerState::Solid);
         return Step::RemoveOwners(stale.map(|(owner, _)| owner.uid.clone()).collect());
     }
+
     let has_finalizer = |finalizer: &str| object.finalizers.iter().any(|name| name == finalizer);
     Step::Delete(if any_owner(OwnerState::Waiting) && has_dependents {
         PropagationPolicy::Foreground
@@ -70,6 +72,7 @@ mod tests {
             (&[Waiting], &[], true, Step::Delete(Foreground)),
             (&[Waiting], &[], false, Step::Delete(Background)),
         ];
+
         for (states, finalizers, has_dependents, step) in cases {
             let owners = (0..states.len()).map(|uid| Owner { uid: uid.to_string(), ..Owner::default() });
             let object = Meta {

@@ -201,6 +201,7 @@ impl Inventory {
                 }
             }
         });
+
         inventory
     }
 
@@ -246,6 +247,7 @@ impl Inventory {
             };
             resources.insert((resource.group.clone(), resource.kind.clone()), Arc::new(resource));
         }
+
         *self.0.last_discovery.write() = DiscoveryResult { resources: Arc::new(resources), error: None };
         Ok(())
     }
@@ -259,17 +261,21 @@ impl Inventory {
             .filter(|resource| resource.is_watched())
             .map(|resource| ((resource.group.clone(), resource.plural.clone()), resource))
             .collect();
+
         let mut running = self.0.running.lock();
         let mut unserved = Vec::new();
         for (_, (resource, stop)) in running.extract_if(|key, _| !watched.contains_key(key)) {
             stop.cancel();
             unserved.push(resource);
         }
+
         let new: Vec<_> = watched.into_iter().filter(|(key, _)| !running.contains_key(key)).collect();
         self.0.pending.send_modify(|pending| *pending = Some(pending.unwrap_or_default() + new.len()));
+
         for (key, resource) in new {
             let stop = CancellationToken::new();
             running.insert(key, (resource.clone(), stop.clone()));
+
             let (inventory, resource) = (self.clone(), resource.clone());
             tasks.spawn("inventory", async move {
                 let is_pending = AtomicBool::new(true);
@@ -281,6 +287,7 @@ impl Inventory {
                     }
                     was_pending
                 };
+
                 let watched = watch::run(&inventory.0.client, &resource, |event| {
                     let listed = matches!(event, InventoryEvent::Listed(..));
                     inventory.dispatch(&event);
@@ -288,6 +295,7 @@ impl Inventory {
                         mark_synced();
                     }
                 });
+
                 let list_timeout = async {
                     tokio::time::sleep(INITIAL_LIST_TIMEOUT).await;
                     if mark_synced() {
@@ -296,6 +304,7 @@ impl Inventory {
                     }
                     std::future::pending::<()>().await;
                 };
+
                 tokio::select! {
                     () = watched => {}
                     () = list_timeout => {}
@@ -304,6 +313,7 @@ impl Inventory {
                 mark_synced();
             });
         }
+
         unserved
     }
 
@@ -318,6 +328,7 @@ impl Inventory {
         if is_served || !self.0.crd_names.lock().contains(&name) {
             return false;
         }
+
         let crds = Request::new(format!("/apis/apiextensions.k8s.io/v1/{CRDS}"));
         let Ok(request) = crds.get_metadata(&name, &GetParams::default()) else { return false };
         let crd_deleted =
@@ -367,6 +378,7 @@ mod tests {
         } else {
             json!([])
         };
+
         let (code, body): (u16, Value) = match &uri {
             uri if uri.contains("watch=") => std::future::pending().await,
             uri if uri.contains("/broken") => {

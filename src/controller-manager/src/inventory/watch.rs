@@ -43,6 +43,7 @@ pub(super) async fn run(client: &Client, resource: &Arc<Resource>, mut emit: imp
             }
             Err(error) => Err(error),
         };
+
         if let Err(error) = result {
             tracing::debug!(%error, resource = resource.plural, "failed to list or watch; retrying");
             tokio::time::sleep(backoff).await;
@@ -90,6 +91,7 @@ async fn watch_from(
             Err(kube::Error::Api(status)) if status.code == 410 => return Ok(()),
             Err(error) => return Err(error),
         };
+
         while let Some(event) = events.try_next().await? {
             match event {
                 WatchEvent::Added(object) | WatchEvent::Modified(object) => {

@@ -45,6 +45,7 @@ pub fn plan_status_update(state: &JobState<'_>, changes: PodChanges, all_succeed
         // The Job cannot finish until all active Pods have been deleted.
         outcome = None;
     }
+
     let managed = state.outcome.is_none() && job.metadata.deletion_timestamp.is_none();
     if state.outcome.is_none() && all_succeeded && is_complete(state, active) {
         outcome = Some(JobOutcome {
@@ -53,6 +54,7 @@ pub fn plan_status_update(state: &JobState<'_>, changes: PodChanges, all_succeed
             message: "Reached expected number of succeeded pods".to_owned(),
         });
     }
+
     status.start_time.clone_from(&state.started);
     let mut suspended = None;
     if managed && outcome.is_none() {
@@ -62,6 +64,7 @@ pub fn plan_status_update(state: &JobState<'_>, changes: PodChanges, all_succeed
             status.start_time = Some(state.now.clone());
         }
     }
+
     status.active = Some(active).filter(|count| *count != 0);
     status.ready = Some(state.ready - changes.deleted_ready);
     status.terminating = Some(state.terminating + changes.deleted);
@@ -114,15 +117,18 @@ fn record_finished_pods(state: &JobState<'_>, status: &mut JobStatus, outcome: O
     let (mut succeeded, mut failed) = (Vec::new(), Vec::new());
     let mut pods: Vec<_> = state.pods.iter().filter(|pod| pod::is_tracked(pod)).collect();
     pods.sort_by_key(|pod| pod::index(job, pod));
+
     let capacity = MAX_UNCOUNTED_PODS.saturating_sub(uncounted.succeeded.len() + uncounted.failed.len());
     for pod in pods {
         if new_indexes.len() + succeeded.len() + failed.len() >= capacity {
             break;
         }
+
         let (pod_succeeded, pod_failed) = (pod::has_succeeded(pod), pod::has_failed(job, pod));
         if !can_remove_finalizer(state, pod, pod_failed, outcome) {
             continue;
         }
+
         release.push(Arc::clone(pod));
         let uid = pod::uid(pod);
         if pod_succeeded && !uncounted.failed.contains(uid) {
@@ -139,10 +145,12 @@ fn record_finished_pods(state: &JobState<'_>, status: &mut JobStatus, outcome: O
             }
         }
     }
+
     let all = status.uncounted_terminated_pods.get_or_insert_default();
     let UncountedTerminatedPods { succeeded: all_succeeded, failed: all_failed } = all;
     extend(all_succeeded, succeeded);
     extend(all_failed, failed);
+
     if indexed {
         let completed = state.recorded_succeeded.union(&new_indexes.into_iter().collect());
         status.succeeded = Some(completed.total()).filter(|count| *count != 0);
@@ -152,6 +160,7 @@ fn record_finished_pods(state: &JobState<'_>, status: &mut JobStatus, outcome: O
             status.failed_indexes = Some(failed.to_string());
         }
     }
+
     release
 }
 
@@ -184,6 +193,7 @@ pub fn finalize_status(update: &StatusUpdate, tracked: &HashSet<&str>, now: &Tim
     if has_uncounted || !tracked.is_empty() || status.terminating.unwrap_or_default() > 0 {
         return (status, false);
     }
+
     set_outcome_condition(&mut status, if outcome.success { "Complete" } else { "Failed" }, outcome, now);
     if outcome.success {
         status.completion_time = Some(now.clone());
@@ -217,6 +227,7 @@ fn set_condition(
         Some(index) => conditions[index].status != value,
         None => is_true,
     };
+
     if changed {
         let condition = JobCondition {
             type_: type_.to_owned(),
@@ -231,6 +242,7 @@ fn set_condition(
             None => conditions.push(condition),
         }
     }
+
     if status.conditions.as_ref().is_some_and(Vec::is_empty) {
         status.conditions = None;
     }

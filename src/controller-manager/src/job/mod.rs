@@ -70,6 +70,7 @@ pub fn start(context: &Context) {
                 .for_each(|pod| orphan_queue.add(Key::of(&**pod)));
         }
     });
+
     let (job_queue, orphan_queue, job_cache) = (queue.clone(), orphans.clone(), jobs.clone());
     pods.on_change(move |change| {
         match batched_job(&job_cache, change) {
@@ -80,6 +81,7 @@ pub fn start(context: &Context) {
             enqueue_if_orphan(&orphan_queue, &job_cache, change);
         }
     });
+
     let controller = Arc::new(Controller {
         jobs: CachedApi::new(client.clone(), jobs, context.clock.clone()),
         pods: CachedApi::new(client, pods, context.clock.clone()),
@@ -93,6 +95,7 @@ pub fn start(context: &Context) {
         let controller = controller.clone();
         async move { controller.sync(key).await }
     });
+
     // Orphans cannot be detected before the Job cache has synced, so check all Pods once afterwards.
     let (startup_controller, informers) = (orphan_controller.clone(), context.informers.clone());
     let startup_queue = orphans.clone();
@@ -102,6 +105,7 @@ pub fn start(context: &Context) {
             enqueue_if_orphan(&startup_queue, startup_controller.jobs.cache(), &Change { old: None, new: Some(pod) });
         }
     });
+
     spawn_workers(context, CONTROLLER, 1, &orphans, move |key| {
         let controller = orphan_controller.clone();
         async move { controller.release_orphan(&key).await }
@@ -160,6 +164,7 @@ impl Controller {
         if managed_by.is_some_and(|manager| manager != MANAGER) {
             return Ok(Outcome::Done);
         }
+
         let selector = selector(&job)?;
         let uid = job.metadata.uid.as_deref().unwrap_or_default();
         let candidates = self.pods.cache().claimable(&key.namespace, uid);
@@ -171,11 +176,13 @@ impl Controller {
         let (changes, failure) = self.apply_plan(&job, pod_plan).await;
         let update = accounting::plan_status_update(&state, changes, failure.is_none());
         let updated = self.update_status(&job, update.status.clone()).await?;
+
         match update.suspended {
             Some(true) => self.recorder.normal(&*job, "Suspended", "Job suspended"),
             Some(false) => self.recorder.normal(&*job, "Resumed", "Job resumed"),
             None => {}
         }
+
         let released = self.release(&update.release).await;
         self.failures.lock().insert(key.clone(), state.failures);
         let mut tracked = accounting::tracked(&pods);
@@ -184,6 +191,7 @@ impl Controller {
         });
         let (status, finished) = accounting::finalize_status(&update, &tracked, &state.now);
         self.update_status(&updated, status).await?;
+
         if finished && let Some(outcome) = &update.outcome {
             if outcome.success {
                 self.recorder.normal(&*job, "Completed", "Job completed");
@@ -191,14 +199,17 @@ impl Controller {
                 self.recorder.warning(&*job, event_reason(&outcome.reason), outcome.message.clone());
             }
         }
+
         if let Some(deadline) = state.deadline().filter(|_| !finished) {
             self.queue.add_at(key.clone(), deadline);
         }
+
         if released.len() < update.release.len() {
             return Err(SyncError::Other(format!(
                 "failed to remove the tracking finalizer from some Pods of Job {key}"
             )));
         }
+
         match failure {
             Some(error) => Err(error.into()),
             None => Ok(after.and_then(|after| Duration::try_from(after).ok()).into()),
@@ -221,6 +232,7 @@ impl Controller {
                 Err(error) => failure = failure.or(Some(error)),
             }
         }
+
         let namespace = job.metadata.namespace.as_deref().unwrap_or_default();
         let (created, create_error) =
             slow_start(create.len(), |index| self.create(job, namespace, &create[index])).await;
@@ -248,6 +260,7 @@ impl Controller {
         if uncounted && pod::is_tracked(pod) {
             self.remove_finalizer(pod).await?;
         }
+
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         let deleted = self.pods.delete(pod).await;
         match &deleted {

@@ -177,6 +177,7 @@ impl<'a> JobState<'a> {
             let tracked = self.pods.iter().filter(|pod| pod::is_tracked(pod) && predicate(pod));
             tracked.filter_map(|pod| pod::index(job, pod)).collect::<Indexes>()
         };
+
         self.recorded_succeeded = parse(&status.completed_indexes);
         self.succeeded_indexes = self.recorded_succeeded.union(&indexes_where(&pod::has_succeeded));
         self.succeeded = self.succeeded_indexes.total();
@@ -187,6 +188,7 @@ impl<'a> JobState<'a> {
             self.awaiting_retry = self.last_failures(&failed);
             self.failed_indexes = Some(failed);
         }
+
         if self.outcome.is_none() {
             let met = policy::match_success_policy(job, &self.succeeded_indexes);
             self.outcome = met.map(|message| JobOutcome::new(true, "SuccessPolicy", &message));
@@ -216,6 +218,7 @@ impl<'a> JobState<'a> {
                 last.insert(index, pod.clone());
             }
         }
+
         last
     }
 
@@ -236,6 +239,7 @@ impl<'a> JobState<'a> {
             plan.remove.clone_from(&self.active);
             return;
         }
+
         let desired_active = self.desired_active(active);
         let surplus = usize::try_from(active - desired_active).unwrap_or_default();
         plan.remove = self.surplus(surplus);
@@ -243,11 +247,13 @@ impl<'a> JobState<'a> {
         if !plan.remove.is_empty() {
             return;
         }
+
         let terminating = if pod::replaces_only_failed(self.job) { self.terminating } else { 0 };
         let missing = usize::try_from(desired_active - terminating - active).unwrap_or_default().min(MAX_PODS_PER_SYNC);
         if missing == 0 {
             return;
         }
+
         if pod::backoff_limit_per_index(self.job).is_none() {
             let wait = self.failures.wait(self.now.0);
             if let Some(wait) = wait {
@@ -255,6 +261,7 @@ impl<'a> JobState<'a> {
                 return;
             }
         }
+
         if pod::is_indexed(self.job) {
             self.create_indexed_pods(missing, plan);
         } else {
@@ -278,6 +285,7 @@ impl<'a> JobState<'a> {
     fn surplus(&self, at_least: usize) -> Vec<Arc<Pod>> {
         let mut candidates = self.active.clone();
         candidates.sort_by_key(|pod| deletion_order(pod));
+
         let mut surplus = Vec::new();
         if pod::is_indexed(self.job) {
             let mut seen = HashSet::new();
@@ -289,6 +297,7 @@ impl<'a> JobState<'a> {
             (candidates, surplus) = (keep, duplicates);
             candidates.reverse();
         }
+
         let more = at_least.saturating_sub(surplus.len());
         surplus.extend(candidates.into_iter().take(more));
         surplus
@@ -309,6 +318,7 @@ impl<'a> JobState<'a> {
                 None => plan.create.push(pod::build(self.job, Some(index), replaced.map(|pod| &**pod))),
             }
         }
+
         plan.after = soonest;
     }
 }

@@ -45,6 +45,7 @@ impl Cluster {
         if is_finished(&self.job) {
             return;
         }
+
         let (job, pods) = (self.job.clone(), self.pods.iter().cloned().map(Arc::new).collect::<Vec<_>>());
         let state = JobState::new(&job, &pods, &self.failures, now());
         let PodsPlan { end, remove, create, .. } = state.pods_plan();
@@ -54,6 +55,7 @@ impl Cluster {
             changes.deleted_ready += i32::from(pods::is_ready(pod));
             self.delete(pod::uid(pod), remove.iter().any(|other| Arc::ptr_eq(other, pod)));
         }
+
         for mut pod in create {
             self.created += 1;
             pod.metadata.name = Some(format!("p{}", self.created));
@@ -62,20 +64,25 @@ impl Cluster {
             pod.status = from_value(json!({"phase": "Running"})).expect("a status");
             self.pods.push(pod);
         }
+
         if writes == 0 {
             return;
         }
+
         let update = accounting::plan_status_update(&state, changes, true);
         self.job.status = Some(update.status.clone());
         if writes == 1 {
             return;
         }
+
         for pod in &update.release {
             self.release(pod::uid(pod));
         }
+
         if writes == 2 {
             return;
         }
+
         self.failures = state.failures;
         let mut tracked = accounting::tracked(&pods);
         update.release.iter().for_each(|pod| {
@@ -132,6 +139,7 @@ impl Cluster {
         for time in ["startTime", "completionTime", "uncountedTerminatedPods"] {
             fields.remove(time);
         }
+
         let conditions = fields.remove("conditions").unwrap_or_default();
         let types = conditions.as_array().into_iter().flatten();
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
@@ -152,6 +160,7 @@ fn runs_up_to_parallelism_until_completions_reached() {
     cluster.finish_one(0);
     cluster.settle();
     assert_eq!(cluster.status(), json!({"active": 2, "succeeded": 1, "ready": 0, "terminating": 0, "conditions": []}));
+
     cluster.finish_one(0);
     cluster.settle();
     cluster.finish_one(0);
@@ -172,6 +181,7 @@ fn failure_reasons_match_kubernetes_and_active_pods_are_deleted() {
     };
     let policy =
         |action: &str| json!({"rules": [{"action": action, "onExitCodes": {"operator": "In", "values": [42]}}]});
+
     // Job spec, Pod exit codes, the expected failure reason and the expected `status.failed`.
     let cases: &[(Value, &[i32], &str, i32)] = &[
         (json!({"backoffLimit": 1}), &[1, 1], "BackoffLimitExceeded", 2),
@@ -186,6 +196,7 @@ fn failure_reasons_match_kubernetes_and_active_pods_are_deleted() {
             2,
         ),
     ];
+
     for (spec, exits, reason, failed) in cases {
         let mut cluster = Cluster::new(json!({"spec": spec}));
         cluster.settle();
@@ -193,6 +204,7 @@ fn failure_reasons_match_kubernetes_and_active_pods_are_deleted() {
             assert!(cluster.finish_one(*code), "{reason}: expected an active pod");
             cluster.settle();
         }
+
         let status = cluster.status();
         assert_eq!(
             status["conditions"],
@@ -227,12 +239,14 @@ fn suspend_deletes_pods_uncounted_and_resume_recreates_them() {
     cluster.settle();
     let status = json!({"ready": 0, "terminating": 0, "conditions": ["Suspended=True JobSuspended"]});
     assert_eq!((cluster.status(), cluster.pods.len()), (status, 0));
+
     cluster.job.spec.get_or_insert_default().suspend = Some(false);
     cluster.settle();
     assert_eq!(cluster.status()["active"], 2);
     while cluster.finish_one(0) {
         cluster.settle();
     }
+
     let conditions = [
         "Suspended=False JobResumed",
         "SuccessCriteriaMet=True CompletionsReached",
@@ -252,6 +266,7 @@ fn indexed_job_labels_pods_and_tracks_failures_per_index() {
     assert_eq!(pod["metadata"]["labels"], json!({"job": "work", pod::INDEX: "1"}));
     assert_eq!(pod["spec"]["hostname"], "work-1");
     assert_eq!(pod["spec"]["containers"][0]["env"][0]["name"], "JOB_COMPLETION_INDEX");
+
     cluster.finish_one(7);
     cluster.settle();
     let retries = cluster.pods.iter().filter(|pod| pods::is_active(pod));
@@ -261,6 +276,7 @@ fn indexed_job_labels_pods_and_tracks_failures_per_index() {
         (1, (1, 0)),
         "the replacement pod carries the failure count"
     );
+
     while cluster.finish_one(0) {
         cluster.settle();
     }
@@ -282,11 +298,13 @@ fn backoff_doubles_with_failures_and_resets_on_success() {
             .expect("a status"),
         })
     };
+
     let none = BackoffRecord::default();
     let wait = |failures: &BackoffRecord| failures.wait(now().0).map(|wait| wait.as_secs());
     let once = none.with(&[], &[terminated("Failed", 1)]);
     let twice = once.with(&[], &[terminated("Failed", 0)]);
     assert_eq!((wait(&none), wait(&once), wait(&twice)), (None, Some(9), Some(20)));
+
     let many = (0..40).fold(none, |failures, _| failures.with(&[], &[terminated("Failed", 0)]));
     assert_eq!(wait(&many), Some(600));
     assert_eq!(wait(&many.with(&[terminated("Succeeded", 0)], &[])), None);
@@ -313,11 +331,13 @@ proptest! {
             cluster.reconcile(writes);
             prop_assert!(to_i32(cluster.pods.iter().filter(|pod| pods::is_active(pod)).count()) <= parallelism);
         }
+
         cluster.settle();
         let status = cluster.job.status.clone().unwrap_or_default();
         prop_assert_eq!(status.succeeded.unwrap_or_default(), succeeded);
         prop_assert_eq!(status.failed.unwrap_or_default(), failed);
         prop_assert!(succeeded <= completions);
+
         while cluster.finish_one(0) {
             cluster.settle();
         }

@@ -109,6 +109,7 @@ pub fn finished_at(pod: &Pod) -> Option<Timestamp> {
         let ready = pods::condition(pod, "Ready").filter(|condition| condition.status == "False");
         ready.and_then(|condition| condition.last_transition_time.as_ref()).map(|time| time.0)
     };
+
     let deleted = || {
         let grace = pod.metadata.deletion_grace_period_seconds.unwrap_or_default();
         let deleted = pod.metadata.deletion_timestamp.as_ref()?.0;
@@ -133,6 +134,7 @@ pub fn build(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
     if !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
     }
+
     let Some(index) = index else { return pod };
     pod.metadata.generate_name = Some(format!("{}-{index}-", truncate_name(name, index)));
     let annotations = pod.metadata.annotations.get_or_insert_default();
@@ -144,6 +146,7 @@ pub fn build(job: &Job, index: Option<i32>, replaced: Option<&Pod>) -> Pod {
             annotations.insert(IGNORED_FAILURES.to_owned(), ignored.to_string());
         }
     }
+
     pod.metadata.labels.get_or_insert_default().insert(INDEX.to_owned(), index.to_string());
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(format!("{name}-{index}"));

@@ -63,6 +63,7 @@ fn matches(rule: &PodFailurePolicyRule, failed: &Pod) -> Option<String> {
             find_match(&status.container_statuses).or_else(|| find_match(&status.init_container_statuses))?;
         return Some(format!("Container {container} for pod {subject} failed with exit code {code}"));
     }
+
     let patterns = rule.on_pod_conditions.iter().flatten();
     let found = |condition: &&PodCondition| {
         patterns.clone().any(|pattern| {
@@ -91,6 +92,7 @@ pub fn match_success_policy(job: &Job, succeeded: &Indexes) -> Option<String> {
     if succeeded.total() == 0 {
         return None;
     }
+
     let met = |rule: &SuccessPolicyRule| match &rule.succeeded_indexes {
         Some(required) => {
             let required = Indexes::parse(required, pod::completions(job));

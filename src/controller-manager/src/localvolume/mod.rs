@@ -73,12 +73,14 @@ pub fn start(context: &Context) {
             on_node.iter().for_each(|volume| node_reclaim_queue.add(Key::of(&**volume)));
         }
     });
+
     let (class_queue, claim_cache) = (provision_queue.clone(), claims.clone());
     classes.on_change(move |_| {
         class_queue.add(Work::Class);
         let selected = claim_cache.list().into_iter().filter(|claim| plan::selected_node(claim).is_some());
         selected.for_each(|claim| class_queue.add(Work::Claim(Key::of(&*claim))));
     });
+
     let claim_queue = provision_queue.clone();
     claims.on_change(move |change| claim_queue.add(Work::Claim(Key::of(&**change.object()))));
     let (deleted_queue, volume_queue) = (provision_queue.clone(), reclaim_queue.clone());
@@ -109,6 +111,7 @@ pub fn start(context: &Context) {
             Ok(Outcome::Done)
         }
     });
+
     spawn_workers(context, NAME, RECLAIM_WORKERS, &reclaim_queue, move |key| {
         let provisioner = provisioner.clone();
         async move { provisioner.reclaim(&key).await }
@@ -140,6 +143,7 @@ impl Provisioner {
             let message = format!("failed to provision volume with StorageClass {class:?}: {cause}");
             self.recorder.warning(&*claim, "ProvisioningFailed", message);
         };
+
         match plan::provision(&claim, class.as_deref(), node.as_deref()) {
             ProvisionAction::Skip => {}
             ProvisionAction::Reject(cause) => failed(&cause),
@@ -154,8 +158,10 @@ impl Provisioner {
                 if self.volumes.cache().get(&Key::of(&*volume)).is_some() {
                     return Ok(());
                 }
+
                 let message = format!("External provisioner is provisioning volume for claim \"{key}\"");
                 self.recorder.normal(&*claim, "Provisioning", message);
+
                 match self.volumes.create("", &volume).await {
                     Err(error) if !is_conflict(&error) => {
                         failed(&error_message(&error));
@@ -168,6 +174,7 @@ impl Provisioner {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -181,9 +188,11 @@ impl Provisioner {
             }
             ReclaimAction::Remove(node) => node,
         };
+
         if self.is_claimed(&volume).await? {
             return Ok(Outcome::Done);
         }
+
         let failed = |cause: String| self.recorder.warning(&*volume, "VolumeFailedDelete", cause);
         match self.nodes.get(&Key::new("", name)) {
             Some(node) => {
@@ -207,6 +216,7 @@ impl Provisioner {
                 }
             },
         }
+
         self.remove_finalizer(&volume).await?;
         self.volumes.delete(&volume).await?;
         Ok(Outcome::Done)

@@ -68,6 +68,7 @@ pub fn class(nodes: &[Arc<Node>], classes: &[Arc<StorageClass>]) -> Option<Stora
     if classes.iter().any(|class| class.name_any() == CLASS) || !nodes.iter().any(|node| volumes_dir(node).is_some()) {
         return None;
     }
+
     let is_default = |class: &Arc<StorageClass>| class.annotations().get(DEFAULT_CLASS).is_some_and(|is| is == "true");
     let annotations = (!classes.iter().any(is_default)).then(|| [(DEFAULT_CLASS.to_owned(), "true".to_owned())].into());
     Some(StorageClass {
@@ -92,6 +93,7 @@ pub fn provision(claim: &PersistentVolumeClaim, class: Option<&StorageClass>, no
     if let Some(cause) = unsupported_feature(spec, class) {
         return ProvisionAction::Reject(cause);
     }
+
     let Some(selected) = selected_node(claim) else { return ProvisionAction::Skip };
     let Some((node, volumes_dir)) = node.and_then(|node| Some((node, volumes_dir(node)?))) else {
         return ProvisionAction::Reschedule(format!("node {selected:?} does not provide local volumes"));
@@ -110,6 +112,7 @@ fn unsupported_feature(spec: &PersistentVolumeClaimSpec, class: &StorageClass) -
             "access mode {mode} is not supported: a local volume is a directory on one node; use ReadWriteOnce or ReadWriteOncePod"
         ));
     }
+
     let unsupported = [
         (spec.volume_mode.as_deref() == Some("Block"), "volumeMode Block"),
         (spec.selector.is_some(), "a selector on the claim"),
@@ -184,6 +187,7 @@ pub fn reclaim(volume: &PersistentVolume) -> ReclaimAction<'_> {
     else {
         return ReclaimAction::Skip;
     };
+
     let phase = volume.status.as_ref().and_then(|status| status.phase.as_deref()).unwrap_or_default();
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     let deleting = volume.metadata.deletion_timestamp.is_some();
@@ -233,6 +237,7 @@ mod tests {
         let [providing_node, plain_node] =
             [json!({DIRECTORY: "/v"}), json!({})].map(|annotations| Arc::new(node(annotations)));
         assert_eq!(class(&[], &[]).or(class(slice::from_ref(&plain_node), &[])), None);
+
         let created = class(&[plain_node, providing_node.clone()], &[]).expect("a class");
         assert_eq!(
             json!(created),
@@ -240,6 +245,7 @@ mod tests {
                 "metadata": {"name": "local", "annotations": {DEFAULT_CLASS: "true"}},
                 "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer"})
         );
+
         let mut other = created.clone();
         other.metadata.name = Some("other".to_owned());
         let second = class(slice::from_ref(&providing_node), &[Arc::new(other)]).expect("a class");
@@ -260,6 +266,7 @@ mod tests {
             json!({"name": "pvc-1-2", "finalizers": [FINALIZER], "annotations": {
                 "pv.kubernetes.io/provisioned-by": "coracle.dev/local", "coracle.dev/node": "n1"}})
         );
+
         let on = json!([{"key": HOSTNAME_LABEL, "operator": "In", "values": ["n1.test"]}]);
         assert_eq!(
             volume["spec"],
@@ -283,6 +290,7 @@ mod tests {
             ProvisionAction::Reject(cause) => format!("reject: {cause}"),
             ProvisionAction::Reschedule(cause) => format!("reschedule: {cause}"),
         };
+
         let spec = |field: &str, value: Value| json!({"spec": {field: value}});
         let node_selector_for = json!([{"matchLabelExpressions": [{"key": "zone", "values": ["b"]}]}]);
         for (overrides, class, expected) in [
@@ -314,6 +322,7 @@ mod tests {
             let decided = decide(overrides.clone(), class.clone(), Some(&provider_node));
             assert!(decided.starts_with(expected), "{overrides} {class}: {decided}");
         }
+
         for node in [None, Some(&node(json!({})))] {
             assert_eq!(decide(json!({}), json!({}), node), "reschedule: node \"n1\" does not provide local volumes");
         }
@@ -330,6 +339,7 @@ mod tests {
                 other => format!("{other:?}"),
             }
         };
+
         for (phase, policy, deleting, by, expected) in [
             ("Released", "Delete", false, PROVISIONER, "remove on n1"),
             ("Released", "Delete", true, PROVISIONER, "remove on n1"),

@@ -56,6 +56,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             tracked.lock().remove(&change.object().name_any());
         }
     });
+
     let (inventory_queue, watched) = (queue.clone(), terminating.clone());
     inventory.on_change(move |change| {
         if let InventoryEvent::Deleted(_, meta) = change
@@ -65,6 +66,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             inventory_queue.add(meta.namespace.clone());
         }
     });
+
     let (inventory, clock) = (inventory.clone(), context.clock.clone());
     let controller = Arc::new(Controller { client, namespaces, inventory, clock, terminating });
     spawn_workers(context, NAME, 5, &queue, move |name: String| {
@@ -84,6 +86,7 @@ impl Controller {
         if self.namespaces.get(&Key::new("", name)).is_none() {
             return Ok(Outcome::Done);
         }
+
         let path = Request::new("/api/v1/namespaces").get(name, &Default::default());
         let namespace: Value = match self.client.request(path.map_err(kube::Error::BuildRequest)?).await {
             Err(error) if is_not_found(&error) => return Ok(Outcome::Done),
@@ -93,8 +96,10 @@ impl Controller {
         if namespace["metadata"]["deletionTimestamp"].is_null() || finalizers.is_none_or(Vec::is_empty) {
             return Ok(Outcome::Done);
         }
+
         // From now on, every deletion in this namespace requeues it.
         self.terminating.lock().insert(name.to_owned());
+
         let result = self.delete_content(name).await;
         let namespace = self.update_status(namespace, &result).await?;
         if !result.failures.is_empty() {
@@ -106,6 +111,7 @@ impl Controller {
         if !result.remaining.is_empty() {
             return Ok(Outcome::RequeueAfter(RECHECK_INTERVAL));
         }
+
         self.finalize(namespace).await?;
         Ok(Outcome::Done)
     }
@@ -114,6 +120,7 @@ impl Controller {
     async fn delete_content(&self, namespace: &str) -> DeletionResult {
         let discovered = self.inventory.last_discovery();
         let mut result = DeletionResult { discovery: discovered.error, ..DeletionResult::default() };
+
         let deletable: Vec<_> = discovered
             .resources
             .values()
@@ -124,6 +131,7 @@ impl Controller {
         if deletable.is_empty() && result.discovery.is_none() {
             result.discovery = Some("no resources have been discovered yet".to_owned());
         }
+
         let (pods, others): (Vec<_>, Vec<_>) =
             deletable.into_iter().partition(|resource| resource.group.is_empty() && resource.plural == "pods");
         for resources in [pods, others] {
@@ -136,6 +144,7 @@ impl Controller {
                 break;
             }
         }
+
         result
     }
 
@@ -149,6 +158,7 @@ impl Controller {
         if existing.is_empty() {
             return Ok(());
         }
+
         let request = Request::new(resource.path(namespace));
         let params =
             DeleteParams { propagation_policy: Some(PropagationPolicy::Background), ..DeleteParams::default() };
@@ -164,10 +174,12 @@ impl Controller {
                 }
             }
         }
+
         let remaining = self.list(resource, namespace).await?;
         if remaining.is_empty() {
             return Ok(());
         }
+
         result.remaining.insert(format!("{}.{}", resource.plural, resource.group), remaining.len());
         let mut finalizers: BTreeMap<&String, usize> = BTreeMap::new();
         remaining
@@ -177,6 +189,7 @@ impl Controller {
         for (finalizer, count) in finalizers {
             *result.finalizers.entry(finalizer.clone()).or_default() += count;
         }
+
         if remaining.iter().any(|object| object.metadata.deletion_timestamp.is_none()) {
             let api = format!("{}/{}, Resource={}", resource.group, resource.version, resource.plural);
             return Err(SyncError::Other(format!(

@@ -63,6 +63,7 @@ pub fn conditions(current: &[Value], result: &DeletionResult, now: Timestamp) ->
             Some((reason, message)) => ("True", (reason, message)),
             None => ("False", (kind.reason, kind.message.to_owned())),
         };
+
         let condition = conditions.iter_mut().find(|condition| condition["type"] == kind.name);
         match condition {
             Some(condition) => {
@@ -78,6 +79,7 @@ pub fn conditions(current: &[Value], result: &DeletionResult, now: Timestamp) ->
             })),
         }
     }
+
     (conditions != current).then_some(conditions)
 }
 
@@ -125,13 +127,16 @@ mod tests {
             reported[2],
             (Some("False"), Some("All content successfully deleted, may be waiting on finalization"))
         );
+
         assert_eq!(
             reported[3],
             (Some("True"), Some("Some resources are remaining: configmaps. has 2 resource instances"))
         );
+
         let finalizers = "Some content in the namespace has finalizers remaining: a.test/hold in 1 resource instances";
         assert_eq!(reported[4], (Some("True"), Some(finalizers)));
         assert_eq!(conditions(&blocked, &result, at("2026-01-01T00:01:00Z")), None);
+
         let empty = conditions(&blocked, &DeletionResult::default(), at("2026-01-01T00:02:00Z")).expect("changed");
         assert_eq!(
             (&empty[3]["reason"], &empty[3]["lastTransitionTime"]),

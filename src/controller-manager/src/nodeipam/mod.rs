@@ -38,6 +38,7 @@ pub fn start(context: &Context, range: PodRange) {
         None => node_cache.list().iter().for_each(|node| node_queue.add(Key::of(&**node))),
     });
     let nodes = CachedApi::new(client, nodes, context.clock.clone());
+
     // Use a single worker, because two could allocate the same CIDR.
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (nodes, pods, recorder, range) = (nodes.clone(), pods.clone(), recorder.clone(), range.clone());
@@ -53,6 +54,7 @@ pub fn start(context: &Context, range: PodRange) {
                 let addresses = if pods::node_name(&pod) == &*key.name { &mut local_ips } else { &mut remote_ips };
                 addresses.extend(pod_ip(&pod));
             }
+
             let free = plan::choose(&range.cluster_cidr, range.node_bits, &taken, &local_ips, &remote_ips);
             let Some(cidr) = free else {
                 let object = ObjectReference {
@@ -66,6 +68,7 @@ pub fn start(context: &Context, range: PodRange) {
                 recorder.record(object, Severity::Normal, "CIDRNotAvailable", message);
                 return Ok(Outcome::Done);
             };
+
             let meta = json!({"resourceVersion": node.metadata.resource_version});
             match nodes.patch(&key, &json!({"metadata": meta, "spec": {"podCIDR": cidr, "podCIDRs": [cidr]}})).await {
                 Err(error) if !is_not_found(&error) => Err(error.into()),

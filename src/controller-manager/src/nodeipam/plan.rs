@@ -24,6 +24,7 @@ fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item = &'
     if node_bits < bits || node_bits > 32 {
         return None;
     }
+
     let size = 1u64 << (32 - node_bits);
     let count = 1u64 << (node_bits - bits);
     let mut used = BTreeSet::new();
@@ -33,6 +34,7 @@ fn allocate<'a>(cluster: &str, node_bits: u8, taken: impl IntoIterator<Item = &'
         let (low, high) = (offset / size, (offset + length - 1) / size);
         used.extend((low..=high).take_while(|index| *index < count));
     }
+
     let free = (0..count).find(|index| !used.contains(index))?;
     let address = u32::try_from(u64::from(first) + free * size).ok()?;
     Some(format!("{}/{node_bits}", Ipv4Addr::from(address)))

@@ -70,6 +70,7 @@ pub fn start(context: &Context) {
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     let leases = context.informers.of::<Lease>();
     index_by_node(&pods);
+
     let queue = Queue::new(context.clock.clone());
     let node_queue = queue.clone();
     nodes.on_change(move |change| {
@@ -79,12 +80,14 @@ pub fn start(context: &Context) {
             node_queue.add(Work::NotReady);
         }
     });
+
     let lease_queue = queue.clone();
     leases.on_change(move |change| {
         if change.object().namespace().as_deref() == Some(LEASE_NAMESPACE) {
             lease_queue.add(Work::Node(change.object().name_any()));
         }
     });
+
     let controller = Arc::new(Controller {
         queue: queue.clone(),
         nodes: CachedApi::new(client.clone(), nodes, context.clock.clone()),
@@ -95,6 +98,7 @@ pub fn start(context: &Context) {
         heartbeats: Mutex::default(),
         next_eviction: Mutex::default(),
     });
+
     spawn_workers(context, NAME, 2, &queue, move |work| {
         let controller = controller.clone();
         async move {
@@ -135,6 +139,7 @@ impl Controller {
             }
             return Ok(Outcome::Done);
         };
+
         let now = self.clock.now();
         let grace_deadline = self.observe_heartbeat(name, &node, now);
         let mut node = node;
@@ -152,6 +157,7 @@ impl Controller {
                 self.record_event(node_reference(name, node.uid()), "NodeNotReady", message);
             }
         }
+
         let may_evict = self.may_evict(&node, now);
         let evict = matches!(may_evict, Ok(true));
         let taints = plan::taints(&node, evict, now);
@@ -169,11 +175,13 @@ impl Controller {
                 response => response?,
             };
         }
+
         // Do this on every reconcile, because the attempt at the transition may have failed or been made by another
         // leader.
         if plan::has_stopped_posting_status(&node) {
             self.mark_pods_not_ready(name).await?;
         }
+
         let wait = |until: Timestamp| Duration::try_from(until.duration_since(now)).unwrap_or_default();
         Ok(match may_evict {
             Err(next) => Outcome::RequeueAfter(wait(next)),
@@ -206,6 +214,7 @@ impl Controller {
                 last
             }
         };
+
         let grace = if ready.is_some() { plan::GRACE_SECONDS } else { plan::STARTUP_GRACE_SECONDS };
         last.observed_at.checked_add(SignedDuration::from_secs(grace)).unwrap_or(now)
     }
@@ -216,6 +225,7 @@ impl Controller {
         if plan::readiness(node) == "True" {
             return Ok(false);
         }
+
         let nodes = self.nodes.cache().list();
         let (zones, zone) = (plan::zones(nodes.iter().map(|node| &**node)), plan::zone(node));
         let Some(interval) = plan::eviction_interval(&zones, &zone) else { return Ok(false) };
@@ -223,6 +233,7 @@ impl Controller {
         if taints.into_iter().any(|taint| taint.effect == "NoExecute" && taint.key.starts_with("node.kubernetes.io/")) {
             return Ok(true);
         }
+
         let mut next = self.next_eviction.lock();
         match next.get(&zone) {
             Some(next) if *next > now => Err(*next),
@@ -244,6 +255,7 @@ impl Controller {
             };
             ready.status = "False".to_owned();
             ready.last_transition_time = Some(Time(self.clock.now()));
+
             let meta = json!({"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version});
             let patch = json!({"metadata": meta, "status": {"conditions": conditions}});
             self.recorder.warning(&*pod, "NodeNotReady", "Node is not ready");
@@ -252,6 +264,7 @@ impl Controller {
                 _ => {}
             }
         }
+
         Ok(())
     }
 

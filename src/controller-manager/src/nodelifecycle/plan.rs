@@ -74,6 +74,7 @@ pub fn unknown_conditions(node: &Node, now: Timestamp) -> Option<Vec<NodeConditi
             }
         }
     }
+
     (conditions != current).then_some(conditions)
 }
 
@@ -89,22 +90,26 @@ pub fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
     if node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true) {
         desired.push((UNSCHEDULABLE, "NoSchedule"));
     }
+
     match condition(node, "Ready").map(|condition| condition.status.as_str()) {
         Some("False") if evict => desired.push((NOT_READY, "NoExecute")),
         Some("Unknown") if evict => desired.push((UNREACHABLE, "NoExecute")),
         _ => {}
     }
+
     let matches = |taint: &Taint, (key, effect): (&str, &str)| taint.key == key && taint.effect == effect;
     let is_managed = |taint: &Taint| match taint.effect.as_str() {
         "NoSchedule" => taint.key == UNSCHEDULABLE || TAINTS.iter().any(|(_, _, key)| taint.key == *key),
         "NoExecute" => matches!(taint.key.as_str(), NOT_READY | UNREACHABLE),
         _ => false,
     };
+
     let mut taints: Vec<Taint> = current
         .iter()
         .filter(|taint| !is_managed(taint) || desired.iter().any(|key_and_effect| matches(taint, *key_and_effect)))
         .cloned()
         .collect();
+
     for key_and_effect in desired {
         if !taints.iter().any(|taint| matches(taint, key_and_effect)) {
             taints.push(Taint {
@@ -115,6 +120,7 @@ pub fn taints(node: &Node, evict: bool, now: Timestamp) -> Option<Vec<Taint>> {
             });
         }
     }
+
     (taints != current).then_some(taints)
 }
 
@@ -150,6 +156,7 @@ pub fn zones<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> HashMap<String, (
         let (ready, not_ready) = counts.entry(zone(node)).or_default();
         *(if readiness(node) == "True" { ready } else { not_ready }) += 1;
     }
+
     let state = |ready: usize, not_ready: usize| match (ready, not_ready) {
         (0, 1..) => ZoneState::FullDisruption,
         // The default `--unhealthy-zone-threshold` of kube-controller-manager.
@@ -201,6 +208,7 @@ mod tests {
             node.status.as_mut().expect("a status").conditions = conditions;
             node
         };
+
         let first = unknown_conditions(&node("True", &json!([])), now()).expect("changed");
         let reasons: Vec<_> = first
             .iter()

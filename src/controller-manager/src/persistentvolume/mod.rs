@@ -45,6 +45,7 @@ pub fn start(context: &Context) {
         (context.informers.of::<PersistentVolume>(), context.informers.of::<PersistentVolumeClaim>());
     let (classes, pods) = (context.informers.of::<StorageClass>(), context.informers.of::<Pod>());
     index_by_claim(&pods);
+
     let queue = Queue::new(context.clock.clone());
     let (volume_queue, claim_cache) = (queue.clone(), claims.clone());
     volumes.on_change(move |change| {
@@ -59,6 +60,7 @@ pub fn start(context: &Context) {
             }
         }
     });
+
     let (claim_queue, volume_cache) = (queue.clone(), volumes.clone());
     claims.on_change(move |change| {
         let key = Key::of(&**change.object());
@@ -72,12 +74,14 @@ pub fn start(context: &Context) {
         }
         claim_queue.add(Work::Claim(key));
     });
+
     let (class_queue, claim_cache) = (queue.clone(), claims.clone());
     classes.on_change(move |_| {
         let unbound = claim_cache.list();
         let unbound = unbound.iter().filter(|claim| !claim.annotations().contains_key(BIND_COMPLETED));
         unbound.for_each(|claim| class_queue.add(Work::Claim(Key::of(&**claim))));
     });
+
     let binder = Arc::new(Binder {
         volumes: CachedApi::new(client.clone(), volumes, context.clock.clone()),
         claims: CachedApi::new(client, claims, context.clock.clone()),
@@ -85,6 +89,7 @@ pub fn start(context: &Context) {
         pods,
         recorder,
     });
+
     // Use a single worker, because two could bind one volume to two claims.
     spawn_workers(context, COMPONENT, 1, &queue, move |work| {
         let binder = binder.clone();
@@ -121,6 +126,7 @@ impl Binder {
                 plan::claim(&claim, &ClusterView { volumes: &volumes, classes: &classes, waiting })
             }
         };
+
         let result = match &step {
             Step::Done(_) => Ok(()),
             Step::Volume(volume) => self.volumes.replace(volume).await.map(|_| ()),
@@ -132,6 +138,7 @@ impl Binder {
             Err(error) if is_not_found(&error) => return Ok(false),
             result => result?,
         }
+
         if let Step::Done(Some(planned)) | Step::VolumeStatus(_, Some(planned)) | Step::ClaimStatus(_, Some(planned)) =
             &step
         {

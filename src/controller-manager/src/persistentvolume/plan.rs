@@ -144,6 +144,7 @@ fn find_best_match<'a>(
     let selector = spec_selector.map_or_else(LabelSelector::everything, |selector| {
         parse_selector(Some(selector)).unwrap_or_else(|_| LabelSelector::nothing())
     });
+
     let fits = |volume: &&Arc<PersistentVolume>| {
         volume.metadata.deletion_timestamp.is_none()
             && match mismatch(volume, claim) {
@@ -159,6 +160,7 @@ fn find_best_match<'a>(
     if delayed {
         return None;
     }
+
     fitting()
         .filter(|volume| {
             claim_ref(volume).is_none() && phase(volume) == "Available" && selector.matches(labels_of(&***volume))
@@ -185,12 +187,14 @@ pub fn claim(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
             }
         };
     }
+
     if claim.metadata.deletion_timestamp.is_some() {
         return Step::Done(None);
     }
     if name.is_empty() {
         return unbound(claim, view);
     }
+
     match volume {
         None => pending(claim, None),
         Some(volume) if is_bound_to(volume, claim) => bind(claim, volume),
@@ -216,6 +220,7 @@ fn unbound(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
     if let Some(volume) = find_best_match(claim, view, delayed) {
         return bind(claim, volume);
     }
+
     if named.is_none()
         && let Some(default) = default_class(view.classes)
     {
@@ -223,6 +228,7 @@ fn unbound(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
         claim.spec.get_or_insert_default().storage_class_name = default.metadata.name.clone();
         return Step::Claim(Box::new(claim));
     }
+
     let warn = |message: String| Some((Severity::Warning, "ProvisioningFailed", message));
     let event = match named.unwrap_or_default() {
         _ if delayed && !annotations(claim).contains_key(SELECTED_NODE) => Some(match view.waiting.as_slice() {
@@ -255,6 +261,7 @@ fn unbound(claim: &PersistentVolumeClaim, view: &ClusterView<'_>) -> Step {
                     all.extend(PROVISIONERS.map(|key| (key.to_owned(), class.provisioner.clone())));
                     return Step::Claim(Box::new(claim));
                 }
+
                 let message = format!(
                     "Waiting for a volume to be created either by the external provisioner '{}' or manually by the system \
                      administrator. If volume creation is delayed, please verify that the provisioner is running and correctly registered.",
@@ -311,9 +318,11 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
             Some(ObjectReference { field_path: None, ..crate::framework::object_reference(claim) });
         return Step::Volume(Box::new(bound));
     }
+
     if phase(volume) != "Bound" {
         return volume_phase(volume, "Bound", None);
     }
+
     let named = claim.spec.as_ref().and_then(|spec| spec.volume_name.as_ref()) == volume.metadata.name.as_ref();
     if !named || !annotations(claim).contains_key(BIND_COMPLETED) {
         let mut bound = claim.clone();
@@ -325,9 +334,11 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Step {
         }
         return Step::Claim(Box::new(bound));
     }
+
     if claim_phase(claim) == "Bound" {
         return Step::Done(None);
     }
+
     let spec = volume.spec.clone().unwrap_or_default();
     let status = PersistentVolumeClaimStatus {
         phase: Some("Bound".to_owned()),
@@ -367,11 +378,13 @@ pub fn volume(volume: &PersistentVolume, claim: Option<&PersistentVolumeClaim>) 
     if Some(named) == volume.metadata.name.as_deref() {
         return to("Bound");
     }
+
     // The PVC is bound to another PV.
     let policy = volume.spec.as_ref().and_then(|spec| spec.persistent_volume_reclaim_policy.as_deref());
     if annotations(volume).contains_key(PROVISIONED_BY) && policy == Some("Delete") {
         return released(volume);
     }
+
     let mut free = volume.clone();
     let bound_by_controller =
         free.metadata.annotations.as_mut().and_then(|all| all.remove(BOUND_BY_CONTROLLER)).is_some();
@@ -391,6 +404,7 @@ fn released(volume: &PersistentVolume) -> Step {
     if !matches!(phase(volume), "Released" | "Failed") {
         return volume_phase(volume, "Released", None);
     }
+
     let spec = volume.spec.clone().unwrap_or_default();
     let provisioner = annotation(annotations(volume), PROVISIONED_BY);
     let cause = match spec.persistent_volume_reclaim_policy.as_deref() {
@@ -408,9 +422,11 @@ fn released(volume: &PersistentVolume) -> Step {
         Some("Recycle") => "No recycler plugin found for the volume!".to_owned(),
         _ => return Step::Done(None),
     };
+
     if phase(volume) == "Failed" {
         return Step::Done(None);
     }
+
     let reason = if spec.persistent_volume_reclaim_policy.as_deref() == Some("Recycle") {
         "VolumeFailedRecycle"
     } else {
@@ -460,6 +476,7 @@ mod tests {
                 volumes.iter().position(|object| object.metadata.name == volume.metadata.name).expect("volume exists");
             volumes[index] = Arc::new(*volume);
         };
+
         for _ in 0..20 {
             let mut wrote = false;
             let mut steps: Vec<Step> = volumes
@@ -472,6 +489,7 @@ mod tests {
                 let view = ClusterView { volumes, classes, waiting: Vec::new() };
                 steps.push(claim(object, &view));
             }
+
             for step in steps {
                 let event = match step {
                     Step::Done(event) => event,
@@ -498,10 +516,12 @@ mod tests {
                 };
                 reasons.extend(event.map(|(_, reason, _)| reason));
             }
+
             if !wrote {
                 return reasons;
             }
         }
+
         panic!("binding did not converge");
     }
 
@@ -513,6 +533,7 @@ mod tests {
                 .to_vec();
         let mut claim = Some(pvc_requesting("1Gi", json!("s")));
         assert_eq!(settle(&mut claim, &mut volumes, &[]), Vec::<&str>::new());
+
         let bound = json!(claim);
         assert_eq!(bound["spec"]["volumeName"], "right");
         assert_eq!(bound["metadata"]["annotations"], json!({BIND_COMPLETED: "yes", BOUND_BY_CONTROLLER: "yes"}));
@@ -520,8 +541,10 @@ mod tests {
             bound["status"],
             json!({"phase": "Bound", "accessModes": ["ReadWriteOnce"], "capacity": {"storage": "2Gi"}})
         );
+
         let volume = json!(volumes[2]);
         assert_eq!((&volume["status"]["phase"], &volume["spec"]["claimRef"]["uid"]), (&json!("Bound"), &json!("1")));
+
         let mut deleted = None;
         settle(&mut deleted, &mut volumes, &[]);
         assert_eq!(
@@ -549,6 +572,7 @@ mod tests {
             (pvc_requesting("1Gi", json!("later")), vec![later.clone()], "WaitForFirstConsumer"),
             (pvc_requesting("1Gi", Value::Null), vec![later, now], "ExternalProvisioning"),
         ];
+
         for (claim, classes, reason) in cases {
             let mut claim = Some(claim);
             assert_eq!(settle(&mut claim, &mut Vec::new(), &classes), [reason]);
@@ -566,6 +590,7 @@ mod tests {
         settle(&mut claim, &mut volumes, &[]);
         assert_eq!(json!(claim)["spec"]["volumeName"], "meant");
         assert!(!annotations(&*volumes[0]).contains_key(BOUND_BY_CONTROLLER));
+
         let mut second = pvc_requesting("2Gi", json!(""));
         second.metadata.uid = Some("2".into());
         second.metadata.name = Some("d".into());
@@ -573,6 +598,7 @@ mod tests {
         let view = ClusterView { volumes: &volumes, classes: &[], waiting: Vec::new() };
         let step = pending(&second, None);
         assert!(matches!(step, Step::ClaimStatus(..)));
+
         second.status = Some(PersistentVolumeClaimStatus { phase: Some("Pending".into()), ..Default::default() });
         let Step::Done(Some((_, reason, message))) = super::claim(&second, &view) else {
             panic!("expected a mismatch event")

@@ -106,6 +106,7 @@ impl History {
             (false, true) if rules.is_some() => STABILIZED_UP,
             (false, _) => STABILIZED_DOWN,
         };
+
         let (replicas, limit) = match &rules {
             Some(rules) => self.apply_rate_limits(rules, range, recent, now),
             None => apply_default_limits(range, recent),
@@ -125,6 +126,7 @@ impl History {
         } else {
             highest
         };
+
         self.recommendations.retain(|(at, _)| *at > up_from || *at > down_from);
         self.recommendations.push((now, desired));
         recommendation
@@ -150,6 +152,7 @@ impl History {
                 return (min_allowed, limit);
             }
         }
+
         (desired, WITHIN_RANGE)
     }
 
@@ -279,6 +282,7 @@ mod tests {
             (wide(10), 15, 15, false, "DesiredWithinRange"),
             (ReplicaRange { current: 10, min: 1, max: 12 }, 15, 12, true, "TooManyReplicas"),
         ];
+
         for (range, desired, replicas, limited, reason) in cases {
             let actual = History::default().normalize(None, range, desired, at(0));
             assert_eq!(
@@ -287,16 +291,19 @@ mod tests {
                 "{range:?} to {desired}"
             );
         }
+
         let mut history = History::default();
         history.seed(10, at(0));
         let stabilized = history.normalize(None, wide(10), 2, at(100));
         assert_eq!((stabilized.replicas, stabilized.stabilized.reason), (10, "ScaleDownStabilized"));
+
         let released = history.normalize(None, wide(10), 3, at(301));
         assert_eq!(
             (released.replicas, released.stabilized.reason),
             (3, "ReadyForNewScale"),
             "the recommendation of 10 has left the window"
         );
+
         let few = History::default().normalize(None, ReplicaRange { current: 10, min: 5, max: 20 }, 2, at(0));
         assert_eq!((few.replicas, few.limit.reason), (5, "TooFewReplicas"));
     }
@@ -311,6 +318,7 @@ mod tests {
             behavior(json!({"scaleDown": {"selectPolicy": select, "stabilizationWindowSeconds": 0, "policies": [
                 {"type": "Pods", "value": 4, "periodSeconds": 60}, {"type": "Percent", "value": 10, "periodSeconds": 60}]}}))
         };
+
         let cases = [
             (up("Max"), 10, 50, 14, "ScaleUpLimit"),
             (up("Min"), 10, 50, 13, "ScaleUpLimit"),
@@ -322,6 +330,7 @@ mod tests {
             (down("Max"), 10, 1, 6, "ScaleDownLimit"),
             (down("Disabled"), 10, 1, 10, "ScaleDownLimit"),
         ];
+
         for (behavior, current, desired, replicas, reason) in cases {
             let actual = History::default().normalize(Some(&behavior), wide(current), desired, at(0));
             assert_eq!(
@@ -361,6 +370,7 @@ mod tests {
             "scaleDown": {"stabilizationWindowSeconds": 120, "policies": [{"type": "Percent", "value": 100, "periodSeconds": 15}]}}));
         let mut history = History::default();
         history.seed(10, at(0));
+
         let mut recommend = |desired: i32, second: i64| {
             let actual = history.normalize(Some(&behavior), wide(10), desired, at(second));
             (actual.replicas, actual.stabilized.reason)
@@ -368,6 +378,7 @@ mod tests {
         assert_eq!(recommend(20, 30), (10, "ScaleUpStabilized"), "ten was recommended within the minute");
         assert_eq!(recommend(15, 59), (10, "ScaleUpStabilized"));
         assert_eq!(recommend(18, 61), (15, "ScaleUpStabilized"), "the lowest of the last minute");
+
         assert_eq!(
             recommend(4, 100),
             (10, "ScaleDownStabilized"),

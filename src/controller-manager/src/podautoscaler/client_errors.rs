@@ -11,6 +11,7 @@ pub fn format_error(error: &kube::Error, verb: &str, resource: &str, name: Optio
     if status.reason != UNPARSABLE_REASON && status.message != NOT_FOUND_MESSAGE {
         return status.message.clone();
     }
+
     let generic = match status.code {
         400 => "the server rejected our request for an unknown reason".to_owned(),
         401 => "the server has asked for the client to provide credentials".to_owned(),
@@ -48,6 +49,7 @@ mod tests {
             format_error(&plain, "get", "pods.metrics.k8s.io", None),
             "the server could not find the requested resource (get pods.metrics.k8s.io)"
         );
+
         let readable = failed(NOT_FOUND_MESSAGE, "NotFound", 404);
         let expected = "the server could not find the requested resource (get daemonsets x)";
         assert_eq!(format_error(&readable, "get", "daemonsets", Some("x")), expected);

@@ -57,12 +57,14 @@ impl MetricsClient {
             let container = Some(source.container.as_str());
             return self.resource(&source.name, container, namespace, selector).await.map(Measurement::Pods);
         }
+
         if let Some(source) = &spec.pods {
             let measured = self.pods_metric(&source.metric, namespace, selector).await;
             return measured
                 .map(Measurement::Pods)
                 .map_err(|error| format!("unable to get metric {}: {error}", source.metric.name));
         }
+
         if let Some(source) = &spec.object {
             let (name, object) = (&source.metric.name, &source.described_object);
             let measured = self.object_metric(&source.metric, namespace, object).await;
@@ -70,6 +72,7 @@ impl MetricsClient {
                 |error| format!("unable to get metric {name}: {} on {namespace} {}/{error}", object.kind, object.name);
             return measured.map(Measurement::Value).map_err(add_context);
         }
+
         if let Some(source) = &spec.external {
             let metric = &source.metric;
             let shown = format_selector(metric.selector.as_ref());
@@ -298,6 +301,7 @@ fn samples_of(
     if pods.is_empty() {
         return Err("no metrics returned from resource metrics API".to_owned());
     }
+
     let mut samples = Samples::new();
     for pod in pods {
         let used = match container {
@@ -313,12 +317,14 @@ fn samples_of(
                 .iter()
                 .try_fold(0_i64, |sum, item| item.usage(resource).map(|used| sum.saturating_add(used))),
         };
+
         if let Some(value) = used {
             let window =
                 apimachinery::duration::parse_go(&pod.window).map_or(DEFAULT_WINDOW, SignedDuration::from_nanos);
             samples.insert(pod.metadata.name, Sample { value, at: pod.timestamp, window });
         }
     }
+
     Ok(samples)
 }
 
@@ -344,6 +350,7 @@ mod tests {
         let all = of("cpu", None).expect("samples");
         assert_eq!(all.keys().collect::<Vec<_>>(), ["a"]);
         assert_eq!((all["a"].value, all["a"].window), (2002, SignedDuration::from_secs(20)));
+
         let error = of("cpu", Some("c")).expect_err("pod e has no container c");
         assert_eq!(error, "container c not present in metrics for pod n/e");
         let none = samples_of(Vec::new(), "cpu", None, "n");

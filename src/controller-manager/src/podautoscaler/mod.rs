@@ -75,6 +75,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             hpa_queue.add(Key::of(&**change.object()));
         }
     });
+
     let controller = Arc::new(Controller {
         metrics: MetricsClient::new(client.clone(), inventory.clone()),
         client,
@@ -106,6 +107,7 @@ impl Controller {
         if let Err(error) = result {
             tracing::debug!(%key, %error, "failed to scale");
         }
+
         self.write(&hpa, key, draft).await?;
         Ok(Outcome::RequeueAfter(SYNC_PERIOD))
     }
@@ -127,8 +129,10 @@ impl Controller {
         })?;
         let message = "the HPA controller was able to get the target's current scale";
         draft.condition("AbleToScale", true, "SucceededGetScale", message);
+
         let (current, now) = (target.spec_replicas(), self.clock.now());
         history.seed(current, now);
+
         let range = ReplicaRange { current, min: spec.min_replicas.unwrap_or(1), max: spec.max_replicas };
         let (replicas, reason) = match plan::check_bounds(current, range.min, range.max) {
             BoundsCheck::Disabled => {
@@ -161,6 +165,7 @@ impl Controller {
             draft.desired(current, false);
             return Ok(());
         }
+
         if let Err(error) = target.rescale(&self.client, &key.namespace, replicas).await {
             self.recorder.warning(
                 hpa,
@@ -171,6 +176,7 @@ impl Controller {
             draft.condition("AbleToScale", false, "FailedUpdateScale", message);
             return Err(error);
         }
+
         let message = format!("the HPA controller was able to update the target scale to {replicas}");
         draft.condition("AbleToScale", true, "SucceededRescale", message);
         self.recorder.normal(hpa, "SuccessfulRescale", format!("New size: {replicas}; reason: {reason}"));
@@ -198,6 +204,7 @@ impl Controller {
                 return Recommendation::Unknown(message);
             }
         };
+
         let specs = hpa.spec.metrics.as_deref().unwrap_or_default();
         let measured = specs.iter().map(|spec| self.metrics.measure(spec, &key.namespace, target.selector()));
         let observed = Observed {
@@ -207,6 +214,7 @@ impl Controller {
             tolerance: plan::tolerance(hpa),
             now: self.clock.now(),
         };
+
         let measured = join_all(measured).await;
         let proposals: Vec<_> =
             specs.iter().zip(measured).map(|(spec, measured)| plan::propose(spec, measured, observed)).collect();
@@ -226,14 +234,17 @@ impl Controller {
                 condition: "the HPA target's scale is missing a selector".to_owned(),
             });
         }
+
         let parsed = LabelSelector::parse(selector).map_err(|error| {
             let message = format!("couldn't convert selector into a corresponding internal selector object: {error}");
             SelectorError { event: "InvalidSelector", reason: "InvalidSelector", condition: message.clone(), message }
         })?;
+
         let mut pods = self.pods.in_namespace(&key.namespace);
         pods.retain(|pod| parsed.matches(labels_of(&**pod)));
         let mut selectors = self.selectors.lock();
         selectors.insert(key.clone(), parsed);
+
         let selects = |selector: &LabelSelector| pods.iter().any(|pod| selector.matches(labels_of(&**pod)));
         let selecting =
             selectors.iter().filter(|(other, selector)| other.namespace == key.namespace && selects(selector));
@@ -248,6 +259,7 @@ impl Controller {
                 message,
             });
         }
+
         Ok(pods)
     }
 
@@ -255,11 +267,13 @@ impl Controller {
         if hpa.status.as_ref() == Some(&draft.status) {
             return Ok(());
         }
+
         let mut body = json!(HorizontalPodAutoscaler { status: Some(draft.status), ..hpa.clone() });
         // Upstream serializes an empty `currentMetrics` as null instead of omitting it.
         if body["status"]["currentMetrics"].is_null() {
             body["status"]["currentMetrics"] = Value::Null;
         }
+
         let body = serde_json::to_vec(&body).map_err(kube::Error::SerdeError)?;
         let request = Request::new(HorizontalPodAutoscaler::url_path(&(), Some(&key.namespace)));
         let request = request.replace_subresource("status", &key.name, &PostParams::default(), body);

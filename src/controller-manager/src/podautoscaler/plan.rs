@@ -102,12 +102,14 @@ pub fn propose(
         let resource = Some(ResourceMetricStatus { current, name: source.name.clone() });
         return Ok(MetricProposal { replicas, name, status: MetricStatus { resource, ..status("Resource") } });
     }
+
     if let Some(source) = &spec.container_resource {
         let failed = |message: String| MetricError {
             reason: "FailedGetContainerResourceMetric",
             error: format!("failed to get {} container metric value: {message}", source.container),
             message,
         };
+
         let (container, target) = (Some(source.container.as_str()), &source.target);
         let (replicas, name, current) =
             propose_for_resource(target, &source.name, container, measured, observed).map_err(failed)?;
@@ -119,12 +121,14 @@ pub fn propose(
             status: MetricStatus { container_resource, ..status("ContainerResource") },
         });
     }
+
     if let Some(source) = &spec.pods {
         let failed = |message: String| MetricError {
             reason: "FailedGetPodsMetric",
             error: format!("failed to get pods metric value: {message}"),
             message,
         };
+
         let target = milli(source.target.average_value.as_ref()).unwrap_or_default();
         let proposal = pods_of(measured).and_then(|samples| replicas::by_average(observed, samples, None, target));
         let proposal = proposal.map_err(failed)?;
@@ -136,6 +140,7 @@ pub fn propose(
             status: MetricStatus { pods, ..status("Pods") },
         });
     }
+
     if let Some(source) = &spec.object {
         let metric = &source.metric.name;
         let is_average = source.target.type_ == "AverageValue";
@@ -147,6 +152,7 @@ pub fn propose(
             },
             message,
         };
+
         let value = measured.and_then(value_of);
         let (proposal, current) = propose_for_value(&source.target, value, observed, "object").map_err(failed)?;
         let name = if is_average {
@@ -154,6 +160,7 @@ pub fn propose(
         } else {
             format!("{} metric {metric}", source.described_object.kind)
         };
+
         let described_object = source.described_object.clone();
         let object = Some(ObjectMetricStatus { current, described_object, metric: source.metric.clone() });
         return Ok(MetricProposal {
@@ -162,6 +169,7 @@ pub fn propose(
             status: MetricStatus { object, ..status("Object") },
         });
     }
+
     if let Some(source) = &spec.external {
         let metric = &source.metric.name;
         let failed = |message: String| MetricError {
@@ -187,6 +195,7 @@ pub fn propose(
             status: MetricStatus { external, ..status("External") },
         });
     }
+
     let message = format!("unknown metric source type {:?}", spec.type_);
     Err(MetricError { reason: "InvalidMetricSourceType", error: message.clone(), message })
 }
@@ -302,6 +311,7 @@ impl StatusBuilder {
         if condition.status != status {
             condition.last_transition_time = now;
         }
+
         status.clone_into(&mut condition.status);
         condition.reason = Some(reason.to_owned());
         condition.message = Some(message.into());
@@ -343,6 +353,7 @@ pub fn combine(
         .iter()
         .map(|result| result.as_ref().map_or_else(|_| MetricStatus::default(), |proposal| proposal.status.clone()));
     draft.observed(range.current, Some(statuses.collect()));
+
     let failed = proposals.iter().filter(|result| result.is_err()).count();
     let first = proposals.iter().find_map(|result| result.as_ref().err());
     let error = first.map(|first| {
@@ -354,6 +365,7 @@ pub fn combine(
             highest = Some(proposal);
         }
     }
+
     let highest = match (highest, first, &error) {
         (highest, Some(first), Some(error)) if highest.is_none_or(|highest| highest.replicas < range.current) => {
             let message = format!("the HPA was unable to compute the replica count: {}", first.message);
@@ -365,6 +377,7 @@ pub fn combine(
     };
     let message = format!("the HPA was able to successfully calculate a replica count from {}", highest.name);
     draft.condition("ScalingActive", true, "ValidMetricFound", message);
+
     let reason = match highest.replicas {
         more if more > range.current => format!("{} above target", highest.name),
         fewer if fewer < range.current => "All metrics below target".to_owned(),

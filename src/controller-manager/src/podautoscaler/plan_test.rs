@@ -155,6 +155,7 @@ fn missing_metrics_api_error_matches_kube_controller_manager() {
         "invalid metrics (1 invalid out of 1), first error is: failed to get cpu resource metric value: failed to get cpu utilization: {ABSENT}"
     );
     assert_eq!(combined(&mut draft, vec![Err(failure)]), Recommendation::Unknown(error));
+
     let expected = json!([{"type": "ScalingActive", "status": "False", "reason": "FailedGetResourceMetric",
         "message": format!("the HPA was unable to compute the replica count: failed to get cpu utilization: {ABSENT}"),
         "lastTransitionTime": now().to_string()}]);
@@ -175,15 +176,18 @@ fn highest_proposal_wins_and_failed_metric_blocks_only_scale_down() {
         conditions_of(&draft),
         [active, "AbleToScale=True ReadyForNewScale", "ScalingLimited=False DesiredWithinRange"]
     );
+
     let recommendation = combined(&mut draft, vec![cpu_at(900), unknown()]);
     assert!(matches!(recommendation, Recommendation::Replicas(4, _, Some(_))), "{recommendation:?}");
     assert!(matches!(combined(&mut draft, vec![cpu_at(100), unknown()]), Recommendation::Unknown(_)));
     assert_eq!(conditions_of(&draft)[0], "ScalingActive=False FailedGetResourceMetric");
+
     let recommendation = combined(&mut draft, vec![cpu_at(100)]);
     assert_eq!(recommendation, Recommendation::Replicas(1, "All metrics below target".to_owned(), None));
     assert!(
         matches!(combined(&mut draft, vec![cpu_at(510)]), Recommendation::Replicas(2, reason, None) if reason.is_empty())
     );
+
     let recommendation = combined(&mut draft, vec![cpu_at(9000)]);
     assert!(matches!(recommendation, Recommendation::Replicas(4, ..)), "{recommendation:?}");
     assert_eq!(conditions_of(&draft)[2], "ScalingLimited=True ScaleUpLimit");
@@ -203,6 +207,7 @@ fn transition_time_changes_only_with_status() {
     let since = |draft: &StatusBuilder| json!(draft.status.conditions)[0]["lastTransitionTime"].clone();
     draft.condition("AbleToScale", true, "SucceededRescale", "m");
     assert_eq!(since(&draft), earlier);
+
     draft.condition("AbleToScale", false, "FailedGetScale", "m");
     assert_eq!(since(&draft), now().to_string());
     draft.desired(3, false);

@@ -167,6 +167,7 @@ impl PodGroups {
         if observed.pods.is_empty() {
             return Err("no pods returned by selector while calculating replica count".into());
         }
+
         let mut groups = Self::default();
         for pod in observed.pods {
             let name = pod.metadata.name.clone().unwrap_or_default();
@@ -185,6 +186,7 @@ impl PodGroups {
                 groups.missing.insert(name);
             }
         }
+
         Ok(groups)
     }
 
@@ -218,14 +220,17 @@ impl PodGroups {
                 ceil(ratio * count(self.ready))
             });
         }
+
         if ratio < 1.0 {
             values.extend(self.missing.iter().map(|name| (name.clone(), missing(name))));
         } else if ratio > 1.0 {
             values.extend(self.missing.iter().map(|name| (name.clone(), 0)));
         }
+
         if scale_up_with_unready {
             values.extend(self.unready.iter().map(|name| (name.clone(), 0)));
         }
+
         let new_ratio = recompute(&values)?;
         let replicas = ceil(new_ratio * count(values.len()));
         let direction_flipped = (ratio < 1.0 && new_ratio > 1.0) || (ratio > 1.0 && new_ratio < 1.0);
@@ -306,6 +311,7 @@ fn containers_request(pod: &Pod, name: &str, resource: &str, container: Option<&
         .iter()
         .chain(sidecars)
         .filter(|spec_container| container.is_none_or(|name| spec_container.name == name));
+
     let request = |spec_container: &Container| {
         let requests = spec_container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
         let found = requests
@@ -314,6 +320,7 @@ fn containers_request(pod: &Pod, name: &str, resource: &str, container: Option<&
         let missing = || format!("missing request for {resource} in container {} of Pod {name}", spec_container.name);
         found.map(|quantity| quantity.milli_value()).ok_or_else(missing)
     };
+
     match container {
         Some(container) => {
             request(chosen.next().ok_or_else(|| format!("container {container} not found in Pod {name}"))?)

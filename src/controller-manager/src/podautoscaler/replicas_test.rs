@@ -49,6 +49,7 @@ fn deleting(pod: &mut Value) {
 fn utilization_scales_proportionally_and_unknown_pods_dampen_it() {
     type Change = fn(&mut Value);
     type Case = (&'static str, [(Option<i64>, Change); 3], i32, i32, i32);
+
     // Three Pods that request one CPU each: their usage and state, the target, and the expected replicas and
     // utilization.
     let cases: [Case; 11] = [
@@ -100,6 +101,7 @@ fn utilization_scales_proportionally_and_unknown_pods_dampen_it() {
         ("terminating pod is ignored", [(Some(900), as_is), (Some(900), as_is), (Some(5000), deleting)], 60, 3, 90),
         ("no change if the direction flips", [(Some(600), as_is), (None, as_is), (None, as_is)], 50, 3, 60),
     ];
+
     for (name, pods, target, replicas, percent) in cases {
         let names = ["a", "b", "c"];
         let all: Vec<_> = names.iter().zip(pods).map(|(name, (_, change))| pod(name, 1000, change)).collect();
@@ -122,6 +124,7 @@ fn average_counts_missing_pods_at_target_or_zero() {
         let actual = by_average(observed(&pods, 3), samples(&values), None, target).expect("a proposal");
         assert_eq!((actual.replicas, actual.value), (replicas, average), "{values:?}");
     }
+
     let unready = [pod("a", 1000, starting)];
     let actual = by_average(observed(&unready, 1), samples(&[("a", 50)]), None, 10)
         .expect("only CPU has an initialization period");
@@ -138,6 +141,7 @@ fn single_value_scales_ready_pods_or_is_averaged() {
     assert_eq!(value(0, 25_000), Ok(3), "from zero, whatever is ready");
     assert_eq!(value(0, 0), Ok(0));
     assert!(by_value(observed(&[], 3), 20_000, 10_000).is_err());
+
     let share = |status_replicas, value| {
         let actual = by_share(Observed { status_replicas, ..observed(&pods, status_replicas) }, value, 10_000);
         (actual.replicas, actual.value)
@@ -174,6 +178,7 @@ fn errors_match_kubernetes() {
         by_utilization(observed(pods, 1), samples, resource, container, 50).expect_err("expected an error")
     };
     assert_eq!(error(&[], used(), "cpu", None), "no pods returned by selector while calculating replica count");
+
     let unready = "did not receive metrics for targeted pods (pods might be unready)";
     assert_eq!(error(&pods, samples(&[]), "cpu", None), unready);
     assert_eq!(error(&pods, used(), "memory", None), "missing request for memory in container c of Pod a");
@@ -181,6 +186,7 @@ fn errors_match_kubernetes() {
         error(std::slice::from_ref(&two), used(), "cpu", None),
         "missing request for cpu in container d of Pod a"
     );
+
     assert_eq!(error(&pods, used(), "cpu", Some("x")), "container x not found in Pod a");
     assert_eq!(
         error(std::slice::from_ref(&pod_level), used(), "example.com/gpu", None),

@@ -29,8 +29,10 @@ impl Target {
         if version.matches('/').count() > 1 {
             return Err(format!("unexpected GroupVersion string: {version}"));
         }
+
         let (group, kind) = (split_api_version(version).0, &reference.kind);
         inventory.synced().await;
+
         let resource = inventory
             .resource_for_kind(group, kind)
             .ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))?;
@@ -66,6 +68,7 @@ impl Target {
     pub async fn rescale(&self, client: &Client, namespace: &str, replicas: i32) -> Result<(), String> {
         let mut scale = self.scale.clone();
         scale.spec.get_or_insert_default().replicas = Some(replicas);
+
         let name = scale.metadata.name.clone().unwrap_or_default();
         let body = serde_json::to_vec(&scale).map_err(|error| error.to_string())?;
         let request = Request::new(self.resource.path(namespace)).replace_subresource(

@@ -45,6 +45,7 @@ pub fn start(context: &Context) {
     let (client, _) = context.client_and_recorder(NAME);
     let (nodes, pods) = (context.informers.of::<Node>(), context.informers.of::<Pod>());
     index_by_node(&pods);
+
     let queue = Queue::new(context.clock.clone());
     let (node_queue, pod_index) = (queue.clone(), pods.clone());
     nodes.on_change(move |change| {
@@ -54,6 +55,7 @@ pub fn start(context: &Context) {
             }
         }
     });
+
     let (pod_queue, pod_cache) = (queue.clone(), pods.clone());
     pods.on_change(move |Change { old, new }| {
         let Some(pod) = new else { return };
@@ -65,6 +67,7 @@ pub fn start(context: &Context) {
             pod_queue.add(Work::Terminated);
         }
     });
+
     let collector = Arc::new(Collector {
         client: client.clone(),
         missing: MissingNodes::new(client.clone(), context.clock.clone()),
@@ -72,6 +75,7 @@ pub fn start(context: &Context) {
         pods: CachedApi::new(client, pods, context.clock.clone()),
         clock: context.clock.clone(),
     });
+
     spawn_workers(context, NAME, 1, &queue, move |work| {
         let collector = collector.clone();
         async move {
@@ -93,6 +97,7 @@ impl Collector {
             None => Placement::Missing,
             Some(node) => Placement::Node(node),
         };
+
         match plan::plan(&pod, placement) {
             Step::Keep => self.missing.forget(name),
             Step::Remove(disruption) => self.remove(&pod, disruption).await?,
@@ -102,6 +107,7 @@ impl Collector {
                 NodeState::Deleted => self.remove(&pod, Some(plan::NODE_DELETED)).await?,
             },
         }
+
         Ok(Outcome::Done)
     }
 
@@ -132,6 +138,7 @@ impl Collector {
         if !exists {
             return Ok(());
         }
+
         let preconditions = Preconditions { uid: pod.metadata.uid.clone(), resource_version: None };
         let params =
             DeleteParams { grace_period_seconds: Some(0), ..DeleteParams::default() }.preconditions(preconditions);

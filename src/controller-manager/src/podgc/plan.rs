@@ -60,6 +60,7 @@ pub fn excess_terminated(pods: Vec<Arc<Pod>>, keep: usize) -> Vec<Arc<Pod>> {
     if excess == 0 {
         return Vec::new();
     }
+
     let evicted = |pod: &Pod| pod.status.as_ref().and_then(|status| status.reason.as_deref()) == Some("Evicted");
     terminated.sort_by_key(|pod| {
         let created = pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
@@ -88,6 +89,7 @@ mod tests {
                 "status": {"conditions": [{"type": "Ready", "status": ready}]}}))
             .expect("a node")
         };
+
         assert_eq!(plan(&deleting, Placement::Unscheduled), Step::Remove(None));
         assert_eq!(plan(&alive, Placement::Unscheduled), Step::Keep);
         assert_eq!(plan(&alive, Placement::Missing), Step::Quarantine);
@@ -102,6 +104,7 @@ mod tests {
             let meta = json!({"name": name, "creationTimestamp": format!("2026-01-01T{hour:02}:00:00Z")});
             Arc::new(pod(&meta, &json!({"phase": "Failed", "reason": reason})))
         };
+
         let pods = vec![
             terminated("young", 3, ""),
             terminated("old", 1, ""),

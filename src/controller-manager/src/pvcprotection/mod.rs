@@ -31,6 +31,7 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     let claim_queue = queue.clone();
     claims.on_change(move |change| claim_queue.add(Key::of(&**change.object())));
+
     let pod_queue = queue.clone();
     pods.on_change(move |Change { old, new }| {
         if let Some(old) = old
@@ -40,6 +41,7 @@ pub fn start(context: &Context) {
             plan::claim_names(old).for_each(|claim| pod_queue.add(Key::new(namespace.as_str(), claim)));
         }
     });
+
     let claims = CachedApi::new(client, claims, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (claims, pods) = (claims.clone(), pods.clone());

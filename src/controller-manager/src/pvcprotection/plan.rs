@@ -51,6 +51,7 @@ mod tests {
                 {"name": "a", "persistentVolumeClaim": {"claimName": "c"}}, {"name": "e", "ephemeral": {}}, {"name": "x", "emptyDir": {}}]}}))
             .expect("a pod")
         };
+
         let claim = |name: &str, owner: &str| -> PersistentVolumeClaim {
             let owner = json!([{"apiVersion": "v1", "kind": "Pod", "name": "p", "uid": owner, "controller": true}]);
             serde_json::from_value(json!({"metadata": {"name": name, "ownerReferences": owner}})).expect("a claim")

@@ -17,6 +17,7 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     let volume_queue = queue.clone();
     volumes.on_change(move |change| volume_queue.add(Key::of(&**change.object())));
+
     let volumes = CachedApi::new(client, volumes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let volumes = volumes.clone();

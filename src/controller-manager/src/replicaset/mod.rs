@@ -68,6 +68,7 @@ impl<O: ReplicaOwner> Controller<O> {
             Some(key) => pod_queue.add_after(key, BATCH_DELAY),
             None => enqueue_controller_or_adopters(&pod_queue, &owner_cache, change, O::selector),
         });
+
         let controller = Arc::new(Self {
             owners: CachedApi::new(client.clone(), owners, context.clock.clone()),
             pods: CachedApi::new(client, pods, context.clock.clone()),
@@ -99,11 +100,13 @@ impl<O: ReplicaOwner> Controller<O> {
             terminating,
             failure: failure.as_ref().map(|(reason, error)| (*reason, error_message(error))),
         };
+
         let now = now(&self.clock);
         let status = plan::status(&*owner, &result, &now);
         if status != owner.status() {
             self.owners.replace_status(&owner.with_status(status)).await?;
         }
+
         match failure {
             Some((_, error)) => Err(error.into()),
             None => Ok(pods::next_availability(&active, owner.min_ready_seconds(), now.0).into()),
@@ -207,12 +210,14 @@ mod tests {
                 "spec": {"replicas": replicas, "selector": {}}});
             owners.observe_write(from_value(set).expect("a ReplicaSet"));
         }
+
         let pod = |owner: Option<&str>| {
             let reference = |name: &str| json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "name": name, "uid": name, "controller": true});
             let owners: Vec<Value> = owner.map(reference).into_iter().collect();
             let pod = json!({"metadata": {"name": "p", "namespace": "default", "ownerReferences": owners}});
             Some(Arc::new(from_value(pod).expect("a Pod")))
         };
+
         let is_batched = |old, new| batched_owner(&owners, &Change { old, new }).is_some();
         assert!(is_batched(pod(Some("many")), pod(Some("many"))));
         assert!(!is_batched(pod(Some("few")), pod(Some("few"))), "small ReplicaSets are not batched");

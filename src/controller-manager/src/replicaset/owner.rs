@@ -94,6 +94,7 @@ impl ReplicaOwner for ReplicationController {
             status: condition.status,
             type_: condition.type_,
         };
+
         ReplicaSetStatus {
             available_replicas: status.available_replicas,
             conditions: status.conditions.map(|conditions| conditions.into_iter().map(condition).collect()),
@@ -114,6 +115,7 @@ impl ReplicaOwner for ReplicationController {
             status: condition.status,
             type_: condition.type_,
         };
+
         let status = ReplicationControllerStatus {
             available_replicas: status.available_replicas,
             conditions: status.conditions.map(|conditions| conditions.into_iter().map(condition).collect()),

@@ -78,6 +78,7 @@ fn deletion_rank(pod: &Pod, pods_on_node: usize, now: Timestamp) -> DeletionRank
         let seconds = now.duration_since(since).as_secs().max(0).unsigned_abs();
         seconds.checked_ilog2().map_or(0, |magnitude| magnitude + 1)
     };
+
     let ready = pods::is_ready(pod);
     DeletionRank {
         scheduled: !pods::node_name(pod).is_empty(),
@@ -119,6 +120,7 @@ pub fn status<O: ReplicaOwner>(owner: &O, result: &ScaleResult<'_>, now: &Time) 
         let count = result.active.iter().filter(|pod| predicate(pod)).count();
         Some(to_i32(count)).filter(|count| *count != 0)
     };
+
     let template = owner.template().and_then(|template| template.metadata.as_ref()?.labels.as_ref());
     let fully_labeled = |pod: &Pod| template.is_none_or(|labels| matches_map(labels, labels_of(pod)));
     ReplicaSetStatus {
@@ -152,6 +154,7 @@ fn conditions(
         }
         _ => {}
     }
+
     Some(conditions).filter(|conditions| !conditions.is_empty())
 }
 

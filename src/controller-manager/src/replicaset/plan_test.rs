@@ -49,6 +49,7 @@ fn scale_down_deletes_pods_in_rank_order() {
         pod("old", json!({})),
         pod("expensive", json!({"metadata": {"annotations": {DELETION_COST: "7"}}})),
     ];
+
     let neighbour = pod("beside", json!({"spec": {"nodeName": "busy"}}));
     let mut active = in_order.to_vec();
     active.reverse();
@@ -66,12 +67,14 @@ fn status_counts_pods_and_keeps_first_failure() {
                  "template": {"metadata": {"labels": {"app": "w", "more": "yes"}}}},
     }))
     .expect("a ReplicaSet");
+
     let just_ready =
         json!({"status": {"conditions": [{"type": "Ready", "status": "True", "lastTransitionTime": NOW}]}});
     let active = [pod("a", json!({"metadata": {"labels": {"more": "yes"}}})), pod("b", just_ready)];
     let failure = |text: &str| Some(("FailedCreate", text.to_owned()));
     let result = ScaleResult { active: &active, terminating: 1, failure: failure("quota") };
     let first = status(&set, &result, &now());
+
     let expected = json!({
         "replicas": 2, "fullyLabeledReplicas": 1, "readyReplicas": 2, "availableReplicas": 1, "terminatingReplicas": 1,
         "observedGeneration": 3,
@@ -79,6 +82,7 @@ fn status_counts_pods_and_keeps_first_failure() {
                         "lastTransitionTime": NOW}],
     });
     assert_eq!(serde_json::to_value(&first).expect("encodes"), expected);
+
     let set = set.with_status(first.clone());
     let again = status(&set, &ScaleResult { failure: failure("another name"), ..result }, &now());
     assert_eq!(again, first, "a new failure message does not update the condition");

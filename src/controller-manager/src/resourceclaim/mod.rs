@@ -46,6 +46,7 @@ pub fn start(context: &Context) {
         let names = plan::claims(pod).iter().filter_map(|claim| claim.resource_claim_template_name.as_deref());
         names.map(|name| path(pod, name)).collect()
     });
+
     let (pod_queue, claim_queue) = (Queue::new(context.clock.clone()), Queue::new(context.clock.clone()));
     let (pod_changed, claim_used) = (pod_queue.clone(), claim_queue.clone());
     pods.on_change(move |Change { old, new }| {
@@ -58,6 +59,7 @@ pub fn start(context: &Context) {
             claim_names(pod).for_each(|name| claim_used.add(Key::new(namespace.as_str(), name)));
         }
     });
+
     let (claim_changed, dependent_pods, pod_cache) = (claim_queue.clone(), pod_queue.clone(), pods.clone());
     claims.on_change(move |change| {
         let key = Key::of(&**change.object());
@@ -67,11 +69,13 @@ pub fn start(context: &Context) {
         }
         claim_changed.add(key);
     });
+
     let (dependent_pods, pod_cache) = (pod_queue.clone(), pods.clone());
     templates.on_change(move |change| {
         let key = Key::of(&**change.object());
         pod_cache.by_index(BY_TEMPLATE, &key.to_string()).iter().for_each(|pod| dependent_pods.add(Key::of(&**pod)));
     });
+
     let controller = Arc::new(Controller {
         pods: CachedApi::new(client.clone(), pods, context.clock.clone()),
         claims: CachedApi::new(client, claims, context.clock.clone()),
@@ -83,6 +87,7 @@ pub fn start(context: &Context) {
         let controller = pod_controller.clone();
         async move { controller.sync_pod(&key).await }
     });
+
     spawn_workers(context, NAME, 2, &claim_queue, move |key| {
         let controller = claim_controller.clone();
         async move { controller.sync_claim(&key).await }
@@ -104,6 +109,7 @@ impl Controller {
         if pods::is_deleting(&pod) || plan::is_done(&pod) {
             return Ok(Outcome::Done);
         }
+
         let mut resolved = Vec::new();
         for claim in plan::claims(&pod) {
             let owned = self.claims.cache().controlled_by(pod.metadata.uid.as_deref().unwrap_or_default());
@@ -123,6 +129,7 @@ impl Controller {
                 resolved.push((claim.name.clone(), name));
             }
         }
+
         if let Some(statuses) = plan::statuses(&pod, &resolved) {
             let meta = json!({"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version});
             let patch = json!({"metadata": meta, "status": {"resourceClaimStatuses": statuses}});
@@ -131,6 +138,7 @@ impl Controller {
                 response => drop(response?),
             }
         }
+
         if !pods::node_name(&pod).is_empty() {
             for name in claim_names(&pod) {
                 self.reserve(&pod, &Key::new(key.namespace.clone(), name)).await?;
@@ -174,12 +182,14 @@ impl Controller {
                 stale.push(entry.uid.clone());
             }
         }
+
         let needed = match controller_of(&*claim).filter(|_| plan::owner_uid(&claim).is_some()) {
             Some(owner) => {
                 self.is_pod_active(&Key::new(key.namespace.clone(), owner.name.as_str()), &owner.uid).await?
             }
             None => true,
         };
+
         match plan::plan(&claim, |entry| !stale.contains(&entry.uid), needed) {
             Step::Keep => {}
             Step::Status(status) => {
@@ -195,6 +205,7 @@ impl Controller {
             }
             Step::Delete => self.claims.delete(&*claim).await?,
         }
+
         Ok(Outcome::Done)
     }
 

@@ -48,11 +48,13 @@ pub fn find<'a>(
     if let Some(name) = &claim.resource_claim_name {
         return Some(ResolvedClaim::Named(Some(name.clone())));
     }
+
     let template = claim.resource_claim_template_name.as_ref()?;
     let mut statuses = pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
     if let Some(status) = statuses.find(|status| status.name == claim.name) {
         return Some(ResolvedClaim::Named(status.resource_claim_name.clone()));
     }
+
     let existing = candidates.into_iter().find(|candidate| {
         let pod_claim_name = candidate.metadata.annotations.as_ref().and_then(|all| all.get(POD_CLAIM));
         pod_claim_name == Some(&claim.name) && owner_uid(candidate) == pod.metadata.uid.as_deref()
@@ -75,6 +77,7 @@ pub fn generate(pod: &Pod, claim: &PodResourceClaim, template: &ResourceClaimTem
     let meta = template.spec.metadata.clone().unwrap_or_default();
     let mut annotations = meta.annotations.unwrap_or_default();
     annotations.insert(POD_CLAIM.to_owned(), claim.name.clone());
+
     ResourceClaim {
         metadata: ObjectMeta {
             generate_name: Some(format!("{}-{}-", pod.metadata.name.as_deref().unwrap_or_default(), claim.name)),
@@ -109,6 +112,7 @@ pub fn reserve(claim: &ResourceClaim, pod: &Pod) -> Option<ResourceClaimStatus> 
     if reserved.len() >= MAX_RESERVATIONS || reserved.iter().any(|entry| entry.uid == uid) {
         return None;
     }
+
     reserved.push(ResourceClaimConsumerReference {
         api_group: None,
         name: pod.metadata.name.clone().unwrap_or_default(),
@@ -146,6 +150,7 @@ pub fn plan(claim: &ResourceClaim, uses: impl Fn(&ResourceClaimConsumerReference
         let reserved_for = (!unreserved).then_some(valid);
         return Step::Status(Box::new(ResourceClaimStatus { allocation, reserved_for, ..status }));
     }
+
     if unreserved && protected && status.allocation.is_none() {
         return Step::RemoveFinalizer;
     }
@@ -180,9 +185,11 @@ mod tests {
         let [gpu, shared] = claims(&new) else { panic!("two claims") };
         assert_eq!(find(&new, shared, []), Some(ResolvedClaim::Named(Some("s".to_owned()))));
         assert_eq!(find(&new, gpu, []), Some(ResolvedClaim::FromTemplate("t".to_owned())));
+
         let mut generated = generate(&new, gpu, &template);
         assert_eq!(generated.metadata.generate_name.as_deref(), Some("p-gpu-"));
         assert_eq!(generated.metadata.annotations.as_ref().map(|all| all[POD_CLAIM].as_str()), Some("gpu"));
+
         generated.metadata.name = Some("p-gpu-x".to_owned());
         let named = ResolvedClaim::Named(Some("p-gpu-x".to_owned()));
         assert_eq!(
@@ -190,6 +197,7 @@ mod tests {
             Some(named.clone()),
             "an existing claim is found before the status is written"
         );
+
         let found = [("gpu".to_owned(), generated.metadata.name.clone())];
         let new_statuses = statuses(&new, &found).expect("the status needs an update");
         let known = pod(json!({"resourceClaimStatuses": new_statuses}));
@@ -209,10 +217,12 @@ mod tests {
         };
         let lives = |entry: &ResourceClaimConsumerReference| entry.uid == "lives";
         assert_eq!(plan(&reserved(&["lives"]), lives, true), Step::Keep);
+
         let Step::Status(status) = plan(&reserved(&["lives", "ended"]), lives, true) else {
             panic!("expected a status update")
         };
         assert_eq!(json!(status), json!({"allocation": {}, "reservedFor": [by("lives")]}));
+
         let Step::Status(status) = plan(&reserved(&["ended"]), lives, true) else { panic!("expected a status update") };
         assert_eq!(json!(status), json!({}));
         assert_eq!(plan(&reserved(&[]), lives, true), Step::Keep, "the scheduler may be about to reserve it");

@@ -52,6 +52,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             quota_queue.add(Key::of(&**new));
         }
     });
+
     let (quota_cache, usage_queue) = (quotas.clone(), queue.clone());
     let enqueue_quotas = move |namespace: &str, is_affected: &dyn Fn(&str) -> bool| {
         for quota in quota_cache.in_namespace(namespace) {
@@ -68,6 +69,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             on_delete(&meta.namespace, &|limit| plan::resource_of(limit) == Some(affected));
         }
     });
+
     let on_pod_change = enqueue_quotas.clone();
     context.informers.of::<Pod>().on_change(move |change| {
         // A resize changes a Pod's usage, and a finished Pod uses nothing.
@@ -78,6 +80,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             on_pod_change(&new.namespace().unwrap_or_default(), &affected);
         }
     });
+
     context.informers.of::<Service>().on_change(move |change| {
         let quota_fields =
             |service: &Service| service.spec.as_ref().map(|spec| (spec.type_.clone(), spec.ports.clone()));
@@ -89,6 +92,7 @@ pub fn start(context: &Context, inventory: &Inventory) {
             });
         }
     });
+
     let controller = Arc::new(Controller { client, inventory: inventory.clone(), clock: context.clock.clone() });
     spawn_workers(context, NAME, 2, &queue, move |key| {
         let controller = controller.clone();
@@ -125,6 +129,7 @@ impl Controller {
                 entry.insert(self.list(group, plural, &key.namespace).await?);
             }
         }
+
         let Some(status) = plan::plan(&quota, &objects, self.clock.now()) else {
             return Ok(Outcome::RequeueAfter(RESYNC_PERIOD));
         };

@@ -18,6 +18,7 @@ pub fn resource_of(limit: &str) -> Option<(&str, &str)> {
         let (plural, group) = counted.split_once('.').unwrap_or((counted, ""));
         return Some((group, plural));
     }
+
     Some(match limit {
         "pods" | "cpu" | "memory" | "ephemeral-storage" => ("", "pods"),
         "services" | "services.nodeports" | "services.loadbalancers" => ("", "services"),
@@ -48,6 +49,7 @@ pub fn plan(quota: &Value, objects: &BTreeMap<(String, String), Vec<Value>>, now
         }
         used.insert(limit.clone(), sum.canonical().into());
     }
+
     let status = json!({"hard": hard, "used": used});
     let same = |field: &str| {
         let current = quota.pointer(&format!("/status/{field}")).and_then(Value::as_object).unwrap_or(&empty);
@@ -130,6 +132,7 @@ mod tests {
             used(hard, "services", services),
             json!({"services": "3", "services.nodeports": "3", "services.loadbalancers": "1"})
         );
+
         let claim = json!({"spec": {"storageClassName": "fast", "resources": {"requests": {"storage": "1Gi"}}}});
         let hard =
             json!({"hard": {"requests.storage": "9Gi", "fast.storageclass.storage.k8s.io/requests.storage": "9Gi"}});

@@ -25,6 +25,7 @@ pub fn start(context: &Context) {
             config_map_queue.add(change.object().namespace().unwrap_or_default());
         }
     });
+
     let (config_maps, root_ca) = (CachedApi::new(client, config_maps, context.clock.clone()), context.root_ca.clone());
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
         let (namespaces, config_maps, root_ca) = (namespaces.clone(), config_maps.clone(), root_ca.clone());

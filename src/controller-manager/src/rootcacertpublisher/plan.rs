@@ -23,6 +23,7 @@ pub fn plan(namespace: &Namespace, existing: Option<&ConfigMap>, root_ca: &str) 
     if !is_active(namespace) {
         return None;
     }
+
     let data = BTreeMap::from([(KEY.to_owned(), root_ca.to_owned())]);
     let has_description = |map: &ConfigMap| {
         map.metadata
@@ -34,6 +35,7 @@ pub fn plan(namespace: &Namespace, existing: Option<&ConfigMap>, root_ca: &str) 
     if existing.is_some_and(|existing| existing.data.as_ref() == Some(&data) && has_description(existing)) {
         return None;
     }
+
     let mut map = existing.cloned().unwrap_or_else(|| ConfigMap {
         metadata: ObjectMeta {
             name: Some(NAME.to_owned()),

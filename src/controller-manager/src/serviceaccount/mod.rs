@@ -25,6 +25,7 @@ pub fn start(context: &Context) {
             account_queue.add(change.object().namespace().unwrap_or_default());
         }
     });
+
     let accounts = CachedApi::new(client, accounts, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |name: String| {
         let (namespaces, accounts) = (namespaces.clone(), accounts.clone());

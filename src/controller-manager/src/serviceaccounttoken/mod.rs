@@ -43,6 +43,7 @@ pub fn start(context: &Context) {
     let client = context.clients.manager();
     let accounts = context.informers.of::<ServiceAccount>();
     let queue: Queue<Key> = Queue::new(context.clock.clone());
+
     // Maps each token Secret to its ServiceAccount. Only keys are stored, because caching all Secrets would use too
     // much memory.
     let secret_accounts: Arc<Mutex<std::collections::HashMap<Key, Key>>> = Arc::default();
@@ -57,6 +58,7 @@ pub fn start(context: &Context) {
                 .for_each(|(secret, _)| account_queue.add(secret.clone()));
         }
     });
+
     let secrets = Api::<Secret>::all(client.clone());
     let (watch_queue, config) = (queue.clone(), watcher::Config::default().fields(&format!("type={}", plan::TYPE)));
     context.tasks.spawn(NAME, async move {
@@ -78,6 +80,7 @@ pub fn start(context: &Context) {
             }
         }
     });
+
     let controller = Arc::new(Controller { client, accounts, root_ca: context.root_ca.clone() });
     spawn_workers(context, NAME, 1, &queue, move |key| {
         let controller = controller.clone();
@@ -97,6 +100,7 @@ impl Controller {
             // The cache may be stale, so check with the API server.
             None => accounts.get_opt(&name).await?,
         };
+
         match plan::plan(&secret, account.as_ref(), &self.root_ca) {
             Step::Keep => {}
             Step::Delete => match secrets.delete(&key.name, &same_uid(&secret)).await {
@@ -128,6 +132,7 @@ impl Controller {
                 self.replace(&secrets, &plan::with_token(*populated, token)).await?;
             }
         }
+
         Ok(Outcome::Done)
     }
 

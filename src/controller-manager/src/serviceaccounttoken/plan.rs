@@ -74,6 +74,7 @@ mod tests {
             serde_json::from_value(json!({"metadata": {"name": "a", "uid": uid}})).expect("an account")
         };
         assert_eq!(account_of(&secret), Some("a"));
+
         let Step::Populate(populated, true) = plan(&secret, Some(&account("1")), "PEM") else {
             panic!("expected a token request")
         };
@@ -83,6 +84,7 @@ mod tests {
             data.iter().map(|(key, value)| (key.as_str(), value.0.as_slice())).collect::<Vec<_>>(),
             [("ca.crt", b"PEM".as_slice()), ("namespace", b"n"), ("token", b"t")]
         );
+
         assert_eq!(plan(&populated, Some(&account("1")), "PEM"), Step::Keep);
         assert_eq!(plan(&populated, Some(&account("2")), "PEM"), Step::Delete, "the account was re-created");
         assert_eq!(plan(&secret, None, "PEM"), Step::Delete);

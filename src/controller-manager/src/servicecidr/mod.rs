@@ -31,6 +31,7 @@ pub fn start(context: &Context) {
             cidr_cache.list().into_iter().filter(|service_cidr| service_cidr.metadata.deletion_timestamp.is_some());
         terminating.for_each(|service_cidr| cidr_queue.add(Key::of(&*service_cidr)));
     });
+
     let (address_queue, cidr_cache) = (queue.clone(), service_cidrs.clone());
     addresses.on_change(move |Change { new, .. }| {
         if new.is_none() {
@@ -39,6 +40,7 @@ pub fn start(context: &Context) {
             terminating.for_each(|service_cidr| address_queue.add(Key::of(&*service_cidr)));
         }
     });
+
     let service_cidrs = CachedApi::new(client, service_cidrs, context.clock.clone());
     let clock = context.clock.clone();
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
@@ -64,11 +66,13 @@ pub fn start(context: &Context) {
                             Duration::try_from(grace_end.duration_since(now)).unwrap_or_default(),
                         ));
                     }
+
                     let remaining: Vec<_> =
                         service_cidr.finalizers().iter().filter(|finalizer| *finalizer != FINALIZER).collect();
                     if remaining.len() == service_cidr.finalizers().len() {
                         return Ok(Outcome::Done);
                     }
+
                     let meta =
                         json!({"resourceVersion": service_cidr.metadata.resource_version, "finalizers": remaining});
                     ignore_not_found(service_cidrs.patch(&key, &json!({"metadata": meta})).await)

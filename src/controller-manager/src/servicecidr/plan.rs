@@ -29,6 +29,7 @@ pub fn plan<'a>(service_cidr: &ServiceCIDR, all: &[Arc<ServiceCIDR>], used: impl
     if service_cidr.metadata.deletion_timestamp.is_none() {
         return Step::Keep;
     }
+
     let own = blocks(service_cidr);
     let others = all.iter().filter(|other| {
         other.metadata.deletion_timestamp.is_none() && other.metadata.name != service_cidr.metadata.name
@@ -100,6 +101,7 @@ mod tests {
         assert_eq!(step(&[], &["10.0.0.7"]), Step::Wait);
         assert_eq!(step(&[], &["fd00::7"]), Step::Wait);
         assert_eq!(step(&[service_cidr("b", &["10.0.0.0/16"], false)], &["10.0.0.7"]), Step::Release);
+
         assert_eq!(
             step(&[service_cidr("b", &["10.0.0.0/16"], true)], &["10.0.0.7"]),
             Step::Wait,

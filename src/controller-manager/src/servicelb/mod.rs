@@ -47,6 +47,7 @@ pub fn start(context: &Context) {
     services.add_index(RELEVANT, |service| plan::is_relevant(service).then(String::new).into_iter().collect());
     services.add_index(BY_NODE_PORT, plan::node_ports);
     index_by_service(&slices);
+
     let queue = Queue::new(context.clock.clone());
     register_handlers(&services, &nodes, &slices, &queue);
     let services = CachedApi::new(client, services, context.clock.clone());
@@ -70,12 +71,14 @@ fn register_handlers(
             handler_queue.add(());
         }
     });
+
     let handler_queue = queue.clone();
     nodes.on_change(move |Change { old, new }| {
         if old.as_deref().and_then(CandidateNode::of) != new.as_deref().and_then(CandidateNode::of) {
             handler_queue.add(());
         }
     });
+
     let (handler_queue, services) = (queue.clone(), services.clone());
     slices.on_change(move |change| {
         let service = service_of(change.object()).and_then(|key| services.get(&key));
@@ -107,6 +110,7 @@ impl Controller {
                 Err(error) => failure = Some(error),
             }
         }
+
         failure.map_or(Ok(Outcome::Done), |error| Err(error.into()))
     }
 

@@ -140,16 +140,19 @@ pub fn plan(
         let is_waiting = condition(service).is_none_or(|condition| condition.message.contains(PORT_CONFLICT));
         (is_waiting, since, Key::of(&**service))
     });
+
     let mut taken: BTreeMap<String, Key> = BTreeMap::new();
     for service in &services {
         for port in held_ports(service) {
             taken.entry(port).or_insert_with(|| Key::of(&**service));
         }
     }
+
     let mut decide = |service: &Service| {
         if hosts.is_empty() || !is_handled(service) {
             return None;
         }
+
         let key = Key::of(service);
         let requested: Vec<String> = ports(service).map(|port| name(port, port.port)).collect();
         let other = |port: &String| {
@@ -159,9 +162,11 @@ pub fn plan(
         if let Some(problem) = requested.iter().find_map(other) {
             return Some(Assignment { addresses: Vec::new(), problem });
         }
+
         taken.extend(requested.into_iter().map(|port| (port, key.clone())));
         Some(choose(service, hosts, || nodes_with_endpoints(&key)))
     };
+
     services
         .into_iter()
         .map(|service| {
@@ -182,11 +187,13 @@ fn choose(
     if hosts.is_empty() {
         return none(NO_NODES.to_owned());
     }
+
     let requested_ip = service.spec.as_ref().and_then(|spec| spec.load_balancer_ip.as_deref()).unwrap_or_default();
     hosts.retain(|host| requested_ip.is_empty() || host.address == requested_ip);
     if hosts.is_empty() {
         return none(format!("no eligible node has the address {requested_ip} (spec.loadBalancerIP)"));
     }
+
     if is_local(service) {
         let nodes_with_endpoints = nodes_with_endpoints();
         hosts.retain(|host| nodes_with_endpoints.contains(&host.name));
@@ -194,6 +201,7 @@ fn choose(
             return none("no eligible node has a ready endpoint (spec.externalTrafficPolicy: Local)".to_owned());
         }
     }
+
     let (mut addresses, mut rejections) = (BTreeSet::new(), BTreeSet::new());
     for host in hosts {
         let refusal = ports(service).find_map(|port| {
@@ -205,6 +213,7 @@ fn choose(
             Some(refusal) => drop(rejections.insert(refusal)),
         }
     }
+
     let unnamed = rejections.len().saturating_sub(MAX_NAMED_NODES);
     let mut problem = rejections.into_iter().take(MAX_NAMED_NODES).collect::<Vec<_>>().join("; ");
     if unnamed > 0 {
@@ -237,6 +246,7 @@ pub fn patch(service: &Service, assignment: Option<&Assignment>, now: Time) -> O
                 last_transition_time: since.unwrap_or(now),
                 observed_generation: None,
             });
+
             // Not `VIP`: this is a node's own IP, so other nodes must not intercept traffic to it.
             let entry = |address: &String| LoadBalancerIngress {
                 ip: Some(address.clone()),
@@ -250,6 +260,7 @@ pub fn patch(service: &Service, assignment: Option<&Assignment>, now: Time) -> O
     if desired == ingress(service) && condition_of(&conditions) == before {
         return None;
     }
+
     Some(json!({
         "metadata": {"resourceVersion": service.metadata.resource_version},
         "status": {
@@ -273,9 +284,11 @@ pub fn events(service: &Service, assignment: Option<&Assignment>) -> Vec<(Severi
         push(Severity::Normal, "DeletedLoadBalancer", "Deleted load balancer");
         return events;
     };
+
     if before.is_none() {
         push(Severity::Normal, "EnsuringLoadBalancer", "Ensuring load balancer");
     }
+
     match (previous_ips.is_empty(), addresses.is_empty()) {
         (true, false) => push(Severity::Normal, "EnsuredLoadBalancer", "Ensured load balancer"),
         (false, false) if previous_ips != *addresses => {
@@ -283,6 +296,7 @@ pub fn events(service: &Service, assignment: Option<&Assignment>) -> Vec<(Severi
         }
         _ => {}
     }
+
     if !problem.is_empty() && before.is_none_or(|before| before.message != *problem) {
         match problem.as_str() {
             NO_NODES => push(Severity::Warning, "UnAvailableLoadBalancer", NO_NODES),
@@ -415,6 +429,7 @@ mod tests {
         let (older, younger) = (service("older", 1, 80, json!({})), service("younger", 2, 80, json!({})));
         let status = settled(service("older", 1, 8080, json!({})), &two_usable_hosts()).status.clone();
         assert!(keeps(settled(younger.clone(), &two_usable_hosts()), Arc::new(Service { status, ..(*older).clone() })));
+
         let not_ready = hosts(&[node("a", "10.0.0.1", Some(r#"{"firstPort":1}"#), "False")]);
         assert!(keeps(settled(younger, &not_ready), older));
     }

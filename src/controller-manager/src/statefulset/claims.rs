@@ -37,6 +37,7 @@ impl Claims {
                 Some(_) => continue,
                 None => {}
             }
+
             match self.claims.create(&key.namespace, &claim).await {
                 Ok(_) => {
                     let message = format!("Create Claim {} Pod {pod_name} in StatefulSet {set_name} success", key.name);
@@ -54,6 +55,7 @@ impl Claims {
                 }
             }
         }
+
         Ok(())
     }
 

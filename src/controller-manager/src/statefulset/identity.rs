@@ -76,6 +76,7 @@ pub fn pod(set: &StatefulSet, template: &PodTemplateSpec, revision: &str, ordina
     spec.subdomain = set.spec.as_ref().and_then(|spec| spec.service_name.clone()).filter(|name| !name.is_empty());
     let claims = claims(set, ordinal);
     let claimed = |name: &str| claims.iter().any(|(volume, _)| volume == name);
+
     let mut volumes: Vec<Volume> = claims
         .iter()
         .map(|(volume, claim)| Volume {
@@ -137,6 +138,7 @@ pub fn desired_owners(
     let current = claim.metadata.owner_references.clone().unwrap_or_default();
     let (set_uid, pod_uid) = (set.meta().uid.as_deref(), pod.meta().uid.as_deref());
     let has_uid = |owner: &OwnerReference, uid: Option<&str>| Some(owner.uid.as_str()) == uid;
+
     // Leave a PVC alone if it has another controller.
     if current
         .iter()
@@ -144,6 +146,7 @@ pub fn desired_owners(
     {
         return None;
     }
+
     let mut owners: Vec<_> =
         current.iter().filter(|owner| !has_uid(owner, set_uid) && !has_uid(owner, pod_uid)).cloned().collect();
     let reference = |uid, new: OwnerReference| current.iter().find(|owner| has_uid(owner, uid)).cloned().unwrap_or(new);

@@ -57,12 +57,14 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     let set_queue = queue.clone();
     sets.on_change(move |change| set_queue.add(Key::of(&**change.object())));
+
     let (pod_queue, owners) = (queue.clone(), sets.clone());
     pods.on_change(move |change| enqueue_controller_or_adopters(&pod_queue, &owners, change, selector));
     let revision_queue = queue.clone();
     revisions.on_change(move |change| enqueue_controller::<StatefulSet, _>(&revision_queue, change));
     let (claim_queue, owners) = (queue.clone(), sets.clone());
     claims.on_change(move |change| enqueue_on_claim_deletion(&claim_queue, &owners, change));
+
     let clock = &context.clock;
     let claims = CachedApi::new(client.clone(), claims, clock.clone());
     let controller = Arc::new(Controller {
@@ -88,6 +90,7 @@ fn enqueue_on_claim_deletion(queue: &Queue<Key>, sets: &Informer<StatefulSet>, c
     if change.new.is_some() {
         return;
     }
+
     let claim = change.object();
     let name = claim.metadata.name.as_deref().unwrap_or_default();
     for set in sets.in_namespace(claim.metadata.namespace.as_deref().unwrap_or_default()) {
@@ -115,6 +118,7 @@ impl Controller {
         let (current, update) = (decode_revision(&current)?, decode_revision(&update)?);
         let observed = |pods| Observed { set: &set, pods, current: &current, update: &update, now: self.clock.now() };
         let result = self.apply_plan(&set, plan::steps(&observed(&pods))).await;
+
         // Re-read the Pods: the cache already includes the writes above.
         let pods = self.controlled(&set);
         let status = plan::status(&observed(&pods), collisions);
@@ -122,6 +126,7 @@ impl Controller {
             let updated = StatefulSet { status: Some(status), ..StatefulSet::clone(&set) };
             self.sets.replace_status(&updated).await?;
         }
+
         result?;
         owned_revisions = revisions::claim_all(&self.revisions, &self.sets, &*set, &selector).await?;
         self.prune_history(&set, &owned_revisions, &pods, [&current.name, &update.name]).await?;
@@ -207,6 +212,7 @@ impl Controller {
                 if pods::phase(&pod) == "Pending" {
                     self.claims.create_missing(set, ordinal).await?;
                 }
+
                 self.claims.update_owners(set, ordinal, &pod).await?;
                 if !identity::is_labelled(set, &pod, ordinal) {
                     let labels =
@@ -216,6 +222,7 @@ impl Controller {
                     self.record_pod_event(set, "Update", name, patched.as_ref().err().map(error_message));
                     patched?;
                 }
+
                 Ok(())
             }
         }
@@ -226,6 +233,7 @@ impl Controller {
             // The garbage collector deletes the stale PVCs, which requeues the StatefulSet.
             return Ok(());
         }
+
         let name = pod.metadata.name.as_deref().unwrap_or_default();
         if let Err(error) = self.claims.create_missing(set, ordinal).await {
             let message = match &error {
@@ -235,6 +243,7 @@ impl Controller {
             self.record_pod_event(set, "Create", name, Some(message));
             return Err(error);
         }
+
         match self.pods.create(set.metadata.namespace.as_deref().unwrap_or_default(), pod).await {
             Ok(created) => {
                 self.claims.update_owners(set, ordinal, &created).await?;

@@ -90,6 +90,7 @@ impl Planner<'_> {
         if set.metadata.deletion_timestamp.is_some() {
             return;
         }
+
         let ordinals = identity::ordinals(set);
         let numbered = self.observed.pods.iter().filter_map(|pod| Some((identity::ordinal(set, pod)?, pod.clone())));
         let (replicas, mut condemned): (Vec<_>, Vec<_>) = numbered.partition(|(ordinal, _)| ordinals.contains(ordinal));
@@ -97,6 +98,7 @@ impl Planner<'_> {
             .map(|ordinal| (ordinal, replicas.iter().find(|(other, _)| *other == ordinal).map(|(_, pod)| pod.clone())))
             .collect();
         condemned.sort_by_key(|(ordinal, _)| std::cmp::Reverse(*ordinal));
+
         let first_unhealthy = self.first_unhealthy(&slots, &condemned);
         let must_wait = slots.iter().any(|(ordinal, pod)| self.plan_replica(*ordinal, pod.as_ref()) == Flow::Wait)
             || condemned
@@ -142,6 +144,7 @@ impl Planner<'_> {
             self.create(ordinal);
             return wait_if(monotonic);
         };
+
         if pods::is_finished(pod) {
             if !pods::is_deleting(pod) {
                 self.steps.push(Step::Delete(pod.clone()));
@@ -149,6 +152,7 @@ impl Planner<'_> {
             // The replacement can be created once this Pod no longer exists.
             return wait_if(monotonic);
         }
+
         if pods::phase(pod) == "Pending" || !monotonic || self.is_available(pod) {
             self.sync_pod(ordinal, pod);
         }
@@ -217,6 +221,7 @@ impl Planner<'_> {
             {
                 continue;
             }
+
             // Deleting a Pod that is already unavailable uses no budget.
             let cost = usize::from(available(pod));
             if unavailable + cost > budget {
@@ -225,6 +230,7 @@ impl Planner<'_> {
             unavailable += cost;
             victims.push(Step::Delete(existing.clone()));
         }
+
         self.steps.extend(victims);
     }
 }
@@ -276,6 +282,7 @@ pub fn status(observed: &Observed<'_>, collision_count: i32) -> StatefulSetStatu
         collision_count: Some(collision_count),
         conditions: set.status.as_ref().and_then(|status| status.conditions.clone()),
     };
+
     let strategy = set.spec.as_ref().and_then(|spec| spec.update_strategy.as_ref());
     let is_rolling_update = strategy.and_then(|strategy| strategy.type_.as_deref()) != Some("OnDelete");
     let desired = identity::replicas(set);

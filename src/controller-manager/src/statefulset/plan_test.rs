@@ -151,6 +151,7 @@ fn pod_has_stable_name_labels_and_claim_volumes_first() {
         from_value(json!([{"name": "data", "emptyDir": {}}, {"name": "tmp", "emptyDir": {}}])).expect("volumes");
     let pod = serde_json::to_value(identity::pod(&set, &template, "new", 7)).expect("encodes");
     assert_eq!(pod["metadata"]["name"], "db-7");
+
     assert_eq!(
         pod["spec"]["volumes"],
         json!([
@@ -162,6 +163,7 @@ fn pod_has_stable_name_labels_and_claim_volumes_first() {
         json!({"app": "w", identity::POD_NAME: "db-7", identity::POD_INDEX: "7",
         identity::REVISION: "new"})
     );
+
     let claims = identity::claims(&set, 7);
     assert_eq!(serde_json::to_value(&claims[0].1.metadata.labels).expect("encodes"), json!({"a": "b", "app": "w"}));
 }
@@ -194,6 +196,7 @@ fn rollout_completes_when_all_replicas_are_updated_and_ready() {
         json!({"observedGeneration": 1, "replicas": 3, "readyReplicas": 2, "availableReplicas": 2,
         "currentReplicas": 1, "updatedReplicas": 2, "currentRevision": "old", "updateRevision": "new", "collisionCount": 0})
     );
+
     let all = status_of(&[0, 1, 2].map(|ordinal| pod(ordinal, "new", "ready")));
     assert_eq!((&all["currentRevision"], &all["currentReplicas"]), (&json!("new"), &json!(3)));
 }
@@ -227,11 +230,13 @@ proptest! {
             .map(|(ordinal, (state, old))| pod(ordinal, if *old { "old" } else { "new" }, state)).collect();
         let steps = planned(&set, &pods);
         prop_assert!(steps.len() <= 1, "{steps:?}");
+
         let is_ready = |ordinal: i32| usize::try_from(ordinal).is_ok_and(|index| states[index] == "ready");
         if let Some(created) = steps.first().and_then(|step| step.strip_prefix("create ")) {
             let ordinal: i32 = created.split(' ').next().and_then(|text| text.parse().ok()).expect("a number");
             prop_assert!((0..ordinal).all(is_ready), "{steps:?}");
         }
+
         if steps.iter().any(|step| step.starts_with("delete")) {
             prop_assert!((0..desired).all(is_ready), "{steps:?}");
         }

@@ -49,6 +49,7 @@ pub fn start(context: &Context) {
             pod_cache.by_index(BY_NODE, &node.name_any()).iter().for_each(|pod| node_queue.add(Key::of(&**pod)));
         }
     });
+
     let pod_queue = queue.clone();
     let relevant_fields = |pod: &Pod| pod.spec.as_ref().map(|spec| (spec.node_name.clone(), spec.tolerations.clone()));
     pods.on_change(move |Change { old, new }| {
@@ -56,6 +57,7 @@ pub fn start(context: &Context) {
             pod_queue.add(Key::of(&**old.as_ref().or(new.as_ref()).expect("a change has an old or a new object")));
         }
     });
+
     let controller = Arc::new(Controller {
         nodes,
         pods: CachedApi::new(client, pods, context.clock.clone()),
@@ -83,12 +85,14 @@ impl Controller {
         let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
         let Some(node) = self.nodes.get(&Key::new("", node)) else { return Ok(Outcome::Done) };
         let now = self.clock.now();
+
         let TolerationTime::For(toleration_time) = plan::plan(&pod, &no_execute_taints(&node)) else {
             if self.since.lock().remove(&uid).is_some() {
                 self.recorder.normal(&*pod, "TaintManagerEviction", format!("Cancelling deletion of Pod {key}"));
             }
             return Ok(Outcome::Done);
         };
+
         let since = *self.since.lock().entry(uid.clone()).or_insert(now);
         let until = since
             .checked_add(SignedDuration::try_from(toleration_time).unwrap_or(SignedDuration::MAX))
@@ -96,12 +100,14 @@ impl Controller {
         if until > now {
             return Ok(Outcome::RequeueAfter(Duration::try_from(until.duration_since(now)).unwrap_or_default()));
         }
+
         self.recorder.normal(&*pod, "TaintManagerEviction", format!("Marking for deletion Pod {key}"));
         let message = "Taint manager: deleting due to NoExecute taint";
         if !mark_disrupted(&self.pods, &pod, "DeletionByTaintManager", message, None, now).await? {
             self.since.lock().remove(&uid);
             return Ok(Outcome::Done);
         }
+
         self.pods.delete(&*pod).await?;
         self.since.lock().remove(&uid);
         Ok(Outcome::Done)
@@ -127,6 +133,7 @@ pub(crate) async fn mark_disrupted(
         observed_generation: pod.metadata.generation,
         ..PodCondition::default()
     };
+
     match conditions.iter_mut().find(|other| other.type_ == condition.type_) {
         Some(existing) => {
             if existing.status == condition.status {
@@ -136,6 +143,7 @@ pub(crate) async fn mark_disrupted(
         }
         None => conditions.push(condition),
     }
+
     let mut patch = json!({
         "metadata": {"uid": pod.metadata.uid, "resourceVersion": pod.metadata.resource_version},
         "status": {"conditions": conditions},
@@ -143,6 +151,7 @@ pub(crate) async fn mark_disrupted(
     if let Some(phase) = phase {
         patch["status"]["phase"] = phase.into();
     }
+
     match pods.patch_status(&Key::of(pod), &patch).await {
         Err(error) if is_not_found(&error) => Ok(false),
         response => Ok(response.map(|_| true)?),

@@ -24,6 +24,7 @@ pub fn plan(pod: &Pod, taints: &[Taint]) -> TolerationTime {
         if matching.peek().is_none() {
             return TolerationTime::For(Duration::ZERO);
         }
+
         for seconds in matching.flatten() {
             let limit = Duration::from_secs(u64::try_from(seconds).unwrap_or_default());
             toleration_time = match toleration_time {
@@ -32,6 +33,7 @@ pub fn plan(pod: &Pod, taints: &[Taint]) -> TolerationTime {
             };
         }
     }
+
     toleration_time
 }
 
@@ -47,6 +49,7 @@ mod tests {
             {"key": "a", "effect": "NoExecute"}, {"key": "b", "value": "1", "effect": "NoExecute"}, {"key": "c", "effect": "NoSchedule"},
         ]))
         .expect("taints");
+
         let seconds = |seconds| TolerationTime::For(Duration::from_secs(seconds));
         let cases: [(Value, TolerationTime); 5] = [
             (json!([]), seconds(0)),

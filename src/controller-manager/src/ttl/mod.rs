@@ -30,6 +30,7 @@ pub fn start(context: &Context) {
         }
         node_queue.add(Key::of(&**change.object()));
     });
+
     let nodes = CachedApi::new(client, nodes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (nodes, last) = (nodes.clone(), last.clone());

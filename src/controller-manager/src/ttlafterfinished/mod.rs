@@ -22,6 +22,7 @@ pub fn start(context: &Context) {
             job_queue.add_at(Key::of(&**job), at);
         }
     });
+
     let (jobs, clock, retry_queue) =
         (CachedApi::new(client, jobs, context.clock.clone()), context.clock.clone(), queue.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {

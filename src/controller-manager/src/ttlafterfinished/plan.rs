@@ -31,6 +31,7 @@ mod tests {
             (Value::Null, &finished, None),
             (json!(60), &running, None),
         ];
+
         for (ttl, conditions, at) in cases {
             let job = json!({"metadata": {}, "spec": {"ttlSecondsAfterFinished": ttl, "template": {}}, "status": {"conditions": conditions}});
             let at = at.map(|at| at.parse().expect("a timestamp"));

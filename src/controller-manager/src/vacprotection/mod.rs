@@ -29,6 +29,7 @@ pub fn start(context: &Context) {
     let queue = Queue::new(context.clock.clone());
     let class_queue = queue.clone();
     classes.on_change(move |change| class_queue.add(Key::of(&**change.object())));
+
     // A deletion can only be unblocked by dropping a reference, so enqueue the classes of the old object.
     let release_queue = queue.clone();
     claims.on_change(move |Change { old, .. }| {
@@ -40,6 +41,7 @@ pub fn start(context: &Context) {
             .flat_map(|old| plan::classes_of_volume(old))
             .for_each(|class| release_queue.add(Key::new("", class)));
     });
+
     let classes = CachedApi::new(client, classes, context.clock.clone());
     spawn_workers(context, NAME, 1, &queue, move |key: Key| {
         let (classes, claims, volumes) = (classes.clone(), claims.clone(), volumes.clone());

@@ -26,6 +26,7 @@ impl Kv for EtcdServer {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<RangeResponse>, Status> {
         let request = request.into_inner();
         range::check(&request)?;
+
         let store_request = range::to_store_request(&request);
         let found = if request.serializable {
             self.check_healthy()?;

@@ -61,6 +61,7 @@ pub(super) fn to_response(request: &RangeRequest, found: storage::RangeResponse)
         within(kv.mod_revision, request.min_mod_revision, request.max_mod_revision)
             && within(kv.create_revision, request.min_create_revision, request.max_create_revision)
     });
+
     sort(request, &mut kvs);
     if !is_plain(request) || request.sort_target() != SortTarget::Key {
         let limit = usize::try_from(request.limit).unwrap_or(0);
@@ -69,6 +70,7 @@ pub(super) fn to_response(request: &RangeRequest, found: storage::RangeResponse)
             kvs.truncate(limit);
         }
     }
+
     let kv = |mut kv: KeyValue| {
         if request.keys_only {
             kv.value.clear();
@@ -83,6 +85,7 @@ fn sort(request: &RangeRequest, kvs: &mut [KeyValue]) {
         (SortOrder::None, SortTarget::Key) | (SortOrder::Ascend, SortTarget::Key) => return,
         (order, _) => order == SortOrder::Descend,
     };
+
     kvs.sort_by(|a, b| {
         let order = match request.sort_target() {
             SortTarget::Key => a.key.cmp(&b.key),
@@ -115,6 +118,7 @@ mod tests {
             let keys = found.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into_owned()).collect::<String>();
             (keys, found.more, found.count)
         };
+
         let request = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
         let sorted = |order: SortOrder, target: SortTarget, limit| RangeRequest {
             sort_order: order.into(),
@@ -127,6 +131,7 @@ mod tests {
         assert_eq!(query(sorted(SortOrder::Ascend, SortTarget::Mod, 0)), ("bcda".to_owned(), false, 4));
         assert_eq!(query(sorted(SortOrder::Descend, SortTarget::Version, 2)), ("ad".to_owned(), true, 4));
         assert_eq!(query(sorted(SortOrder::None, SortTarget::Version, 2)), ("bc".to_owned(), true, 4));
+
         let filtered = RangeRequest { min_mod_revision: 7, max_create_revision: 4, limit: 2, ..request.clone() };
         assert_eq!(query(filtered), ("ac".to_owned(), false, 4));
         let unknown = RangeRequest { sort_order: 9, ..request };

@@ -83,6 +83,7 @@ fn put(request: &PutRequest) -> Result<Op, Status> {
     if *ignore_lease && *lease != 0 {
         return Err(error::lease_provided());
     }
+
     let key = key.clone();
     Ok(if *ignore_value || *ignore_lease {
         let value = (!ignore_value).then(|| value.clone());
@@ -96,6 +97,7 @@ fn compare(request: &Compare) -> Result<storage::Compare, Status> {
     if request.key.is_empty() {
         return Err(error::empty_key());
     }
+
     let unknown = |what: &str, number: i32| Status::invalid_argument(format!("etcdserver: unknown {what} {number}"));
     let target = CompareTarget::try_from(request.target).map_err(|_| unknown("compare target", request.target))?;
     let op = match CompareResult::try_from(request.result).map_err(|_| unknown("compare result", request.result))? {
@@ -104,6 +106,7 @@ fn compare(request: &Compare) -> Result<storage::Compare, Status> {
         CompareResult::Greater => CompareOp::Greater,
         CompareResult::Less => CompareOp::Less,
     };
+
     // A missing operand, or one for a different target, counts as zero.
     let number =
         |extract: fn(&TargetUnion) -> Option<i64>| request.target_union.as_ref().and_then(extract).unwrap_or(0);
@@ -135,6 +138,7 @@ fn compare(request: &Compare) -> Result<storage::Compare, Status> {
             storage::Compare::Value { key, op, value }
         }
     };
+
     Ok(if request.range_end.is_empty() {
         each
     } else {

@@ -35,6 +35,7 @@ impl ResponseBuilder {
         if !matches!(response, OpResponse::Txn(_)) && is_write(&response) {
             self.revision = end;
         }
+
         let header = revision_header(self.revision);
         let response = match (&op.request, response) {
             (Some(request_op::Request::RequestPut(put)), OpResponse::Put { prev_kv }) => {

@@ -55,6 +55,7 @@ impl Layout {
             meta.extend_from_slice(&checksum.to_le_bytes());
             out.write_all(&page(page_id, META, 0, &meta))?;
         }
+
         out.write_all(&page(2, FREELIST, 0, &[]))
     }
 }
@@ -124,6 +125,7 @@ impl Node {
             }
             at += key + value;
         }
+
         body.extend_from_slice(&self.data);
         self::page(page_id, self.kind, self.elements.len(), &body)
     }
@@ -175,10 +177,12 @@ impl<W: Write> Writer<W> {
                 }
                 node.add(0, &key, &[], page_id);
             }
+
             let written = self.put(&node)?;
             parents.push((node.first, written));
             level = parents;
         }
+
         Ok(level[0].1)
     }
 

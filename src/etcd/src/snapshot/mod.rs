@@ -91,6 +91,7 @@ pub(crate) fn write_buckets<S: Sink>(dump: &Dump<'_>, sink: &mut S) -> Result<()
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -109,6 +110,7 @@ pub(crate) fn write(
     let mut out =
         ChunkWriter { send, size, chunk: BytesMut::with_capacity(size), remaining: total, hasher: Sha256::new() };
     layout.write_head(&mut out)?;
+
     let mut tree = bolt::Writer::new(&mut out);
     write_buckets(&dump, &mut tree)?;
     tree.finish()?;

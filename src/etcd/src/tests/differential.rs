@@ -74,6 +74,7 @@ impl Etcd {
         command.arg("--data-dir").arg(dir).args(["--unsafe-no-fsync", "--log-level=error", "--name=default"]);
         command.args(["--listen-client-urls", &client, "--advertise-client-urls", &client]);
         command.args(["--listen-peer-urls", &peer]);
+
         let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let started = Instant::now();
         let channel = loop {
@@ -85,6 +86,7 @@ impl Etcd {
         };
         let mut etcd = Self { child, clients: Clients::new(&channel) };
         let all = RangeRequest { key: "a".into(), ..RangeRequest::default() };
+
         // etcd listens before it has elected itself.
         while etcd.kv.range(all.clone()).await.is_err() {
             assert!(started.elapsed() < Duration::from_secs(30), "etcd is not responding");
@@ -186,6 +188,7 @@ fn compare() -> impl Strategy<Value = Compare> {
         prop_oneof![Just(""), Just("x")].prop_map(|n| (3, TargetUnion::Value(n.into()))),
         lease().prop_map(|n| (4, TargetUnion::Lease(n))),
     ];
+
     (0..4i32, target, key(), end(), proptest::bool::weighted(0.9)).prop_map(
         |(result, (target, union), key, range_end, given)| Compare {
             result,
@@ -288,6 +291,7 @@ async fn execute(to: &mut Clients, step: &Step) -> String {
             }
         };
     }
+
     match step {
         Step::Range(request) => {
             call!(kv.range(request), |found: &mut crate::pb::RangeResponse| sort_ties(request, &mut found.kvs))
@@ -320,6 +324,7 @@ fn format_status(status: &Status) -> String {
 async fn responses_match_etcd() {
     let dir = tempfile::tempdir().unwrap();
     let mut runner = TestRunner::deterministic();
+
     // Start fresh servers for each round, because most edge cases occur at small revisions.
     for round in 0..8 {
         let coracle = TestServer::start_with_reserved(None).await;

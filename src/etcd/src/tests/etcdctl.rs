@@ -24,6 +24,7 @@ async fn etcdctl_put_get_and_del_with_options() {
     assert_eq!(coracle.ctl(&["put", "a", "33", "--prev-kv"]).await, "OK\na\n3\n");
     assert_eq!(coracle.ctl(&["put", "a", "--ignore-value"]).await, "OK\n");
     assert!(coracle.fails(&["put", "absent", "--ignore-value"]).await.contains("etcdserver: key not found"));
+
     for (arguments, expected) in [
         (&["get", "a"][..], "a\n33\n"),
         (&["get", "a", "c"], "a\n33\nb\n1\n"),
@@ -37,6 +38,7 @@ async fn etcdctl_put_get_and_del_with_options() {
     ] {
         assert_eq!(coracle.ctl(arguments).await, expected, "{arguments:?}");
     }
+
     let count = coracle.ctl(&["get", "", "--prefix", "--count-only", "--write-out=fields"]).await;
     assert!(count.contains("\"Count\" : 4\n") && !count.contains("\"Key\""), "{count}");
     assert!(coracle.fails(&["get", "a", "--rev=99"]).await.contains("required revision is a future revision"));
@@ -50,6 +52,7 @@ async fn etcdctl_put_get_and_del_with_options() {
 async fn etcdctl_runs_transactions() {
     let coracle = TestServer::start().await;
     coracle.ctl(&["put", "a", "1"]).await;
+
     let run = async |text: &'static str| {
         let mut command = coracle.command(&["txn"]);
         tokio::task::spawn_blocking(move || {
@@ -64,6 +67,7 @@ async fn etcdctl_runs_transactions() {
     };
     let success = run("val(\"a\") = \"1\"\nmod(\"b\") = \"0\"\n\nput b 2\nget a\n\nget x\n\n").await;
     assert_eq!(success, "SUCCESS\n\nOK\n\na\n1\n");
+
     let failure = run("val(\"a\") > \"7\"\n\nput a 2\n\ndel b\nget a\n\n").await;
     assert_eq!(failure, "FAILURE\n\n1\n\na\n1\n");
     let twice = run("\nput a 2\nput a 3\n\n\n").await;
@@ -79,6 +83,7 @@ async fn etcdctl_watches_prefixes_from_revisions() {
     }
     coracle.ctl(&["put", "q", "other"]).await;
     coracle.ctl(&["del", "p/a"]).await;
+
     let mut child = coracle
         .command(&["watch", "p/", "--prefix", "--rev=3", "--prev-kv"])
         .stdout(Stdio::piped())
@@ -89,8 +94,10 @@ async fn etcdctl_watches_prefixes_from_revisions() {
     let mut take = |count: usize| (0..count).map(|_| lines.next().unwrap().unwrap()).collect::<Vec<_>>();
     assert_eq!(take(5), ["PUT", "p/a", "1", "p/a", "2"]);
     assert_eq!(take(5), ["DELETE", "p/a", "2", "p/a", ""]);
+
     coracle.ctl(&["put", "p/b", "live"]).await;
     assert_eq!(take(3), ["PUT", "p/b", "live"]);
+
     child.kill().unwrap();
     child.wait().unwrap();
     coracle.ctl(&["compaction", "4"]).await;
@@ -104,6 +111,7 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
     let coracle = TestServer::start().await;
     let granted = json(&coracle.ctl(&["lease", "grant", "600", "--write-out=json"]).await);
     assert_eq!(granted["TTL"], 600, "{granted}");
+
     let id = format!("{:016x}", granted["ID"].as_i64().unwrap());
     coracle.ctl(&["put", "leased", "x", &format!("--lease={id}")]).await;
     let ttl_response = json(&coracle.ctl(&["lease", "timetolive", &id, "--keys", "--write-out=json"]).await);
@@ -111,6 +119,7 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
         (&ttl_response["granted-ttl"], &ttl_response["keys"]),
         (&Value::from(600), &Value::from(vec!["bGVhc2Vk"]))
     );
+
     assert!((590..=600).contains(&ttl_response["ttl"].as_i64().unwrap()), "{ttl_response}");
     assert_eq!(coracle.ctl(&["lease", "list"]).await, format!("found 1 leases\n{id}\n"));
     assert_eq!(
@@ -120,6 +129,7 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
     assert_eq!(coracle.ctl(&["lease", "revoke", &id]).await, format!("lease {id} revoked\n"));
     assert_eq!(coracle.ctl(&["get", "leased"]).await, "");
     assert!(coracle.fails(&["lease", "revoke", &id]).await.contains("etcdserver: requested lease not found"));
+
     let missing = coracle.fails(&["put", "a", "b", "--lease=1234"]).await;
     assert!(missing.contains("etcdserver: requested lease not found"), "{missing}");
     assert_eq!(coracle.ctl(&["lease", "timetolive", &id]).await, format!("lease {id} already expired\n"));
@@ -134,12 +144,14 @@ async fn etcdctl_grants_renews_and_revokes_leases() {
     while started.elapsed() < 2 * ttl {
         assert_eq!(lines.next().unwrap().unwrap(), format!("lease {id} keepalived with TTL(2)"));
     }
+
     assert_eq!(coracle.ctl(&["get", "kept", "--print-value-only"]).await, "x\n");
     keeper.kill().unwrap();
     keeper.wait().unwrap();
     let mut watcher = coracle.command(&["watch", "kept"]).stdout(Stdio::piped()).spawn().unwrap();
     let mut lines = BufReader::new(watcher.stdout.take().unwrap()).lines();
     assert_eq!(lines.next().unwrap().unwrap(), "DELETE");
+
     watcher.kill().unwrap();
     watcher.wait().unwrap();
     coracle.stop().await;
@@ -151,14 +163,17 @@ async fn etcdctl_maintenance_member_and_auth_commands() {
     for value in 0..5 {
         coracle.ctl(&["put", "a", &value.to_string()]).await;
     }
+
     let status = json(&coracle.ctl(&["endpoint", "status", "--write-out=json"]).await);
     let status = &status[0]["Status"];
     assert_eq!((&status["leader"], &status["header"]["member_id"]), (&Value::from(1), &Value::from(1)));
     assert_eq!(status["header"]["revision"], 6);
+
     for number in ["raftIndex", "raftTerm", "raftAppliedIndex", "dbSize", "dbSizeInUse"] {
         assert!(status[number].as_u64().unwrap() > 0, "{number}: {status}");
     }
     assert!(coracle.run(&["endpoint", "health"]).await.status.success());
+
     let hash = json(&coracle.ctl(&["endpoint", "hashkv", "--write-out=json"]).await);
     assert_eq!(hash[0]["HashKV"]["compact_revision"], -1);
     assert_eq!(coracle.ctl(&["compaction", "4", "--physical"]).await, "compacted revision 4\n");
@@ -166,16 +181,19 @@ async fn etcdctl_maintenance_member_and_auth_commands() {
     assert!(coracle.fails(&["get", "a", "--rev=3"]).await.contains("mvcc: required revision has been compacted"));
     let compacted = json(&coracle.ctl(&["endpoint", "hashkv", "--write-out=json"]).await);
     assert_eq!(compacted[0]["HashKV"]["compact_revision"], 4);
+
     let defragmented = coracle.ctl(&["defrag"]).await;
     assert!(defragmented.starts_with("Finished defragmenting"), "{defragmented}");
     let members = json(&coracle.ctl(&["member", "list", "--write-out=json"]).await);
     assert_eq!((&members["members"][0]["name"], members["members"].as_array().unwrap().len()), (&"ours".into(), 1));
+
     let add_error = coracle.fails(&["member", "add", "other", "--peer-urls=https://127.0.0.1:1"]).await;
     assert!(add_error.contains("this server runs as a fixed single-member cluster"), "{add_error}");
     assert!(coracle.fails(&["member", "remove", "99"]).await.contains("etcdserver: member not found"));
     assert!(coracle.fails(&["member", "promote", "1"]).await.contains("can only promote a learner member"));
     assert_eq!(coracle.ctl(&["alarm", "list"]).await, "");
     assert!(coracle.ctl(&["auth", "status"]).await.starts_with("Authentication Status: false\n"));
+
     let user = coracle.fails(&["user", "add", "someone:secret"]).await;
     assert!(user.contains("etcdserver: authentication is not enabled"), "{user}");
     coracle.stop().await;
@@ -198,12 +216,14 @@ async fn etcdctl_lists_and_disarms_alarms() {
     assert!(stderr.contains("etcdserver: mvcc: database space exceeded"), "{stderr}");
     assert!((7..=12).contains(&written), "{written}");
     assert_eq!(coracle.ctl(&["alarm", "list"]).await, "memberID:1 alarm:NOSPACE \n");
+
     let status = json(&coracle.ctl(&["endpoint", "status", "--write-out=json"]).await);
     assert_eq!(status[0]["Status"]["errors"], Value::from(vec!["memberID:1 alarm:NOSPACE "]));
     let full = coracle.fails(&["lease", "grant", "60"]).await;
     assert!(full.contains("etcdserver: mvcc: database space exceeded"), "{full}");
     assert_eq!(coracle.ctl(&["get", "k0", "--print-value-only"]).await, format!("{large}\n"));
     assert_eq!(coracle.ctl(&["del", "k", "--prefix"]).await, format!("{written}\n"));
+
     let mut alarms = coracle.store.keyspace().alarm_changes();
     let cleared = alarms.wait_for(std::collections::BTreeSet::is_empty);
     tokio::time::timeout(Duration::from_secs(30), cleared).await.expect("the alarm is disarmed").unwrap();

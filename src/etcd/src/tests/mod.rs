@@ -63,6 +63,7 @@ impl Certificates {
     fn client_config(&self, client: &(String, String)) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots.add(CertificateDer::from_pem_slice(self.ca.as_bytes()).unwrap()).unwrap();
+
         let mut config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
@@ -105,6 +106,7 @@ impl TestServer {
         let tls = server_config(&certificates.server.0, &certificates.server.1, &certificates.ca).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = listener.local_addr().unwrap().port();
+
         let status = {
             let store = store.clone();
             move || {
@@ -119,6 +121,7 @@ impl TestServer {
         let etcd =
             EtcdServer::new(Arc::new(store.clone()), keyspace, members, Arc::new(OsEntropy), reserved, tasks.clone());
         tasks.spawn("etcd", serve(listener, tls, etcd, tasks.clone()));
+
         for (name, text) in
             [("ca", &certificates.ca), ("cert", &certificates.client.0), ("key", &certificates.client.1)]
         {

@@ -26,6 +26,7 @@ async fn api_server_keys_are_read_only() {
 
     let found = clients.kv.range(RangeRequest { key: key.clone().into(), ..RangeRequest::default() }).await.unwrap();
     assert_eq!(found.into_inner().kvs[0].value, "pod");
+
     let put = |key: &str| PutRequest { key: key.to_owned().into(), ..PutRequest::default() };
     let delete = |key: &str, end: &str| DeleteRangeRequest {
         key: key.to_owned().into(),
@@ -37,6 +38,7 @@ async fn api_server_keys_are_read_only() {
     {
         errors.push(clients.kv.delete_range(delete(start, end)).await.unwrap_err());
     }
+
     let op = |request| RequestOp { request: Some(request) };
     let inner = TxnRequest { failure: vec![op(Request::RequestPut(put(&key)))], ..TxnRequest::default() };
     let outer = TxnRequest {
@@ -45,6 +47,7 @@ async fn api_server_keys_are_read_only() {
     };
     errors.push(clients.kv.txn(outer).await.unwrap_err());
     errors.push(clients.lease.lease_revoke(LeaseRevokeRequest { id: lease }).await.unwrap_err());
+
     let alive = tokio_stream::once(LeaseKeepAliveRequest { id: lease });
     let mut responses = clients.lease.lease_keep_alive(alive).await.unwrap().into_inner();
     errors.push(responses.message().await.unwrap_err());
@@ -52,6 +55,7 @@ async fn api_server_keys_are_read_only() {
         assert_eq!(error.code(), Code::PermissionDenied, "{error:?}");
         assert!(error.message().contains("keys that begin with /registry/ belong to the API server"), "{error:?}");
     }
+
     // Keys next to the reserved prefix are writable.
     for (start, end) in [("/registry", ""), ("/registry0", "\0"), ("\0", "/registry/")] {
         clients.kv.delete_range(delete(start, end)).await.unwrap();
@@ -67,6 +71,7 @@ async fn client_certificate_from_the_ca_is_required() {
     let others = Certificates::new();
     coracle.certificates.client = others.client;
     let channel = std::panic::AssertUnwindSafe(coracle.channel());
+
     // With TLS 1.3, the client only sees the rejection on its first read.
     let rejected = match futures::FutureExt::catch_unwind(channel).await {
         Err(_) => true,
@@ -77,6 +82,7 @@ async fn client_certificate_from_the_ca_is_required() {
             .is_err_and(|status| status.code() != Code::NotFound),
     };
     assert!(rejected);
+
     let without = std::process::Command::new(super::tool("etcdctl"))
         .args([format!("--endpoints=https://127.0.0.1:{}", coracle.port), format!("--cacert={}", coracle.file("ca"))])
         .args(["--command-timeout=2s", "get", "a"])

@@ -82,9 +82,11 @@ async fn watch_create_progress_and_cancel_match_etcd() {
     for clients in [&mut coracle_clients, &mut *etcd] {
         write(clients).await;
         let mut received = Vec::new();
+
         // Two valid watches, one with a client-chosen ID, followed by invalid ones.
         let mut watch_stream = WatchClientStream::start(clients, create("x", "", 0)).await;
         received.push(watch_stream.next().await);
+
         for request in [
             WatchCreateRequest { watch_id: 7, ..create("x", "z", 0) },
             WatchCreateRequest { watch_id: 7, ..create("y", "", 0) },
@@ -94,8 +96,10 @@ async fn watch_create_progress_and_cancel_match_etcd() {
             watch_stream.send(RequestUnion::CreateRequest(request)).await;
             received.push(watch_stream.next().await);
         }
+
         let put = PutRequest { key: "x".into(), value: "live".into(), ..PutRequest::default() };
         clients.kv.put(put).await.unwrap();
+
         let mut both = [watch_stream.next().await, watch_stream.next().await];
         both.sort_by_key(|response| response.watch_id);
         received.extend(both);
@@ -110,6 +114,7 @@ async fn watch_create_progress_and_cancel_match_etcd() {
         received.push(watch_stream.next().await);
         found.push(received);
     }
+
     for (number, (actual, expected)) in found[0].iter().zip(&found[1]).enumerate() {
         assert_eq!(actual, expected, "response {number}");
     }
@@ -122,6 +127,7 @@ async fn watch_events_match_etcd() {
     let coracle = TestServer::start_with_reserved(None).await;
     let (mut coracle_clients, mut etcd) =
         (Clients::new(&coracle.channel().await), Etcd::start(&dir.path().join("etcd")).await);
+
     let requests = [
         create("a", "", 2),
         create("a", "\0", 1),
@@ -130,6 +136,7 @@ async fn watch_events_match_etcd() {
         WatchCreateRequest { prev_kv: true, filters: vec![0], ..create("\0", "\0", 2) },
         WatchCreateRequest { filters: vec![1], fragment: true, ..create("\0", "\0", 2) },
     ];
+
     let mut found = Vec::new();
     for clients in [&mut coracle_clients, &mut *etcd] {
         write(clients).await;
@@ -142,6 +149,7 @@ async fn watch_events_match_etcd() {
         }
         found.push(received);
     }
+
     for (request, (actual, expected)) in requests.iter().zip(found[0].iter().zip(&found[1])) {
         assert_eq!(actual, expected, "{request:?}");
     }
@@ -155,6 +163,7 @@ async fn progress_notification_follows_all_events_it_covers() {
     let mut watch_stream = WatchClientStream::start(&mut clients, create("k", "", 0)).await;
     watch_stream.send(RequestUnion::CreateRequest(create("l", "", 0))).await;
     assert!(watch_stream.next().await.created && watch_stream.next().await.created);
+
     let mut writer = Clients::new(&coracle.channel().await);
     let writing = tokio::spawn(async move {
         for number in 0..500 {
@@ -162,8 +171,10 @@ async fn progress_notification_follows_all_events_it_covers() {
             writer.kv.put(PutRequest { key: key.into(), ..PutRequest::default() }).await.unwrap();
         }
     });
+
     let (mut last, mut notifications) = (1, 0);
     watch_stream.send(RequestUnion::ProgressRequest(WatchProgressRequest {})).await;
+
     while last < 501 {
         let response = watch_stream.next().await;
         let revision = response.header.unwrap().revision;
@@ -180,6 +191,7 @@ async fn progress_notification_follows_all_events_it_covers() {
             );
         }
     }
+
     assert!(notifications > 1);
     writing.await.unwrap();
     coracle.stop().await;

@@ -64,6 +64,7 @@ impl Contents {
                 Err(error) => return Err(ImageError::io("open", dir.join(name))(error)),
             }
         }
+
         let blob_dir = dir.join("blobs/sha256");
         for blob in fs::read_dir(&blob_dir).into_iter().flatten() {
             let path = blob.map_err(ImageError::io("read", &blob_dir))?.path();
@@ -79,6 +80,7 @@ impl Contents {
             file: file.to_owned(),
             problem: format!("not a Wasm binary or an image archive: {error}"),
         };
+
         let source = open_maybe_compressed(file).map_err(ImageError::io("open", file))?;
         let mut entries = Entries::new(BufReader::with_capacity(128 << 10, source));
         while let Some(entry) = entries.next_entry().map_err(invalid)? {
@@ -94,10 +96,12 @@ impl Contents {
                 }
                 _other => {}
             }
+
             if self.files.len() + self.links.len() > FILES_MAX {
                 return Err(invalid(io::Error::other(format!("it has more than {FILES_MAX} files"))));
             }
         }
+
         Ok(())
     }
 
@@ -136,6 +140,7 @@ impl Contents {
         if let Some(expected) = &expected {
             lease.add(expected);
         }
+
         let digest = match expected {
             Some(known) if blobs.has(&known) => known,
             expected => blobs.put_from(content, expected.as_ref(), LAYER_BYTES_MAX).map_err(|error| match error {

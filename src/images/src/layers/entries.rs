@@ -86,6 +86,7 @@ impl<R: Read> Entries<R> {
             let size = number(&header.as_old().size)?;
             let flag = header.as_old().linkflag[0];
             has_extension |= flag != b'g';
+
             match flag {
                 b'L' => long_path = Some(self.long_name(size)?),
                 b'K' => long_link = Some(self.long_name(size)?),
@@ -131,6 +132,7 @@ impl<R: Read> Entries<R> {
                 return Err(malformed(format!("{:?} has unknown entry type {flag}", String::from_utf8_lossy(&path))));
             }
         };
+
         let mut entry = Entry {
             path,
             link: extended.link.or_else(|| header.link_name_bytes().map(Cow::into_owned)).unwrap_or_default(),
@@ -148,6 +150,7 @@ impl<R: Read> Entries<R> {
             extents: None,
             xattrs: extended.xattrs,
         };
+
         if matches!(flag, 0 | b'0' | b'7' | b'S') {
             self.begin_content(stored);
         } else if stored > 0 && kind != Kind::HardLink {
@@ -156,6 +159,7 @@ impl<R: Read> Entries<R> {
         } else {
             entry.size = 0;
         }
+
         let extents = if let (b'S', Some(gnu)) = (flag, header.as_gnu()) {
             entry.size = number(&gnu.realsize)?;
             Some(sparse::from_header(gnu, &mut self.source)?)
@@ -166,12 +170,14 @@ impl<R: Read> Entries<R> {
         } else {
             None
         };
+
         if let Some(extents) = extents {
             entry.size = extended.sparse_size.unwrap_or(entry.size);
             entry.path = extended.sparse_path.unwrap_or(entry.path);
             sparse::check(&extents, entry.size, self.content)?;
             entry.extents = Some(extents);
         }
+
         Ok(entry)
     }
 
@@ -189,14 +195,17 @@ impl<R: Read> Entries<R> {
                 Err(error) => return Err(error),
             }
         }
+
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
+
         let field = 148..156;
         let checksum = |value: fn(u8) -> i64| -> i64 {
             bytes.iter().enumerate().map(|(at, byte)| value(if field.contains(&at) { b' ' } else { *byte })).sum()
         };
         let stored_checksum = number(&bytes[field.clone()]).ok();
+
         // Some old tar implementations sum signed bytes.
         let checksums = [checksum(i64::from), checksum(|byte| i64::from(byte.cast_signed()))];
         if !checksums.iter().any(|sum| u64::try_from(*sum).ok() == stored_checksum) {
@@ -276,6 +285,7 @@ pub fn number(field: &[u8]) -> io::Result<u64> {
             number.checked_mul(256).map(|number| number | u64::from(*byte)).ok_or_else(invalid_number)
         });
     }
+
     let filler = |byte: &u8| matches!(byte, 0 | b' ');
     let Some(start) = field.iter().position(|byte| !filler(byte)) else { return Ok(0) };
     let digits = field[start..].split(filler).next().unwrap_or_default();
@@ -314,6 +324,7 @@ mod tests {
         fs::create_dir(dir.path().join("d".repeat(120))).expect("a directory");
         fs::write(dir.path().join(&long), "content").expect("written");
         std::os::unix::fs::symlink("t".repeat(150), dir.path().join("link")).expect("a link");
+
         for format in ["gnu", "posix"] {
             let read = all(&archive(dir.path(), &[&format!("--format={format}")])).expect(format);
             let find = |path: &str| read.iter().find(|(entry, _)| entry.path == path.as_bytes()).expect(format);
@@ -331,6 +342,7 @@ mod tests {
         for piece in 0..40 {
             std::os::unix::fs::FileExt::write_all_at(&file, &[b'x'; 4096], piece * (1 << 20)).expect("written");
         }
+
         file.set_len(100 << 20).expect("a size");
         for options in [
             &["--sparse", "--format=gnu"][..],

@@ -34,6 +34,7 @@ impl UnpackedLayer {
                 modified.insert(dir.clone(), Timespec { tv_sec: data.mtime(), tv_nsec: data.mtime_nsec() });
             }
         }
+
         for whiteout in &self.whiteouts {
             let Some((parent, name)) = whiteout.parent().zip(whiteout.file_name()) else { continue };
             let Ok(parent) = self.tree.read(parent) else { continue };
@@ -41,6 +42,7 @@ impl UnpackedLayer {
                 rustix::fs::unlinkat(&parent, name, AtFlags::empty())?;
             }
         }
+
         for (dir, modified) in &modified {
             if let Ok(fd) = self.tree.read(dir) {
                 rustix::fs::futimens(fd, &times(*modified))?;

@@ -19,6 +19,7 @@ pub fn find(layers: &[PathBuf], path: &Path) -> io::Result<Option<(PathBuf, Meta
             break;
         }
     }
+
     for name in path {
         let mut next = Vec::new();
         for (dir, _) in merged.iter().filter(|(_, data)| data.is_dir()) {
@@ -28,18 +29,22 @@ pub fn find(layers: &[PathBuf], path: &Path) -> io::Result<Option<(PathBuf, Meta
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
             };
+
             // A whiteout, or a file underneath a directory, hides everything further down.
             if is_whiteout(&data) || !(data.is_dir() || next.is_empty()) {
                 break;
             }
+
             let last = !data.is_dir() || is_opaque(&candidate);
             next.push((candidate, data));
             if last {
                 break;
             }
         }
+
         merged = next;
     }
+
     Ok(merged.into_iter().next())
 }
 

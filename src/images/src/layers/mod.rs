@@ -134,6 +134,7 @@ impl Layers {
         if fresh.is_empty() {
             return Ok(());
         }
+
         let mut below: Vec<PathBuf> = Vec::new();
         for chain in chains {
             let unpacked = fresh.iter().find(|(fresh_chain, _)| fresh_chain == chain).map(|(_, unpacked)| unpacked);
@@ -143,10 +144,12 @@ impl Layers {
             }
             below.push(dir);
         }
+
         // One syncfs covers every file of every layer.
         File::open(&self.dir)
             .and_then(|dir| rustix::fs::syncfs(dir).map_err(io::Error::from))
             .map_err(ImageError::io("sync", &self.dir))?;
+
         let mut committed: Vec<PathBuf> = Vec::new();
         for (chain, unpacked) in &fresh {
             let destination = self.path(chain);
@@ -159,6 +162,7 @@ impl Layers {
             }
             committed.push(destination);
         }
+
         sync_dir(&self.dir)
     }
 

@@ -49,6 +49,7 @@ impl PaxHeader {
             self.xattrs.push((name.to_owned(), value.to_owned()));
             return Ok(());
         }
+
         // An empty value cancels an earlier record.
         let text = || (!value.is_empty()).then(|| value.to_owned());
         match key {
@@ -68,6 +69,7 @@ impl PaxHeader {
             }
             _other => {}
         }
+
         Ok(())
     }
 }

@@ -59,11 +59,13 @@ pub fn from_content(content: &mut impl Read) -> io::Result<Vec<Extent>> {
     loop {
         let mut block = [0; BLOCK];
         content.read_exact(&mut block)?;
+
         for byte in block {
             if byte != b'\n' {
                 digits.push(byte);
                 continue;
             }
+
             let number = std::str::from_utf8(&digits).ok().and_then(|text| text.parse().ok());
             numbers.push(number.ok_or_else(|| malformed("malformed sparse map"))?);
             digits.clear();
@@ -75,6 +77,7 @@ pub fn from_content(content: &mut impl Read) -> io::Result<Vec<Extent>> {
                 return from_numbers(&numbers[1..]);
             }
         }
+
         if digits.len() > BLOCK {
             return Err(malformed("malformed sparse map"));
         }
@@ -106,6 +109,7 @@ mod tests {
         for extent in 0..100 {
             text.push_str(&format!("{}\n{}\n", extent * 8192, 4096));
         }
+
         let blocks = text.len().div_ceil(BLOCK) * BLOCK;
         let mut content = text.into_bytes();
         content.resize(blocks, 0);

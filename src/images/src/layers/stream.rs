@@ -55,6 +55,7 @@ impl<R: Read> Stream<R> {
         let mut packed = BlobReader { source, hash: Sha256::new(), length: 0, length_max: expected.size };
         let mut start = Vec::new();
         packed.by_ref().take(4).read_to_end(&mut start)?;
+
         let magic: [u8; 4] = start.as_slice().try_into().unwrap_or_default();
         let source = BufReader::with_capacity(BUFFER_BYTES, Cursor::new(start).chain(packed));
         let decoder = match magic {
@@ -77,11 +78,13 @@ impl<R: Read> Stream<R> {
             Decoder::Zstd(decoder) => decoder.finish(),
         };
         io::copy(&mut source, &mut io::sink())?;
+
         let (_, packed) = source.into_inner().into_inner();
         if packed.length != self.expected.size {
             let (received, size) = (packed.length, self.expected.size);
             return Err(LayerError::Invalid(format!("ends after {received} of its {size} bytes")));
         }
+
         for (what, expected, hash) in
             [("a layer", self.expected.packed, packed.hash), ("the content of a layer", self.expected.diff, self.hash)]
         {
@@ -115,6 +118,7 @@ impl<R: Read> Read for Stream<R> {
         if self.length > LAYER_BYTES_MAX {
             return Err(malformed(format!("uncompressed size exceeds {LAYER_BYTES_MAX} bytes")));
         }
+
         if self.length > RATIO_CHECK_BYTES && self.length / RATIO_MAX > self.packed().length {
             let length = self.packed().length;
             return Err(malformed(format!("suspected decompression bomb: {} bytes from {length}", self.length)));
@@ -178,6 +182,7 @@ mod tests {
     fn reads_plain_gzip_and_zstd_layers() {
         let content = b"an archive, as far as this is concerned".repeat(1000);
         let halves = content.split_at(content.len() / 2);
+
         // eStargz uses many gzip members, and zstd:chunked uses skippable frames.
         let skipped = [&zstd(halves.0)[..], b"\x50\x2a\x4d\x18\x03\0\0\0toc", &zstd(halves.1)].concat();
         for packed in [

@@ -122,6 +122,7 @@ impl Tree {
             Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
             Err(error) => return Err(error.into()),
         }
+
         let mut at = PathBuf::new();
         let mut remaining = reversed_components(path);
         let mut links = 0;
@@ -131,6 +132,7 @@ impl Tree {
                 at.pop();
                 continue;
             }
+
             let parent_dir = OpenDir { fd: self.open_with(&at, OFlags::PATH)?, at: at.clone() };
             match node_type(&parent_dir.fd, &name)? {
                 Some(NodeType::Directory) => at.push(name),
@@ -154,8 +156,10 @@ impl Tree {
                     self.implied.insert(at.clone());
                 }
             }
+
             check_depth(&at)?;
         }
+
         Ok(Some(OpenDir { fd: self.open_with(&at, OFlags::PATH)?, at }))
     }
 }
@@ -181,6 +185,7 @@ pub fn sanitize_path(name: &[u8]) -> io::Result<PathBuf> {
     if name.len() > PATH_BYTES_MAX {
         return Err(malformed(format!("path {} is too long ({} bytes)", quoted(), name.len())));
     }
+
     let mut path = PathBuf::new();
     for component in Path::new(OsStr::from_bytes(name)).components() {
         match component {
@@ -191,6 +196,7 @@ pub fn sanitize_path(name: &[u8]) -> io::Result<PathBuf> {
             Component::ParentDir | Component::RootDir | Component::CurDir | Component::Prefix(_) => {}
         }
     }
+
     check_depth(&path)?;
     Ok(path)
 }
@@ -240,6 +246,7 @@ mod tests {
         {
             symlink(target, root.join(link)).expect("a link");
         }
+
         for (path, at) in [
             ("lib", "usr/lib"),
             ("u/lib", "usr/lib"),
@@ -250,6 +257,7 @@ mod tests {
         ] {
             assert_eq!(tree.create_dir_all(Path::new(path)).expect(path).at, Path::new(at), "{path}");
         }
+
         let implied: Vec<&Path> = tree.implied.iter().map(PathBuf::as_path).collect();
         assert_eq!(implied, ["not", "not/yet", "usr/lib/x", "usr/lib/x/y"].map(Path::new));
         assert!(tree.find(Path::new("nowhere/x")).expect("looked").is_none());
@@ -268,6 +276,7 @@ mod tests {
             Some(Errno::LOOP.raw_os_error())
         );
         assert!(tree.create_dir_all(Path::new("file/x")).is_err());
+
         // The symlink adds depth although neither path is too deep by itself.
         let deep = "d/".repeat(DEPTH_MAX / 2);
         fs::create_dir_all(root.join(&deep)).expect("a directory");
@@ -305,6 +314,7 @@ mod tests {
                 let Ok(parent_dir) = tree.create_dir_all(link.parent().unwrap_or(Path::new(""))) else { continue };
                 let _ = rustix::fs::symlinkat(target.as_str(), &parent_dir.fd, link.file_name().expect("a name"));
             }
+
             let kernel_root = ConfinedDir::open(&root, Symlinks::InRoot).expect("a directory");
             for path in &paths {
                 let Ok(parent_dir) = tree.create_dir_all(Path::new(path)) else { continue };

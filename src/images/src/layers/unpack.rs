@@ -67,6 +67,7 @@ pub fn unpack(source: impl Read, expected: LayerDigests, dir: Scratch) -> Result
     while let Some(entry) = entries.next_entry()? {
         unpacker.unpack_entry(&entry, &mut entries)?;
     }
+
     entries.into_source().into_inner().finish()?;
     Ok(unpacker.unpacked)
 }
@@ -86,6 +87,7 @@ impl Unpacker {
         if usage.inodes > ENTRIES_MAX {
             return Err(LayerError::Invalid(format!("it has more than {ENTRIES_MAX} files")));
         }
+
         let parent = path.parent().unwrap_or(Path::new(""));
         let parent_dir = self.unpacked.tree.create_dir_all(parent).map_err(LayerError::at(&path))?;
         let result = match name.as_bytes().strip_prefix(WHITEOUT) {
@@ -154,6 +156,7 @@ impl Unpacker {
                     rustix::fs::mknodat(fd, name, kind, Mode::empty(), device)
                 })?;
                 apply_node_metadata(parent_dir, name, entry)?;
+
                 // After chown, which clears mode bits. The node was just created, so it cannot be a symlink.
                 Ok(rustix::fs::chmodat(&parent_dir.fd, name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?)
             }
@@ -187,6 +190,7 @@ impl Unpacker {
                 tree.create_dir(parent_dir, name)?;
             }
         }
+
         tree.implied.remove(&at);
         apply_metadata(tree.read(&at)?, entry)?;
         self.unpacked.modified.insert(at, entry.modified);
@@ -205,6 +209,7 @@ impl Unpacker {
         if matches!(node_type(&from.fd, target)?, None | Some(NodeType::Directory | NodeType::Whiteout)) {
             return Err(missing());
         }
+
         // Owner, mode and times come from the target's own entry.
         self.create_replacing(parent_dir, name, |fd, name| {
             rustix::fs::linkat(&from.fd, target, fd, name, AtFlags::empty())
@@ -257,6 +262,7 @@ impl Unpacker {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(copied)
     }
 }

@@ -62,6 +62,7 @@ impl Pull<'_> {
                 BlobResponse::Full(stream) => (stream, *sent),
             }
         };
+
         while let Some(mut chunk) = self.next_chunk(&mut stream).await? {
             let skipped = chunk.len().min(usize::try_from(to_skip).unwrap_or(usize::MAX));
             to_skip -= skipped as u64;
@@ -72,6 +73,7 @@ impl Pull<'_> {
                 break;
             }
         }
+
         Ok(())
     }
 }

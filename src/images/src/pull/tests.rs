@@ -27,6 +27,7 @@ fn wasm_registry(layer: &[u8]) -> FakeRegistry {
         "config": {"mediaType": WASM_CONFIG, "digest": Digest::of(config), "size": config.len()},
         "layers": [{"mediaType": WASM_LAYER, "digest": Digest::of(MODULE), "size": layer.len()}],
     });
+
     let registry = FakeRegistry::start();
     put_blob(&registry, &Digest::of(config), config);
     put_blob(&registry, &Digest::of(MODULE), layer);
@@ -155,6 +156,7 @@ async fn interrupted_layer_download_is_resumed() {
             panic!("not for Linux")
         };
         assert_eq!((image.layers.len(), image.config.cmd.join(" ")), (6, "/large".to_owned()));
+
         let text = std::fs::read_to_string(image.layers[0].join("large")).expect("a file");
         assert!(text.len() > 200_000 && text.ends_with("39999\n"));
     }
@@ -173,6 +175,7 @@ async fn failed_layer_aborts_pull_and_leaves_nothing() {
     let host = registry.host();
     let error = store.pull(&format!("{host}/app:v1"), None, &plain(host)).await.expect_err("must be rejected");
     assert!(matches!(&error, ImageError::WrongDigest { expected, .. } if expected == digest.as_str()), "{error}");
+
     for content in ["blobs/sha256", "layers", "tmp"] {
         assert_eq!(std::fs::read_dir(store.root().join(content)).expect("a directory").count(), 0, "{content}");
     }
@@ -191,6 +194,7 @@ async fn retry_after_stall_reuses_downloaded_layers() {
         let (name, registries) = (format!("{host}/app:v1"), plain(host));
         let error = store.pull(&name, None, &registries).await.expect_err("must time out");
         assert!(matches!(error, ImageError::Stalled { .. }) && store.list().is_empty(), "{error}");
+
         if removes {
             // Removing any image signals disk pressure and discards partial pulls.
             store.remove("another", |_| None).expect("it need not be there");
@@ -199,6 +203,7 @@ async fn retry_after_stall_reuses_downloaded_layers() {
             }
             continue;
         }
+
         registry.stall_on(None);
         registry.take_requests();
         store.pull(&name, None, &registries).await.expect("pulled");
@@ -241,6 +246,7 @@ async fn shared_layer_is_usable_before_slower_pull_completes() {
         }
         store.pull(&small, None, &registries).await.expect("pulled")
     };
+
     tokio::select! {
         slower = store.pull(&large, None, &registries) => panic!("{slower:?}"),
         () = tokio::time::sleep(Duration::from_secs(20)) => panic!("the small pull is blocked by a layer it does not need"),

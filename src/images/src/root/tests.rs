@@ -60,12 +60,15 @@ async fn root_combines_image_layers_and_writable_layer() {
     assert_eq!(names(&root), ["etc", "etc/a", "etc/b"]);
     assert_eq!(fs::read_to_string(root.join("etc/a")).expect("a file"), "new");
     assert_eq!(fs::metadata(&root).expect("a root").permissions().mode() & 0o7777, 0o755);
+
     fs::write(root.join("etc/a"), "own").expect("written");
     fs::remove_file(root.join("etc/b")).expect("removed");
     assert!(first.join("upper/etc/a").is_file());
+
     // Mounting again with a reopened store, as after a crash, keeps the mount.
     let again = open(node.dir.path()).mount_root(&image, &first, None).expect("mounted");
     assert_eq!((&again, names(&again)), (&root, vec!["etc".to_owned(), "etc/a".to_owned()]));
+
     // Another container has its own writable layer.
     let other = node.store.mount_root(&image, &second, None).expect("mounted");
     assert_eq!(names(&other).len(), 3);
@@ -73,6 +76,7 @@ async fn root_combines_image_layers_and_writable_layer() {
         Store::unmount_root(dir).expect("unmounted");
     }
     assert!(names(&root).is_empty());
+
     // The writable layer survives the unmount.
     let after = node.store.mount_root(&image, &first, None).expect("mounted");
     assert_eq!(fs::read_to_string(after.join("etc/a")).expect("a file"), "own");
@@ -110,14 +114,17 @@ async fn mounted_layers_outlive_their_image() {
     node.store.remove("a.b/c:v1", |_| None).expect("removed");
     assert!(node.store.list().is_empty());
     assert_eq!(node.layers(), 2);
+
     // They also survive a restart.
     node.store = open(node.dir.path());
     assert_eq!(node.layers(), 2);
     assert_eq!(fs::read_to_string(root.join("a")).expect("a file"), "a");
+
     Store::unmount_root(&node.container("c")).expect("unmounted");
     node.store.import(&node.dir.path().join("layout"), Some("x.y/z:v1")).await.expect("imported");
     node.store.remove("x.y/z:v1", |_| None).expect("removed");
     assert_eq!(node.layers(), 0);
+
     let error = node.store.mount_root(&image, &node.container("late"), None).expect_err("must be rejected");
     assert!(error.to_string().contains("pulled again"), "{error}");
     assert!(
@@ -147,12 +154,14 @@ async fn root_mount_is_private() {
     fs::create_dir(&shared).expect("a directory");
     nix::mount::mount(Some("tmpfs"), &shared, Some("tmpfs"), MsFlags::empty(), None::<&str>).expect("mounted");
     nix::mount::mount(None::<&str>, &shared, None::<&str>, MsFlags::MS_SHARED, None::<&str>).expect("shared");
+
     let root = node.store.mount_root(&image, &shared.join("container"), None).expect("mounted");
     let table = fs::read_to_string("/proc/self/mountinfo").expect("a table");
     let line =
         |path: &Path| table.lines().find(|line| line.contains(&format!(" {} ", path.display()))).expect("a mount");
     assert!(line(&shared).contains(" shared:"));
     assert!(!line(&root).contains(" shared:"), "{}", line(&root));
+
     Store::unmount_root(&shared.join("container")).expect("unmounted");
     umount2(&shared, MntFlags::MNT_DETACH).expect("unmounted");
 }

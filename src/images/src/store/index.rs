@@ -77,6 +77,7 @@ impl Index {
                 other.digests.retain(|digest| !names.digests.contains(digest));
             }
         }
+
         let entry = self.images.entry(id).or_insert(record);
         entry.tags.extend(names.tags);
         entry.digests.extend(names.digests);
@@ -102,6 +103,7 @@ impl Index {
                 record.digests.clear();
             }
         }
+
         if record.tags.is_empty() && record.digests.is_empty() {
             self.images.remove(&id);
         }

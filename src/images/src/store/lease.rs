@@ -90,6 +90,7 @@ impl Store {
             let _ = fs::remove_file(self.compiled.join(content.hex()));
             let _ = fs::remove_dir_all(self.files_dir(content));
         }
+
         let trash = self.roots.layers().and_then(|mounted| {
             self.layers.remove_unused(|layer| in_use(layer) || mounted.contains(layer.hex()), || self.blobs.scratch())
         });

@@ -61,6 +61,7 @@ impl Store {
         if !self.config.linux {
             return Err(ImageError::NeedsLinux { image: image.to_owned(), platform: platform::host() });
         }
+
         let id = Digest::of(bytes);
         let config = manifest.config.iter().map(|config| Digest::parse(&config.digest));
         let blobs: BTreeSet<Digest> = config.chain(iter::once(Ok(id.clone()))).collect::<Result<_, _>>()?;
@@ -78,6 +79,7 @@ impl Store {
                 missing.push(layer);
             }
         }
+
         source.expect(missing.iter().map(|layer| layer.packed.size).sum());
         let queue = CommitQueue { chains: &chains, locks: locks.into(), ..CommitQueue::default() };
         self.fetch_all(image, &missing, source, &queue).await?;
@@ -134,6 +136,7 @@ impl Store {
             if stop.is_cancelled() {
                 return;
             }
+
             let fetched = self.fetch(image, layer, source, stop).await;
             drop(permit);
             let committed = match fetched {
@@ -147,6 +150,7 @@ impl Store {
             }
         });
         join_all(fetches).await;
+
         let Some(error) = failed.into_inner() else { return Ok(()) };
         let uncommitted = std::mem::take(&mut *queue.fetched.lock());
         blocking(move || {
@@ -169,6 +173,7 @@ impl Store {
         let dir = self.blobs.scratch_dir()?;
         let (reader, feeding) = source.open_layer(&layer.packed)?;
         let unpacking = blocking(move || Ok(unpack(reader, expected, dir)));
+
         let feeding = async {
             tokio::select! {
                 fed = feeding => fed,
@@ -178,6 +183,7 @@ impl Store {
         };
         let (fed, unpacked) = tokio::join!(feeding, unpacking);
         fed?;
+
         unpacked?.map_err(|error| match error {
             LayerError::Invalid(problem) => ImageError::Layout {
                 image: image.to_owned(),

@@ -44,6 +44,7 @@ fn archive(dir: &Path, config_type: &str, config: &[u8], layers: &[(&str, Vec<u8
         header.set_cksum();
         builder.append_data(&mut header, name, content).expect("an entry");
     };
+
     let mut blob = |kind: &str, content: &[u8]| {
         let digest = Digest::of(content);
         let mut content = content.to_vec();
@@ -69,9 +70,11 @@ async fn wasm_binary_is_imported_found_and_removed() {
     let records = store.import(&file(dir.path(), MODULE), Some("hello:v1")).await.expect("imported");
     let record = &records[0];
     assert!(record.tags.contains("docker.io/library/hello:v1"));
+
     for name in ["hello:v1", "docker.io/library/hello:v1", record.id.as_str(), record.digests.first().expect("one")] {
         assert_eq!(store.status(name).expect(name).id, record.id);
     }
+
     let (record, code, _) = program(&store, "hello:v1").await;
     assert!(matches!(&code, Program::Module(path) if path.is_file()));
     assert_eq!(record.program_name, "hello");
@@ -88,15 +91,18 @@ async fn removal_frees_only_unshared_content() {
     store.import(&file(dir.path(), MODULE), Some("one:v1")).await.expect("imported");
     let (record, Program::Module(code), _) = program(&store, "one:v1").await else { panic!("a module") };
     assert!(record.is_pinned() && store.usage().bytes > before.bytes);
+
     let error = store.remove("one:v1", |used| Some(format!("c of {}", used.id))).expect_err("it is used");
     assert_eq!(error.to_string(), format!("image one:v1 is used by container c of {}", record.id));
     assert!(code.is_file());
+
     // The same binary under a different manifest.
     let layers = [(layout::WASM_LAYER, MODULE.to_vec())];
     let other = archive(dir.path(), layout::WASM_CONFIG, b"{}", &layers, false);
     store.import(&other, Some("x.y/two:v1")).await.expect("imported");
     store.remove(record.id.as_str(), |_| None).expect("removed");
     assert!(code.is_file(), "the other image needs it");
+
     store.remove("x.y/two:v1", |_| None).expect("removed");
     assert!(!code.exists());
     assert_eq!(store.usage().inodes, before.inodes);
@@ -166,12 +172,14 @@ async fn compat_image_provides_binary_and_files() {
         header.set_cksum();
         layer.append_data(&mut header, name, content).expect("an entry");
     }
+
     let layers = [("application/vnd.oci.image.layer.v1.tar", layer.into_inner().expect("an archive"))];
     let config = br#"{"os":"linux","architecture":"amd64","config":{"Entrypoint":["/app.wasm"],"Cmd":["x"]}}"#;
     let path = archive(dir.path(), crate::manifest::OCI_CONFIG, config, &layers, false);
     store.import(&path, Some("files:v1")).await.expect("imported");
     let (record, _, files) = program(&store, "files:v1").await;
     assert_eq!(record.cmd, ["x"]);
+
     let files = files.expect("files");
     assert_eq!(fs::read_to_string(files.join("etc/motd")).expect("a file"), "hi");
 }

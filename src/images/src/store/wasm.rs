@@ -29,10 +29,12 @@ impl Store {
         if let Some(config) = &manifest.config {
             blobs.insert(Digest::parse(&config.digest)?);
         }
+
         let (program, program_name, has_files) = self.extract_files(image, &id, &plan)?;
         lease.add(&program);
         self.compiled_program(image, &program).await?;
         blobs.insert(program.clone());
+
         let size =
             blobs.iter().filter_map(|blob| fs::metadata(self.blobs.path(blob)).ok()).map(|data| data.len()).sum();
         let record = ImageRecord {
@@ -62,9 +64,11 @@ impl Store {
         if let (ProgramSource::Layer(program), true) = (&plan.program, plan.files.is_empty()) {
             return Ok((program.clone(), default_name(image, plan), false));
         }
+
         let scratch = self.blobs.scratch_dir()?;
         let temporary = scratch.path();
         files::write_planned(&plan.files, &self.blobs, temporary)?;
+
         let (program, name) = match &plan.program {
             ProgramSource::Layer(program) => (program.clone(), default_name(image, plan)),
             ProgramSource::Archives { path } => {
@@ -81,6 +85,7 @@ impl Store {
                 (self.blobs.put_from(&mut file, None, PROGRAM_BYTES_MAX)?, name)
             }
         };
+
         let dir = self.files_dir(id);
         let parent = self.config.root.join("files");
         fs::create_dir_all(&parent).map_err(ImageError::io("create", &parent))?;
@@ -102,6 +107,7 @@ impl Store {
                 self.compile(image, program, &code).await?;
             }
         }
+
         Ok(match format {
             Format::Module => Program::Module(code),
             Format::Component => Program::Component(code),

@@ -22,6 +22,7 @@ pub fn check_pressures(pod: &Pod, pressures: &Pressures) -> Result<(), Admission
     if only_memory && (qos_class(pod) != "BestEffort" || tolerates_memory_pressure(pod)) {
         return Ok(());
     }
+
     let names: Vec<String> = pressures.iter().map(ToString::to_string).collect();
     Err(AdmissionRejection {
         reason: EVICTED.into(),
@@ -51,6 +52,7 @@ mod tests {
             let pod: Pod = serde_json::from_value(json!({"spec": spec})).expect("a pod");
             check_pressures(&pod, &pressures.iter().copied().collect()).err().map(|rejected| rejected.message)
         };
+
         let best_effort = json!({"containers": [{"name": "c"}]});
         let burstable = json!({"containers": [{"name": "c", "resources": {"requests": {"memory": "1Mi"}}}]});
         let key = "node.kubernetes.io/memory-pressure";
@@ -60,6 +62,7 @@ mod tests {
         assert_eq!(rejection(best_effort.clone(), &[]), None);
         assert_eq!(rejection(best_effort, &memory).as_deref(), Some("The node had condition: [MemoryPressure]. "));
         assert_eq!((rejection(burstable.clone(), &memory), rejection(tolerant.clone(), &memory)), (None, None));
+
         let both = [Pressure::Disk, Pressure::Memory];
         let expected = "The node had condition: [MemoryPressure DiskPressure]. ";
         assert_eq!(rejection(burstable, &both).as_deref(), Some(expected));

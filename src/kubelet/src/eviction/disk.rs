@@ -37,6 +37,7 @@ impl PodDisk {
             let usage = DiskUsage { bytes: count(layer.used_bytes), inodes: count(layer.inodes_used) };
             *layers.entry(container.name.clone()).or_default() += usage;
         }
+
         let root = &context.config.root_dir;
         let (logs, volumes) = (log_directory(root, pod), pod_directory(root, pod.uid()).join("volumes"));
         let names = pod.init_containers().iter().chain(pod.containers()).map(|container| container.name.clone());

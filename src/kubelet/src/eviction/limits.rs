@@ -43,6 +43,7 @@ impl Limits {
             Some(Volume { name: volume.name.clone(), path, limit, formatted })
         });
         let volumes: Vec<Volume> = limited.collect();
+
         let containers = pod.containers().iter().filter_map(|container| {
             let limit = container.resources.as_ref()?.limits.as_ref()?.get(STORAGE)?;
             let (limit, formatted) = positive(limit)?;
@@ -52,6 +53,7 @@ impl Limits {
         if volumes.is_empty() && containers.is_empty() {
             return None;
         }
+
         let total = if containers.is_empty() { None } else { resources::limits(pod).remove(STORAGE) };
         let total = total.map(|total| (u64::try_from(total.value()).unwrap_or(0), total.canonical()));
         Some(Self { volumes, total, containers })
@@ -73,11 +75,13 @@ impl Limits {
         if let Some((Volume { name, formatted, .. }, _)) = exceeded.next() {
             return Some(format!("Usage of EmptyDir volume \"{name}\" exceeds the limit \"{formatted}\". "));
         }
+
         if let Some((_, formatted)) = self.total.as_ref().filter(|(limit, _)| disk.total().bytes > *limit) {
             return Some(format!(
                 "Pod ephemeral local storage usage exceeds the total limit of containers {formatted}. "
             ));
         }
+
         let used = |name: &str| {
             disk.containers.iter().find(|(container, _)| container == name).map_or(0, |(_, usage)| usage.bytes)
         };
@@ -109,6 +113,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("volume");
         fs::create_dir_all(path.join("inner")).expect("a directory");
+
         let pod = pod(json!({"containers": [{"name": "c"}],
             "volumes": [{"name": "v", "emptyDir": {"sizeLimit": "1Mi"}}, {"name": "w", "emptyDir": {}}]}));
         let volume = HostVolume { path: path.clone(), read_only: false };
@@ -120,6 +125,7 @@ mod tests {
         fs::write(path.join("inner/file"), vec![1; 600 << 10]).expect("a file");
         fs::hard_link(path.join("inner/file"), path.join("again")).expect("a link");
         assert_eq!(exceeded_message(), None);
+
         fs::write(path.join("other"), vec![1; 600 << 10]).expect("a file");
         assert_eq!(exceeded_message().as_deref(), Some("Usage of EmptyDir volume \"v\" exceeds the limit \"1Mi\". "));
     }
@@ -129,6 +135,7 @@ mod tests {
         let limited = |name: &str, limit: &str| json!({"name": name, "resources": {"limits": {STORAGE: limit}}});
         let none = pod(json!({"containers": [{"name": "c"}]}));
         assert!(Limits::of(&none, &PodVolumes::default()).is_none(), "a Pod without limits is not measured");
+
         let pod = pod(json!({"containers": [limited("a", "1Mi"), limited("b", "3Mi")]}));
         let limits = Limits::of(&pod, &PodVolumes::default()).expect("is set");
         let exceeded_message = |a: u64, b: u64, volumes: u64| {
@@ -137,6 +144,7 @@ mod tests {
             limits.check(&[], &PodDisk { containers, volumes: usage(volumes) })
         };
         assert_eq!(exceeded_message(1, 3, 0), None);
+
         let sum = "Pod ephemeral local storage usage exceeds the total limit of containers 4Mi. ";
         assert_eq!(exceeded_message(1, 1, 3).as_deref(), Some(sum));
         let one = "Container a exceeded its local ephemeral storage limit \"1Mi\". ";

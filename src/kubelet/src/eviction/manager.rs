@@ -73,6 +73,7 @@ impl Manager {
             *known = pressures;
             changed
         });
+
         let threshold = due.into_iter().next()?;
         let resource = threshold.signal.resource();
         let message = format!("Attempting to reclaim {resource}");
@@ -103,6 +104,7 @@ impl Manager {
     ) -> Option<watch::Receiver<Snapshot>> {
         let mut candidates = self.candidates(threshold.signal).await;
         rank(threshold.signal, &mut candidates);
+
         let observed_signals: Observation = *observed_signals.get(&threshold.signal)?;
         let evicted = candidates.iter().find_map(|candidate| {
             let message = message(threshold, observed_signals, candidate);

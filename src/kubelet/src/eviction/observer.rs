@@ -100,6 +100,7 @@ impl SignalObserver {
         };
         record(Signal::Memory, memory());
         record(Signal::Pids, processes());
+
         let images = match self.image_dir().await {
             Ok(dir) => FileSystem::of(dir).ok(),
             Err(status) => {
@@ -107,6 +108,7 @@ impl SignalObserver {
                 None
             }
         };
+
         let node = FileSystem::of(&self.root).ok();
         for (filesystem, space, inodes) in
             [(node, Signal::NodeFs, Signal::NodeFsInodes), (images, Signal::ImageFs, Signal::ImageFsInodes)]
@@ -114,6 +116,7 @@ impl SignalObserver {
             record(space, filesystem.map(|filesystem| filesystem.space));
             record(inodes, filesystem.map(|filesystem| filesystem.inodes));
         }
+
         observations
     }
 }
@@ -126,6 +129,7 @@ pub fn memory() -> Option<Observation> {
         available: number(meminfo(&text, "MemAvailable")?),
         capacity: number(meminfo(&text, "MemTotal")?),
     };
+
     let cgroup = CGROUP_FILES.iter().find_map(|[limit, used, statistics, cached]| {
         let read = |path: &str| fs::read_to_string(path).ok()?.trim().parse::<u64>().ok();
         let (limit, used) = (read(limit)?, read(used)?);

@@ -74,6 +74,7 @@ impl ThresholdTracker {
             met.insert(index, (since, now.duration_since(since) >= threshold.grace));
             self.last_seen.insert(threshold.signal.pressure(), now);
         }
+
         self.met = met;
         self.last_seen.retain(|_, at| *at == now || now.duration_since(*at) < self.settings.transition);
         let due = self.met.iter().filter(|(_, (_, is_due))| *is_due);

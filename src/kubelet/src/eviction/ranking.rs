@@ -41,6 +41,7 @@ pub fn message(threshold: &Threshold, observation: Observation, candidate: &Cand
         signal.format_quantity(threshold.min_available(observation.capacity)),
         signal.format_quantity(observation.available)
     );
+
     let mut add = |kind: &str, name: &str, used: i64, requested: &str| {
         let used = signal.format_quantity(used);
         // Writing to a `String` cannot fail.
@@ -49,11 +50,13 @@ pub fn message(threshold: &Threshold, observation: Observation, candidate: &Cand
             "{kind} {name} was using {used}, request is {requested}, has larger consumption of {resource}. "
         );
     };
+
     let pod = &candidate.pod;
     let pod_level = pod.pod_spec().and_then(|spec| spec.resources.as_ref()?.requests.as_ref()?.get(resource));
     if let Some(requested) = pod_level {
         add("Pod", pod.name(), candidate.used, &requested.0);
     }
+
     for (name, used) in &candidate.containers {
         let has_name = |container: &&Container| container.name == *name;
         let Some(container) = pod.containers().iter().chain(pod.init_containers()).find(has_name) else { continue };

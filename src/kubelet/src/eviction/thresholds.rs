@@ -163,6 +163,7 @@ impl EvictionSettings {
                 thresholds.push(Threshold { signal, value, grace, reclaim: reclaimed.get(&signal).copied() });
             }
         }
+
         Ok(Self { thresholds, transition })
     }
 
@@ -245,6 +246,7 @@ mod tests {
                 threshold.grace.as_secs(),
             )
         });
+
         assert_eq!(
             parsed.collect::<Vec<_>>(),
             [

@@ -34,6 +34,7 @@ pub fn termination_message(container: &ObservedContainer) -> Option<String> {
     if !container.message_from_log || container.exit_code == 0 {
         return None;
     }
+
     let tail = tail(&container.log_path, LOG_TAIL_BYTES_MAX * 2)?;
     let lines: Vec<&[u8]> = tail.split_inclusive(|byte| *byte == b'\n').collect();
     let first = lines.len().saturating_sub(LOG_TAIL_LINES_MAX);
@@ -46,6 +47,7 @@ pub fn termination_message(container: &ObservedContainer) -> Option<String> {
             }
         }
     }
+
     let excess = text.len().saturating_sub(usize::try_from(LOG_TAIL_BYTES_MAX).unwrap_or(usize::MAX));
     let text = String::from_utf8_lossy(&text[excess..]).into_owned();
     Some(text).filter(|text| !text.is_empty())
@@ -62,6 +64,7 @@ fn tail(path: &Path, bytes_max: u64) -> Option<Vec<u8>> {
     let length = file.metadata().ok()?.len();
     let start = length.saturating_sub(bytes_max);
     file.seek(SeekFrom::Start(start)).ok()?;
+
     let mut text = Vec::new();
     file.take(bytes_max).read_to_end(&mut text).ok()?;
     if start > 0 {

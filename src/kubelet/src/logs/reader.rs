@@ -67,6 +67,7 @@ async fn send(
     let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
     let mut last = !options.follow;
     tokio::pin!(ended);
+
     loop {
         buffer.reserve(CHUNK_BYTES);
         if file.read_buf(&mut buffer).await? > 0 {
@@ -76,6 +77,7 @@ async fn send(
             }
             continue;
         }
+
         // A different inode means that the log was rotated. The old file has been read to its end.
         let inode = file.metadata().await?.ino();
         match tokio::fs::metadata(path).await {
@@ -86,9 +88,11 @@ async fn send(
             }
             _ => {}
         }
+
         if last {
             return Ok(());
         }
+
         let (Some(dir), Some(growth)) = (&dir, &growth) else { return Ok(()) };
         tokio::select! {
             () = growth.changed() => {}
@@ -116,20 +120,24 @@ impl Output<'_> {
             if self.options.stream.as_ref().is_some_and(|stream| stream.as_bytes() != line.stream) {
                 continue;
             }
+
             if let (Some(since), Some(time)) = (self.options.since, line.time())
                 && time < since
             {
                 continue;
             }
+
             if self.options.timestamps {
                 text.extend_from_slice(line.timestamp);
                 text.extend_from_slice(b" ");
             }
+
             text.extend_from_slice(line.content);
             if line.is_full {
                 text.extend_from_slice(b"\n");
             }
         }
+
         if let Some(limit) = self.options.limit
             && self.sent + text.len() >= limit
         {
@@ -137,6 +145,7 @@ impl Output<'_> {
             self.sent = limit;
             return (text.freeze(), true);
         }
+
         self.sent += text.len();
         (text.freeze(), false)
     }
@@ -155,6 +164,7 @@ async fn open_at_start(path: &Path, mut tail: Option<usize>) -> std::io::Result<
         }
         tail = Some(lines - found);
     }
+
     let mut file = File::open(older.as_deref().unwrap_or(path)).await?;
     if let Some(lines) = tail {
         seek_tail(&mut file, lines).await?;
@@ -175,6 +185,7 @@ async fn tail_start(file: &mut File, lines: usize) -> std::io::Result<(u64, usiz
     if lines == 0 || length == 0 {
         return Ok((length, 0));
     }
+
     let mut block = vec![0; CHUNK_BYTES];
     let mut end = length;
     let mut seen = 0;
@@ -184,6 +195,7 @@ async fn tail_start(file: &mut File, lines: usize) -> std::io::Result<(u64, usiz
         let size = usize::try_from(end - start).unwrap_or(CHUNK_BYTES);
         file.seek(SeekFrom::Start(start)).await?;
         file.read_exact(&mut block[..size]).await?;
+
         for offset in (0..size).rev() {
             // A newline at the very end terminates the last line and does not start another.
             if block[offset] == b'\n' && start + offset as u64 + 1 != length {
@@ -193,8 +205,10 @@ async fn tail_start(file: &mut File, lines: usize) -> std::io::Result<(u64, usiz
                 }
             }
         }
+
         end = start;
     }
+
     // The first line has no newline before it.
     Ok((0, seen + 1))
 }
@@ -247,10 +261,12 @@ mod tests {
         for (name, lines) in [("0.log.20261124-023000", 0..2), ("0.log.20261124-023100", 2..5), ("0.log", 5..7)] {
             std::fs::write(dir.path().join(name), raw(lines)).expect("a log");
         }
+
         let text = |lines: std::ops::Range<u32>| lines.map(|n| format!("line {n}\n")).collect::<String>();
         for (tail, expected) in [(None, 2..7), (Some(9), 2..7), (Some(3), 4..7), (Some(2), 5..7), (Some(1), 6..7)] {
             assert_eq!(read_at(path.clone(), Options { tail, ..Default::default() }).await, text(expected), "{tail:?}");
         }
+
         // The runtime has not reopened the log yet.
         std::fs::remove_file(&path).expect("removed");
         assert_eq!(read_at(path, Options { tail: Some(1), ..Default::default() }).await, text(4..5));
@@ -263,6 +279,7 @@ mod tests {
         std::fs::write(&path, raw(0..1)).expect("a log");
         let files = FsWatch::new().expect("inotify");
         tokio::spawn(files.clone().run());
+
         let (sink, mut source) = mpsc::channel(16);
         let (end, ended) = tokio::sync::oneshot::channel::<()>();
         let options = Options { follow: true, ..Default::default() };
@@ -279,6 +296,7 @@ mod tests {
             seen.clear();
         };
         next("line 0\n").await;
+
         let mut file = std::fs::OpenOptions::new().append(true).open(&path).expect("the log");
         file.write_all(raw(1..3).as_bytes()).expect("more");
         next("line 1\nline 2\n").await;

@@ -84,6 +84,7 @@ impl Rotation {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(error),
         }
+
         let stamp = self.0.clock.now().strftime("%Y%m%d-%H%M%S").to_string();
         let rotated = PathBuf::from(format!("{}.{stamp}", log.path.display()));
         tokio::fs::rename(&log.path, &rotated).await?;
@@ -93,6 +94,7 @@ impl Rotation {
             tokio::fs::rename(&rotated, &log.path).await?;
             return Err(io::Error::other(status.message().to_owned()));
         }
+
         let mut old = rotated_files(&log.path)?;
         old.sort();
         let excess = (old.len() + 1).saturating_sub(self.0.files_max);

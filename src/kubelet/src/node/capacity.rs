@@ -66,12 +66,14 @@ pub(super) fn system_info(version: &str, runtime: &str) -> NodeSystemInfo {
     let read = |path: &str| std::fs::read_to_string(path).map(|text| text.trim().to_owned()).unwrap_or_default();
     let machine_id = [read("/etc/machine-id"), read("/var/lib/dbus/machine-id")];
     let machine_id = machine_id.into_iter().find(|id| !id.is_empty()).unwrap_or_default();
+
     // Only root can read the product UUID. The machine ID is the fallback.
     let system_uuid = Some(read("/sys/class/dmi/id/product_uuid")).filter(|id| !id.is_empty());
     let os_image = read("/etc/os-release")
         .lines()
         .find_map(|line| line.strip_prefix("PRETTY_NAME="))
         .map(|name| name.trim_matches('"').to_owned());
+
     NodeSystemInfo {
         architecture: architecture().to_owned(),
         boot_id: read("/proc/sys/kernel/random/boot_id"),

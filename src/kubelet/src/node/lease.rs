@@ -52,6 +52,7 @@ pub(super) async fn renew_forever(client: Client, clock: SharedClock, node_name:
             }
             other => other,
         };
+
         let delay = match renewed {
             Ok(_) => RENEW_INTERVAL,
             Err(error) => {

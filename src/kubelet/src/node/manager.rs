@@ -103,6 +103,7 @@ impl NodeManager {
             "node-lease",
             lease::renew_forever(config.client.clone(), config.clock.clone(), config.node_name.clone()),
         );
+
         self.context.recorder.node(self.node.as_ref(), Severity::Normal, "Starting", "Starting kubelet.");
         let mut pressures = self.context.pressures.subscribe();
         let mut load_balancer = self.context.config.load_balancer.clone();
@@ -115,6 +116,7 @@ impl NodeManager {
                 images_at = None;
                 self.list_images().await;
             }
+
             self.sync_runtime().await;
             let mut next_sync = report_at;
             match self.sync_node(heartbeat).await {
@@ -128,12 +130,14 @@ impl NodeManager {
                     next_sync = Instant::now() + Duration::from_secs(1);
                 }
             }
+
             if let Some(since) = self.down_since {
                 let grace_expiry = since + RUNTIME_DOWN_GRACE;
                 if grace_expiry > Instant::now() {
                     next_sync = next_sync.min(grace_expiry);
                 }
             }
+
             next_sync = images_at.map_or(next_sync, |deadline| next_sync.min(deadline));
             tokio::select! {
                 Some(event) = events.next() => match event {
@@ -170,6 +174,7 @@ impl NodeManager {
                 tokio::time::sleep(delay).await;
                 registering.await
             });
+
             let registered = loop {
                 self.sync_runtime().await;
                 tokio::select! {
@@ -247,6 +252,7 @@ impl NodeManager {
         if desired.is_empty() {
             return Ok(());
         }
+
         let api: Api<Node> = Api::all(self.context.config.client.clone());
         let patch = json!({"metadata": {"annotations": desired}});
         let node = api.patch(&self.context.config.node_name, &PatchParams::default(), &Patch::Merge(&patch)).await?;
@@ -270,6 +276,7 @@ impl NodeManager {
                 self.context.recorder.node(Some(&node), Severity::Normal, reason, message);
             }
         }
+
         self.set_node(node);
         Ok(())
     }
@@ -280,6 +287,7 @@ impl NodeManager {
         if !link.up {
             return;
         }
+
         self.synced_generation = link.generation;
         let mut runtime = self.context.cri.runtime.clone();
         let version = runtime.version(v1::VersionRequest { version: "v1".to_owned() }).await;
@@ -287,6 +295,7 @@ impl NodeManager {
             let version = version.into_inner();
             self.info.container_runtime_version = format!("{}://{}", version.runtime_name, version.runtime_version);
         }
+
         // Send the Pod CIDR first, because network readiness depends on it.
         self.pod_cidr = None;
         self.update_pod_cidr().await;
@@ -317,6 +326,7 @@ impl NodeManager {
         if cidr.is_none() || cidr == self.pod_cidr || !self.link.borrow().up {
             return;
         }
+
         let network_config = v1::NetworkConfig { pod_cidr: cidr.clone().unwrap_or_default() };
         let runtime_config = Some(v1::RuntimeConfig { network_config: Some(network_config) });
         let request = v1::UpdateRuntimeConfigRequest { runtime_config };
@@ -348,6 +358,7 @@ async fn register(context: Arc<Context>, status: NodeStatus) -> Result<Node, kub
         spec: Some(NodeSpec { taints, ..Default::default() }),
         status: Some(status),
     };
+
     match api.create(&PostParams::default(), &desired).await {
         Ok(node) => {
             tracing::info!(node = config.node_name, "registered node");
@@ -406,6 +417,7 @@ fn not_ready_message(status: &v1::RuntimeStatus) -> Option<String> {
             None => errors.push(format!("{reason}: {name} is not set")),
         }
     }
+
     match errors.as_slice() {
         [] => None,
         [one] => Some(one.clone()),

@@ -44,12 +44,14 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         None => condition("Ready", true, "KubeletReady", "kubelet is posting ready status"),
         Some(cause) => condition("Ready", false, "KubeletNotReady", cause),
     };
+
     let conditions = [
         pressure(Pressure::Memory, &inputs.pressures),
         pressure(Pressure::Disk, &inputs.pressures),
         pressure(Pressure::Pids, &inputs.pressures),
         ready,
     ];
+
     let timestamped = conditions.map(|mut condition| {
         let known = old.and_then(|old| old.conditions.as_ref()?.iter().find(|known| known.type_ == condition.type_));
         let last_transition =
@@ -58,6 +60,7 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
         condition.last_heartbeat_time = Some(Time(inputs.now));
         condition
     });
+
     let handlers = inputs.runtime.runtime_handlers.iter().map(|handler| NodeRuntimeHandler {
         name: Some(handler.name.clone()),
         features: handler.features.as_ref().map(|features| NodeRuntimeHandlerFeatures {
@@ -65,6 +68,7 @@ pub(super) fn generate(old: Option<&Node>, inputs: &StatusInputs<'_>) -> NodeSta
             user_namespaces: Some(features.user_namespaces),
         }),
     });
+
     let features = inputs.runtime.features.as_ref();
     let images = inputs.images.map(<[_]>::to_vec).or_else(|| old?.images.clone());
     NodeStatus {
@@ -138,9 +142,11 @@ pub(super) fn patch(old: &Node, desired: &NodeStatus, heartbeat: bool) -> Option
             fields.insert(name, value);
         }
     }
+
     if desired.images.is_none() && before.contains_key("images") {
         fields.insert("images".to_owned(), Value::Null);
     }
+
     if let Some(Value::Array(addresses)) = fields.get_mut("addresses")
         && before.contains_key("addresses")
     {
@@ -174,6 +180,7 @@ mod tests {
         let later = generate(Some(&node), &at(60, None));
         assert_eq!(patch(&node, &later, false), None);
         assert!(patch(&node, &later, true).is_some());
+
         let broken = generate(Some(&node), &at(60, Some("container runtime is down")));
         let patched = patch(&node, &broken, false).expect("a patch");
         assert_eq!(patched["status"]["conditions"][3]["lastTransitionTime"], "1970-01-01T00:01:00Z");
@@ -191,6 +198,7 @@ mod tests {
         let with_images = generate(Some(&node), &with(&image));
         let patched = patch(&node, &with_images, false).expect("a patch");
         assert_eq!(patched["status"], json!({"images": [{"names": ["app:1"], "sizeBytes": 1}]}));
+
         let node = Node { status: Some(with_images), ..Default::default() };
         assert_eq!(patch(&node, &generate(Some(&node), &at(60, None)), false), None, "unlisted images are kept");
         let patched = patch(&node, &generate(Some(&node), &with(&[])), false).expect("a patch");

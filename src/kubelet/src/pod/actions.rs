@@ -75,10 +75,12 @@ pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
         if pod.restart_policy() == "Never" && actions.attempt != 0 && !observed.containers.is_empty() {
             return actions;
         }
+
         let to_start: Vec<usize> = containers_for_new_sandbox(pod, observed);
         if to_start.is_empty() {
             return actions;
         }
+
         actions.create_sandbox = true;
         if pod.init_containers().is_empty() {
             actions.to_start = to_start;
@@ -96,6 +98,7 @@ pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
     if actions.kill_pod || !initialized {
         return actions;
     }
+
     let mut keep = 0;
     for (index, container) in pod.containers().iter().enumerate() {
         let Some(status) = observed.current(&container.name).filter(|status| status.phase == Phase::Running) else {
@@ -114,6 +117,7 @@ pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
             message.push_str(", will be restarted");
             actions.to_start.push(index);
         }
+
         actions.to_kill.push(Kill {
             id: status.id.clone(),
             name: container.name.clone(),
@@ -122,6 +126,7 @@ pub fn compute_pod_actions(view: &ActionInputs<'_>) -> PodActions {
             restart: always,
         });
     }
+
     if keep == 0 && actions.to_start.is_empty() {
         actions.kill_pod = true;
         // Sidecars do not keep a pod alive.
@@ -169,6 +174,7 @@ fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bo
     if containers.is_empty() {
         return true;
     }
+
     let was_created = |container: &Container| {
         observed
             .current(&container.name)
@@ -184,9 +190,11 @@ fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bo
             }
             continue;
         };
+
         if found && !sidecar {
             continue;
         }
+
         let last = index + 1 == containers.len();
         // Start the next init container if this one marks the Pod's progress.
         let mut advance = |actions: &mut PodActions| {
@@ -196,6 +204,7 @@ fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bo
                 actions.init_to_start.push(index + 1);
             }
         };
+
         match status.phase {
             Phase::Created => actions.init_to_start.push(index),
             Phase::Running if sidecar => match kill_reason(view, container, status) {
@@ -229,8 +238,10 @@ fn plan_init_containers(view: &ActionInputs<'_>, actions: &mut PodActions) -> bo
                 actions.init_to_start.push(index);
             }
         }
+
         found = true;
     }
+
     if !found {
         actions.init_to_start.push(0);
     }

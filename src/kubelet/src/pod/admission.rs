@@ -80,6 +80,7 @@ impl Admission {
             if !SAFE_SYSCTLS.contains(&name.as_str()) && !self.unsafe_sysctls.iter().any(matches) {
                 return Err(format!("{name:?} not allowlisted"));
             }
+
             let is_shared = |own: &Namespace| match own {
                 Namespace::Ipc => spec.host_ipc == Some(true),
                 Namespace::Network => spec.host_network == Some(true),
@@ -88,6 +89,7 @@ impl Admission {
                 return Err(format!("{name:?} not allowed with host {} enabled", shared.as_str()));
             }
         }
+
         Ok(())
     }
 
@@ -154,6 +156,7 @@ mod tests {
         assert_eq!(message_for("kernel.shm_rmid_forced", "hostNetwork"), "");
         assert_eq!(message_for("net/ipv4/tcp_syncookies", "hostIPC"), "");
         assert_eq!(message_for("kernel.msgmax", "hostPID"), "forbidden sysctl: \"kernel.msgmax\" not allowlisted");
+
         let shared = "forbidden sysctl: \"net.ipv4.tcp_syncookies\" not allowed with host Net enabled";
         assert_eq!(message_for("net.ipv4.tcp_syncookies", "hostNetwork"), shared);
 
@@ -165,6 +168,7 @@ mod tests {
             check(&lax, with("net.core.somaxconn1", "hostPID")).map(|(reason, _)| reason),
             Some("SysctlForbidden".into())
         );
+
         let error = Admission::new(&["vm.swappiness".to_owned()]).expect_err("it is not namespaced");
         assert!(error.contains("vm.swappiness"), "{error}");
     }

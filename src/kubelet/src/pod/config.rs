@@ -52,6 +52,7 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
     let spec = pod.pod_spec();
     let security = spec.and_then(|spec| spec.security_context.clone()).unwrap_or_default();
     let privileged = pod.containers().iter().chain(pod.init_containers()).any(is_privileged);
+
     let port_mappings =
         pod.containers().iter().flat_map(|container| container.ports.iter().flatten()).map(|port| v1::PortMapping {
             protocol: match port.protocol.as_deref() {
@@ -63,6 +64,7 @@ pub fn sandbox_config(pod: &Pod, attempt: u32, root: &Path, dns: &DnsSettings) -
             host_port: port.host_port.unwrap_or(0),
             host_ip: port.host_ip.clone().unwrap_or_default(),
         });
+
     let all = pod.init_containers().iter().chain(pod.containers()).map(|container| &container.image);
     let all = all.chain(pod.ephemeral_containers().iter().map(|container| &container.image));
     let images: Vec<&str> = all.filter_map(|image| image.as_deref()).collect();
@@ -143,6 +145,7 @@ pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
     };
     let (command, args) = (expanded(&container.command), expanded(&container.args));
     let mut security = security_context(pod, container, parts.root);
+
     // If the Pod shares its PID namespace, the target's processes are already visible.
     if let Some(target_id) = parts.target_id
         && let Some(options) = security.namespace_options.as_mut()
@@ -151,6 +154,7 @@ pub fn container_config(parts: ContainerInputs<'_>) -> v1::ContainerConfig {
         options.set_pid(v1::NamespaceMode::Target);
         options.target_id = target_id;
     }
+
     v1::ContainerConfig {
         metadata: Some(v1::ContainerMetadata { name: container.name.clone(), attempt: parts.restart_count }),
         image: Some(v1::ImageSpec {
@@ -205,11 +209,13 @@ fn container_annotations(
     ]
     .map(|(key, value)| (key.to_owned(), value))
     .into();
+
     if let Some(ports) = container.ports.as_ref().filter(|ports| !ports.is_empty())
         && let Ok(ports) = serde_json::to_string(ports)
     {
         annotations.insert(labels::CONTAINER_PORTS.to_owned(), ports);
     }
+
     if let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.pre_stop.as_ref())
         && let Ok(hook) = serde_json::to_string(hook)
     {
@@ -255,6 +261,7 @@ fn dns_config(pod: &Pod, dns: &DnsSettings) -> v1::DnsConfig {
         "ClusterFirstWithHostNet" => true,
         _ => false,
     };
+
     let mut config = match policy {
         "None" => v1::DnsConfig::default(),
         _ if cluster_first && !dns.servers.is_empty() => {
@@ -272,6 +279,7 @@ fn dns_config(pod: &Pod, dns: &DnsSettings) -> v1::DnsConfig {
             options: Vec::new(),
         },
     };
+
     if let Some(extra) = spec.and_then(|spec| spec.dns_config.as_ref()) {
         append_missing(&mut config.servers, extra.nameservers.iter().flatten().cloned());
         append_missing(&mut config.searches, extra.searches.iter().flatten().cloned());
@@ -285,6 +293,7 @@ fn dns_config(pod: &Pod, dns: &DnsSettings) -> v1::DnsConfig {
             });
         }
     }
+
     config
 }
 
@@ -382,6 +391,7 @@ fn namespaces(pod: &Pod) -> v1::NamespaceOption {
         Some(spec) if spec.share_process_namespace.unwrap_or(false) => v1::NamespaceMode::Pod,
         _ => v1::NamespaceMode::Container,
     };
+
     v1::NamespaceOption {
         network: mode(spec.and_then(|spec| spec.host_network)),
         pid: pid as i32,

@@ -49,6 +49,7 @@ pub fn environment(
     for (name, value) in service_variables(pod, sources.services) {
         result.set(name, value);
     }
+
     for source in container.env_from.iter().flatten() {
         let prefix = source.prefix.as_deref().unwrap_or_default();
         if let Some(reference) = &source.config_map_ref
@@ -58,6 +59,7 @@ pub fn environment(
                 result.set(format!("{prefix}{key}"), value.clone());
             }
         }
+
         if let Some(reference) = &source.secret_ref
             && let Some(secret) = sources.objects.secret(&reference.name, reference.optional.unwrap_or(false))?
         {
@@ -66,6 +68,7 @@ pub fn environment(
             }
         }
     }
+
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
             (Some(value), _) if !value.is_empty() => Some(expand(value, |name| result.get(name))),
@@ -115,10 +118,12 @@ fn value_from(
     if let Some(selector) = &source.resource_field_ref {
         return Ok(Some(fields::resource_text(pod, selector, Some(container), sources.node)?));
     }
+
     let missing = |kind, name: &str, key: &str| {
         let (namespace, name, key) = (pod.namespace().to_owned(), name.to_owned(), key.to_owned());
         ObjectError::NoKey { kind, namespace, name, key }
     };
+
     if let Some(reference) = &source.config_map_key_ref {
         let optional = reference.optional.unwrap_or(false);
         let map = sources.objects.config_map(&reference.name, optional)?;
@@ -128,6 +133,7 @@ fn value_from(
             value => Ok(value),
         };
     }
+
     if let Some(reference) = &source.secret_key_ref {
         let optional = reference.optional.unwrap_or(false);
         let secret = sources.objects.secret(&reference.name, optional)?;
@@ -155,6 +161,7 @@ fn service_variables(pod: &Pod, services: &[std::sync::Arc<Service>]) -> Vec<(St
             chosen.entry(name).or_insert(service);
         }
     }
+
     let mut chosen: Vec<_> = chosen.into_iter().collect();
     chosen.sort_by_key(|(name, _)| name.to_owned());
     chosen.into_iter().flat_map(|(name, service)| variables_of(name, service)).collect()
@@ -171,12 +178,14 @@ fn variables_of(name: &str, service: &Service) -> Vec<(String, String)> {
         (format!("{upper}_SERVICE_HOST"), cluster_ip.to_owned()),
         (format!("{upper}_SERVICE_PORT"), first.port.to_string()),
     ];
+
     for port in ports {
         if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
             let port_name = port_name.to_uppercase().replace('-', "_");
             variables.push((format!("{upper}_SERVICE_PORT_{port_name}"), port.port.to_string()));
         }
     }
+
     for (index, port) in ports.iter().enumerate() {
         let protocol = port.protocol.as_deref().unwrap_or("TCP");
         let lower = protocol.to_lowercase();
@@ -190,6 +199,7 @@ fn variables_of(name: &str, service: &Service) -> Vec<(String, String)> {
         variables.push((format!("{prefix}_PORT"), port.port.to_string()));
         variables.push((format!("{prefix}_ADDR"), cluster_ip.to_owned()));
     }
+
     variables
 }
 

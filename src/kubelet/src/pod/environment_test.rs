@@ -12,6 +12,7 @@ fn check(pod: Value, services: Vec<Value>) -> Result<Vec<(String, String)>, Envi
     objects.config_maps.insert("settings".to_owned(), Lookup::Found(Arc::new(map)));
     let secret = serde_json::from_value(json!({"data": {"password": "aHVudGVyMg=="}})).expect("a secret");
     objects.secrets.insert("login".to_owned(), Lookup::Found(Arc::new(secret)));
+
     let services: Vec<_> =
         services.into_iter().map(|service| Arc::new(serde_json::from_value(service).expect("a service"))).collect();
     let node = NodeInfo { name: "node-1".to_owned(), ip: "127.0.0.1".to_owned(), allocatable: Default::default() };
@@ -46,6 +47,7 @@ fn all_sources_resolve_and_later_values_win() {
             {"name": "EMPTY"},
         ]
     });
+
     let expected = pairs(&[
         ("P_mode", "fast"),
         ("P_x", "1"),
@@ -88,11 +90,13 @@ fn service_links_are_optional_except_for_kubernetes_service() {
         json!({"metadata": {"name": "headless", "namespace": "team"},
                "spec": {"clusterIP": "None", "ports": [{"port": 1}]}}),
     ];
+
     let names = |variables: Vec<(String, String)>| -> Vec<String> {
         variables.into_iter().filter(|(name, _)| name.ends_with("_HOST")).map(|(name, _)| name).collect()
     };
     let closed = check(pod(json!({})), services.clone()).expect("an environment");
     assert_eq!(names(closed), ["KUBERNETES_SERVICE_HOST"]);
+
     let mut open = pod(json!({}));
     open["spec"]["enableServiceLinks"] = json!(true);
     let open = check(open, services).expect("an environment");

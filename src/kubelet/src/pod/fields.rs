@@ -48,6 +48,7 @@ pub fn field_text(pod: &Pod, path: &str) -> Result<String, FieldError> {
         };
         return Ok(map.as_ref().and_then(|map| map.get(key)).cloned().unwrap_or_default());
     }
+
     match path {
         "metadata.annotations" => Ok(format_map(pod.metadata.annotations.as_ref())),
         "metadata.labels" => Ok(format_map(pod.metadata.labels.as_ref())),
@@ -115,6 +116,7 @@ fn format_map(map: Option<&BTreeMap<String, String>>) -> String {
 fn quote(text: &str) -> String {
     let mut quoted = String::with_capacity(text.len() + 2);
     quoted.push('"');
+
     for c in text.chars() {
         match c {
             '"' => quoted.push_str("\\\""),
@@ -126,6 +128,7 @@ fn quote(text: &str) -> String {
             c => quoted.push(c),
         }
     }
+
     quoted.push('"');
     quoted
 }
@@ -165,6 +168,7 @@ mod tests {
         ] {
             assert_eq!(field_text_env(&pod(), path, &node(), &ips).as_deref(), Ok(expected), "{path}");
         }
+
         assert!(field_text(&pod(), "spec.nodeName").is_err(), "not available in volumes");
     }
 
@@ -183,6 +187,7 @@ mod tests {
         assert_eq!(text(&pod, "limits.cpu", "1").as_deref(), Ok("2"));
         assert_eq!(text(&pod, "limits.memory", "1Mi").as_deref(), Ok("64"));
         assert!(text(&pod, "limits.bananas", "1").is_err());
+
         let limits = json!({"limits": {"cpu": "1", "memory": "1Gi"}});
         pod.spec.as_mut().expect("is set").resources = serde_json::from_value(limits).expect("resources");
         assert_eq!(text(&pod, "limits.cpu", "1").as_deref(), Ok("1"));

@@ -28,12 +28,14 @@ pub fn mount(root: &Path, pod: &Pod, ips: &[String], domain: &str, mounts: &mut 
     let path = pod_directory(root, pod.uid()).join("etc-hosts");
     let node_hosts = if pod.is_host_network() { Some(fs::read_to_string(HOSTS_PATH)?) } else { None };
     let text = text(pod, ips, domain, node_hosts.as_deref());
+
     // Rewrite the file only if it changed, because other containers may be reading it.
     if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
         fs::create_dir_all(pod_directory(root, pod.uid()))?;
         fs::write(&path, text)?;
         fs::set_permissions(&path, Permissions::from_mode(0o644))?;
     }
+
     let host_path = path.to_string_lossy().into_owned();
     mounts.push(v1::Mount { container_path: HOSTS_PATH.to_owned(), host_path, ..Default::default() });
     Ok(())
@@ -51,10 +53,12 @@ fn text(pod: &Pod, ips: &[String], domain: &str, node_hosts: Option<&str>) -> St
             format!("{MANAGED}{own}")
         }
     };
+
     let aliases = spec.and_then(|spec| spec.host_aliases.as_deref()).unwrap_or_default();
     if !aliases.is_empty() {
         text.push_str("\n# Entries added by HostAliases.\n");
     }
+
     for HostAlias { ip, hostnames } in aliases {
         text.push_str(&format!("{ip}\t{}\n", hostnames.as_deref().unwrap_or_default().join("\t")));
     }

@@ -77,11 +77,13 @@ mod tests {
                 result => result.map(|_| ()),
             }
         };
+
         let non_root = json!({"runAsNonRoot": true});
         assert_eq!(verify(json!({}), json!({}), Some(0), ""), Ok(()));
         assert_eq!(verify(non_root.clone(), json!({}), Some(1000), ""), Ok(()));
         assert_eq!(verify(non_root.clone(), json!({"runAsUser": 5}), None, ""), Ok(()));
         assert_eq!(verify(non_root.clone(), json!({"runAsNonRoot": false}), None, ""), Ok(()));
+
         let error = verify(non_root.clone(), json!({"runAsUser": 0}), None, "").expect_err("UID 0 is root");
         assert_eq!(error, "container's runAsUser breaks non-root policy (pod: \"p_n(u)\", container: c)");
         for uid in [None, Some(0)] {

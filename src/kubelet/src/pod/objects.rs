@@ -93,6 +93,7 @@ impl References {
                 references.secrets.extend(source.secret_key_ref.iter().map(|source| source.name.clone()));
             }
         }
+
         references.secrets.extend(spec.image_pull_secrets.iter().flatten().map(|secret| secret.name.clone()));
         for volume in spec.volumes.iter().flatten() {
             references.config_maps.extend(volume.config_map.iter().map(|source| source.name.clone()));
@@ -102,6 +103,7 @@ impl References {
                 references.secrets.extend(source.secret.iter().map(|source| source.name.clone()));
             }
         }
+
         references.config_maps.remove("");
         references.secrets.remove("");
         references

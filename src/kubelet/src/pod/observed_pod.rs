@@ -96,6 +96,7 @@ impl ObservedContainer {
             .cloned()
             .or_else(|| status.metadata.as_ref().map(|metadata| metadata.name.clone()))?;
         let message_path = annotation(labels::CONTAINER_TERMINATION_MESSAGE_PATH);
+
         // The last matching mount is the kubelet's. An earlier one is a Pod volume, in which the Pod could plant a
         // symlink to host files.
         let termination_file = status
@@ -103,6 +104,7 @@ impl ObservedContainer {
             .iter()
             .rfind(|mount| !message_path.is_empty() && mount.container_path == message_path)
             .map(|mount| PathBuf::from(&mount.host_path));
+
         let attempt = status.metadata.as_ref().map_or(0, |metadata| metadata.attempt);
         Some(Self {
             id: status.id.clone(),
@@ -149,6 +151,7 @@ impl ObservedSandbox {
             .chain(network.additional_ips.into_iter().map(|ip| ip.ip))
             .filter(|ip| !ip.is_empty())
             .collect();
+
         Self {
             id: status.id.clone(),
             attempt: status.metadata.as_ref().map_or(0, |metadata| metadata.attempt),
@@ -238,6 +241,7 @@ impl ObservedPod {
         {
             self.merge_sandbox(ObservedSandbox::from_cri(sandbox));
         }
+
         let removed = event.container_event_type() == v1::ContainerEventType::ContainerDeletedEvent;
         for status in &event.containers_statuses {
             if let Some(container) = ObservedContainer::from_cri(sandbox_id, status)
@@ -259,6 +263,7 @@ impl ObservedPod {
                 container.message_read = true;
             }
         }
+
         newest_first(&mut update.containers);
         update.sandboxes.sort_by_key(|sandbox| std::cmp::Reverse((sandbox.attempt, sandbox.created_at)));
         *self = update;

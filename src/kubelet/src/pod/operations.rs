@@ -108,16 +108,19 @@ pub async fn create_sandbox(context: &Context, pod: &Pod, attempt: u32) -> Resul
             name.len()
         )));
     }
+
     if let Some(linux) = &mut config.linux {
         let processes = context.config.pod_pids_max.map(|max| ("pids.max".to_owned(), max.to_string()));
         let unified = processes.into_iter().collect();
         linux.resources = Some(v1::LinuxContainerResources { unified, ..PodResources::of(pod).limits });
     }
+
     let logs = log_directory(&context.config.root_dir, pod);
     std::fs::create_dir_all(&logs)
         .map_err(|error| tonic::Status::internal(format!("failed to create {}: {error}", logs.display())))?;
     let runtime_handler = runtime_handler(context, pod).await?;
     user_namespace::set_sandbox_options(&mut config, user_namespace::allocate(context, pod, &runtime_handler).await?);
+
     let mut runtime = context.cri.runtime.clone();
     let request = v1::RunPodSandboxRequest { config: Some(config), runtime_handler };
     let id = runtime.run_pod_sandbox(request).await?.into_inner().pod_sandbox_id;
@@ -134,6 +137,7 @@ async fn runtime_handler(context: &Context, pod: &Pod) -> Result<String, tonic::
     else {
         return Ok(String::new());
     };
+
     let api: Api<RuntimeClass> = Api::all(context.config.client.clone());
     match api.get_opt(class).await {
         Ok(Some(class)) => Ok(class.handler),
@@ -204,6 +208,7 @@ pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: V
     if let Err(cause) = check_memory(context, pod_resize.as_ref(), &changes).await {
         return ResizeResult { pod_resize: applied_pod, applied, outcome: Err(cause) };
     }
+
     // Only Coracle's runtime can update a sandbox's resources through this call.
     let is_builtin_runtime = **context.runtime_name.load() == cri::RUNTIME_NAME;
     let mut runtime = context.cri.runtime.clone();
@@ -212,15 +217,18 @@ pub async fn resize(context: &Context, pod_resize: Option<PodResize>, changes: V
         let request = v1::UpdateContainerResourcesRequest { container_id, linux, ..Default::default() };
         runtime.update_container_resources(request).await.map_err(|status| crate::rpc_error(&status))
     };
+
     let applying = async {
         // A container's limit must never exceed the Pod's, so raise the Pod's limits first and lower them last.
         if let Some(PodResize { sandbox, before, after }) = pod_resize.as_ref().filter(|_| is_builtin_runtime) {
             update(sandbox, max_limits(before, &after.limits)).await?;
         }
+
         for ContainerResize { id, name, resources, desired, .. } in changes {
             update(&id, resources).await?;
             applied.push((name, desired));
         }
+
         if let Some(PodResize { sandbox, after, .. }) = pod_resize {
             if is_builtin_runtime {
                 update(&sandbox, after.limits.clone()).await?;
@@ -247,17 +255,20 @@ async fn check_memory(
         )),
         _ => Ok(()),
     };
+
     for ContainerResize { id, name, shrinks_to, .. } in changes {
         let Some(limit) = shrinks_to else { continue };
         let stats = runtime.container_stats(v1::ContainerStatsRequest { container_id: id.clone() }).await;
         let used = stats.ok().and_then(|stats| stats.into_inner().stats?.memory?.usage_bytes);
         check(format!("container {name:?}"), *limit, used)?;
     }
+
     let Some(PodResize { sandbox, before, after }) = pod_resize else { return Ok(()) };
     let (before, after) = (before.memory_limit_in_bytes, after.limits.memory_limit_in_bytes);
     if after == 0 || before != 0 && before <= after {
         return Ok(());
     }
+
     let stats = runtime.pod_sandbox_stats(v1::PodSandboxStatsRequest { pod_sandbox_id: sandbox.clone() }).await;
     let used = stats.ok().and_then(|stats| stats.into_inner().stats?.linux?.memory?.usage_bytes);
     check("pod".to_owned(), after.into(), used)
@@ -313,11 +324,13 @@ pub async fn remove_pod(context: &Context, uid: &str, logs: Option<std::path::Pa
         let request = v1::RemoveContainerRequest { container_id: container.id.clone() };
         ignore_not_found(runtime.remove_container(request).await)?;
     }
+
     for sandbox in &observed.sandboxes {
         let id = sandbox.id.clone();
         ignore_not_found(runtime.stop_pod_sandbox(v1::StopPodSandboxRequest { pod_sandbox_id: id.clone() }).await)?;
         ignore_not_found(runtime.remove_pod_sandbox(v1::RemovePodSandboxRequest { pod_sandbox_id: id }).await)?;
     }
+
     volumes::remove(&context.config.root_dir, uid).await;
     if let Some(logs) = logs {
         // The directory does not exist if nothing was logged.

@@ -80,6 +80,7 @@ pub fn check_predicates(
     let mut requests = Resources::default();
     let is_known = |name: &str| !name.contains('/') || node.allocatable.iter().any(|(known, _)| known == name);
     allocation.requests.iter().filter(|(name, _)| is_known(name)).for_each(|(name, amount)| requests.set(name, amount));
+
     let insufficient = insufficient_resources(&requests, others.used, &node.allocatable, others.count);
     let mut failures: Vec<_> = insufficient.into_iter().map(PredicateFailure::Insufficient).collect();
     if !node.is_selected(pod) {
@@ -88,6 +89,7 @@ pub fn check_predicates(
     if allocation.host_ports.iter().any(others.host_ports) {
         failures.push(PredicateFailure::Predicate("NodePorts", host_ports::CONFLICT_REASON));
     }
+
     let tolerations = pod.pod_spec().and_then(|spec| spec.tolerations.as_deref()).unwrap_or_default();
     if !pod.is_static() && !taints::tolerates_all(tolerations, &node.taints, &["NoExecute"]) {
         failures
@@ -105,6 +107,7 @@ pub fn check_os(pod: &Pod) -> Result<(), AdmissionRejection> {
         let message = "Failed to admit pod as the `kubernetes.io/os` label doesn't match node label";
         return rejected("PodOSSelectorNodeLabelDoesNotMatch", message);
     }
+
     let os = pod.pod_spec().and_then(|spec| spec.os.as_ref());
     if os.is_some_and(|os| os.name != "linux") {
         return rejected("PodOSNotSupported", "Failed to admit pod as the OS field doesn't match node OS");
@@ -157,6 +160,7 @@ mod tests {
             let amounts = format!("requested: {requested}, used: 0, capacity: {capacity}");
             format!("OutOf{name}: Node didn't have enough resource: {name}, {amounts}")
         };
+
         assert!(rejections(pod(json!({"cpu": "2", "example.com/unheard-of": "7"}))).is_empty());
         assert_eq!(
             rejections(pod(
@@ -169,6 +173,7 @@ mod tests {
                 insufficient("example.com/dongle", 2, 1),
             ]
         );
+
         let spec = json!({"nodeSelector": {"disk": "tape"},
             "containers": [{"name": "c", "ports": [{"containerPort": 1, "hostPort": 80}]}]});
         assert_eq!(
@@ -179,6 +184,7 @@ mod tests {
                 "TaintToleration: Predicate TaintToleration failed: node(s) had taints that the pod didn't tolerate",
             ]
         );
+
         let annotations = json!({"kubernetes.io/config.source": "file"});
         let static_pod = json!({"metadata": {"annotations": annotations}, "spec": {"containers": [{"name": "c"}]}});
         assert!(rejections(static_pod).is_empty(), "static Pods ignore taints");

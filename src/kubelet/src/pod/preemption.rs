@@ -35,6 +35,7 @@ pub fn pods_to_preempt(
         PredicateFailure::Predicate(..) => None,
     });
     let shortfall: Shortfall = insufficient.collect();
+
     let of = |qos: QosClass| {
         let mut all: Vec<_> = pods.iter().filter(|(_, pod)| pod.qos == qos && may_preempt(critical, pod)).collect();
         all.sort_by_key(|(uid, _)| *uid);
@@ -42,6 +43,7 @@ pub fn pods_to_preempt(
     };
     let (best_effort, burstable, guaranteed) =
         (of(QosClass::BestEffort), of(QosClass::Burstable), of(QosClass::Guaranteed));
+
     // Take from each class only what the lower classes cannot cover. That may in turn spare Pods of the lower classes.
     let from_guaranteed = choose(guaranteed, without(&without(&shortfall, &best_effort), &burstable))?;
     let from_burstable = choose(burstable, without(&without(&shortfall, &best_effort), &from_guaranteed))?;
@@ -144,6 +146,7 @@ mod tests {
         assert_eq!(chosen(900, &pods), Ok(vec!["one".to_owned()]));
         assert_eq!(chosen(1_500, &pods), Ok(vec!["one".to_owned(), "half".to_owned()]));
         assert_eq!(chosen(2_000, &pods), Ok(vec!["two".to_owned()]), "Pods that need not be evicted are spared");
+
         let rejected = chosen(4_000, &pods).expect_err("the critical Pod cannot be preempted");
         assert!(rejected.message.ends_with("reclaim resources: [(res: cpu, q: 500), ]"), "{}", rejected.message);
     }

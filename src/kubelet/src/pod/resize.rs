@@ -38,6 +38,7 @@ pub fn resize_action(
         }
         action = ResizeAction::InPlace;
     }
+
     action
 }
 
@@ -67,11 +68,13 @@ pub fn with_resources(
     {
         return None;
     }
+
     let mut changed = (**pod).clone();
     let spec = changed.spec.as_mut()?;
     if !pod_level_matches {
         spec.resources = pod_level.cloned();
     }
+
     for container in spec.containers.iter_mut().chain(spec.init_containers.iter_mut().flatten()) {
         if let Some(current) = replacement(container) {
             container.resources = Some(current);

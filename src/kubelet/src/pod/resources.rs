@@ -56,8 +56,10 @@ impl PodResources {
         let is_limited = |name: &str| has(pod_level, name) || all().all(|one| has(one.resources.as_ref(), name));
         let mut limits = limits(pod);
         limits.retain(|name, _| matches!(name.as_str(), "cpu" | "memory") && is_limited(name));
+
         let mut requests = requests(pod);
         requests.retain(|name, _| matches!(name.as_str(), "cpu" | "memory"));
+
         let milli = |list: &Resources| list.get("cpu").map_or(0, ParsedQuantity::milli_value);
         Self {
             limits: v1::LinuxContainerResources {
@@ -213,6 +215,7 @@ mod tests {
         let one = container(json!({"memory": "1Mi"}));
         assert_eq!(limits(json!({"containers": [both, both]})), (204, 100_000, 2 << 20));
         assert_eq!(limits(json!({"containers": [both, one]})), (204, 0, 2 << 20));
+
         let pod_level = json!({"requests": {"cpu": "1"}, "limits": {"cpu": "2"}});
         let spec =
             json!({"containers": [both, one, {"name": "none"}], "resources": pod_level, "overhead": {"cpu": "1"}});

@@ -20,6 +20,7 @@ pub fn should_start(pod: &Pod, container: &Container, observed: &ObservedPod) ->
     if pod.is_deleted() {
         return false;
     }
+
     match observed.current(&container.name) {
         Some(status) => match status.phase {
             Phase::Running => false,
@@ -49,6 +50,7 @@ pub fn restarts_after(pod: &Pod, container: &Container, exit_code: i32) -> bool 
             return true;
         }
     }
+
     match policy(pod, container) {
         "Never" => false,
         "OnFailure" => exit_code != 0,
@@ -96,6 +98,7 @@ mod tests {
             let expected = waits.then(|| Timestamp::from_second(5 + ran).expect("small"));
             assert_eq!(failed_at(&ended), expected, "{reason} after {ran} s");
         }
+
         assert_eq!(failed_at(&container("c", "s", 0, Phase::Running)), None);
     }
 }

@@ -105,10 +105,12 @@ pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedCon
         Ok(id) => id,
         Err(error) => return Err(run.failed(error).await),
     };
+
     // Use a separate task so that the event is recorded even if the container exits, and the Pod terminates, before the
     // runtime responds.
     let started = tokio::spawn(run.run(id.clone())).await;
     started.unwrap_or_else(|error| Err(StartError::new("RunContainerError", error.to_string())))?;
+
     if let Some(hook) = container.lifecycle.as_ref().and_then(|lifecycle| lifecycle.post_start.as_ref()) {
         let target = Target { ip: start.sandbox.ips.first().cloned().unwrap_or_default() };
         let limit = Duration::from_secs(60);
@@ -123,6 +125,7 @@ pub async fn start(context: &Context, start: StartRequest) -> Result<ObservedCon
             return Err(StartError { ended, ..StartError::new("PostStartHookError", cause) });
         }
     }
+
     let running = status_of(context, &start.sandbox.id, &id).await;
     let running = running.map_err(|status| StartError::from_status("RunContainerError", &status))?;
     running.ok_or_else(|| StartError::new("RunContainerError", "the container exited and was removed immediately"))
@@ -137,6 +140,7 @@ async fn create(context: &Context, start: &StartRequest, container: &Container) 
     let mut sandbox_config = sandbox_config(pod, start.sandbox.attempt, root, &context.dns);
     user_namespace::apply_to_container(root, pod, &mut config, &mut sandbox_config)
         .map_err(|error| config_error(error.to_string()))?;
+
     let request = v1::CreateContainerRequest {
         pod_sandbox_id: start.sandbox.id.clone(),
         config: Some(config),
@@ -215,11 +219,13 @@ async fn configure(
     let pod = &start.pod;
     let root = &context.config.root_dir;
     super::non_root::check(context, pod, container, &start.image).await?;
+
     // A static Pod must start without an API server, so it does not wait for Services to sync.
     let services = match pod.is_static() {
         true => context.services.list_cached(pod.namespace()),
         false => context.services.list_synced(pod.namespace()).await,
     };
+
     let node = context.node.load_full();
     let ips = if pod.is_host_network() { vec![node.ip.clone()] } else { start.sandbox.ips.clone() };
     let sources = EnvSources { objects: &start.objects, services: &services, node: &node, pod_ips: &ips };
@@ -229,6 +235,7 @@ async fn configure(
     let mut mounts = mounts.map_err(|error| error.to_string())?;
     bind_subpaths(&context.cri, &pod_directory(root, pod.uid()), &container.name, &mut mounts).await?;
     mounts.extend(image_mounts(&context.images, container, &start.volumes, &environment).await?);
+
     let logs = log_directory(root, pod).join(&container.name);
     std::fs::create_dir_all(&logs).map_err(|error| format!("failed to create {}: {error}", logs.display()))?;
     let message_path = container.termination_message_path.as_deref().unwrap_or(TERMINATION_MESSAGE_PATH);
@@ -240,8 +247,10 @@ async fn configure(
             ..Default::default()
         });
     }
+
     super::hosts::mount(root, pod, &ips, &context.config.cluster_domain, &mut mounts)
         .map_err(|error| format!("failed to write the pod's hosts file: {error}"))?;
+
     Ok(container_config(ContainerInputs {
         pod,
         container,
@@ -259,6 +268,7 @@ async fn configure(
 fn termination_file(context: &Context, pod: &Pod, container: &Container, root: &Path) -> Result<PathBuf, String> {
     let mut random = [0; 4];
     context.config.entropy.fill(&mut random);
+
     let dir = pod_directory(root, pod.uid()).join("containers").join(&container.name);
     let path = dir.join(hex::encode(random));
     let create_file = || {
@@ -289,6 +299,7 @@ mod tests {
                 received.push(connection.read_u8().await.expect("the request"));
             }
         };
+
         let mut runtime = cri::connect(&socket).runtime;
         let call = runtime.start_container(v1::StartContainerRequest { container_id: "the-id".to_owned() });
         let status = tokio::join!(call, crashing).0.expect_err("no response was sent");

@@ -43,6 +43,7 @@ pub async fn stop_container(
         remaining -= i64::try_from(start.elapsed().as_secs()).unwrap_or(0);
         remaining = remaining.max(GRACE_SECONDS_MIN);
     }
+
     let request = v1::StopContainerRequest { container_id: id.to_owned(), timeout: remaining };
     ignore_not_found(context.cri.runtime.clone().stop_container(request).await)
 }
@@ -84,6 +85,7 @@ pub async fn kill_pod(
         pod.find_container(&container.name)
             .is_some_and(|(container, path)| is_sidecar(&container) && path.starts_with("spec.initContainers"))
     };
+
     let start = Instant::now();
     let cause = |name: &str| format!("Stopping container {name}");
     let stop = async |container: &ObservedContainer, grace: i64| {
@@ -93,10 +95,12 @@ pub async fn kill_pod(
         }
         stop_container(context, pod, &container.name, &container.id, grace, &cause(&container.name)).await
     };
+
     let main = observed.alive().filter(|container| !sidecar(container));
     for outcome in join_all(main.map(|container| stop(container, grace_seconds))).await {
         outcome?;
     }
+
     let order = |container: &ObservedContainer| {
         pod.init_containers().iter().position(|init| init.name == container.name).unwrap_or(usize::MAX)
     };
@@ -106,6 +110,7 @@ pub async fn kill_pod(
         let elapsed = i64::try_from(start.elapsed().as_secs()).unwrap_or(i64::MAX);
         stop(container, grace_seconds.saturating_sub(elapsed).max(GRACE_SECONDS_MIN)).await?;
     }
+
     let uid = pod.uid();
     let mut after = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();
     let ready: Vec<String> =
@@ -116,6 +121,7 @@ pub async fn kill_pod(
         ignore_not_found(context.cri.runtime.clone().stop_pod_sandbox(request).await)?;
         after.mark_stopped(id);
     }
+
     if alive {
         // Stopping the sandbox also killed containers that had started in the meantime.
         after = crate::runtime_state::observe(&context.cri, Some(uid)).await?.remove(uid).unwrap_or_default();

@@ -98,6 +98,7 @@ impl PodExt for Pod {
                 .find(find)
                 .map(|container| (Cow::Borrowed(container), format!("spec.{containers}{{{name}}}")))
         };
+
         let ephemeral = || {
             let found = self.ephemeral_containers().iter().find(|container| container.name == name)?;
             Some((Cow::Owned(as_container(found)), format!("spec.ephemeralContainers{{{name}}}")))

@@ -51,8 +51,10 @@ pub async fn allocate(context: &Context, pod: &Pod, handler: &str) -> Result<Opt
     if !uses_user_namespace(pod) {
         return Ok(None);
     }
+
     let status = context.cri.runtime.clone().status(v1::StatusRequest { verbose: false }).await?.into_inner();
     let known = status.runtime_handlers.iter().find(|known| known.name == handler);
+
     // A runtime that ignores the field would run the Pod as host users.
     if !known.and_then(|known| known.features.as_ref()).is_some_and(|features| features.user_namespaces) {
         let subject =
@@ -60,6 +62,7 @@ pub async fn allocate(context: &Context, pod: &Pod, handler: &str) -> Result<Opt
         let cause = format!("can't set `spec.hostUsers: false`, {subject} does not support user namespaces");
         return Err(tonic::Status::failed_precondition(cause));
     }
+
     let ids = range(&context.config.root_dir, pod.uid());
     let ids = ids.map_err(|error| tonic::Status::internal(format!("failed to create user namespace: {error}")))?;
     Ok(Some(user_namespace(&ids)))
@@ -82,6 +85,7 @@ pub fn apply_to_container(
     for mount in &mut container.mounts {
         (mount.uid_mappings, mount.gid_mappings) = (users.uids.clone(), users.gids.clone());
     }
+
     let security = container.linux.as_mut().and_then(|linux| linux.security_context.as_mut());
     if let Some(options) = security.and_then(|security| security.namespace_options.as_mut()) {
         options.userns_options = Some(users.clone());
@@ -105,11 +109,13 @@ fn range(root: &Path, uid: &str) -> io::Result<Range<u32>> {
     if let Some(known) = read(&dir)? {
         return Ok(known);
     }
+
     fs::create_dir_all(&dir)?;
     let mut allocated = Vec::new();
     for entry in fs::read_dir(root.join("pods"))? {
         allocated.extend(read(&entry?.path())?);
     }
+
     let ranges =
         (IDS_PER_POD..=u32::MAX - IDS_PER_POD).step_by(IDS_PER_POD as usize).map(|first| first..first + IDS_PER_POD);
     let is_free =
@@ -152,14 +158,17 @@ mod tests {
             [range("a"), range("b"), range("a")],
             [Ok(65536..131_072), Ok(131_072..196_608), Ok(65536..131_072)]
         );
+
         fs::remove_dir_all(pod_directory(root.path(), "a")).expect("removed");
         assert_eq!([range("c"), range("a")], [Ok(65536..131_072), Ok(196_608..262_144)]);
+
         // The upstream kubelet's file format.
         let mapping = r#"[{"hostId":262144,"containerId":0,"length":65536}]"#;
         let text = format!(r#"{{"uidMappings":{mapping},"gidMappings":{mapping}}}"#);
         fs::create_dir(pod_directory(root.path(), "d")).expect("a directory");
         fs::write(pod_directory(root.path(), "d").join(FILE), text).expect("written");
         assert_eq!([range("e"), range("d")], [Ok(327_680..393_216), Ok(262_144..327_680)]);
+
         fs::write(pod_directory(root.path(), "d").join(FILE), "{").expect("written");
         assert!(range("d").expect_err("a corrupt file blocks allocation").contains("corrupt"));
         assert!(range("f").is_err());

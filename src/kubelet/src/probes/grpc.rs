@@ -20,6 +20,7 @@ pub(super) async fn check(
     let endpoint = Endpoint::from_shared(format!("http://{}", join(host, real_port)))
         .and_then(|endpoint| endpoint.user_agent("kube-probe/1.36"))
         .map_err(|error| format!("error: failed to connect service at {address:?}: {error}"))?;
+
     // Upstream redials until the timeout. One attempt is enough here because the probe runs again soon.
     let Ok(Ok(channel)) = timeout_at(deadline, endpoint.connect()).await else {
         let cause = "context deadline exceeded";
@@ -57,12 +58,14 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let port = listener.local_addr().expect("an address").port();
         tokio::spawn(Server::builder().add_service(health).serve_with_incoming(TcpListenerStream::new(listener)));
+
         let probe = async |service: &str| {
             check(("127.0.0.1", 80), port, service.to_owned(), Duration::from_secs(5)).await.err().unwrap_or_default()
         };
         assert_eq!(probe("").await, "");
         assert_eq!(probe("good").await, "");
         assert_eq!(probe("bad").await, "service unhealthy (responded with \"NOT_SERVING\")");
+
         let unknown = "error: health rpc probe failed: rpc error: code = NotFound desc = service not registered";
         assert_eq!(probe("other").await, unknown);
     }

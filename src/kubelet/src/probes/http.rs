@@ -61,6 +61,7 @@ impl Client {
             }
             Ok(())
         };
+
         match timeout(limit, following).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(Failure::Status(status))) => Err(format!("HTTP probe failed with statuscode: {status}")),
@@ -81,6 +82,7 @@ impl Client {
         if !get.https {
             return exchange(get, TokioIo::new(stream)).await;
         }
+
         let name = ServerName::try_from(get.host.clone()).map_err(|error| Failure::Transport(error.to_string()))?;
         let stream =
             self.tls.connect(name, stream).await.map_err(|error| Failure::Transport(format!("tls: {error}")))?;
@@ -103,6 +105,7 @@ where
     };
     let (mut sender, connection) = hyper::client::conn::http1::handshake(stream).await.map_err(transport)?;
     let connection_task = tokio::spawn(connection);
+
     // Close the connection when the probe ends, including on timeout.
     let _end = AbortOnDrop(connection_task.abort_handle());
     let mut request = Request::get(get.target()).header("Accept", "*/*").header("Connection", "close");
@@ -113,9 +116,11 @@ where
     if !has_header("User-Agent") {
         request = request.header("User-Agent", "kube-probe/1.36");
     }
+
     for (name, value) in &get.headers {
         request = request.header(name, value);
     }
+
     let request = request.body(Empty::<Bytes>::new()).map_err(|error| Failure::Transport(error.to_string()))?;
     let response = sender.send_request(request).await.map_err(transport)?;
     let status = response.status().as_u16();
@@ -128,6 +133,7 @@ where
             break;
         }
     }
+
     Ok((status, location))
 }
 
@@ -209,6 +215,7 @@ mod tests {
         assert_eq!(check(broken).await, Err("HTTP probe failed with statuscode: 500".to_owned()));
         let elsewhere = serve("HTTP/1.1 302 Found\r\nLocation: http://other/x\r\nContent-Length: 0\r\n\r\n").await;
         assert_eq!(check(elsewhere).await, Ok(()));
+
         let closed = { TcpListener::bind("127.0.0.1:0").await.expect("a port").local_addr().expect("exists").port() };
         let refused = "Get \"http://127.0.0.1:80/healthz\": dial tcp 127.0.0.1:80: connect: connection refused";
         assert_eq!(check(closed).await, Err(refused.to_owned()));

@@ -64,6 +64,7 @@ pub async fn run(
     if config.kind != ProbeKind::Startup {
         wait_for_start(&config, &results).await;
     }
+
     let (mut successes, mut failures) = (0, 0);
     let mut fast_retry = (!config.jitter_start && config.kind != ProbeKind::Liveness)
         .then(|| (Instant::now() + period, FAST_RETRY_INITIAL));
@@ -74,6 +75,7 @@ pub async fn run(
             Ok(Ok(())) => Outcome::Success,
             Ok(Err(_)) | Err(_) => Outcome::Failure,
         };
+
         if outcome == Outcome::Failure
             && let Some((deadline, retry_delay)) = &mut fast_retry
             && Instant::now() + *retry_delay < *deadline
@@ -82,6 +84,7 @@ pub async fn run(
             *retry_delay *= 2;
             continue;
         }
+
         fast_retry = None;
         match result {
             Ok(Ok(())) => {}
@@ -94,6 +97,7 @@ pub async fn run(
                 recorder.container(&config.pod, &config.container, Severity::Warning, "Unhealthy", message);
             }
         }
+
         let threshold_reached = match outcome {
             Outcome::Success => {
                 (successes, failures) = (successes + 1, 0);
@@ -104,6 +108,7 @@ pub async fn run(
                 failures >= failure_threshold
             }
         };
+
         if threshold_reached {
             if results.set(&config.container_id, config.kind, outcome) {
                 changed();
@@ -114,6 +119,7 @@ pub async fn run(
                 _ => {}
             }
         }
+
         sleep(period.saturating_sub(start.elapsed())).await;
     }
 }

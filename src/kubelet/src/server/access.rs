@@ -31,6 +31,7 @@ pub(super) async fn check(
     if caller.is_trusted() {
         return next.run(request).await;
     }
+
     let config = &api.context.config;
     let (verb, subresources) = (verb(request.method()), subresources(request.uri().path()));
     let token = bearer(request.headers()).map(str::to_owned);
@@ -43,11 +44,13 @@ pub(super) async fn check(
                 return Ok(None);
             }
         }
+
         let (name, subresources) = (user.username.unwrap_or_default(), subresources.join(" "));
         let message =
             format!("Forbidden (user={name}, verb={verb}, resource=nodes, subresource(s)=[{subresources}])\n");
         Ok::<_, kube::Error>(Some((StatusCode::FORBIDDEN, message)))
     };
+
     match denial.await {
         Ok(None) => next.run(request).await,
         Ok(Some(denial)) => denial.into_response(),
@@ -86,6 +89,7 @@ async fn authorize(client: &Client, user: &UserInfo, verb: &str, node: &str, sub
         name: text(node),
         ..ResourceAttributes::default()
     };
+
     let UserInfo { username: user, uid, groups, extra } = user.clone();
     let spec = SubjectAccessReviewSpec {
         user,

@@ -25,6 +25,7 @@ pub(super) async fn connect<B: Send + 'static>(dial: &DialPod, caller: &Caller, 
     if !caller.is_node() && !caller.is_trusted() {
         return deny(caller, target);
     }
+
     let Ok(pod) = target.parse::<SocketAddr>() else {
         return (StatusCode::BAD_REQUEST, "the CONNECT target must be a pod IP and port").into_response();
     };

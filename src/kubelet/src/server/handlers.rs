@@ -140,6 +140,7 @@ async fn container_logs(
         Ok(options) => options,
         Err(message) => return (StatusCode::UNPROCESSABLE_ENTITY, message).into_response(),
     };
+
     let Some(mut snapshots) = api.pods.find(&namespace, &pod) else {
         return (StatusCode::NOT_FOUND, format!("pod \"{pod}\" not found\n")).into_response();
     };
@@ -153,6 +154,7 @@ async fn container_logs(
         let message = format!("log file of container \"{container}\" in pod \"{pod}\" not found: {}", path.display());
         return (StatusCode::NOT_FOUND, message).into_response();
     }
+
     let id = instance.id.clone();
     let ended = async move {
         let has_exited = |snapshot: &Snapshot| snapshot.observed.alive().all(|container| container.id != id);
@@ -196,10 +198,12 @@ fn instance(pod: &Pod, container: &str, previous: bool) -> Result<String, String
     if previous {
         return last.and_then(id).ok_or_else(|| format!("previous terminated {subject} not found"));
     }
+
     let present = if state.running.is_some() { status.container_id.clone() } else { state.terminated.and_then(id) };
     if let Some(id) = present.or_else(|| last.and_then(id)) {
         return Ok(id);
     }
+
     let reason = state.waiting.and_then(|waiting| waiting.reason).unwrap_or_default();
     Err(match reason.as_str() {
         "" => format!("{subject} is waiting to start - no logs yet"),
@@ -215,6 +219,7 @@ fn options(query: &HashMap<String, String>, now: Timestamp) -> Result<(Options, 
         Some("true" | "1") => Ok(true),
         Some(other) => Err(format!("invalid value {other:?} of {name}")),
     };
+
     let number = |name: &str| -> Result<Option<i64>, String> {
         let Some(text) = query.get(name).filter(|text| !text.is_empty()) else { return Ok(None) };
         let number = text.parse::<i64>().ok().filter(|number| *number >= 0);
@@ -225,12 +230,14 @@ fn options(query: &HashMap<String, String>, now: Timestamp) -> Result<(Options, 
         (None, Some(text)) => Some(text.parse().map_err(|_| format!("invalid value {text:?} of sinceTime"))?),
         (None, None) => None,
     };
+
     let size = |value: Option<i64>| value.and_then(|value| usize::try_from(value).ok());
     let stream = match query.get("stream").map(String::as_str) {
         Some("Stdout") => Some("stdout".to_owned()),
         Some("Stderr") => Some("stderr".to_owned()),
         _ => None,
     };
+
     let options = Options {
         follow: flag("follow")?,
         tail: size(number("tailLines")?),
@@ -261,8 +268,10 @@ mod tests {
         let last = json!({"terminated": {"exitCode": 1, "containerID": "x://1"}});
         let crashed = json!({"name": "c", "state": {"waiting": {"reason": "CrashLoopBackOff"}}, "lastState": last});
         assert_eq!([false, true].map(|previous| resolve(crashed.clone(), previous)), ["x://1", "x://1"]);
+
         let runs = json!({"name": "c", "containerID": "x://2", "state": {"running": {}}, "lastState": last});
         assert_eq!([false, true].map(|previous| resolve(runs.clone(), previous)), ["x://2", "x://1"]);
+
         let waits = |reason: &str| json!({"name": "c", "state": {"waiting": {"reason": reason}}});
         let subject = "container \"c\" in pod \"p\"";
         assert_eq!(

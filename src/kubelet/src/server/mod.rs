@@ -70,6 +70,7 @@ async fn connection(
 ) -> Result<(), BoxError> {
     // Send log lines without delay.
     stream.set_nodelay(true)?;
+
     let stream = tokio::time::timeout(HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await??;
     let caller = tls::caller(&stream);
     let router = TowerToHyperService::new(router.layer(axum::Extension(caller.clone())));
@@ -80,6 +81,7 @@ async fn connection(
         let (dial_pod, caller) = (dial_pod.clone(), caller.clone());
         Either::Right(async move { Ok::<_, Infallible>(connect::connect(&dial_pod, &caller, request).await) })
     });
+
     let mut server = auto::Builder::new(TokioExecutor::new());
     server
         .http2()

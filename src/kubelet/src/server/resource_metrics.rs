@@ -23,6 +23,7 @@ pub(super) fn render(summary: &Value, now: Timestamp) -> String {
         }
         pods.push((format!("{{{labels}}}"), pod));
     }
+
     let node = [(String::new(), &summary["node"])];
     for (scope, series) in [("container", &containers[..]), ("node", &node[..]), ("pod", &pods[..])] {
         let help = format!("{STABLE} Cumulative cpu time consumed by the {scope} in core-seconds");
@@ -30,6 +31,7 @@ pub(super) fn render(summary: &Value, now: Timestamp) -> String {
         let help = format!("{STABLE} Current working set of the {scope} in bytes");
         text.family(&format!("{scope}_memory_working_set_bytes"), "gauge", &help, series, working_set_bytes);
     }
+
     let help = format!("{STABLE} Start time of the container since unix epoch in seconds");
     text.family("container_start_time_seconds", "gauge", &help, &containers, start_seconds);
     let help = format!("{STABLE} 1 if there was an error while getting container metrics, 0 otherwise");
@@ -53,11 +55,13 @@ pub(super) fn cadvisor(summary: &Value, now: Timestamp, image: impl Fn(&str, &st
             total.push((format!("{{container=\"{container_name}\",cpu=\"total\",{rest}}}"), container));
         }
     }
+
     let help = "Cumulative cpu time consumed in seconds.";
     text.family("container_cpu_usage_seconds_total", "counter", help, &total, cpu_seconds);
     text.family("container_memory_rss", "gauge", "Size of RSS in bytes.", &all, |stats| memory(stats, "rssBytes"));
     let help = "Current memory usage in bytes, including all memory regardless of when it was accessed";
     text.family("container_memory_usage_bytes", "gauge", help, &all, |stats| memory(stats, "usageBytes"));
+
     text.family(
         "container_memory_working_set_bytes",
         "gauge",
@@ -65,6 +69,7 @@ pub(super) fn cadvisor(summary: &Value, now: Timestamp, image: impl Fn(&str, &st
         &all,
         working_set_bytes,
     );
+
     let help = "Start time of the container since unix epoch in seconds.";
     text.family("container_start_time_seconds", "gauge", help, &all, start_seconds);
     text.out
@@ -155,7 +160,9 @@ mod tests {
                 "resource_scrape_error 0 90000",
             ]
         );
+
         assert!(text.starts_with("# HELP container_cpu_usage_seconds_total [STABLE] Cumulative cpu time"), "{text}");
+
         let text = cadvisor(&summary, Timestamp::UNIX_EPOCH, |_, _, name| format!("\"{name}\\"));
         let expected =
             r#"container_cpu_usage_seconds_total{container="c",cpu="total",image="\"c\\",namespace="n",pod="p"} 0.02"#;

@@ -41,5 +41,6 @@ fn render(descriptors: &[v1::MetricDescriptor], pods: &[v1::PodSandboxMetrics]) 
             let _ = writeln!(out, "{name}{{{}}} {}", labels.join(","), metric.value.unwrap_or_default().value);
         }
     }
+
     out
 }

@@ -90,6 +90,7 @@ pub(super) async fn summary(api: &Api) -> Result<Value, tonic::Status> {
         let uid = stats.attributes.as_ref().and_then(|attributes| attributes.labels.get(labels::POD_UID)).cloned();
         by_pod.entry(uid.unwrap_or_default()).or_default().push(stats);
     }
+
     let mut rendered = Vec::new();
     for snapshot in api.pods.all() {
         let pod = &snapshot.pod;
@@ -111,6 +112,7 @@ pub(super) async fn summary(api: &Api) -> Result<Value, tonic::Status> {
             }).collect::<Vec<_>>(),
         }));
     }
+
     Ok(json!({"node": node(api, now), "pods": rendered}))
 }
 
@@ -203,6 +205,7 @@ mod tests {
         };
         assert_eq!(rate(5, 0), None, "no earlier sample");
         assert_eq!(rate(25, 2 * SECOND), Some(10));
+
         usage.sample_containers(&[used("c", 105)], 10 * SECOND);
         usage.sample_containers(&[used("c", 105)], 20 * SECOND);
         assert_eq!(rate(115, 21 * SECOND), Some(0), "10 in 11 seconds");

@@ -40,6 +40,7 @@ pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Mani
             "expected apiVersion \"v1\" and kind \"Pod\", found apiVersion {version:?} and kind {kind:?}"
         )));
     }
+
     let schema = builtin::of("", "v1", "Pod").expect("pods are built in");
     let DecodeOutput { value: mut pod, problems } =
         decode(&schema, value.into()).map_err(|error| parse_error(&error))?;
@@ -49,6 +50,7 @@ pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Mani
     apis::set_defaults("", "v1", "Pod", &mut pod);
     apis::prepare_for_create("", "Pod", &mut pod);
     apply_static_defaults(&mut pod, &name, file, node, now);
+
     let errors = apis::validate_create("", "Pod", &pod);
     if !errors.is_empty() {
         return Err(format!("invalid pod: {errors}"));
@@ -56,6 +58,7 @@ pub fn read(text: &[u8], file: &Path, node: &str, now: Timestamp) -> Result<Mani
     if let Some(reference) = apis::object_reference(&pod) {
         return Err(format!("static pods may not reference {reference}"));
     }
+
     let pod = serde_json::from_value(pod).map_err(|error| parse_error(&error))?;
     Ok(Manifest { pod, problems })
 }
@@ -76,11 +79,13 @@ fn apply_static_defaults(pod: &mut Value, name: &str, file: &Path, node: &str, n
     if metadata["namespace"].as_str().unwrap_or_default().is_empty() {
         metadata["namespace"] = "default".into();
     }
+
     metadata["annotations"][CONFIG_HASH] = uid.into();
     metadata["annotations"][labels::CONFIG_SOURCE] = "file".into();
     metadata["annotations"][labels::CONFIG_SEEN] = now.to_string().into();
     let spec = &mut pod["spec"];
     spec["nodeName"] = node.into();
+
     // Tolerate all `NoExecute` taints, so that node problems do not evict the Pod.
     let toleration = json!({"operator": "Exists", "effect": "NoExecute"});
     match spec["tolerations"].as_array_mut() {

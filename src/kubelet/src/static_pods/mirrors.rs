@@ -152,6 +152,7 @@ impl Mirrors {
                     delay = backoff.next();
                 }
             }
+
             match delay {
                 Some(delay) => tokio::time::sleep(delay.max(Duration::from_millis(100))).await,
                 None => {
@@ -166,6 +167,7 @@ impl Mirrors {
 async fn create(client: &Client, context: &Context, pod: &Pod) -> Result<(), kube::Error> {
     let mut annotations = pod.metadata.annotations.clone().unwrap_or_default();
     annotations.insert(CONFIG_MIRROR.to_owned(), pod.uid().to_owned());
+
     let node = OwnerReference {
         api_version: "v1".to_owned(),
         kind: "Node".to_owned(),
@@ -174,6 +176,7 @@ async fn create(client: &Client, context: &Context, pod: &Pod) -> Result<(), kub
         controller: Some(true),
         ..OwnerReference::default()
     };
+
     let mirror = Pod {
         metadata: ObjectMeta {
             name: pod.metadata.name.clone(),
@@ -186,6 +189,7 @@ async fn create(client: &Client, context: &Context, pod: &Pod) -> Result<(), kub
         spec: pod.spec.clone(),
         status: None,
     };
+
     let api: Api<Pod> = Api::namespaced(client.clone(), pod.namespace());
     match api.create(&PostParams::default(), &mirror).await {
         Err(kube::Error::Api(status)) if status.code == 409 => {
@@ -225,10 +229,12 @@ mod tests {
         let (web, old) = (pod("web", None), pod("m1", Some("before")));
         mirrors.replace_observed([old.clone()].into_iter());
         assert_eq!(plan(), [], "the manifests have not been read yet");
+
         mirrors.add_desired(std::slice::from_ref(&web));
         assert_eq!(plan(), [Action::Delete(old.clone())], "it mirrors a different static Pod");
         mirrors.remove_observed(&old);
         assert_eq!(plan(), [Action::Create(web.clone())]);
+
         let mirror = pod("m2", Some("web"));
         mirrors.observe(mirror.clone());
         assert_eq!((plan(), mirrors.of(&web)), (Vec::new(), Some(mirror.clone())));

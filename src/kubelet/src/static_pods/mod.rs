@@ -34,12 +34,15 @@ type ManifestErrors = HashMap<PathBuf, String>;
 pub async fn follow(path: PathBuf, context: Arc<Context>, files: FsWatch, pods: Pods) {
     let mut reported = ManifestErrors::new();
     let mut backoff = RetryBackoff::default();
+
     // Keep the old watch until the new one exists, so that no change is missed in between.
     let mut watch;
+
     loop {
         // The directory may not exist yet, so watch its nearest existing ancestor.
         let dir = path.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("/"));
         watch = files.watch_entries(dir);
+
         let (from, node, now) = (path.clone(), context.config.node_name.clone(), context.config.clock.now());
         let reading = tokio::task::spawn_blocking(move || read_all(&from, &node, now));
         let Ok((found, errors)) = reading.await else { return };
@@ -49,11 +52,13 @@ pub async fn follow(path: PathBuf, context: Arc<Context>, files: FsWatch, pods: 
             let message = format!("Could not process manifest file {file}: {message}");
             context.recorder.node(None, Severity::Warning, "InvalidStaticPod", message);
         }
+
         reported = errors;
         let is_known = found.is_some();
         if let Some(found) = found {
             pods.replace_static_pods(found);
         }
+
         match &watch {
             Ok(watch) if is_known => {
                 backoff = RetryBackoff::default();
@@ -81,6 +86,7 @@ fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, 
             return (is_missing.then(Vec::new), errors);
         }
     };
+
     let mut pods: Vec<(Arc<Pod>, PathBuf)> = Vec::new();
     for file in files {
         let read = match read_file(&file) {
@@ -91,10 +97,12 @@ fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, 
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             Err(error) => Err(error.to_string()),
         };
+
         let find_duplicate = |pod: &Pod| {
             let mut others = pods.iter();
             others.find(|(other, _)| (other.namespace(), other.name()) == (pod.namespace(), pod.name()))
         };
+
         match read {
             Ok(Manifest { pod, problems }) => {
                 if let Some((_, other)) = find_duplicate(&pod) {
@@ -112,6 +120,7 @@ fn read_all(path: &Path, node: &str, now: Timestamp) -> (Option<Vec<Arc<Pod>>>, 
             }
         }
     }
+
     (Some(pods.into_iter().map(|(pod, _)| pod).collect()), errors)
 }
 
@@ -147,6 +156,7 @@ mod tests {
     fn invalid_manifest_does_not_affect_others() {
         let dir = tempfile::tempdir().expect("a directory");
         let write = |name: &str, text: &str| std::fs::write(dir.path().join(name), text).expect("written");
+
         let pod = |name: &str| {
             format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: {name}}}, spec: {{containers: [{{name: c, image: i}}]}}}}"
@@ -158,14 +168,17 @@ mod tests {
         write("d.yaml", "x");
         write("empty", "");
         write(".b.yaml.swp", "x");
+
         let (pods, errors) = read_all(dir.path(), "n", Timestamp::UNIX_EPOCH);
         let pods = pods.expect("a readable directory");
         assert_eq!(pods.iter().map(|pod| pod.name()).collect::<Vec<_>>(), ["db-n", "web-n"]);
+
         let error_for = |name: &str| errors.get(&dir.path().join(name)).map(String::as_str).unwrap_or_default();
         assert!(error_for("c.yaml").starts_with("pod web-n is already defined in"), "{errors:?}");
         assert!(error_for("d.yaml").starts_with("couldn't parse as pod") && errors.len() == 2, "{errors:?}");
         let (pods, errors) = read_all(&dir.path().join("none"), "n", Timestamp::UNIX_EPOCH);
         assert_eq!((pods.map(|pods| pods.len()), errors.len()), (Some(0), 1));
+
         // A path component is a file rather than a directory.
         let (pods, errors) = read_all(&dir.path().join("a.json/none"), "n", Timestamp::UNIX_EPOCH);
         assert!(pods.is_none() && errors.len() == 1, "{errors:?}");

@@ -68,9 +68,11 @@ fn initialized(inputs: &ConditionInputs<'_>) -> PodCondition {
             Some(_) => {}
         }
     }
+
     if inputs.phase == "Succeeded" && unknown.is_empty() {
         return with_reason(condition("Initialized", true), "PodCompleted", String::new());
     }
+
     let has_started = |status: &ContainerStatus| {
         let state = status.state.clone().unwrap_or_default();
         let last = status.last_state.clone().unwrap_or_default();
@@ -79,6 +81,7 @@ fn initialized(inputs: &ConditionInputs<'_>) -> PodCondition {
     if inputs.main.iter().any(has_started) || unknown.is_empty() && incomplete.is_empty() {
         return condition("Initialized", true);
     }
+
     let message =
         lists(&[("containers with unknown status", &unknown), ("containers with incomplete status", &incomplete)]);
     with_reason(condition("Initialized", false), "ContainersNotInitialized", message)
@@ -91,6 +94,7 @@ fn containers_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
         "Failed" => return with_reason(condition(name, false), "PodFailed", String::new()),
         _ => {}
     }
+
     let mut unknown = Vec::new();
     let mut unready = Vec::new();
     for container in inputs.pod.init_containers().iter().filter(|container| is_sidecar(container)) {
@@ -100,6 +104,7 @@ fn containers_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
             Some(_) => {}
         }
     }
+
     for container in inputs.pod.containers() {
         match inputs.main.iter().find(|status| status.name == container.name) {
             None => unknown.push(container.name.as_str()),
@@ -107,6 +112,7 @@ fn containers_ready(inputs: &ConditionInputs<'_>) -> PodCondition {
             Some(_) => {}
         }
     }
+
     if unknown.is_empty() && unready.is_empty() {
         return condition(name, true);
     }
@@ -118,6 +124,7 @@ fn ready(inputs: &ConditionInputs<'_>, containers_ready: &PodCondition) -> PodCo
     if containers_ready.status != "True" {
         return PodCondition { type_: "Ready".to_owned(), ..containers_ready.clone() };
     }
+
     let present = inputs.pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
     let mut messages = Vec::new();
     for gate in inputs.pod.pod_spec().and_then(|spec| spec.readiness_gates.as_ref()).into_iter().flatten() {
@@ -133,6 +140,7 @@ fn ready(inputs: &ConditionInputs<'_>, containers_ready: &PodCondition) -> PodCo
             Some(_) => {}
         }
     }
+
     if messages.is_empty() {
         return condition("Ready", true);
     }

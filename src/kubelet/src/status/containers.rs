@@ -54,6 +54,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         waiting: Some(ContainerStateWaiting { reason: Some(reason.to_owned()), message: message.map(str::to_owned) }),
         ..Default::default()
     };
+
     let default_reason = if pod.init_containers().is_empty() { "ContainerCreating" } else { "PodInitializing" };
     let mut status = ContainerStatus {
         name: container.name.clone(),
@@ -65,6 +66,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         volume_mounts: volume_mounts(container, inputs.runtime_name),
         ..Default::default()
     };
+
     let reason = inputs.waiting.get(&container.name);
     if let Some(newest) = instances.next() {
         status.image = newest.image.clone();
@@ -74,6 +76,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
         let state = state(newest, inputs);
         let previous = instances.next().map(|previous| self::state(previous, inputs));
         status.last_state = Some(previous.or(status.last_state).unwrap_or_default());
+
         // A container that will restart is reported as waiting, with its exit in `lastState`.
         let restarts = newest.phase == Phase::Exited
             && !inputs.terminated
@@ -81,6 +84,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
             && (restart::should_start(pod, container, inputs.observed)
                 || inputs.restarting.contains(&container.name)
                 || is_sidecar(container) && !pod.is_deleted());
+
         // Never report a forced restart as terminated. Under some restart policies that state is final.
         let is_replaced = restarts && inputs.restarting.contains(&container.name);
         let reason = reason.map(|reason| waiting(&reason.reason, Some(&reason.message)));
@@ -93,6 +97,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
             }
             _ => status.state = Some(state),
         }
+
         let allocated = container.resources.clone().unwrap_or_default();
         status.allocated_resources = allocated.requests.clone();
         status.resources = Some(allocated);
@@ -103,6 +108,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
             status.started = Some(is_started(container, newest, inputs));
             status.ready = is_ready(container, newest, inputs);
         }
+
         if kind == Kind::Init && !is_sidecar(container) {
             status.ready = newest.phase == Phase::Exited && newest.exit_code == 0;
         }
@@ -114,6 +120,7 @@ fn status(pod: &Pod, container: &Container, inputs: &StatusInputs<'_>, kind: Kin
     } else if let Some(reason) = reason {
         status.state = Some(waiting(&reason.reason, Some(&reason.message)));
     }
+
     status
 }
 

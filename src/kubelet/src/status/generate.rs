@@ -69,11 +69,13 @@ pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
     if inputs.rejected || never_admitted {
         return without_containers(pod, old, inputs);
     }
+
     let init = containers::statuses(pod, pod.init_containers(), inputs, Kind::Init);
     let main = containers::statuses(pod, pod.containers(), inputs, Kind::Main);
     let ephemeral: Vec<Container> = pod.ephemeral_containers().iter().map(as_container).collect();
     let ephemeral = containers::statuses(pod, &ephemeral, inputs, Kind::Ephemeral);
     let initialized = conditions::has_initialized(pod, &init, &main);
+
     // Report a terminal phase only after all containers have exited, because controllers then replace the Pod.
     let may_run = !inputs.terminated && inputs.observed.alive().next().is_some();
     let failure = inputs.failure.filter(|_| !may_run);
@@ -90,11 +92,13 @@ pub fn generate(pod: &Pod, inputs: &StatusInputs<'_>) -> PodStatus {
     };
     let parts = conditions::ConditionInputs { pod, status_inputs: inputs, phase, init: &init, main: &main };
     let conditions = conditions::conditions(&parts);
+
     let ips: Vec<String> = match inputs.observed.sandbox() {
         _ if pod.is_host_network() => vec![inputs.node_ip.to_owned()],
         Some(sandbox) if sandbox.ready || inputs.terminated => sandbox.ips.clone(),
         _ => Vec::new(),
     };
+
     let old_ips = || old.pod_ips.clone().filter(|_| inputs.terminated || pod.is_terminal());
     let pod_ips = Some(ips.into_iter().map(|ip| PodIP { ip }).collect::<Vec<_>>()).filter(|ips| !ips.is_empty());
     let pod_ips = pod_ips.or_else(old_ips);

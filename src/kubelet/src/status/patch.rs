@@ -21,6 +21,7 @@ pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
         if old.get(name) == Some(value) {
             continue;
         }
+
         if name == "conditions" {
             let before = old.get(name).and_then(Value::as_array).cloned().unwrap_or_default();
             let items = value.as_array().into_iter().flatten();
@@ -29,12 +30,14 @@ pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
                 .filter(|item| !before.contains(item))
                 .map(|item| with_removed_fields(item, &before))
                 .collect();
+
             for kind in resize::TYPES {
                 let has_type = |condition: &&Value| condition["type"] == kind;
                 if before.iter().any(|old| has_type(&old)) && !items.clone().any(|new| has_type(&new)) {
                     changed.push(json!({"type": kind, "$patch": "delete"}));
                 }
             }
+
             if !changed.is_empty() {
                 fields.insert(name.clone(), Value::Array(changed));
             }
@@ -42,18 +45,22 @@ pub fn status_patch(pod: &Pod, desired: &PodStatus) -> Option<Value> {
             fields.insert(name.clone(), value.clone());
         }
     }
+
     const OWNED: [&str; 4] = ["podIP", "podIPs", "reason", "message"];
+
     for name in OWNED {
         if old.contains_key(name) && !new.contains_key(name) {
             fields.insert(name.to_owned(), Value::Null);
         }
     }
+
     // `podIPs` merges by key, so replace it explicitly to drop old entries.
     if let Some(Value::Array(ips)) = fields.get_mut("podIPs")
         && old.contains_key("podIPs")
     {
         ips.insert(0, json!({"$patch": "replace"}));
     }
+
     if fields.is_empty() {
         return None;
     }
@@ -106,6 +113,7 @@ mod tests {
                 {"type": "example.com/gate", "status": "True"}]}
         }))
         .expect("a pod");
+
         let desired: PodStatus = serde_json::from_value(json!({
             "phase": "Running", "hostIP": "1.1.1.1", "conditions": [
                 {"type": "Ready", "status": "True"}, {"type": "Initialized", "status": "True"}]
@@ -116,6 +124,7 @@ mod tests {
             Some(json!({"metadata": {"uid": "u"}, "status": {"phase": "Running", "podIP": null,
                 "conditions": [{"type": "Ready", "status": "True"}]}}))
         );
+
         let same = pod.status.clone().expect("is set");
         assert_eq!(status_patch(&pod, &same), None);
     }

@@ -44,9 +44,11 @@ pub(super) fn phase(
             count.initializing += usize::from(!has_exited && !initialized);
         }
     }
+
     for container in pod.containers() {
         count.container(pod, container, find(main, container));
     }
+
     let StateCounts { initializing, starting, unknown, running, waiting, stopped, succeeded, done } = count;
     let is_pending = initializing > 0 || starting > 0 && !initialized || waiting > 0 || unknown > 0;
     match (is_pending, terminated) {

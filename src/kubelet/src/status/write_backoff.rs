@@ -71,6 +71,7 @@ mod tests {
         let changed = PodStatus { phase: Some("Running".to_owned()), ..PodStatus::default() };
         let mut write_backoff = WriteBackoff::default();
         assert_eq!(write_backoff.blocked_until(&patch("Running", 1), start), None, "nothing was tried yet");
+
         let mut waits = Vec::new();
         let mut now = start;
         for second in 1..=12 {
@@ -82,14 +83,17 @@ mod tests {
             now = until;
             assert_eq!(write_backoff.blocked_until(&patch("Running", second), now), None, "the backoff has expired");
         }
+
         assert_eq!(waits[..4], [250, 500, 1000, 2000]);
         assert_eq!(waits[8..], [60_000; 4]);
+
         write_backoff.record_response(&patch("Running", 1), Some(&status), Some(&changed), now);
         assert_eq!(
             write_backoff.blocked_until(&patch("Running", 1), now),
             None,
             "an effective patch resets the backoff"
         );
+
         write_backoff.record_response(&patch("Running", 1), Some(&status), Some(&status), now);
         let until = write_backoff.blocked_until(&patch("Running", 1), now).expect("the patch had no effect");
         assert_eq!((until - now).as_millis(), 250, "the backoff restarts");

@@ -24,17 +24,21 @@ pub(super) fn write(dir: &Path, files: &Payload) -> io::Result<()> {
     for path in files.keys() {
         validate_path(path)?;
     }
+
     std::fs::create_dir_all(dir)?;
     let old = std::fs::read_link(dir.join(DATA)).ok();
     if old.as_ref().is_some_and(|old| matches_payload(&dir.join(old), files)) {
         return sync_links(dir, files);
     }
+
     let new = new_name(dir);
     let staged = dir.join(&new);
     std::fs::create_dir(&staged)?;
+
     // Propagate the setgid bit of an `fsGroup` volume.
     let setgid = std::fs::metadata(dir)?.permissions().mode() & 0o2000;
     std::fs::set_permissions(&staged, std::fs::Permissions::from_mode(0o755 | setgid))?;
+
     for (path, file) in files {
         let target = staged.join(path);
         if let Some(parent) = target.parent() {
@@ -44,6 +48,7 @@ pub(super) fn write(dir: &Path, files: &Payload) -> io::Result<()> {
         chown(&target, file.owner, None)?;
         std::fs::set_permissions(&target, std::fs::Permissions::from_mode(file.mode))?;
     }
+
     let link = dir.join(DATA_NEW);
     let _ = std::fs::remove_file(&link);
     symlink(&new, &link)?;
@@ -64,6 +69,7 @@ fn sync_links(dir: &Path, files: &Payload) -> io::Result<()> {
             symlink(Path::new(DATA).join(name), &link)?;
         }
     }
+
     for entry in std::fs::read_dir(dir)? {
         let name = entry?.file_name();
         let name = name.to_string_lossy();
@@ -84,6 +90,7 @@ fn matches_payload(dir: &Path, files: &Payload) -> bool {
         }
         Ok(sum)
     }
+
     let same = |path: &str, file: &super::payload::File| {
         let path = dir.join(path);
         std::fs::read(&path).is_ok_and(|data| data == file.data)
@@ -137,12 +144,14 @@ mod tests {
         let dir = dir.path().join("volume");
         write(&dir, &files(&[("a", "1"), ("deep/b", "2")])).expect("the first write");
         assert_eq!(std::fs::read_to_string(dir.join("deep/b")).expect("b"), "2");
+
         let first = std::fs::read_link(dir.join(DATA)).expect("a link");
         write(&dir, &files(&[("a", "1"), ("deep/b", "2")])).expect("the same again");
         assert_eq!(std::fs::read_link(dir.join(DATA)).expect("a link"), first, "nothing changed");
         write(&dir, &files(&[("a", "3"), ("c", "4")])).expect("the second write");
         assert_eq!(std::fs::read_to_string(dir.join("a")).expect("a"), "3");
         assert_eq!(visible(&dir), ["a", "c"]);
+
         let entries = std::fs::read_dir(&dir).expect("the directory").count();
         assert_eq!(entries, 4, "a, c, ..data and one data directory");
     }
@@ -171,11 +180,13 @@ mod tests {
                     .map(|(path, data)| (path.as_str(), data.as_str()))
                     .collect();
                 write(dir.path(), &files(&desired)).expect("a write");
+
                 for (path, data) in &desired {
                     let found = std::fs::read_to_string(dir.path().join(path));
                     let found = found.ok();
                     proptest::prop_assert_eq!(found.as_deref(), Some(*data));
                 }
+
                 let tops: BTreeSet<&str> = desired.iter().filter_map(|(path, _)| path.split('/').next()).collect();
                 proptest::prop_assert_eq!(visible(dir.path()), tops.into_iter().collect::<Vec<_>>());
             }

@@ -25,6 +25,7 @@ pub async fn with_claims(
     if volumes.iter().all(|volume| claim(pod, volume).is_none()) {
         return Ok((pod.clone(), read_only));
     }
+
     let mut resolved = (**pod).clone();
     for volume in resolved.spec.iter_mut().flat_map(|spec| spec.volumes.iter_mut().flatten()) {
         let Some(name) = claim(pod, volume) else { continue };
@@ -58,6 +59,7 @@ async fn resolve_claim(
         let (namespace, pod) = (pod.namespace(), pod.name());
         return Err(format!("PVC {namespace}/{name} was not created for pod {namespace}/{pod} (pod is not owner)"));
     }
+
     let bound = claim.status.is_some_and(|status| status.phase.as_deref() == Some("Bound"));
     let name = claim.spec.and_then(|spec| spec.volume_name).filter(|name| bound && !name.is_empty());
     let name = name.ok_or("PVC is not bound")?;

@@ -37,6 +37,7 @@ pub async fn image_mounts(
             annotations: part.map(|path| (labels::IMAGE_SUB_PATH.to_owned(), path)).into_iter().collect(),
             ..Default::default()
         };
+
         mounts.push(v1::Mount {
             container_path: container_path(mount),
             readonly: true,
@@ -44,5 +45,6 @@ pub async fn image_mounts(
             ..Default::default()
         });
     }
+
     Ok(mounts)
 }

@@ -54,6 +54,7 @@ impl LocalVolumes {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             entries => entries?.map(|entry| Ok(entry?.path())).collect::<io::Result<_>>()?,
         };
+
         // Ignore other entries, such as `lost+found` on a dedicated disk or an operator's own files.
         found.retain(|path| path.file_name().and_then(|name| name.to_str()).is_some_and(is_id) && path.is_dir());
         found.sort();
@@ -80,6 +81,7 @@ impl LocalVolumes {
             // Sync the parent. A database fsyncs its own files, but not the entry of the volume directory.
             path_to_create.parent().map_or(Ok(()), |id_dir| fs::File::open(id_dir)?.sync_all())
         });
+
         match creating.await {
             Ok(Ok(())) => Ok(dir),
             Ok(Err(error)) => Err(format!("{}: {error}", dir.display())),
@@ -154,11 +156,14 @@ mod tests {
         let provisioned = provisioned(&volumes);
         let dir = volumes.ensure_dir(&provisioned, None).await.expect("created");
         assert_eq!((dir.to_str(), fs::metadata(&dir).expect("exists").mode() & 0o7777), (Some(&*provisioned), 0o777));
+
         fs::write(dir.join("file"), "kept").expect("written");
         fs::rename(&before, &after).expect("moved");
+
         // With provisioning disabled, existing volumes remain usable.
         let volumes = open(&after, false);
         assert_eq!(volumes.provisioning_dir(), None);
+
         let dir = volumes.ensure_dir(&provisioned, None).await.expect("found");
         assert_eq!(fs::read_to_string(dir.join("file")).expect("the file"), "kept");
         for _ in 0..2 {
@@ -205,6 +210,7 @@ mod tests {
             assert!(matches!(volumes.remove(name).await, Err(RemoveError::Name(_))), "{name:?}");
             assert!(volumes.ensure_dir(&format!("{id_dir}/{name}"), None).await.is_err(), "{name:?}");
         }
+
         let canary = data.path().join("canary");
         fs::write(&canary, "sings").expect("written");
         symlink(data.path(), volumes.ensure_dir(&provisioned(&volumes), None).await.expect("created").join("link"))

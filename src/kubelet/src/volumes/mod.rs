@@ -92,6 +92,7 @@ pub async fn prepare(
             prepared.images.insert(volume.name.clone(), image.reference.clone().unwrap_or_default());
             continue;
         }
+
         let failed = |cause: String| VolumeError { volume: volume.name.clone(), cause };
         let (plugin, setup) = plan(pod, volume, objects, node, tokens, owners, &mut prepared.renew_at)
             .await
@@ -104,9 +105,11 @@ pub async fn prepare(
         prepared.volumes.insert(volume.name.clone(), HostVolume { path: path.clone(), read_only });
         writes.push((volume.name.clone(), path, setup));
     }
+
     if writes.is_empty() {
         return Ok(prepared);
     }
+
     let writing = tokio::task::spawn_blocking(move || {
         for (volume, path, setup) in writes {
             apply(&path, setup, owners.group).map_err(|cause| VolumeError { volume, cause })?;
@@ -127,6 +130,7 @@ pub async fn remove(root: &Path, uid: &str) {
         return;
     }
     ownership::unmount_memory(&dir.join("volumes/kubernetes.io~empty-dir"));
+
     // Symlinks are not followed, and `hostPath` volumes are never inside the directory.
     if let Err(error) = tokio::fs::remove_dir_all(&dir).await
         && error.kind() != std::io::ErrorKind::NotFound
@@ -161,26 +165,31 @@ async fn plan(
         };
         return Ok(("empty-dir", setup));
     }
+
     if let Some(source) = &volume.host_path {
         return Ok(("host-path", Setup::Host(source.clone())));
     }
+
     if let Some(source) = &volume.config_map {
         let mode = payload::mode(source.default_mode);
         let optional = source.optional.unwrap_or(false);
         let files = payload::config_map(objects, &source.name, optional, source.items.as_deref(), mode)?;
         return Ok(("configmap", Setup::Files(files)));
     }
+
     if let Some(source) = &volume.secret {
         let mode = payload::mode(source.default_mode);
         let name = source.secret_name.as_deref().unwrap_or_default();
         let files = payload::secret(objects, name, source.optional.unwrap_or(false), source.items.as_deref(), mode)?;
         return Ok(("secret", Setup::Files(files)));
     }
+
     if let Some(source) = &volume.downward_api {
         let mode = payload::mode(source.default_mode);
         let files = payload::downward(pod, source.items.as_deref().unwrap_or_default(), node, mode)?;
         return Ok(("downward-api", Setup::Files(files)));
     }
+
     if let Some(source) = &volume.projected {
         let mode = payload::mode(source.default_mode);
         let mut files = Payload::new();
@@ -213,8 +222,10 @@ async fn plan(
                 return Err(PayloadError::Unsupported("this projected source"));
             }
         }
+
         return Ok(("projected", Setup::Files(files)));
     }
+
     Err(PayloadError::Unsupported(kind_of(volume)))
 }
 

@@ -62,6 +62,7 @@ pub fn mounts(
         if mount.recursive_read_only.as_deref() == Some("Enabled") && !recursive_read_only {
             return Err(MountError::NotRecursive(mount.name.clone()));
         }
+
         let host_path = if sub_path.is_empty() {
             volume_host_path(&volume.path)
         } else {
@@ -71,6 +72,7 @@ pub fn mounts(
                 cause: error.to_string(),
             })?
         };
+
         result.push(v1::Mount {
             container_path: container_path(mount),
             host_path: host_path.to_string_lossy().into_owned(),
@@ -84,6 +86,7 @@ pub fn mounts(
             ..Default::default()
         });
     }
+
     Ok(result)
 }
 
@@ -102,6 +105,7 @@ pub(super) fn sub_path(mount: &VolumeMount, environment: &[(String, String)]) ->
         }
         known.map(|(_, value)| value.as_str())
     };
+
     let path = match (mount.sub_path.as_deref(), mount.sub_path_expr.as_deref()) {
         (Some(path), _) if !path.is_empty() => path.to_owned(),
         (_, Some(expression)) => expand(expression, lookup),
@@ -122,6 +126,7 @@ fn resolve_sub_path(volume: &Path, sub_path: &str) -> Result<std::io::Result<Pat
     if !Path::new(sub_path).components().all(plain) {
         return Err(MountError::InvalidSubPath(sub_path.to_owned()));
     }
+
     let find = || {
         let volume = volume.canonicalize()?;
         let part = match volume.join(sub_path).canonicalize() {
@@ -129,6 +134,7 @@ fn resolve_sub_path(volume: &Path, sub_path: &str) -> Result<std::io::Result<Pat
             Ok(found) => found.strip_prefix(&volume).map_err(|_| escape_error())?.to_owned(),
             Err(_missing) => PathBuf::from(sub_path),
         };
+
         let dir = ConfinedDir::open(&volume, Symlinks::Beneath)?;
         match dir.open_at(&part, OFlags::PATH) {
             Ok(_exists) => {}
@@ -140,6 +146,7 @@ fn resolve_sub_path(volume: &Path, sub_path: &str) -> Result<std::io::Result<Pat
             Err(Errno::XDEV) => return Err(escape_error()),
             Err(errno) => return Err(errno.into()),
         }
+
         Ok(subpath_host_path(&volume, &part))
     };
     Ok(find())
@@ -159,6 +166,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc", root.join("out")).expect("a link");
         let mut volumes = PodVolumes::default();
         volumes.volumes.insert("data".to_owned(), HostVolume { path: root.clone(), read_only: false });
+
         let mount = |path: &str| {
             let container = serde_json::from_value(json!({"name": "c", "volumeMounts": [
                 {"name": "data", "mountPath": "data", "subPathExpr": path, "readOnly": true}]}))
@@ -179,11 +187,13 @@ mod tests {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let mut volumes = PodVolumes::default();
         volumes.volumes.insert("v".to_owned(), HostVolume { path: dir.path().to_owned(), read_only: false });
+
         let mount = |mode: Option<&str>, runtime: &str| {
             let mount = json!({"name": "v", "mountPath": "/v", "readOnly": true, "recursiveReadOnly": mode});
             let container = serde_json::from_value(json!({"name": "c", "volumeMounts": [mount]}));
             mounts(&container.expect("a container"), &volumes, &[], runtime).map(|built| built[0].recursive_read_only)
         };
+
         for (mode, ours, others) in [
             (None, Ok(false), Ok(false)),
             (Some("Disabled"), Ok(false), Ok(false)),

@@ -78,6 +78,7 @@ pub(super) fn mount_memory(path: &Path, bytes: u64, group: Option<u32>) -> io::R
     if device(path)? != device(path.parent().unwrap_or(path))? {
         return Ok(());
     }
+
     let owner = group.map(|group| format!(",gid={group}")).unwrap_or_default();
     let options = format!("size={bytes},mode={:o}{owner}", mode(group));
     let mount = |options: String| -> io::Result<()> {
@@ -142,6 +143,7 @@ mod tests {
         create_dir_atomically(&plain, None).expect("created");
         create_dir_atomically(&shared, Some(group)).expect("created");
         assert_eq!((mode_and_gid(&plain), mode_and_gid(&shared)), ((0o777, own), (0o2777, group)));
+
         fs::create_dir(shared.join("inner")).expect("a directory");
         fs::write(shared.join("inner/file"), "").expect("a file");
         assert_eq!(mode_and_gid(&shared.join("inner/file")).1, group);
@@ -160,6 +162,7 @@ mod tests {
         fs::write(volume.join("file"), "kept").expect("written");
         mount_memory(&volume, 1 << 20, Some(1234)).expect("exists");
         assert_eq!(fs::read_to_string(volume.join("file")).expect("the file"), "kept");
+
         let data = fs::metadata(&volume).expect("exists");
         assert_eq!((data.mode() & 0o7777, data.gid()), (0o2777, 1234));
         let full = fs::write(volume.join("large"), vec![0; 2 << 20]).expect_err("it is too large");

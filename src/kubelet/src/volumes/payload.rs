@@ -79,6 +79,7 @@ fn select_items(
         let file = |data: &[u8]| File { data: data.to_vec(), mode, owner: None };
         return Ok(data.into_iter().map(|(key, data)| (key.to_owned(), file(data))).collect());
     };
+
     let mut files = Payload::new();
     for item in items {
         match data.get(item.key.as_str()) {
@@ -90,6 +91,7 @@ fn select_items(
             None => return Err(missing(item.key.clone())),
         }
     }
+
     Ok(files)
 }
 

@@ -31,6 +31,7 @@ fn symlink_race_during_removal_does_not_delete_host_files() {
     let volume = pod.join("volumes/kubernetes.io~empty-dir/data");
     let [dir, link] = ["dir", "link"].map(|name| volume.join(name));
     let canary = outside.join("canary");
+
     // Returns whether the canary survives repeated removals.
     let canary_survives = |remove: &dyn Fn(), times: usize| {
         (0..times).all(|_| {
@@ -40,6 +41,7 @@ fn symlink_race_during_removal_does_not_delete_host_files() {
                 // An entry that is being swapped can be missed, so repeat.
                 let _ = fs::remove_dir_all(&pod);
             }
+
             fs::create_dir_all(&volume).expect("a directory");
             std::os::unix::fs::symlink(&outside, &link).expect("a link");
             fs::create_dir(&dir).expect("a directory");
@@ -48,6 +50,7 @@ fn symlink_race_during_removal_does_not_delete_host_files() {
             canary.exists()
         })
     };
+
     let stop = AtomicBool::new(false);
     let runtime = tokio::runtime::Runtime::new().expect("threads");
     let outcome = std::thread::scope(|threads| {

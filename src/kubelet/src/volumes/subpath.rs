@@ -26,10 +26,12 @@ pub async fn bind(cri: &cri::Clients, pod: &Path, container: &str, mounts: &mut 
     if !mounts.iter().any(is_subpath) {
         return Ok(());
     }
+
     let version = cri.runtime.clone().version(v1::VersionRequest { version: "v1".to_owned() }).await;
     if version.map_err(|status| crate::rpc_error(&status))?.into_inner().runtime_name == cri::RUNTIME_NAME {
         return Ok(());
     }
+
     let dir = pod.join(SUBPATHS_DIR).join(container);
     for (number, mount) in mounts.iter_mut().enumerate().filter(|(_, mount)| is_subpath(mount)) {
         let mount_point = dir.join(number.to_string());
@@ -83,13 +85,16 @@ mod tests {
         for name in ["part", "part", "part/file"] {
             bind_one(&subpath_host_path(&volume, Path::new(name)), &mount_point).expect("bound");
         }
+
         assert_eq!(fs::read_to_string(&mount_point).expect("the file"), "kept");
         bind_one(&subpath_host_path(&volume, Path::new("part")), &mount_point).expect("bound");
+
         // Swapping the path for a symlink must not affect the existing mount.
         fs::rename(volume.join("part"), volume.join("moved")).expect("moved");
         std::os::unix::fs::symlink("/etc", volume.join("part")).expect("a link");
         assert_eq!(fs::read_to_string(mount_point.join("file")).expect("the file"), "kept");
         assert!(bind_one(&subpath_host_path(&volume, Path::new("part")), &pod.join("x")).is_err());
+
         release_all(&pod).expect("released");
         fs::remove_dir_all(&pod).expect("removed");
         assert_eq!(fs::read_to_string(volume.join("moved/file")).expect("the file"), "kept");

@@ -50,6 +50,7 @@ impl Tokens {
         if let Some(token) = self.cache.lock().get(&key).filter(|token| now < token.renew_at) {
             return Ok(token.clone());
         }
+
         let account = pod.pod_spec().and_then(|spec| spec.service_account_name.as_deref()).unwrap_or("default");
         let request = TokenRequest {
             spec: Some(TokenRequestSpec {
@@ -64,6 +65,7 @@ impl Tokens {
             }),
             ..Default::default()
         };
+
         let api: Api<ServiceAccount> = Api::namespaced(self.client.clone(), pod.namespace());
         let response: TokenRequest = api.create_subresource("token", account, &PostParams::default(), &request).await?;
         let status = response.status.unwrap_or_default();

@@ -151,5 +151,6 @@ async fn dispatch_responses(channel: Arc<Channel>) {
             _closed => break,
         }
     }
+
     channel.close();
 }

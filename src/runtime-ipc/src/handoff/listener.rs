@@ -93,6 +93,7 @@ where
             received = message::receive(&channel, &mut buffer) => received,
             Some(_) = responses.join_next(), if !responses.is_empty() => continue,
         };
+
         let (length, descriptor) = match received {
             Ok((length, descriptor)) if length > 0 => (length, descriptor),
             Ok(_closed) => return,
@@ -161,6 +162,7 @@ mod tests {
                 assert_eq!(greeting, pod(last).to_string());
             });
         }
+
         while let Some(call) = calls.join_next().await {
             call.expect("no call panics");
         }
@@ -184,6 +186,7 @@ mod tests {
             let (client, theirs) = (client.clone(), theirs.try_clone().expect("a second descriptor"));
             tokio::spawn(async move { client.hand_over(pod(1), theirs.as_fd()).await })
         };
+
         tokio::task::yield_now().await;
         serving.abort();
         assert!(serving.await.is_err(), "the first runtime was killed");

@@ -100,6 +100,7 @@ pub(super) async fn receive(
                 )
             })?
             .bytes;
+
             let mut first = None;
             for message in ancillary.drain() {
                 if let RecvAncillaryMessage::ScmRights(descriptors) = message {
@@ -108,6 +109,7 @@ pub(super) async fn receive(
                     }
                 }
             }
+
             Ok((length, first))
         });
         match received {

@@ -38,6 +38,7 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Option<Vec<u64>> {
     if allowed().any(|rule| kind(rule).is_none() && rule.major().is_none() && access(rule) == ALL) {
         return None;
     }
+
     // r2: device type; r3: access mask; r4, r5: major and minor number.
     let mut code = vec![
         op(0x61, 2, 1, 0, 0),
@@ -47,6 +48,7 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Option<Vec<u64>> {
         op(0x61, 4, 1, 4, 0),
         op(0x61, 5, 1, 8, 0),
     ];
+
     for rule in allowed() {
         // Each test is (setup instructions, register, value). The rule is skipped if the register differs from the
         // value.
@@ -56,9 +58,11 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Option<Vec<u64>> {
         if denied != 0 {
             tests.push((vec![op(0xbc, 1, 3, 0, 0), op(0x54, 1, 0, 0, denied)], 1, 0));
         }
+
         let number = |number: Option<i64>| number.and_then(|number| i32::try_from(number).ok());
         tests.extend(number(rule.major()).map(|major| (Vec::new(), 4, major)));
         tests.extend(number(rule.minor()).map(|minor| (Vec::new(), 5, minor)));
+
         // The tests are followed by two instructions that return "allow".
         let mut remaining: usize = tests.iter().map(|(before, ..)| before.len() + 1).sum::<usize>() + 2;
         for (before, register, value) in tests {
@@ -68,6 +72,7 @@ fn program(rules: &[LinuxDeviceCgroup]) -> Option<Vec<u64>> {
         }
         code.extend([op(0xb7, 0, 0, 0, 1), op(0x95, 0, 0, 0, 0)]);
     }
+
     code.extend([op(0xb7, 0, 0, 0, 0), op(0x95, 0, 0, 0, 0)]);
     Some(code)
 }
@@ -112,6 +117,7 @@ struct LoadAttributes {
 fn load(code: &[u64]) -> io::Result<OwnedFd> {
     const BPF_PROG_LOAD: libc::c_int = 5;
     const BPF_PROG_TYPE_CGROUP_DEVICE: u32 = 15;
+
     let attributes = LoadAttributes {
         kind: BPF_PROG_TYPE_CGROUP_DEVICE,
         instructions: u32::try_from(code.len()).map_err(io::Error::other)?,
@@ -123,6 +129,7 @@ fn load(code: &[u64]) -> io::Result<OwnedFd> {
         kernel_version: 0,
         flags: 0,
     };
+
     // SAFETY: the attributes match the layout of `bpf_attr`, and their pointers outlive the call.
     let program =
         unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_LOAD, &raw const attributes, size_of_val(&attributes)) };
@@ -130,6 +137,7 @@ fn load(code: &[u64]) -> io::Result<OwnedFd> {
     if program < 0 {
         return Err(io::Error::last_os_error());
     }
+
     // SAFETY: the kernel just returned this descriptor, so nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(program) })
 }
@@ -147,12 +155,14 @@ fn attach(program: &OwnedFd, group: &File) -> io::Result<()> {
     const BPF_CGROUP_DEVICE: u32 = 6;
     // Ancestor cgroups may have programs too. All of them must allow a device.
     const BPF_F_ALLOW_MULTI: u32 = 2;
+
     let attributes = AttachAttributes {
         target: group.as_raw_fd().cast_unsigned(),
         program: program.as_raw_fd().cast_unsigned(),
         kind: BPF_CGROUP_DEVICE,
         flags: BPF_F_ALLOW_MULTI,
     };
+
     // SAFETY: the attributes match the layout of `bpf_attr`, and both descriptors are open.
     let outcome =
         unsafe { libc::syscall(libc::SYS_bpf, BPF_PROG_ATTACH, &raw const attributes, size_of_val(&attributes)) };
@@ -183,6 +193,7 @@ mod tests {
         let root = Cgroup::root().expect("cgroups are mounted");
         test_support::skip_unless!(root.unified_dir().is_some(), "requires a cgroup v2 hierarchy");
         let group = root.child(format!("coracle-devices-{}", std::process::id()));
+
         let mut shell = Command::new("sh")
             .args(["-c", "read go; cat /dev/null && ! head -c 1 /dev/kmsg && ! head -c 1 /dev/loop-control"])
             .stdin(std::process::Stdio::piped())
@@ -190,6 +201,7 @@ mod tests {
             .spawn()
             .expect("a shell");
         group.enter(i32::try_from(shell.id()).expect("a process id")).expect("entered");
+
         let dir = group.unified_dir().expect("a v2 directory");
         restrict(&dir, &parsed(rules(&[], false))).expect("the kernel accepts the program");
         drop(shell.stdin.take());

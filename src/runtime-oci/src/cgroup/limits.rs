@@ -27,12 +27,14 @@ impl Cgroup {
         } else {
             v1_settings(resources, self.swap())
         };
+
         let path = |name: &str| self.file(name).ok_or_else(|| CgroupError::NoLimit(name.to_owned()));
         if let Some((name, value)) = settings.iter().find(|(name, _)| name == MEMSW_LIMIT) {
             // The memory limit may never exceed the memory+swap limit. Writing the latter both first and last handles
             // growing and shrinking.
             let _ = fs::write(path(name)?, value);
         }
+
         for (name, value) in &settings {
             let path = path(name)?;
             fs::write(&path, value).map_err(failed("set a limit on", &path))?;
@@ -55,6 +57,7 @@ fn v1_settings(resources: &v1::LinuxContainerResources, swap: Swap) -> Vec<Setti
     let pages = resources.hugepage_limits.iter();
     settings
         .extend(pages.map(|pages| (format!("hugetlb.{}.limit_in_bytes", pages.page_size), pages.limit.to_string())));
+
     // `pids.max` has the same name in v1. The other `unified` keys exist only in v2.
     settings.extend(resources.unified.get_key_value("pids.max").map(|(name, value)| (name.clone(), value.clone())));
     settings.extend(cpuset_settings(resources));
@@ -68,6 +71,7 @@ fn v2_settings(resources: &v1::LinuxContainerResources, swap: Swap, cpu: &str) -
     if resources.cpu_shares > 0 {
         set("cpu.weight", weight(resources.cpu_shares).to_string());
     }
+
     if (resources.cpu_quota, resources.cpu_period) != (0, 0) {
         // `cpu.max` holds both values, so keep the current one where none is given.
         let mut current = cpu.split_whitespace();
@@ -75,6 +79,7 @@ fn v2_settings(resources: &v1::LinuxContainerResources, swap: Swap, cpu: &str) -
         let or = |given: i64, current: &str| if given == 0 { current.to_owned() } else { number(given) };
         set("cpu.max", format!("{} {}", or(resources.cpu_quota, quota), or(resources.cpu_period, period)));
     }
+
     let memory = resources.memory_limit_in_bytes;
     if memory != 0 {
         set("memory.max", number(memory));
@@ -82,6 +87,7 @@ fn v2_settings(resources: &v1::LinuxContainerResources, swap: Swap, cpu: &str) -
     if memory > 0 && swap == Swap::Separate {
         set("memory.swap.max", memory_and_swap(resources).saturating_sub(memory).max(0).to_string());
     }
+
     for pages in &resources.hugepage_limits {
         set(&format!("hugetlb.{}.max", pages.page_size), pages.limit.to_string());
     }
@@ -125,6 +131,7 @@ mod tests {
         };
         let first = "cpu.shares=1024, cpu.cfs_quota_us=20000, memory.limit_in_bytes=1048576, pids.max=50";
         assert_eq!(text(&v1_settings(&resources, Swap::Absent)), first);
+
         let second = "cpu.weight=100, cpu.max=20000 50000, memory.max=1048576, memory.swap.max=0, pids.max=50";
         assert_eq!(text(&v2_settings(&resources, Swap::Separate, "max 50000\n")), second);
         let lifted = v1::LinuxContainerResources { cpu_quota: -1, memory_limit_in_bytes: -1, ..Default::default() };

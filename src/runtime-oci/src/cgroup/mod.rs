@@ -168,6 +168,7 @@ impl Cgroup {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -201,6 +202,7 @@ impl Cgroup {
                 }
             }
         }
+
         Ok(())
     }
 
@@ -217,6 +219,7 @@ impl Cgroup {
         {
             return;
         }
+
         let mut killed = BTreeSet::new();
         for _ in 0..KILL_ROUNDS_MAX {
             let fresh: Vec<i32> = self.processes().into_iter().filter(|process| killed.insert(*process)).collect();
@@ -260,6 +263,7 @@ impl Cgroup {
                     }
                 });
             }
+
             match last_error {
                 Some(last_error) if attempt == REMOVE_ATTEMPTS_MAX => return Err(last_error),
                 Some(_busy) => thread::sleep(backoff),
@@ -267,6 +271,7 @@ impl Cgroup {
             }
             backoff *= 2;
         }
+
         Ok(())
     }
 
@@ -310,6 +315,7 @@ mod tests {
         let root = Cgroup::root().expect("cgroups are mounted");
         let outer = root.child(format!("coracle-test-{}", std::process::id()));
         let group = outer.child("inner");
+
         let mut child = Command::new("sh")
             .args(["-c", "read go; echo gone; read never"])
             .stdin(std::process::Stdio::piped())
@@ -321,11 +327,13 @@ mod tests {
         assert_eq!(outer.processes(), BTreeSet::from([pid]));
         assert_eq!(outer.children(), BTreeSet::from(["inner".to_owned()]));
         assert_eq!(group.oom_kills(), 0);
+
         // Memory allocated before the move is not charged to the cgroup.
         child.stdin.as_mut().expect("piped").write_all(b"go\n").expect("written");
         let mut output = [0; 4];
         child.stdout.as_mut().expect("piped").read_exact(&mut output).expect("output");
         assert!(group.usage().memory_bytes > 0);
+
         group.kill();
         assert!(!child.wait().expect("terminated").success());
         outer.remove().expect("removed");

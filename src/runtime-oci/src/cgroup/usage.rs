@@ -33,6 +33,7 @@ impl Cgroup {
             let microseconds = self.file("cpu.stat").and_then(|path| read_keyed(&path, "usage_usec"));
             microseconds.unwrap_or(0).saturating_mul(1_000)
         });
+
         Usage {
             cpu_ns,
             memory_bytes,

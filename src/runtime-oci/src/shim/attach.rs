@@ -43,6 +43,7 @@ impl AttachedClient {
             self.closed = true;
             return;
         };
+
         while !pending.is_empty() {
             match rustix::io::write(&self.pipe, pending) {
                 Ok(written) => drop(pending.drain(..written)),
@@ -83,6 +84,7 @@ mod tests {
         let long = vec![7; 1 << 20];
         attached.write(&long);
         assert!(attached.write_deadline().is_some());
+
         let mut read = Vec::new();
         while attached.write_deadline().is_some() {
             let mut buffer = vec![0; 50_000];
@@ -91,6 +93,7 @@ mod tests {
             attached.on_ready();
         }
         assert!(!attached.closed);
+
         let mut rest = vec![0; 5 + long.len() - read.len()];
         reader.read_exact(&mut rest).expect("read");
         assert_eq!([read, rest].concat(), [b"hello".as_slice(), &long].concat());

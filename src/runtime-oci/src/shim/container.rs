@@ -79,6 +79,7 @@ impl Container {
             outputs = [Some(stdout), Some(stderr)];
             Stdio::Pipes([their_stdin, their_stdout, their_stderr])
         };
+
         let dir = dir.join(&name);
         let container = Self {
             name,

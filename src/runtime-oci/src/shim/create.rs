@@ -59,11 +59,13 @@ pub fn create(
     if !joined.is_empty() {
         spec.save(dir.join("config.json")).map_err(|error| error.to_string())?;
     }
+
     let process = spec.process().as_ref().ok_or("the container has no process")?;
     if users.is_some() {
         // A process in the user namespace cannot raise its own rlimits.
         exec::set_rlimits(process)?;
     }
+
     let state = dir.join(STATE);
     let _ = fs::remove_dir_all(&state);
     fs::create_dir(&state).map_err(|error| format!("failed to create {}: {error}", state.display()))?;
@@ -71,6 +73,7 @@ pub fn create(
     if !cgroup.is_unified() {
         cgroup.create().map_err(|error| error.to_string())?;
     }
+
     let staged =
         read::<StagedMounts>(dir, StagedMounts::FILE)?.map(|staged| staged.bind(dir, users.as_ref().map(AsFd::as_fd)));
     let _staged = staged.transpose().map_err(|error| format!("failed to mount a volume: {error}"))?;
@@ -89,11 +92,13 @@ pub fn create(
         .map_err(|error| error_chain(&error))?;
     let process = container.pid().map(|process| process.as_raw()).ok_or("the container has no process")?;
     reporter.process(process);
+
     let started = finish(dir, process, cgroup).and_then(|()| container.start().map_err(|error| error_chain(&error)));
     if started.is_err() {
         // The init process is waiting for a start that will never come.
         let _ = kill(Pid::from_raw(process), Signal::SIGKILL);
     }
+
     let _ = fs::remove_dir_all(&state);
     started
 }
@@ -121,6 +126,7 @@ fn join_namespaces(spec: &mut Spec, users: Option<&OwnedFd>, pid_namespace: Opti
     if let Some(users) = users {
         open_for(LinuxNamespaceType::User, &|_| users.try_clone().map(|users| Some(users.into())))?;
     }
+
     let has_own = open_for(LinuxNamespaceType::Pid, &|path| match (&pid_namespace, path) {
         (Some(pid_namespace), _) => pid_namespace.try_clone().map(Some),
         // The user namespace's root cannot open this path.

@@ -130,6 +130,7 @@ impl EventLoop {
                     Source::PendingStart(start) => self.read_report(start),
                 }
             }
+
             self.complete_pending();
             self.flush();
             if self.shutdown_deadline.is_some_and(|until| self.containers.is_empty() || Instant::now() >= until) {
@@ -144,11 +145,13 @@ impl EventLoop {
             PollFd::new(self.signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
+
         if let Some(runtime) = &self.runtime {
             let writes = if runtime.outbox.is_empty() { PollFlags::empty() } else { PollFlags::POLLOUT };
             sources.push(Source::Runtime);
             watched.push(PollFd::new(runtime.socket.as_fd(), PollFlags::POLLIN | writes));
         }
+
         for (number, container) in self.containers.iter().enumerate() {
             for (stream, output) in container.outputs() {
                 sources.push(Source::Output(number, stream));
@@ -160,10 +163,12 @@ impl EventLoop {
                 watched.push(PollFd::new(reader.as_fd(), events));
             }
         }
+
         for (number, start) in self.pending_starts.iter().enumerate() {
             sources.push(Source::PendingStart(number));
             watched.push(PollFd::new(start.report.as_fd(), PollFlags::POLLIN));
         }
+
         let deadlines = self.containers.iter().filter_map(Container::next_deadline).chain(self.shutdown_deadline);
         let remaining = deadlines
             .min()
@@ -174,6 +179,7 @@ impl EventLoop {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
+
         let ready = watched.iter().map(|watched| watched.any().unwrap_or(true));
         Ok(sources.into_iter().zip(ready).filter(|(_, ready)| *ready).map(|(source, _)| source).collect())
     }
@@ -268,6 +274,7 @@ impl EventLoop {
                 Ok(true)
             }
         };
+
         match outcome {
             // Starts and execs get their response once the command has been executed.
             Ok(false) => {}
@@ -306,6 +313,7 @@ impl EventLoop {
         if self.shutdown_deadline.is_some() || self.find(&name).is_ok() {
             return Err(format!("container {name} is already running, or the Pod is shutting down"));
         }
+
         let cgroup = self.cgroup.child(&name);
         let created = Container::new(name.clone(), &self.dir, cgroup, stdio_config, log, self.clock.clone());
         let (mut container, stdio) = created.map_err(|error| match log {
@@ -313,6 +321,7 @@ impl EventLoop {
             None => error.to_string(),
         })?;
         container.stop_signal = stop_signal;
+
         let (dir, cgroup, users) = (container.dir.clone(), container.cgroup.clone(), self.users.clone());
         self.spawn_child(id, Some(name.clone()), |reporter| {
             create(&dir, &name, (users, pid_namespace), &cgroup, stdio, reporter)
@@ -403,13 +412,16 @@ impl EventLoop {
     fn reap(&mut self) {
         // Drain the signalfd. `wait` provides all the information.
         while let Ok(Some(_)) = self.signals.read_signal() {}
+
         loop {
             let Ok(Some((process, status))) = wait(WaitOptions::NOHANG) else { return };
             let killed = || status.terminating_signal().map(|signal| 128 + signal);
             let Some(code) = status.exit_status().or_else(killed) else { continue };
             let process = process.as_raw_nonzero().get();
+
             // A process's PID is reported before it becomes our child, so read the reports first.
             (0..self.pending_starts.len()).for_each(|number| self.read_report(number));
+
             let now = self.now();
             if let Some(start) = self.pending_starts.iter_mut().find(|start| start.child == Some(process)) {
                 start.child = None;
@@ -437,6 +449,7 @@ impl EventLoop {
             if let Some(id) = start.id {
                 self.respond(id, outcome);
             }
+
             let index = |name: &String| self.containers.iter().position(|container| container.name == *name);
             match (start.container.as_ref().map(index), start.report.process) {
                 (Some(Some(index)), _) if started => self.containers[index].mark_started(),
@@ -457,6 +470,7 @@ impl EventLoop {
                 _nothing_started => {}
             }
         }
+
         let now = Instant::now();
         self.containers.iter_mut().for_each(|container| container.prune_clients(now));
         while let Some((index, exit_status)) = self

@@ -44,6 +44,7 @@ pub fn exec_in_container(
     if console.is_some() && !environment.iter().any(|pair| pair.starts_with("TERM=")) {
         process.set_env(Some([environment, vec![TERM.to_owned()]].concat()));
     }
+
     let context = |action: &'static str| move |errno: nix::Error| format!("failed to {action}: {}", errno.desc());
     // Keep the container from inspecting this process while it still holds host descriptors.
     prctl::set_dumpable(false).map_err(context("clear the dumpable flag"))?;
@@ -51,14 +52,17 @@ pub fn exec_in_container(
         fs::write("/proc/self/oom_score_adj", score.to_string())
             .map_err(|error| format!("failed to set oom_score_adj: {error}"))?;
     }
+
     // The shim has not reaped the init process, so its PID cannot have been reused.
     let init_pid = Pid::from_raw(init_pid).ok_or("the container has no process")?;
     let container = pidfd_open(init_pid, PidfdFlags::empty())
         .map_err(|errno| format!("failed to open the container's pidfd: {errno}"))?;
     cgroup.enter(getpid().as_raw()).map_err(|error| error.to_string())?;
+
     // A process in the user namespace cannot raise its own rlimits.
     set_rlimits(&process)?;
     setns(&container, namespaces(&spec)).map_err(context("enter the container's namespaces"))?;
+
     // SAFETY: this process is single-threaded.
     match unsafe { fork() }.map_err(context("fork"))? {
         ForkResult::Parent { child } => {
@@ -111,6 +115,7 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), String> {
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
     chdir(process.cwd())
         .map_err(|errno| format!("failed to chdir to {}: {}", process.cwd().display(), errno.desc()))?;
+
     // The container may have replaced the directory with a symlink through /proc to a host directory (CVE-2024-21626).
     // Such a directory has no absolute path here.
     if !std::env::current_dir().is_ok_and(|dir| dir.is_absolute()) {
@@ -119,6 +124,7 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), String> {
     if let Some(profile) = process.apparmor_profile() {
         apply_profile(profile).map_err(|error| context("apply the AppArmor profile")(&error))?;
     }
+
     let user = process.user();
     let groups: Vec<Gid> = user.additional_gids().iter().flatten().map(|group| Gid::from_raw(*group)).collect();
     setgroups(&groups).map_err(|errno| context("set supplementary groups")(&errno))?;
@@ -126,20 +132,24 @@ fn confine(spec: &Spec, process: &Process) -> Result<(), String> {
     close_on_exec();
     let filter = spec.linux().as_ref().and_then(|linux| linux.seccomp().as_ref());
     let no_new_privileges = process.no_new_privileges() == Some(true);
+
     let load = || match filter {
         Some(filter) => {
             initialize_seccomp(filter).map(|_| ()).map_err(|error| context("load the seccomp filter")(&error))
         }
         None => Ok(()),
     };
+
     // Without no_new_privs, loading a filter needs CAP_SYS_ADMIN, so it must precede dropping capabilities.
     if !no_new_privileges {
         load()?;
     }
+
     reset_effective(syscalls).map_err(|error| context("reset capabilities")(&error))?;
     if let Some(capabilities) = process.capabilities() {
         drop_privileges(capabilities, syscalls).map_err(|error| context("drop capabilities")(&error))?;
     }
+
     if no_new_privileges {
         prctl::set_no_new_privs().map_err(|errno| context("set no_new_privs")(&errno))?;
         load()?;

@@ -58,6 +58,7 @@ pub fn run(process: &Process, console: Option<Console>) -> String {
         Ok(program) => program,
         Err(message) => return message,
     };
+
     let list = |strings: &Option<Vec<String>>| -> Vec<CString> {
         // A string with a NUL byte cannot be passed to `execve`.
         strings.iter().flatten().filter_map(|string| CString::new(string.as_str()).ok()).collect()
@@ -69,6 +70,7 @@ pub fn run(process: &Process, console: Option<Console>) -> String {
     if let Some(Err(message)) = console.map(Console::attach_pty) {
         return message;
     }
+
     reset_signals();
     let Err(errno) = execve(&path, &arguments, &environment);
     format!("exec {}: {}", program.display(), errno_message(errno))
@@ -97,6 +99,7 @@ fn find(process: &Process) -> Result<PathBuf, String> {
             Ok(()) => Ok(path.to_owned()),
         };
     }
+
     let path = process.env().iter().flatten().find_map(|pair| pair.strip_prefix("PATH=")).unwrap_or_default();
     let found = path.split(':').map(|dir| Path::new(dir).join(name)).find(|path| may_run(path));
     found.filter(|_| !name.is_empty()).map_or_else(|| failed("executable file not found in $PATH"), Ok)

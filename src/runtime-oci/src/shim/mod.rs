@@ -85,6 +85,7 @@ fn run_shim(
     if let Some(network) = network {
         setns(network, CloneFlags::CLONE_NEWNET).map_err(failed("enter the Pod's network namespace"))?;
     }
+
     // Detach from the runtime's session and drop its supplementary groups.
     setsid().map_err(failed("create a session"))?;
     setgroups(&[]).map_err(failed("clear supplementary groups"))?;
@@ -92,6 +93,7 @@ fn run_shim(
     nix::sys::stat::umask(Mode::from_bits_truncate(0o022));
     prctl::set_child_subreaper(true).map_err(failed("become a subreaper"))?;
     let _ = prctl::set_name(c"coracle-pod");
+
     // Best effort: without CAP_SYS_RESOURCE the shim keeps its inherited score.
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE);
     namespaces::enter(&settings).map_err(failed("create the Pod's namespaces"))?;
@@ -118,6 +120,7 @@ fn child(reporter: Reporter, work: impl FnOnce(Reporter) -> Result<(), String>) 
             1
         }
     };
+
     // SAFETY: `_exit` skips the cleanup of state inherited from the parent.
     unsafe { libc::_exit(code) }
 }

@@ -53,6 +53,7 @@ pub fn enter(settings: &Settings) -> io::Result<()> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWIPC, !settings.host_ipc);
     flags.set(CloneFlags::CLONE_NEWUTS, settings.host_name.is_some());
+
     let create = || {
         unshare(flags)?;
         settings.sysctls.iter().try_for_each(|(name, value)| {
@@ -61,11 +62,13 @@ pub fn enter(settings: &Settings) -> io::Result<()> {
                 .map_err(|error| io::Error::new(error.kind(), format!("failed to set {name}: {error}")))
         })
     };
+
     if settings.users.is_some() {
         join_child(flags, create)?
     } else {
         create()?
     }
+
     match &settings.host_name {
         Some(name) => fs::write("/proc/sys/kernel/hostname", name),
         None => Ok(()),
@@ -76,6 +79,7 @@ pub fn enter(settings: &Settings) -> io::Result<()> {
 fn join_child(namespaces: CloneFlags, create: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     let users = user_namespace()?;
     let (mut reader, mut writer) = io::pipe()?;
+
     // SAFETY: this process is single-threaded.
     let child = match unsafe { fork() }? {
         ForkResult::Parent { child } => child,
@@ -87,6 +91,7 @@ fn join_child(namespaces: CloneFlags, create: impl FnOnce() -> io::Result<()>) -
                 Err(error) => writer.write_all(error.to_string().as_bytes()),
             };
             drop(writer);
+
             // SAFETY: the child waits to be killed. `_exit` skips the cleanup of state inherited from the parent.
             unsafe {
                 libc::pause();
@@ -94,6 +99,7 @@ fn join_child(namespaces: CloneFlags, create: impl FnOnce() -> io::Result<()>) -
             }
         }
     };
+
     drop(writer);
     let mut reply = Vec::new();
     let received = reader.read_to_end(&mut reply);
@@ -104,6 +110,7 @@ fn join_child(namespaces: CloneFlags, create: impl FnOnce() -> io::Result<()>) -
         }
         _ => Err(io::Error::other(String::from_utf8_lossy(&reply).into_owned())),
     });
+
     kill(child, Signal::SIGKILL)?;
     waitpid(child, None)?;
     joined

@@ -58,6 +58,7 @@ impl PauseProcess {
             setns(&host_pid_namespace, CloneFlags::CLONE_NEWPID)?;
             child
         };
+
         drop(ready);
         let process = Pid::from_raw(child).ok_or(io::ErrorKind::NotFound)?;
         let pause_pid = Self(pidfd_open(process, PidfdFlags::empty())?);
@@ -83,6 +84,7 @@ impl Drop for PauseProcess {
 fn fork_in_user_namespace(ready: &io::PipeWriter) -> io::Result<i32> {
     let users = namespaces::user_namespace()?;
     let (mut pid_reader, mut pid_writer) = io::pipe()?;
+
     // SAFETY: this process is single-threaded.
     let intermediate = match unsafe { fork() }? {
         ForkResult::Parent { child } => child,
@@ -99,10 +101,12 @@ fn fork_in_user_namespace(ready: &io::PipeWriter) -> io::Result<i32> {
                 // If nothing is written, the parent reads EOF and reports a failure.
                 let _ = i32::try_from(pause_pid).map(|pause_pid| pid_writer.write_all(&pause_pid.to_ne_bytes()));
             }
+
             // SAFETY: `_exit` skips the cleanup of state inherited from the parent.
             unsafe { libc::_exit(0) }
         }
     };
+
     drop(pid_writer);
     let mut pause_pid = [0; 4];
     let received = pid_reader.read_exact(&mut pause_pid);
@@ -133,14 +137,17 @@ fn isolate(ready: &io::PipeWriter) -> io::Result<()> {
     pivot_root(".", ".")?;
     umount2(".", MntFlags::MNT_DETACH)?;
     setgroups(&[])?;
+
     let (user, group) = (Uid::from_raw(NOBODY), Gid::from_raw(NOBODY));
     setresgid(group, group, group)?;
     setresuid(user, user, user)?;
     prctl::set_no_new_privs()?;
+
     // Changing the UID clears the parent-death signal, so set it afterwards.
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     prctl::set_name(c"pause")?;
     dup2_stdin(ready)?;
+
     // SAFETY: no inherited descriptor is used again, except descriptor 0, which is closed last.
     unsafe {
         libc::syscall(libc::SYS_close_range, 1, u32::MAX, 0);

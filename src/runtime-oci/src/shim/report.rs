@@ -103,6 +103,7 @@ impl Report {
                 Err(_nothing_yet) => break,
             }
         }
+
         while let Some(end) = self.buffered.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = self.buffered.drain(..=end).collect();
             match serde_json::from_slice(&line) {
@@ -150,23 +151,27 @@ mod tests {
             (report.process, report.outcome())
         };
         assert_eq!(report_of(&|reporter| reporter.process(7)), (Some(7), Ok(())));
+
         let failed = report_of(&|reporter| {
             reporter.process(7);
             reporter.failed("first");
             reporter.failed("second");
         });
         assert_eq!(failed, (Some(7), Err("first".to_owned())));
+
         let known = report_of(&|reporter| {
             reporter.cause("a file is missing");
             reporter.cause("no file system");
             reporter.failed("no container");
         });
         assert_eq!(known.1, Err("a file is missing".to_owned()));
+
         let harmless = report_of(&|reporter| {
             reporter.cause("a moment's trouble");
             reporter.process(7);
         });
         assert_eq!(harmless.1, Ok(()));
+
         let long = report_of(&|reporter| reporter.failed(&"ä\"".repeat(5000))).1.expect_err("it failed");
         assert!(long.len() > 900 && long.starts_with("ä\""));
         assert!(report_of(&|_| {}).1.expect_err("nothing was reported").contains("killed"));

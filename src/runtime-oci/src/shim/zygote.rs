@@ -36,8 +36,10 @@ pub fn run(clock: SharedClock) -> Result<(), ShimError> {
     drop(dev_null);
     prctl::set_dumpable(false).map_err(failed("clear the dumpable flag"))?;
     let _ = prctl::set_name(c"coracle-zygote");
+
     // Let the kernel reap shims. The runtime notices a shim's exit through its connection.
     set_sigchld(SigHandler::SigIgn)?;
+
     let mut buffer = vec![0; PACKET_BYTES_MAX];
     loop {
         let (length, fds) =
@@ -45,10 +47,12 @@ pub fn run(clock: SharedClock) -> Result<(), ShimError> {
         if length == 0 {
             return Ok(());
         }
+
         let mut fds = fds.into_iter();
         let (Some(settings), Some(listener)) = (decode::<Settings>(&buffer[..length]), fds.next()) else {
             return Err(failed("receive from the runtime")(io::ErrorKind::InvalidData));
         };
+
         // SAFETY: this process is single-threaded.
         if let ForkResult::Child = unsafe { fork() }.map_err(failed("fork"))? {
             drop((runtime, buffer));

@@ -40,6 +40,7 @@ mod tests {
             requested(ProfileType::Localhost, "localhost/my own profile"),
             Ok(Some("my own profile".to_owned()))
         );
+
         assert_eq!(requested(ProfileType::Localhost, "docker"), Err("apparmor profile not found docker".to_owned()));
         assert_eq!(requested(ProfileType::RuntimeDefault, ""), Ok(None));
         assert_eq!(profile(None, loaded), Ok(None));

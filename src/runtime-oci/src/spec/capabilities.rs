@@ -87,10 +87,12 @@ pub fn capabilities(requested: Option<&Capability>, privileged: bool, available:
             ambient: Vec::new(),
         });
     };
+
     let is_all = |name: &&String| normalize(name) == "ALL";
     let ambient = set(requested.add_ambient_capabilities.iter().filter(|name| !is_all(name)))?;
     let added = set(requested.add_capabilities.iter().filter(|name| !is_all(name)))? | ambient;
     let dropped = set(requested.drop_capabilities.iter().filter(|name| !is_all(name)))?;
+
     // `ALL` selects the starting set, so both "all except X" and "only X" can be expressed.
     let base = if requested.drop_capabilities.iter().any(|name| is_all(&name)) {
         0
@@ -147,6 +149,7 @@ mod tests {
         assert_eq!(capabilities(None, false, u64::MAX).expect("known").granted.len(), DEFAULT.len());
         assert_eq!(capabilities(None, true, u64::MAX).expect("known").granted.len(), NAMES.len());
         assert_eq!(given(&["NET_ADMIN"], &["all"]), Ok(vec!["CAP_NET_ADMIN".to_owned()]));
+
         let most = given(&["ALL"], &["CAP_CHOWN"]).expect("known");
         assert!(most.len() == NAMES.len() - 1 && !most.contains(&"CAP_CHOWN".to_owned()));
         assert!(!given(&[], &["mknod"]).expect("known").contains(&"CAP_MKNOD".to_owned()));

@@ -47,6 +47,7 @@ pub fn requested(devices: &[v1::Device]) -> Result<Vec<Device>, String> {
             return Err(format!("device {}: not a device", host.display()));
         }
     }
+
     Ok(found)
 }
 
@@ -90,6 +91,7 @@ fn collect(host: &Path, destination: &Path, access: &str, found: &mut Vec<Device
             access: access.to_owned(),
         });
     }
+
     Ok(())
 }
 
@@ -117,9 +119,11 @@ pub fn rules(devices: &[Device], privileged: bool) -> Value {
     if privileged {
         return json!([{"allow": true, "access": "rwm"}]);
     }
+
     // null, zero, full, random, urandom; tty, console, ptmx; pts
     let common = [(1, Some(3)), (1, Some(5)), (1, Some(7)), (1, Some(8)), (1, Some(9))];
     let terminals = [(5, Some(0)), (5, Some(1)), (5, Some(2)), (136, None)];
+
     let mut rules = vec![
         json!({"allow": false, "access": "rwm"}),
         json!({"allow": true, "type": "c", "access": "m"}),
@@ -129,6 +133,7 @@ pub fn rules(devices: &[Device], privileged: bool) -> Value {
         Some(minor) => json!({"allow": true, "type": "c", "major": major, "minor": minor, "access": "rwm"}),
         None => json!({"allow": true, "type": "c", "major": major, "access": "rwm"}),
     }));
+
     rules.extend(devices.iter().map(|device| {
         let Device { kind, major, minor, access, .. } = device;
         json!({"allow": true, "type": kind, "major": major, "minor": minor, "access": access})

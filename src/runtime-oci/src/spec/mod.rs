@@ -82,8 +82,10 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
             ));
         }
     }
+
     let capabilities = capabilities::capabilities(security.capabilities.as_ref(), privileged, inputs.capabilities)?;
     let working_dir = if config.working_dir.is_empty() { &image.working_dir } else { &config.working_dir };
+
     // The container's own variables override these.
     let known: Vec<_> = config.tty.then(|| TERM.to_owned()).into_iter().chain(image.env.clone()).collect();
     let process = Process {
@@ -96,10 +98,12 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
         oom_score_adj: requested_resources.oom_score_adj,
         bounds: inputs.bounds,
     };
+
     let devices = if privileged { devices::all()? } else { devices::requested(&config.devices)? };
     let mut resources = resources::limits(&requested_resources, cgroup.swap());
     resources["devices"] = devices::rules(&devices, privileged);
     let root_read_only = security.readonly_rootfs;
+
     // `mknod` is not permitted in a user namespace, so devices are bind-mounted there.
     let (nodes, device_mounts) = match inputs.users {
         None => (devices::nodes(&devices), Vec::new()),
@@ -119,10 +123,12 @@ pub fn oci_spec(inputs: &SpecInputs<'_>) -> Result<Value, String> {
     if !privileged && let Some(filter) = seccomp::filter(security.seccomp.as_ref(), &capabilities.granted)? {
         linux["seccomp"] = filter;
     }
+
     let mut process = process.to_json();
     if let Some(profile) = app_armor::profile(security.apparmor.as_ref(), &app_armor::loaded())? {
         process["apparmorProfile"] = profile.into();
     }
+
     Ok(json!({
         "ociVersion": "1.0.2",
         "root": {"path": root, "readonly": root_read_only},
@@ -139,11 +145,13 @@ fn namespaces(security: &v1::LinuxContainerSecurityContext, inputs: &SpecInputs<
     if has_users {
         own.push(json!({"type": "user"}));
     }
+
     match security.namespace_options.as_ref().map(v1::NamespaceOption::pid) {
         Some(NamespaceMode::Node) => {}
         Some(NamespaceMode::Pod) => own.push(json!({"type": "pid", "path": processes})),
         _ => own.push(json!({"type": "pid"})),
     }
+
     // On cgroup v1 the container's cgroups are bind-mounted instead.
     if inputs.cgroup.is_unified() && (!security.privileged || has_users) {
         own.push(json!({"type": "cgroup"}));
@@ -187,10 +195,12 @@ mod tests {
             no_new_privs: true,
             ..Default::default()
         };
+
         for security in [security, v1::LinuxContainerSecurityContext { privileged: true, ..Default::default() }] {
             let oci_spec = build(&with(security), &Image::default()).expect("a document");
             let parsed: Spec = serde_json::from_value(oci_spec.clone()).expect("a valid spec");
             let back = serde_json::to_value(&parsed).expect("it encodes");
+
             // Capability sets are unordered and not compared. A key that libcontainer does not know would be missing.
             for part in [
                 "/process/args",
@@ -206,6 +216,7 @@ mod tests {
             ] {
                 assert_eq!(back.pointer(part), oci_spec.pointer(part), "{part}");
             }
+
             let keys = |value: &Value, part: &str| {
                 value.pointer(part).and_then(Value::as_object).map(|object| object.keys().cloned().collect::<Vec<_>>())
             };

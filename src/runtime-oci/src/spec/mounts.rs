@@ -33,6 +33,7 @@ pub fn mounts(requested: &[v1::Mount], context: &MountContext<'_>) -> Value {
     all.extend(
         context.devices.iter().map(|(destination, device)| (destination.clone(), bind(destination, device, &["rw"]))),
     );
+
     // A volume replaces a default mount at the same path.
     all.retain(|(destination, _)| !requested.iter().any(|mount| same_path(&mount.container_path, destination)));
     let late = late(requested);
@@ -108,9 +109,11 @@ fn default_mounts(context: &MountContext<'_>) -> Vec<(String, Value)> {
         all.push(mount("/sys/fs/cgroup", "cgroup", &["nosuid", "noexec", "nodev", "relatime", sys_access]));
         return all;
     }
+
     // Bind-mount the container's cgroup of each hierarchy, where programs read their limits. libcontainer's `cgroup`
     // mount type would make the limits writable, and fails for co-mounted controllers.
     all.push(mount("/sys/fs/cgroup", "tmpfs", &["nosuid", "noexec", "nodev", "mode=755", "size=64k"]));
+
     for (controllers, dir) in context.cgroup.hierarchies() {
         let shared = controllers.split(',').filter(|one| *one != controllers);
         for name in std::iter::once(controllers).chain(shared) {

@@ -42,6 +42,7 @@ pub fn environment(image: &[String], own: &[v1::KeyValue], host_name: &str, home
             }
         }
     }
+
     // Set `HOME` here, so that nothing has to load the image's NSS libraries to look it up.
     if all.iter().all(|pair| !pair.starts_with("HOME=") || pair == "HOME=") {
         all.retain(|pair| pair != "HOME=");
@@ -110,6 +111,7 @@ impl Process<'_> {
             "rlimits": [{"type": "RLIMIT_NOFILE", "soft": soft, "hard": hard}],
             "oomScoreAdj": self.oom_score_adj.max(self.bounds.oom_score_adj).min(1000),
         });
+
         // libcontainer treats `false` like `true`, so omit the key instead.
         if self.no_new_privileges {
             process["noNewPrivileges"] = true.into();
@@ -151,6 +153,7 @@ mod tests {
             ("", "c", "", "a", "a"),
             ("", "", "", "", ""),
         ];
+
         for (entrypoint, cmd, command, args, runs) in cases {
             let image = Image { entrypoint: words(entrypoint), cmd: words(cmd), ..Image::default() };
             let found = arguments(&words(command), &words(args), &image);

@@ -27,6 +27,7 @@ pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
         let pairs = pairs.iter().filter(|(_, number)| *number != 0);
         pairs.map(|(name, number)| ((*name).to_owned(), (*number).into())).collect()
     };
+
     let mut cpu = non_zero(&[
         ("shares", resources.cpu_shares.max(0)),
         ("quota", resources.cpu_quota),
@@ -37,6 +38,7 @@ pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
             cpu.insert(name.into(), set.as_str().into());
         }
     }
+
     let mut unified = resources.unified.clone();
     let limit = resources.memory_limit_in_bytes;
     let memsw = memory_and_swap(resources);
@@ -47,11 +49,13 @@ pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
     if swap == Swap::Separate && limit > 0 {
         unified.entry("memory.swap.max".to_owned()).or_insert_with(|| memsw.saturating_sub(limit).max(0).to_string());
     }
+
     for (name, part) in [("cpu", cpu), ("memory", memory)] {
         if !part.is_empty() {
             all.insert(name.into(), part.into());
         }
     }
+
     let pages = resources.hugepage_limits.iter();
     let clamp = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let pages: Vec<Value> =
@@ -59,6 +63,7 @@ pub fn limits(resources: &v1::LinuxContainerResources, swap: Swap) -> Value {
     if !pages.is_empty() {
         all.insert("hugepageLimits".into(), pages.into());
     }
+
     // CRI has no PID limit field, so it arrives in `unified`. The `pids` section works on both cgroup versions.
     if let Some(pids_max) = unified.remove("pids.max") {
         all.insert("pids".into(), json!({"limit": pids_max.trim().parse().unwrap_or(-1)}));
@@ -84,6 +89,7 @@ mod tests {
             unified: [("pids.max".to_owned(), "50".to_owned())].into(),
             ..Default::default()
         };
+
         let expected = json!({
             "cpu": {"shares": 102, "quota": 10_000, "period": 100_000},
             "memory": {"limit": 1 << 20},

@@ -69,6 +69,7 @@ pub fn user(root: &Path, requested: &LinuxContainerSecurityContext, image: &str)
             Err(_name) => by_name(root, text)?,
         },
     };
+
     let gid = match requested.run_as_group.as_ref() {
         Some(group) => id("group", group.value)?,
         // The image's group applies only together with the image's user.
@@ -78,11 +79,13 @@ pub fn user(root: &Path, requested: &LinuxContainerSecurityContext, image: &str)
         None => entry.gid,
     };
     let mut groups = vec![gid];
+
     let own = if requested.supplemental_groups_policy() == SupplementalGroupsPolicy::Strict {
         Vec::new()
     } else {
         groups_of(root, &entry.name)
     };
+
     let given =
         requested.supplemental_groups.iter().map(|number| id("group", *number)).collect::<Result<Vec<_>, _>>()?;
     for group in given.into_iter().chain(own) {
@@ -200,6 +203,7 @@ mod tests {
         assert!(found("absent").expect_err("unknown").contains("unable to find user absent"));
         assert!(found("web:none").expect_err("unknown").contains("group none"));
         assert!(found("none").is_err());
+
         // These would truncate to root or to -1.
         for wrong in ["4294967296", "4294967295", "-1", "0x0"] {
             assert!(found(wrong).is_err(), "{wrong}");
@@ -217,6 +221,7 @@ mod tests {
         };
         let found = user(root.path(), &requested, "root:staff").expect("a user");
         assert_eq!((found.uid, found.gid, found.groups), (33, 99, vec![99, 2000, 4, 50]));
+
         let strict = LinuxContainerSecurityContext {
             supplemental_groups_policy: SupplementalGroupsPolicy::Strict as i32,
             ..requested
@@ -238,9 +243,11 @@ mod tests {
             user(root.path(), &Default::default(), "web").expect("a user").groups
         };
         assert_eq!(far(1 << 20), [34, 4, 50, 60]);
+
         fs::write(&path, "logs:x:4:web\n").expect("written");
         assert_eq!(far(1 << 40), [34, 4]);
         fs::remove_file(&path).expect("removed");
+
         // A blocking open of a FIFO would wait for a writer forever.
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, rustix::fs::Mode::from_raw_mode(0o644)).expect("a pipe");
         assert_eq!(user(root.path(), &Default::default(), "web").expect("a user").groups, [34]);

@@ -13,6 +13,7 @@ async fn container_and_exec_have_only_default_privileges() {
         Some(node.log("web")).filter(|output| output.contains("nonvoluntary"))
     })
     .await;
+
     let exec_status = container.exec(vec!["cat".to_owned(), "/proc/self/status".to_owned()], None).await.expect("run");
     let exec_status = String::from_utf8(exec_status.stdout).expect("text");
     let [own, exec_status] = [parse_status(&own), parse_status(&exec_status)];
@@ -20,13 +21,16 @@ async fn container_and_exec_have_only_default_privileges() {
     for name in ["CapInh", "CapPrm", "CapEff", "CapBnd", "CapAmb", "NoNewPrivs", "Seccomp", "Uid", "Gid", "Groups"] {
         assert_eq!(own.get(name), exec_status.get(name), "{name}");
     }
+
     assert_eq!((own["CapInh"], own["Seccomp"], own["Groups"]), ("0000000000000000", "2", "0"));
     assert_eq!((own["CapEff"], own["CapBnd"]), ("00000000a80425fb", "00000000a80425fb"));
+
     let exec = async |script: &str| {
         let output = container.exec(["sh", "-c", script].map(str::to_owned).to_vec(), None).await.expect("run");
         String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
     };
     assert_eq!(exec("ls /proc/1/fd").await, "0\n1\n2\n");
+
     // The fourth descriptor is the directory being listed.
     assert_eq!(exec("ls /proc/self/fd").await.lines().count(), 4);
     assert_eq!(exec("env | grep -v -e ^PATH= -e ^HOSTNAME= -e ^HOME= -e ^PWD= -e ^SHLVL=").await, "");
@@ -36,6 +40,7 @@ async fn container_and_exec_have_only_default_privileges() {
             || exec("mount -t tmpfs x /etc").await.contains("not permitted")
     );
     assert_eq!(exec("true & wait; echo it may fork").await, "it may fork\n");
+
     container.stop(Duration::ZERO).await.expect("stopped");
     node.shut_down().await;
 }
@@ -55,6 +60,7 @@ async fn security_context_grants_and_drops_privileges() {
         readonly_paths: vec!["/proc/sys".to_owned()],
         ..Default::default()
     };
+
     // Merge the streams, because the order between stdout and stderr is undefined.
     let script = format!("exec 2>&1; {STATUS}; echo again > /dev/stdout; touch /x; head -c 1 /proc/kcore | wc -c");
     let (_, output) = node.run("strict", &with_security(shell(&script), security)).await;
@@ -81,6 +87,7 @@ async fn host_devices_are_denied_unless_requested() {
                   echo x > /dev/null && echo ok";
     let (_, output) = node.script("plain", script).await;
     assert!(output.contains("not permitted") && output.ends_with("4\nok"), "{output}");
+
     let device = v1::Device {
         container_path: "/dev/nothing".to_owned(),
         host_path: "/dev/null".to_owned(),
@@ -101,6 +108,7 @@ async fn pod_shares_only_requested_host_namespaces() {
     let seen: Vec<&str> = output.lines().collect();
     assert_eq!(seen[2], host("net"));
     assert!(seen[0] != host("pid") && seen[1] != host("ipc") && seen[3] != host("mnt"), "{output}");
+
     assert_eq!(
         node.script("same", own).await.1.lines().nth(1),
         Some(seen[1]),
@@ -115,6 +123,7 @@ async fn pod_shares_only_requested_host_namespaces() {
     sandbox.linux = Some(v1::LinuxPodSandboxConfig { security_context: Some(security), ..Default::default() });
     let node = Node::with(sandbox);
     let security = v1::LinuxContainerSecurityContext { namespace_options: Some(options), ..Default::default() };
+
     // Its background process in the host PID namespace must be killed with it.
     let (_, output) = node.run("hosts", &with_security(shell(&format!("sleep 1000 & {own}")), security)).await;
     let seen: Vec<&str> = output.lines().collect();

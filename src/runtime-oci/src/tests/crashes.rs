@@ -21,6 +21,7 @@ fn containers_survive_runtime_restart_and_are_adopted() {
         });
         (node.dir.clone(), node.sandbox.clone())
     };
+
     // The closest thing to SIGKILL within one process: nothing is notified.
     first.shutdown_background();
     let (log, start_time) = (dir.path().join("logs/ends"), Instant::now());
@@ -28,6 +29,7 @@ fn containers_survive_runtime_restart_and_are_adopted() {
         assert!(start_time.elapsed() < DEADLINE, "the container did not finish");
         std::thread::yield_now();
     }
+
     std::thread::sleep(Duration::from_millis(600));
     let second = process();
     second.block_on(async {
@@ -38,6 +40,7 @@ fn containers_survive_runtime_restart_and_are_adopted() {
         let exit = node.pod.adopt("ends").expect_err("it has exited").expect("the shim recorded the exit");
         assert_eq!((exit.code, node.log("ends").as_str()), (6, "last words"));
         assert_eq!(node.pod.adopt("never-was").err(), Some(None));
+
         // The new runtime reuses request IDs. The old exec's exit must not be mistaken for this one's.
         assert_eq!(lives.exec(vec!["true".to_owned()], None).await.expect("run").code, 0);
         until("the old runtime's exec is killed", || (!is_running(&node, b"sleep\x004321")).then_some(())).await;
@@ -85,6 +88,7 @@ async fn shims_survive_zygote_death_and_zygote_restarts() {
     rustix::process::kill_process(zygote, rustix::process::Signal::KILL).expect("killed");
     container.stop(DEADLINE).await.expect("stopped");
     assert_eq!(wait_for_exit(&container).await.code, 4, "the shim is still alive");
+
     node.pod.shut_down().await.expect("terminated");
     assert_eq!(node.script("second", "echo again").await.1, "again");
     node.shut_down().await;
@@ -103,6 +107,7 @@ async fn start_is_retried_when_shim_dies() {
         let container = container.clone();
         async move { container.start().await }
     });
+
     tokio::time::sleep(Duration::from_millis(50)).await;
     rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("killed");
     starting.await.expect("no panic").expect("started");

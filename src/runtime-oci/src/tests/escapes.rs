@@ -42,12 +42,14 @@ async fn subpath_symlink_race_cannot_reach_host() {
         fs::write(dir.join("key"), if *dir == secret { "the node's" } else { "the volume's" }).expect("a file");
     }
     symlink("../secret", &link).expect("a link");
+
     let attack = async |kind: &str, host: &Path| {
         let mut seen = Vec::new();
         for attempt in 0..20 {
             let name = format!("{kind}-{attempt}");
             let (container_path, host_path) = ("/data".to_owned(), host.to_string_lossy().into_owned());
             let mounts = vec![v1::Mount { container_path, host_path, ..Default::default() }];
+
             // Creation may be rejected, because the path is a symlink half of the time.
             if let Ok(container) = node.create(&name, &v1::ContainerConfig { mounts, ..command(&["cat", "/data/key"]) })
                 && container.start().await.is_ok()
@@ -55,12 +57,15 @@ async fn subpath_symlink_race_cannot_reach_host() {
                 wait_for_exit(&container).await;
                 seen.push(node.log(&name));
             }
+
             if seen.iter().any(|output| output == "the node's") {
                 break;
             }
         }
+
         seen
     };
+
     let as_part = subpath_host_path(&volume, Path::new("part"));
     let [by_name, as_part] =
         while_exchanged([&part, &link], async { [attack("by-name", &part).await, attack("as-part", &as_part).await] })
@@ -83,6 +88,7 @@ async fn leaked_fd_as_working_dir_cannot_reach_host() {
     let container = node.start("web", &with_security(config, security)).await;
     let work = node.path("pod/web/rootfs/work");
     fs::remove_dir(&work).expect("removed");
+
     for number in 0..64 {
         let dir = format!("/proc/self/fd/{number}");
         let config = v1::ContainerConfig { working_dir: dir.clone(), ..shell("ls; ls ..; ls ../..") };
@@ -93,6 +99,7 @@ async fn leaked_fd_as_working_dir_cannot_reach_host() {
             wait_for_exit(&container).await;
             assert!(!node.log(&name).contains("canary"), "{number}: {}", node.log(&name));
         }
+
         symlink(dir, &work).expect("a link");
         if let Ok(output) = container.exec(["ls"].map(str::to_owned).to_vec(), None).await {
             let output = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -100,6 +107,7 @@ async fn leaked_fd_as_working_dir_cannot_reach_host() {
         }
         fs::remove_file(&work).expect("removed");
     }
+
     let first = *node.group().child("pod").child("web").processes().first().expect("it runs");
     let seen = ls_with_leaked_fd(first, node.dir.path());
     assert!(seen.contains("canary"), "the control must see the host directory: {seen}");
@@ -117,6 +125,7 @@ fn ls_with_leaked_fd(process: i32, dir: &Path) -> String {
         nix::sched::setns(&inside, nix::sched::CloneFlags::CLONE_NEWNS)?;
         Ok(nix::unistd::chdir(link.as_str())?)
     };
+
     // SAFETY: the closure makes two syscalls and takes no lock.
     let output = unsafe { command.pre_exec(enter) }.output().expect("it runs");
     drop(dir);
@@ -133,6 +142,7 @@ async fn image_symlinks_cannot_redirect_writes_to_host() {
     fs::create_dir(&canary).expect("a directory");
     let target = canary.to_str().expect("text");
     let files_created = || fs::read_dir(&canary).expect("a directory").count();
+
     // The target also exists in the image, as it would in a real exploit.
     let link = |name: &str, path: &str| {
         let root = node.path("pod").join(name).join("rootfs");
@@ -143,10 +153,12 @@ async fn image_symlinks_cannot_redirect_writes_to_host() {
         symlink(target, path).expect("a link");
         root
     };
+
     let config = command(&["/bin/echo", "it runs"]);
     for path in ["dev", "proc", "sys", "etc", "etc/hosts", "run"] {
         let name = path.replace('/', "-");
         busybox(&node.path("pod").join(&name).join("rootfs"));
+
         let root = link(&name, path);
         let log_path = Some(node.path("logs").join(&name));
         let spec = ContainerSpec { id: &name, root: &root, image: &Image::default(), config: &config, log_path };
@@ -160,8 +172,10 @@ async fn image_symlinks_cannot_redirect_writes_to_host() {
             }
             Err(error) => assert_eq!(error.to_string(), format!("/{path} in the image must not be a symlink")),
         }
+
         assert_eq!(files_created(), 0, "{path}");
     }
+
     let late = node.create("late", &config).expect("created");
     link("late", "dev");
     let _ = late.start().await;
@@ -179,6 +193,7 @@ async fn masked_paths_are_hidden_and_readonly_paths_unwritable() {
         readonly_paths: vec!["/proc/sys".to_owned()],
         ..Default::default()
     };
+
     // Write back the current value, so that the setting is unchanged even where it is writable.
     let script = "cat /proc/version; x=$(cat /proc/sys/kernel/sysrq); echo $x > /proc/sys/kernel/sysrq && echo written";
     let (_, output) = node.run("masked", &with_security(shell(script), security)).await;
@@ -212,6 +227,7 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
     let (code, ()) = tokio::join!(container.exec_streaming(flood, false, streams), read);
     assert_eq!((code.expect("it ran"), received), (0, 1 << 30));
     assert!(peak < before + FLOOD, "{before} {peak}");
+
     let retained = vec![1_u8; FLOOD as usize + (100 << 20)];
     assert!(rss(own) > before + FLOOD, "the control must detect retained memory: {}", retained[7]);
     drop(retained);
@@ -227,12 +243,14 @@ async fn large_output_and_disconnecting_clients_leak_no_memory() {
             container.attach(Streams { stdin: None, stdout, stderr: None, sizes: None }).await
         })
     };
+
     for _ in 0..100 {
         let clients: Vec<_> = (0..30).map(|_| attach()).collect();
         until("all clients are attached", || (open() >= idle + 2 * clients.len()).then_some(())).await;
         clients.iter().for_each(tokio::task::JoinHandle::abort);
         until("all clients are detached", || (open() <= idle).then_some(())).await;
     }
+
     assert!(rss(shim.cast_unsigned()) < small + (1 << 20), "the shim must not grow");
     node.shut_down().await;
 }

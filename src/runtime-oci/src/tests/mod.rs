@@ -196,9 +196,11 @@ pub(crate) fn wait_for_hangup(pipe: BorrowedFd<'_>) {
 fn busybox(root: &Path) {
     fs::create_dir_all(root.join("bin")).expect("a directory");
     fs::create_dir_all(root.join("etc")).expect("a directory");
+
     // Copy in another process. A write descriptor inherited by another test's child would cause ETXTBSY.
     let copied = std::process::Command::new("cp").arg("/bin/busybox").arg(root.join("bin")).status();
     assert!(copied.expect("cp runs").success(), "busybox-static is installed");
+
     let names = "sh cat echo env grep head id ls mount pwd readlink seq sleep tail touch true unshare wc yes hostname dd \
                  stty tty";
     for name in names.split(' ') {

@@ -14,15 +14,18 @@ async fn container_runs_with_image_config_and_logs_output() {
         user: "web".to_owned(),
         ..Image::default()
     };
+
     let envs = vec![v1::KeyValue { key: "WHO".to_owned(), value: "me".to_owned() }];
     let container = node.create_with_image("configured", &v1::ContainerConfig { envs, ..Default::default() }, &image);
     let container = container.expect("created");
     container.start().await.expect("started");
     let exit = wait_for_exit(&container).await;
     assert_eq!((exit.code, exit.reason), (3, "Error"), "{}", exit.message);
+
     let mut output: Vec<String> = node.log("configured").lines().map(str::to_owned).collect();
     output.sort();
     assert_eq!(output, ["me at /srv/deep as 33:34 /srv", "oops"]);
+
     let text = fs::read_to_string(node.path("logs/configured")).expect("a log");
     assert!(text.contains(" stdout F me at") && text.contains(" stderr F oops"), "{text}");
     let (exit, _) = node.run("done", &command(&["true"])).await;
@@ -59,6 +62,7 @@ async fn exceeding_memory_limit_is_oom_killed() {
 async fn limits_are_applied_visible_updatable_and_measured() {
     test_support::require_root!();
     let node = Node::new();
+
     let resources = v1::LinuxContainerResources {
         cpu_quota: 20_000,
         cpu_period: 100_000,
@@ -73,11 +77,13 @@ async fn limits_are_applied_visible_updatable_and_measured() {
         let container = &container;
         async move { String::from_utf8(container.exec(command, None).await.expect("run").stdout).expect("text") }
     };
+
     let all = "cd /sys/fs/cgroup; cat memory/memory.limit_in_bytes memory.max cpu/cpu.cfs_quota_us cpu.max \
                pids/pids.max pids.max 2>/dev/null";
     let seen = read(all).await;
     assert!(seen.contains(&(64 << 20).to_string()) && seen.contains("20000") && seen.contains("30"), "{seen}");
     assert_eq!(read("echo 1 2>/dev/null > /sys/fs/cgroup/memory/memory.limit_in_bytes || echo no").await, "no\n");
+
     let more = v1::LinuxContainerResources { memory_limit_in_bytes: 80 << 20, ..Default::default() };
     container.update(&more).expect("updated");
     assert!(read(all).await.contains(&(80 << 20).to_string()));
@@ -98,6 +104,7 @@ async fn stop_sends_stop_signal_and_kills_after_grace_period() {
     until("it is ready", || Some(node.log("polite")).filter(|output| output == "ready")).await;
     handles_signal.stop(DEADLINE).await.expect("stopped");
     assert_eq!((wait_for_exit(&handles_signal).await.code, node.log("polite").as_str()), (5, "ready\nbye"));
+
     let ignores_term = node.start("deaf", &shell("trap '' TERM; echo ready; while true; do sleep 0.05; done")).await;
     until("it is ready", || Some(node.log("deaf")).filter(|output| output == "ready")).await;
     ignores_term.stop(Duration::from_millis(200)).await.expect("stopped");
@@ -115,12 +122,14 @@ async fn volumes_are_mounted_and_dev_shm_is_shared() {
     fs::write(data.join("file"), "hello").expect("a file");
     let message = node.path("message");
     fs::write(&message, "").expect("a file");
+
     let mount = |destination: &str, host: &Path, readonly: bool| v1::Mount {
         container_path: destination.to_owned(),
         host_path: host.to_string_lossy().into_owned(),
         readonly,
         ..Default::default()
     };
+
     let script = "cat /data/file; touch /data/x 2>/dev/null || echo read-only; touch /free/y; \
                   echo reason > /dev/termination-log; echo shared > /dev/shm/note";
     let mounts =
@@ -162,12 +171,15 @@ async fn failed_start_reports_cause_and_leaves_nothing() {
     assert_eq!(start_error("absent", command(&["fly"])).await, r#"exec: "fly": executable file not found in $PATH"#);
     assert!(start_error("no-file", command(&["/bin/fly"])).await.contains("no such file or directory"));
     assert!(start_error("no-program", command(&["/etc/passwd"])).await.contains("permission denied"));
+
     let missing = v1::Mount { container_path: "/x".into(), host_path: "/no/such".into(), ..Default::default() };
     let output = start_error("no-source", v1::ContainerConfig { mounts: vec![missing], ..command(&["true"]) }).await;
     assert!(output.contains("No such file"), "{output}");
+
     let claimed = vec![v1::CdiDevice { name: "gpu".into() }];
     let error = node.create("claims", &v1::ContainerConfig { cdi_devices: claimed, ..command(&["true"]) });
     assert!(error.expect_err("must be rejected").to_string().starts_with("resources.claims is not available"));
+
     until("only the shim's cgroup is left", || {
         Some(node.group().child("pod").children()).filter(|groups| groups.len() <= 1)
     })
@@ -187,14 +199,17 @@ async fn exec_runs_commands_in_container() {
     };
     let output = exec(&["sh", "-c", "cat /pid; echo err >&2; exit 7"], None).await.expect("run");
     assert_eq!((output.stdout.as_slice(), output.stderr.as_slice(), output.code), (&b"1\n"[..], &b"err\n"[..], 7));
+
     let much = exec(&["head", "-c", "3000000", "/dev/zero"], None).await.expect("run");
     assert_eq!(much.stdout.len(), 3_000_000);
     // A background process does not delay the result.
     assert_eq!(exec(&["sh", "-c", "sleep 1000 & echo on"], None).await.expect("run").stdout, b"on\n");
+
     let late = exec(&["sleep", "1000"], Some(Duration::from_millis(200))).await.expect_err("too long");
     assert!(matches!(late, LinuxError::Timeout { .. }));
     let absent = exec(&["fly"], None).await.expect_err("it does not exist").to_string();
     assert_eq!(absent, r#"exec: "fly": executable file not found in $PATH"#);
+
     until("the timed-out command is killed", || {
         let all = node.group().processes();
         let args = all.iter().filter_map(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());

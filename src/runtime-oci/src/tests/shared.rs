@@ -16,6 +16,7 @@ async fn shared_pid_namespace_exposes_nothing_of_host() {
     let options = v1::NamespaceOption { pid: NamespaceMode::Pod as i32, ..namespaces() };
     test_support::require_root!();
     let node = Node::with(pod(options.clone(), None));
+
     // A privileged container can inspect every process it sees.
     let shared = |config| {
         let namespace_options = Some(options.clone());
@@ -26,8 +27,10 @@ async fn shared_pid_namespace_exposes_nothing_of_host() {
     let script = "cat /proc/[0-9]*/comm | grep -c sleep; cat /proc/1/comm; ls /proc/1/root/ /proc/1/fd | wc -w; \
                   orphan=$(sh -c 'sleep 0.1 >&2 & echo $!'); while [ -e /proc/$orphan ]; do true; done; echo reaped";
     let (_, output) = node.run("looks", &shared(shell(script))).await;
+
     // The two words are the directory names in the `ls` output.
     assert_eq!(output, "1\npause\n2\nreaped");
+
     let exec_output =
         other.exec(["sh", "-c", "cat /proc/1/comm"].map(str::to_owned).to_vec(), None).await.expect("run");
     assert_eq!(exec_output.stdout, b"pause\n");
@@ -59,9 +62,11 @@ async fn pod_limits_are_enforced_and_updatable() {
     // The container has no limit of its own.
     let (exit, _) = node.run("greedy", &command(&["tail", "/dev/zero"])).await;
     assert_eq!((exit.code, exit.reason), (137, "OOMKilled"));
+
     let shim = node.group().child("pod").child("helper").usage().memory_bytes;
     assert!(shim < SHIM_MEMORY_BYTES.cast_unsigned() / 2, "{shim}");
     node.pod.update(&limits(96, 150_000)).expect("updated");
+
     // A container's CPU quota may not exceed the Pod's, or it fails to start.
     let allocates = shell("head -c 60000000 /dev/zero | tail -c 60000000 | wc -c");
     let (exit, output) = node.run("grown", &with_resources(allocates, limits(0, 120_000))).await;

@@ -57,6 +57,7 @@ async fn exec_reads_stdin_to_eof_and_slow_client_gets_all_output() {
     let (mut client, streams) = Client::new();
     let script = "cat; echo err >&2; sleep 1000 & exit 7";
     let run = container.exec_streaming(args(&["sh", "-c", script]), false, streams);
+
     let exchange = async {
         let long = vec![b'x'; 1 << 20];
         let (mut stdin, mut received) = (client.stdin, Vec::new());
@@ -64,6 +65,7 @@ async fn exec_reads_stdin_to_eof_and_slow_client_gets_all_output() {
             stdin.write_all(&long).await.expect("written");
             drop(stdin);
         };
+
         let read = async {
             let mut buffer = vec![0; 40_000];
             while let length @ 1.. = client.stdout.read(&mut buffer).await.expect("read") {
@@ -91,10 +93,12 @@ async fn tty_exec_follows_resize_and_exits_on_close() {
         let container = container.clone();
         async move { container.exec_streaming(args(&["sh"]), true, streams).await }
     });
+
     client.resize(99, 33).await;
     client.send("tty; echo $TERM\n").await;
     client.expect_output("/dev/pts/0").await;
     client.expect_output("xterm").await;
+
     // The resize is asynchronous, so poll the size.
     let mut tries = 0;
     loop {
@@ -108,12 +112,14 @@ async fn tty_exec_follows_resize_and_exits_on_close() {
                 break;
             }
         }
+
         if tries < 0 {
             break;
         }
         tries += 1;
         assert!(tries < 1000, "the resize never arrived");
     }
+
     client.send("exit 5\n").await;
     assert_eq!(run.await.expect("no panic").expect("it ran"), 5);
 
@@ -123,6 +129,7 @@ async fn tty_exec_follows_resize_and_exits_on_close() {
     client.send("echo here; exec sleep 4321\n").await;
     client.expect_output("here\r").await;
     run.abort();
+
     until("the command has ended", || {
         let all = node.group().processes();
         let mut args = all.iter().filter_map(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
@@ -149,6 +156,7 @@ async fn attach_streams_stdio_and_honours_stdin_once() {
             });
             client.send(&format!("{arg}\n")).await;
             client.expect_output(&format!("got {arg}")).await;
+
             if once {
                 let Client { stdin, .. } = &mut client;
                 stdin.shutdown().await.expect("stdin closed");
@@ -156,8 +164,10 @@ async fn attach_streams_stdio_and_honours_stdin_once() {
                 attached.await.expect("no panic").expect("attached");
                 break;
             }
+
             attached.abort();
         }
+
         if once {
             assert_eq!(wait_for_exit(&container).await.code, 0);
             // The order between stdout and stderr is undefined.
@@ -167,6 +177,7 @@ async fn attach_streams_stdio_and_honours_stdin_once() {
             assert!(container.exited().borrow().is_none(), "stdin stays open for other clients");
         }
     }
+
     node.shut_down().await;
 }
 
@@ -181,6 +192,7 @@ async fn attach_to_tty_container_is_logged() {
         let container = container.clone();
         async move { container.attach(streams).await }
     });
+
     client.send("tty; echo $TERM\n").await;
     client.expect_output("/dev/pts/0").await;
     client.expect_output("xterm").await;

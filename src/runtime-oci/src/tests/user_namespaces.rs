@@ -75,11 +75,13 @@ async fn pod_root_is_unprivileged_on_host_and_volumes_are_id_mapped() {
     fs::create_dir(&data).expect("a directory");
     fs::write(data.join("given"), "").expect("a file");
     lchown(data.join("given"), Some(33), Some(34)).expect("given");
+
     let config = |command: v1::ContainerConfig, users: &Range<u32>| v1::ContainerConfig {
         working_dir: "/work/deep".to_owned(),
         mounts: vec![volume(&data, users)],
         ..command
     };
+
     let script = "busybox stat -c '%u %g' /data/given . .. /etc/hosts; touch made /data/made; hostname; \
                   cat /proc/sys/kernel/shmmni /proc/sys/net/ipv4/ip_default_ttl /proc/self/uid_map; \
                   echo again > /dev/stdout; exec sleep 1000";
@@ -88,6 +90,7 @@ async fn pod_root_is_unprivileged_on_host_and_volumes_are_id_mapped() {
         Some(first.log("web")).filter(|output| output.ends_with("again"))
     })
     .await;
+
     let map = "         0      65536      65536";
     assert_eq!(output, format!("33 34\n0 0\n0 0\n0 0\nweb-1\n77\n77\n{map}\nagain"));
     assert_eq!(host_uids(&first, "web"), [USERS.start]);
@@ -114,6 +117,7 @@ async fn privileged_container_in_user_namespace_has_no_host_access() {
     let secret = node.path("secret");
     fs::write(&secret, "the node's").expect("a file");
     fs::set_permissions(&secret, std::os::unix::fs::PermissionsExt::from_mode(0o600)).expect("closed");
+
     // Without mappings the volume is not ID-mapped.
     let mount = v1::Mount { uid_mappings: Vec::new(), gid_mappings: Vec::new(), ..volume(&secret, &USERS) };
     let security = v1::LinuxContainerSecurityContext { privileged: true, ..Default::default() };
@@ -123,6 +127,7 @@ async fn privileged_container_in_user_namespace_has_no_host_access() {
     let config = v1::ContainerConfig { mounts: vec![mount], ..with_security(shell(script), security) };
     let container = start(&node, &USERS, "privileged", &config).await;
     wait_for_exit(&container).await;
+
     let output = node.log("privileged");
     assert!(output.starts_with("mounted\nother\n") && !output.contains("the node's"), "{output}");
     assert_eq!(output.matches("denied").count() + output.matches("not permitted").count(), 4, "{output}");
@@ -149,6 +154,7 @@ async fn shared_pid_namespace_works_in_user_namespace_and_dies_with_shim() {
     assert_eq!(node.log("looks"), "1000\npause\n1\nagain");
     assert_eq!(exec(&other, "id -u; cat /proc/1/comm").await, "1000\npause\n");
     assert_eq!(host_uids(&node, "other"), [USERS.start + 1000]);
+
     let shim = node.group().child("pod").child("helper").processes();
     let shim = shim
         .iter()
@@ -156,6 +162,7 @@ async fn shared_pid_namespace_works_in_user_namespace_and_dies_with_shim() {
     let shim = shim.and_then(|shim| rustix::process::Pid::from_raw(*shim)).expect("a shim");
     rustix::process::kill_process(shim, rustix::process::Signal::KILL).expect("killed");
     assert_eq!(wait_for_exit(&other).await.reason, "ContainerStatusUnknown");
+
     until("no process is left", || (node.leftovers().0 == 0).then_some(())).await;
     let next = start(&node, &USERS, "next", &command(&["id", "-u"])).await;
     wait_for_exit(&next).await;

@@ -99,6 +99,7 @@ impl HostResolveAddressStream for NameLookupView<'_> {
             }
             lookup.task = None;
         }
+
         match &mut lookup.found {
             Ok(addresses) => Ok(addresses.next().map(IpAddress::from)),
             Err(NameError::Invalid) => Err(ErrorCode::InvalidArgument.into()),

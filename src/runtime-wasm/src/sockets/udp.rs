@@ -53,11 +53,13 @@ pub(super) fn shadow(linker: &mut Linker<Guest>) -> wasmtime::Result<()> {
     udp.func_wrap("[method]udp-socket.address-family", |store: Store<'_>, (socket,): (Socket,)| {
         Ok((store.data().socket_views.get(&socket).family,))
     })?;
+
     udp.func_wrap("[method]udp-socket.local-address", |mut store: Store<'_>, (socket,): (Socket,)| {
         let guest = store.data_mut();
         let (view, policy) = (guest.socket_views.get(&socket), guest.address_policy());
         to_wit(guest.sockets().local_address(socket).map(|actual| view.local_address(policy, actual)))
     })?;
+
     udp.func_wrap("[method]udp-socket.remote-address", |mut store: Store<'_>, (socket,): (Socket,)| {
         let guest = store.data_mut();
         let (view, policy) = (guest.socket_views.get(&socket), guest.address_policy());

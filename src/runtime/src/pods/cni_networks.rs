@@ -69,6 +69,7 @@ impl CniNetworks {
         let path = self.dir.join(sandbox);
         let state_error = |source: io::Error| CniNetworkError::State { path: path.clone(), source };
         fs::create_dir_all(&self.dir).map_err(state_error)?;
+
         let namespace = users.as_ref().map_or_else(Namespace::new, Namespace::of_users);
         let namespace = namespace.and_then(|own| own.keep(&path).map(|()| own)).map_err(state_error)?;
         let v1::PodSandboxMetadata { name, namespace: pod_namespace, uid, .. } =
@@ -114,6 +115,7 @@ impl CniNetworks {
             let pod = PodFacts { id: sandbox, names: names.each_ref().map(String::as_str), namespace: &path };
             self.plugins.remove(pod, &attachment).await?;
         }
+
         for path in [self.record_path(sandbox), path] {
             Namespace::forget(&path).map_err(|source| CniNetworkError::State { path, source })?;
         }

@@ -39,12 +39,15 @@ impl Pods {
                 return Err(Status::failed_precondition(message));
             }
         };
+
         if !sandbox.is_ready() {
             return Err(Status::failed_precondition(format!("sandbox {} is stopped", sandbox.id())));
         }
+
         let started_at = self.now();
         // Record the start first, so that after a crash the container is known to have run.
         self.records.mark_started(sandbox.id(), id, started_at).map_err(failed)?;
+
         if let Err(error) = workload.start().await {
             if matches!(*workload, Workload::Linux(_)) {
                 // As in other runtimes, the container is now exited and its status has the reason.
@@ -57,11 +60,13 @@ impl Pods {
             }
             return Err(error);
         }
+
         *container.state.lock() = Lifecycle::Running { workload: workload.clone(), started_at };
         drop(starting);
         if let Some(address) = workload.http_address() {
             self.table.lock().serving.insert(address, container.clone());
         }
+
         self.publish(container.id(), &container.sandbox, Event::ContainerStartedEvent);
         self.watch_exit(container, &workload);
         Ok(())
@@ -126,6 +131,7 @@ impl Pods {
             let sandboxes: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
             futures::future::join_all(sandboxes.iter().map(|sandbox| self.shut_down_linux_pod(sandbox))).await;
         }
+
         self.tasks.close();
         self.tasks.wait().await;
     }
@@ -144,6 +150,7 @@ impl Pods {
                 return;
             }
         }
+
         drop(starting);
         let Ok(workload) = running(container) else { return };
         workload.stop(grace).await;
@@ -172,6 +179,7 @@ impl Pods {
             *state = Lifecycle::Exited { started_at, exit };
             workload
         };
+
         if let Some(address) = workload.http_address() {
             let mut table = self.table.lock();
             // Another container may already be serving this address.
@@ -179,6 +187,7 @@ impl Pods {
                 table.serving.remove(&address);
             }
         }
+
         if workload.outlives_runtime() {
             // The writable layer stays until the container is removed, but the overlay is no longer needed.
             let dir = self.records.container_dir(container.sandbox.id(), container.id());
@@ -188,6 +197,7 @@ impl Pods {
                 }
             });
         }
+
         self.publish(container.id(), &container.sandbox, Event::ContainerStoppedEvent);
         true
     }
@@ -248,6 +258,7 @@ impl Pods {
             Lifecycle::Created(workload) | Lifecycle::Running { workload, .. } => workload.clone(),
             Lifecycle::Exited { .. } => return Err(Status::failed_precondition(format!("container {id} has exited"))),
         };
+
         let mut resources = container.resources.lock();
         let merged = merge(resources.clone().unwrap_or_default(), changes.clone());
         workload.update(&merged, &changes)?;

@@ -43,10 +43,12 @@ impl Pods {
         if !sandbox.is_ready() {
             return Err(Status::failed_precondition(format!("sandbox {} is stopped", sandbox.id())));
         }
+
         let Some(metadata) = config.metadata.clone() else {
             return Err(Status::invalid_argument("the container has no metadata"));
         };
         let requested = config.image.clone().unwrap_or_default();
+
         if let Some(existing) =
             self.containers_in(&sandbox).iter().find(|existing| existing.record.metadata == metadata)
         {
@@ -55,6 +57,7 @@ impl Pods {
             let name = format!("{name}_{}_{}_{}_{attempt}", pod.name, pod.namespace, pod.uid);
             return Err(reserved("container", &name, existing.id()));
         }
+
         let id = self.generate_id();
         let image_guard = self.protect_images(&id, &config);
         let image = self.images.resolve(&requested.image).await.map_err(image_status_error)?;
@@ -76,6 +79,7 @@ impl Pods {
             resources: config.linux.as_ref().and_then(|linux| linux.resources.clone()),
             created_at: self.now(),
         };
+
         let network = self.network_for(&sandbox, matches!(image, ResolvedImage::Linux(_))).await?;
         let pods = self.clone();
         let create = move || {
@@ -96,6 +100,7 @@ impl Pods {
                 pods.records.create_container(sandbox.id(), &record).map_err(failed)?;
                 Ok(Container::new(record, sandbox.clone(), Lifecycle::Created(Arc::new(workload))))
             });
+
             match container_result {
                 Ok(container) => pods.register(container),
                 Err(status) => {
@@ -104,6 +109,7 @@ impl Pods {
                 }
             }
         };
+
         // Copying an image's files can be slow.
         let created = tokio::task::spawn_blocking(create).await;
         created.unwrap_or_else(|error| Err(Status::internal(error.to_string())))
@@ -145,6 +151,7 @@ impl Pods {
         if let Some(network) = &network {
             pod.set_network(network.clone(), sandbox.record.ip);
         }
+
         // Validate before mounting anything.
         pod.check(config).map_err(linux_status)?;
         let dir = self.records.container_dir(sandbox.id(), id);
@@ -185,6 +192,7 @@ impl Pods {
             self.discard(container.sandbox.id(), &id);
             return Err(Status::failed_precondition(format!("sandbox {} was stopped", container.sandbox.id())));
         }
+
         self.publish(&id, &container.sandbox, Event::ContainerCreatedEvent);
         Ok(id)
     }

@@ -48,6 +48,7 @@ impl HostPorts {
                 listening.push(opened);
             }
         }
+
         Ok(Self { _listening: listening })
     }
 }
@@ -63,6 +64,7 @@ fn bind_ips(host_ip: &str) -> Result<Vec<IpAddr>, String> {
     if !requested.is_unspecified() {
         return Ok(vec![requested]);
     }
+
     let links = getifaddrs().map_err(|errno| format!("failed to list the node's addresses: {errno}"))?;
     let node_ips = links.filter_map(|link| Some(IpAddr::from(link.address?.as_sockaddr_in()?.ip())));
     let mut node_ips: Vec<IpAddr> = node_ips.filter(|address| !cni::is_cluster_address(*address)).collect();

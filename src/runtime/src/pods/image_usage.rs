@@ -48,6 +48,7 @@ impl Pods {
             let users = creating.iter().filter(|(_, images)| images.iter().any(|image| image == image_id));
             users.map(|(container, _)| container.clone()).collect()
         };
+
         let table = self.table.lock();
         let uses_image = |record: &ContainerRecord| {
             let volumes = record.mounts.iter().filter_map(|mount| mount.image.as_ref());

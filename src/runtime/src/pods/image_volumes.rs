@@ -37,6 +37,7 @@ impl Pods {
                 // The mount is ID-mapped already.
                 (mount.uid_mappings, mount.gid_mappings) = Default::default();
             }
+
             // The subpath may be a symlink to a host file, so it must be resolved within the image.
             let subpath = image
                 .annotations
@@ -45,6 +46,7 @@ impl Pods {
             mount.host_path = subpath.unwrap_or(files).to_string_lossy().into_owned();
             mount.readonly = true;
         }
+
         Ok(())
     }
 }

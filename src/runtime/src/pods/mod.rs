@@ -271,6 +271,7 @@ impl Pods {
             ipam.retain(|id| recovered.iter().any(|recovered| recovered.sandbox.id == id && !recovered.stopped))?;
             *pods.ipam.lock() = Some(ipam);
         }
+
         pods.linux.remove_orphans(&|id| recovered.iter().any(|recovered| recovered.sandbox.id == id));
         let pods = Arc::new(pods);
         recovered.into_iter().try_for_each(|recovered| pods.adopt(recovered))?;
@@ -291,6 +292,7 @@ impl Pods {
         if ipam.as_ref().is_some_and(|ipam| ipam.cidr() == cidr) {
             return Ok(());
         }
+
         let mut fresh = Ipam::open(cidr, &self.ipam_path())?;
         route_locally(&fresh);
         let ready: Vec<_> = self.table.lock().pods.values().map(|pod| pod.sandbox.clone()).collect();
@@ -298,6 +300,7 @@ impl Pods {
         for sandbox in ready.iter().filter(has_address) {
             fresh.claim(sandbox.id(), sandbox.record.ip)?;
         }
+
         let path = cidr_path(&self.root);
         std::fs::write(&path, cidr).map_err(io_error("write", &path))?;
         tracing::info!(cidr, "received the Pod CIDR from the kubelet");

@@ -50,6 +50,7 @@ impl Pods {
         if sandbox.record.uses_host_network() {
             return Ok(None);
         }
+
         let mut state = sandbox.network.lock().await;
         match &*state {
             NetworkMode::Namespace(network) => return Ok(Some(network.clone())),
@@ -61,6 +62,7 @@ impl Pods {
             }
             NetworkMode::Undecided => {}
         }
+
         let range = self.ipam.lock().as_ref().map(Ipam::range);
         let range = range.ok_or_else(|| Status::unavailable(NO_POD_CIDR))?;
         let users = user_range(&sandbox.record.config)?;
@@ -99,12 +101,14 @@ impl Pods {
         if uses_host_network(config) {
             return Ok((Ipv4Addr::UNSPECIFIED.into(), NetworkMode::Node));
         }
+
         if let Some(cni_networks) = &self.cni_networks {
             let range = self.ipam.lock().as_ref().map(Ipam::range);
             let created = cni_networks.add(id, config, user_range(config)?, range).await;
             let (network, address) = created.map_err(|error| Status::failed_precondition(error.to_string()))?;
             return Ok((address, NetworkMode::Namespace(Arc::new(network))));
         }
+
         let mut ipam = self.ipam.lock();
         let ipam = ipam.as_mut().ok_or_else(|| Status::unavailable(NO_POD_CIDR))?;
         let address = ipam.allocate(id).map_err(|error| Status::resource_exhausted(error.to_string()))?;
@@ -172,6 +176,7 @@ impl Pods {
             }
             Lifecycle::Exited { .. } => false,
         };
+
         match self.containers_in(sandbox).iter().find(|container| is_wasm(&container.state.lock())) {
             Some(wasm_container) => Err(Status::failed_precondition(format!(
                 "cannot add a Linux container to the Pod: its container {} was started when all its images were \

@@ -25,6 +25,7 @@ impl Pods {
             tracing::warn!(sandbox = sandbox.id, ip = %sandbox.ip, "stopping sandbox that lost its IP");
             self.records.mark_stopped(&sandbox.id)?;
         }
+
         let sandbox = Sandbox::new(sandbox, stopped || !has_ip);
         if sandbox.is_ready() {
             match HostPorts::open(&sandbox.record.config, sandbox.record.ip) {
@@ -32,6 +33,7 @@ impl Pods {
                 Err(error) => tracing::warn!(sandbox = sandbox.id(), error, "failed to reopen hostPort"),
             }
         }
+
         if let (Some(cni_networks), true, false) =
             (&self.cni_networks, sandbox.is_ready(), sandbox.record.uses_host_network())
         {
@@ -42,6 +44,7 @@ impl Pods {
             }
         }
         self.table.lock().insert_sandbox(sandbox.clone());
+
         // The shim holds the Pod's network namespace, which future Wasm containers need too.
         let shared = self.records.dir().join(sandbox.id()).join(runtime_oci::SHARED_DIR);
         let has_linux = !stopped && shared.exists();
@@ -51,9 +54,11 @@ impl Pods {
                 self.adopt_network(&sandbox, network);
             }
         }
+
         for recovered in containers {
             self.adopt_container(&sandbox, recovered)?;
         }
+
         if !sandbox.is_ready() && has_linux {
             // Finish the interrupted stop.
             let (pods, sandbox) = (self.clone(), sandbox.clone());

@@ -26,6 +26,7 @@ impl Pods {
             let message = format!("failed to get sandbox runtime: no runtime for {runtime_handler:?} is configured");
             return Err(Status::invalid_argument(message));
         }
+
         check_sandbox(&config).map_err(|error| Status::failed_precondition(error.to_string()))?;
         if let Some(existing) = self.find_sandbox(metadata) {
             // The kubelet retries if it missed the first response.
@@ -36,6 +37,7 @@ impl Pods {
                 Err(reserved("sandbox", &format!("{name}_{namespace}_{uid}_{attempt}"), existing.id()))
             };
         }
+
         let id = self.generate_id();
         let (ip, network) = self.allocate_ip(&id, &config).await?;
         let record = SandboxRecord { id: id.clone(), config, runtime_handler, created_at: self.now(), ip };
@@ -50,6 +52,7 @@ impl Pods {
                 return Err(status);
             }
         };
+
         let sandbox = Sandbox::new(record, false);
         *sandbox.network.lock().await = network;
         *sandbox.host_ports.lock() = host_ports;

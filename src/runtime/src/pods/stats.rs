@@ -132,6 +132,7 @@ impl Pods {
             usage_core_nano_seconds: add(|stats| Some(stats.cpu.as_ref()?.usage_core_nano_seconds?.value)),
             usage_nano_cores: add(|stats| Some(stats.cpu.as_ref()?.usage_nano_cores?.value)),
         };
+
         let memory = add(|stats| Some(stats.memory.as_ref()?.working_set_bytes?.value));
         let memory = v1::MemoryUsage {
             timestamp: self.now(),
@@ -140,6 +141,7 @@ impl Pods {
             rss_bytes: memory,
             ..Default::default()
         };
+
         let config = &sandbox.record.config;
         v1::PodSandboxStats {
             attributes: Some(v1::PodSandboxAttributes {

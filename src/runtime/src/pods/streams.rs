@@ -47,6 +47,7 @@ impl Pods {
             NetworkMode::Namespace(network) => Some(network.clone()),
             NetworkMode::Node | NetworkMode::Undecided => None,
         };
+
         let localhost = SocketAddr::new(Ipv4Addr::LOCALHOST.into(), port);
         match (namespace, sandbox.record.ip) {
             // A socket stays in the network namespace in which it was created.

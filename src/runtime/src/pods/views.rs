@@ -107,6 +107,7 @@ fn sandbox_status(sandbox: &Sandbox) -> v1::PodSandboxStatus {
         .as_ref()
         .and_then(|linux| linux.security_context.as_ref()?.namespace_options.clone())
         .map(|options| v1::Namespace { options: Some(options) });
+
     v1::PodSandboxStatus {
         id: record.id.clone(),
         metadata: record.config.metadata.clone(),

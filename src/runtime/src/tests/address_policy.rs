@@ -81,6 +81,7 @@ async fn outgoing_http_cannot_reach_the_nodes_loopback() {
         assert_eq!(servers.reached().0, [false; 2], "{host}");
         assert_eq!(response.map(|(code, _)| code), Some(502), "{host}");
     }
+
     for host in LOOPBACK_IPS {
         let response = get(guest, &format!("/fetch/http/{host}:8080/")).await;
         assert_eq!(response, Some((200, "probe\n".to_owned())), "{host} is the Pod itself");

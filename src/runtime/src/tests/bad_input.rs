@@ -12,11 +12,13 @@ async fn unknown_ids_are_not_found_and_removal_is_idempotent() {
     assert_eq!(code(node.sandbox_status("none").await.map(|_| ())), Code::NotFound);
     assert_eq!(code(node.start_container("none").await), Code::NotFound);
     assert_eq!(code(node.create("none", container("c", &image, &[])).await.map(|_| ())), Code::NotFound);
+
     let missing = node.create(&sandbox, container("c", "test.local/none:v1", &[])).await.expect_err("no such image");
     assert_eq!(missing.code(), Code::NotFound);
     assert!(missing.message().contains("test.local/none:v1"), "{missing}");
     node.remove_sandbox("none").await;
     node.stop_sandbox("none").await;
+
     // A unique ID prefix is accepted.
     assert_eq!(node.sandbox_status(&sandbox[..12]).await.expect("found").id, sandbox);
     node.stop_sandbox(&sandbox).await;
@@ -35,17 +37,20 @@ async fn unsupported_wasm_fields_are_rejected_by_name() {
     let error = node.run_sandbox(config).await.expect_err("must be rejected");
     assert_eq!(error.code(), Code::FailedPrecondition);
     assert!(error.message().contains("seLinuxOptions"), "{error}");
+
     let (sandbox, _) = node.sandbox("plain").await;
     let again = node.run_sandbox(node.sandbox_config("plain")).await.expect("a retry succeeds");
     assert_eq!(again, sandbox, "a retry returns the same sandbox");
     let config = v1::ContainerConfig { tty: true, ..container("tty", &image, &[]) };
     let error = node.create(&sandbox, config).await.expect_err("must be rejected");
     assert!(error.message().starts_with("tty is not available"), "{error}");
+
     let mut runtime = node.cri.runtime.clone();
     let handler = "kata".to_owned();
     let request = v1::RunPodSandboxRequest { config: Some(node.sandbox_config("kata")), runtime_handler: handler };
     let error = runtime.run_pod_sandbox(request).await.expect_err("must be rejected");
     assert_eq!(error.message(), "failed to get sandbox runtime: no runtime for \"kata\" is configured");
+
     let container_id = node.run(&sandbox, container("sleeps", &image, &["sleep", "60000"])).await;
     let request = v1::ExecSyncRequest { container_id, cmd: vec!["true".to_owned()], timeout: 1 };
     let error = runtime.exec_sync(request).await.expect_err("must be rejected");
@@ -64,20 +69,24 @@ async fn invalid_wasm_binaries_are_rejected_with_reason() {
         (b"#!/bin/sh\n", "not a Wasm binary or an image archive"),
         (b"", "no image found"),
     ];
+
     for (bytes, problem) in cases {
         std::fs::write(&file, bytes).expect("written");
         let error = node.import(&file, "test.local/broken:v1").await.expect_err("must be rejected");
         assert_eq!(error.code(), Code::FailedPrecondition, "{error}");
         assert!(error.message().contains(problem), "{error}");
     }
+
     let images = node.cri.images.clone().list_images(v1::ListImagesRequest::default()).await.expect("a list");
     assert!(images.into_inner().images.is_empty());
+
     std::fs::write(&file, reactor).expect("written");
     node.import(&file, "test.local/reactor:v1").await.expect("it is valid");
     let (sandbox, _) = node.sandbox("pod").await;
     let error =
         node.create(&sandbox, container("c", "test.local/reactor:v1", &[])).await.expect_err("must be rejected");
     assert!(error.message().contains("_start"), "{error}");
+
     let left = std::fs::read_dir(node.path("runtime/sandboxes").join(&sandbox)).expect("a directory").count();
     assert_eq!(left, 1, "only the sandbox's own record is left");
 }
@@ -101,12 +110,14 @@ async fn pods_cannot_import_files_and_used_images_are_not_removed() {
     let mut images = node.cri.images.clone();
     let error = images.remove_image(v1::RemoveImageRequest { image: spec.clone() }).await.expect_err("in use");
     assert!(error.message().contains(&id), "{error}");
+
     node.remove(&id).await;
     let usage = images.image_fs_info(v1::ImageFsInfoRequest {}).await.expect("usage").into_inner();
     assert!(usage.image_filesystems[0].used_bytes.is_some_and(|bytes| bytes.value > 100_000));
     for _ in 0..2 {
         images.remove_image(v1::RemoveImageRequest { image: spec.clone() }).await.expect("removed");
     }
+
     let status = images.image_status(v1::ImageStatusRequest { image: spec, verbose: true }).await.expect("a response");
     assert_eq!(status.into_inner().image, None);
 }
@@ -122,6 +133,7 @@ async fn stalled_or_unreachable_registry_is_reported() {
         Config { registries: Registries { registries, ..Registries::default() }, ..config }
     })
     .await;
+
     let pull = |name: &str| {
         let image = Some(v1::ImageSpec { image: name.to_owned(), ..Default::default() });
         let mut images = node.cri.images.clone();
@@ -129,6 +141,7 @@ async fn stalled_or_unreachable_registry_is_reported() {
     };
     let stalled = pull(&format!("{}/app:v1", registry.host())).await.expect_err("the registry never responds");
     assert_eq!(stalled.code(), Code::DeadlineExceeded, "{stalled}");
+
     let absent = pull("127.0.0.1:1/app:v1").await.expect_err("nothing is listening");
     assert!(absent.message().contains("127.0.0.1:1/app:v1"), "{absent}");
     assert_eq!(pull("").await.expect_err("no name").code(), Code::InvalidArgument);

@@ -47,12 +47,14 @@ async fn volumes_are_mounted_with_requested_access() {
     std::fs::create_dir(&data).expect("a directory");
     let message = node.path("message");
     std::fs::write(&message, "").expect("a file");
+
     let mount = |host: &Path, container: &str, readonly| v1::Mount {
         host_path: host.to_string_lossy().into_owned(),
         container_path: container.to_owned(),
         readonly,
         ..Default::default()
     };
+
     for run in ["run 1", "run 2"] {
         let mounts = vec![mount(&data, "/data", false)];
         let config = v1::ContainerConfig { mounts, ..container(&run.replace(' ', "-"), &counter, &[]) };
@@ -60,14 +62,17 @@ async fn volumes_are_mounted_with_requested_access() {
         assert_eq!(status.exit_code, 0, "{:?}", node.log(&status));
         assert_eq!(node.log(&status), [format!("stdout {run}")]);
     }
+
     let mounts = vec![mount(&data, "/data", true), mount(&message, "/dev/termination-log", false)];
     let with =
         |name: &str, args: &[&str]| v1::ContainerConfig { mounts: mounts.clone(), ..container(name, &probe, args) };
     let status = node.run_to_completion(&sandbox, with("read", &["cat", "/data/count"])).await;
     assert_eq!(node.log(&status), ["stdout 2"]);
+
     let status = node.run_to_completion(&sandbox, with("write", &["write", "/data/count", "9"])).await;
     assert_eq!(status.exit_code, 1);
     assert_eq!(std::fs::read_to_string(data.join("count")).expect("a file"), "2\n");
+
     let status = node.run_to_completion(&sandbox, with("say", &["write", "/dev/termination-log", "bye"])).await;
     assert_eq!(status.exit_code, 0, "{:?}", node.log(&status));
     assert_eq!(std::fs::read_to_string(&message).expect("a file"), "bye");
@@ -99,6 +104,7 @@ async fn c_guest_runs_and_stop_terminates_commands() {
         // Stopping is idempotent, and succeeds for unknown containers too.
         node.stop(&id, 0).await;
     }
+
     let waiting = node.create(&sandbox, container("waits", &probe, &["args"])).await.expect("created");
     node.stop(&waiting, 5).await;
     let error = node.start_container(&waiting).await.expect_err("it has exited");
@@ -115,12 +121,14 @@ async fn log_is_reopened_after_rotation() {
     let id = node.run(&sandbox, container("logs", &image, &[])).await;
     let address = SocketAddr::new(ip, 8080);
     get(address, "/log/before").await.expect("a response");
+
     let status = node.status(&id).await.expect("a status");
     std::fs::rename(&status.log_path, format!("{}.1", status.log_path)).expect("rotated");
     let request = v1::ReopenContainerLogRequest { container_id: id.clone() };
     node.cri.runtime.clone().reopen_container_log(request.clone()).await.expect("reopened");
     get(address, "/log/after").await.expect("a response");
     assert_eq!(node.log(&status), ["stdout after"]);
+
     node.stop(&id, 5).await;
     let error = node.cri.runtime.clone().reopen_container_log(request).await.expect_err("it has exited");
     assert_eq!(error.code(), Code::FailedPrecondition);

@@ -9,12 +9,14 @@ async fn pod_lifecycle_emits_all_events() {
     let mut events = node.events().await;
     let (sandbox, ip) = node.sandbox("web").await;
     assert!(ip.to_string().starts_with(node.cidr.trim_end_matches(".0/24")), "{ip} is not in {}", node.cidr);
+
     let config = v1::ContainerConfig {
         envs: vec![v1::KeyValue { key: "COLOUR".to_owned(), value: "green".to_owned() }],
         ..container("web", &image, &[])
     };
     let id = node.create(&sandbox, config.clone()).await.expect("created");
     assert_eq!(node.status(&id).await.expect("a status").state(), ContainerState::ContainerCreated);
+
     let again = node.create(&sandbox, config).await.expect_err("it is there");
     assert_eq!(again.code(), Code::AlreadyExists);
     node.start_container(&id).await.expect("started");
@@ -23,10 +25,12 @@ async fn pod_lifecycle_emits_all_events() {
     assert_eq!(get(address, "/").await, Some((200, "probe\n".to_owned())));
     assert_eq!(get(address, "/env/COLOUR").await, Some((200, "green".to_owned())));
     assert_eq!(get(address, "/log/hello").await, Some((200, "logged\n".to_owned())));
+
     // Each request gets a fresh instance.
     for _ in 0..2 {
         assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));
     }
+
     let status = node.status(&id).await.expect("a status");
     assert_eq!(status.state(), ContainerState::ContainerRunning);
     assert!(status.started_at >= status.created_at && status.finished_at == 0);
@@ -44,6 +48,7 @@ async fn pod_lifecycle_emits_all_events() {
     let mut runtime = node.cri.runtime.clone();
     let running = runtime.list_containers(filter(ContainerState::ContainerRunning)).await.expect("a list");
     assert_eq!(running.into_inner().containers.len(), 1);
+
     let exited = runtime.list_containers(filter(ContainerState::ContainerExited)).await.expect("a list");
     assert!(exited.into_inner().containers.is_empty());
 
@@ -53,6 +58,7 @@ async fn pod_lifecycle_emits_all_events() {
     assert_eq!(status.reason, "Completed");
     assert!(status.finished_at >= status.started_at);
     assert_eq!(get(address, "/").await, None);
+
     node.remove(&id).await;
     assert_eq!(node.status(&id).await.expect_err("gone").code(), Code::NotFound);
     node.stop_sandbox(&sandbox).await;
@@ -60,6 +66,7 @@ async fn pod_lifecycle_emits_all_events() {
     assert_eq!(status.state(), v1::PodSandboxState::SandboxNotready);
     node.remove_sandbox(&sandbox).await;
     assert_eq!(node.sandbox_status(&sandbox).await.expect_err("gone").code(), Code::NotFound);
+
     let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count();
     assert_eq!(left, 0, "nothing is left on disk");
 
@@ -67,6 +74,7 @@ async fn pod_lifecycle_emits_all_events() {
         ContainerCreatedEvent as Created, ContainerDeletedEvent as Deleted, ContainerStartedEvent as Started,
         ContainerStoppedEvent as Stopped,
     };
+
     let expected_events = [
         (&sandbox, Created),
         (&sandbox, Started),
@@ -77,6 +85,7 @@ async fn pod_lifecycle_emits_all_events() {
         (&sandbox, Stopped),
         (&sandbox, Deleted),
     ];
+
     for (expected_id, expected_type) in expected_events {
         let event = tokio::time::timeout(DEADLINE, events.message()).await.expect("in time");
         let event = event.expect("a stream").expect("an event");
@@ -97,6 +106,7 @@ async fn requests_run_concurrently_and_drain_on_stop() {
     for response in requests {
         assert_eq!(response.await.expect("no panic"), Some((200, "slept\n".to_owned())));
     }
+
     assert!(
         start_time.elapsed() < Duration::from_secs(3),
         "the requests must run concurrently: {:?}",
@@ -124,6 +134,7 @@ async fn request_exceeding_grace_period_is_killed() {
     let start_time = Instant::now();
     node.stop(&id, 1).await;
     assert!((1..5).contains(&start_time.elapsed().as_secs()), "{:?}", start_time.elapsed());
+
     let status = node.status(&id).await.expect("a status");
     assert_eq!((status.exit_code, status.reason.as_str()), (137, "Error"));
     assert_eq!(last.await.expect("no panic").map(|(code, _)| code), Some(500));
@@ -137,6 +148,7 @@ async fn handed_off_connections_are_served() {
     let mut config = container("web", &image, &[]);
     let ports = r#"[{"containerPort":9000},{"containerPort":80,"name":"http"}]"#;
     config.annotations.insert(labels::CONTAINER_PORTS.to_owned(), ports.to_owned());
+
     let id = node.run(&sandbox, config).await;
     let client = runtime_ipc::handoff::HandoffClient::new(node.path("runtime/handoff.sock"));
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").expect("a listener");
@@ -145,6 +157,7 @@ async fn handed_off_connections_are_served() {
         (ours, proxy.accept().expect("accepted").0)
     };
     let (ours, theirs) = connect();
+
     let hand = |port, connection: &TcpStream| {
         let connection = connection.try_clone().expect("a second descriptor");
         let client = client.clone();
@@ -156,6 +169,7 @@ async fn handed_off_connections_are_served() {
     hand(80, &theirs).await.expect("taken over");
     drop(theirs);
     assert_eq!(get_on(ours, "/").await, Some((200, "probe\n".to_owned())));
+
     let (_ours, theirs) = connect();
     let error = hand(81, &theirs).await.expect_err("nothing serves that port").to_string();
     assert!(error.contains("no HTTP component serves"), "{error}");
@@ -181,6 +195,7 @@ async fn instance_is_reused_up_to_limit_and_dropped_when_idle() {
         // The response arrives a moment before the instance is idle, and a request in between would get another.
         until("the instance is idle", || async { (in_flight().await == 0).then_some(()) }).await;
     }
+
     assert!(node.memory_of(&id).await > 0, "the last instance waits for another request");
     until("the idle instance is dropped", || async { (node.memory_of(&id).await == 0).then_some(()) }).await;
     assert_eq!(get(address, "/count").await, Some((200, "1\n".to_owned())));

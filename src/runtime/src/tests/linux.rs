@@ -43,9 +43,11 @@ async fn image_with_config(node: &Node, name: &str, defaults: serde_json::Value)
     for applet in ["sh", "sleep", "wget", "cat", "echo", "touch", "true"] {
         symlink("busybox", bin.join(applet)).expect("a link");
     }
+
     let mut layer = tar::Builder::new(Vec::new());
     layer.follow_symlinks(false);
     layer.append_dir_all(".", dir.join("root")).expect("archived");
+
     let layer = layer.into_inner().expect("an archive");
     let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
     let config = serde_json::json!({
@@ -66,6 +68,7 @@ async fn image_with_config(node: &Node, name: &str, defaults: serde_json::Value)
         header.set_mode(0o644);
         archive.append_data(&mut header, path, content.as_slice()).expect("archived");
     }
+
     archive.finish().expect("an archive");
     let name = format!("test.local/{name}:v1");
     node.import(&file, &name).await.expect("imported");
@@ -93,6 +96,7 @@ async fn wasm_and_linux_containers_share_host_network() {
     let sandbox = sandbox(&node, "mixed").await;
     let status = node.sandbox_status(&sandbox).await.expect("a status");
     assert_eq!(status.network.expect("a network").ip, "", "a host-network sandbox reports no IP");
+
     let port = std::net::TcpListener::bind("127.0.0.1:0").expect("a port").local_addr().expect("its number").port();
     let ports = serde_json::json!([{"containerPort": port}]).to_string();
     let annotations = HashMap::from([(labels::CONTAINER_PORTS.to_owned(), ports)]);
@@ -114,6 +118,7 @@ async fn linux_container_survives_runtime_restart_and_crash() {
     let sandbox = sandbox(&node, "daemon").await;
     let id = node.run(&sandbox, container("daemon", &name, &[])).await;
     let started_at = node.status(&id).await.expect("a status").started_at;
+
     let exec = |node: &Node, args: &[&str]| {
         let cmd = args.iter().map(|arg| (*arg).to_owned()).collect();
         let request = v1::ExecSyncRequest { container_id: id.clone(), cmd, timeout: 10 };
@@ -121,11 +126,13 @@ async fn linux_container_survives_runtime_restart_and_crash() {
         async move { runtime.exec_sync(request).await.map(tonic::Response::into_inner) }
     };
     assert_eq!(exec(&node, &["touch", "/mark"]).await.expect("run").exit_code, 0);
+
     let node = node.restart().await;
     let node = node.crash().await;
     let status = node.status(&id).await.expect("it exists");
     assert_eq!((status.state(), status.started_at), (ContainerState::ContainerRunning, started_at));
     assert_eq!(exec(&node, &["cat", "/mark"]).await.expect("run").exit_code, 0, "it is the same container");
+
     let request = v1::ContainerStatsRequest { container_id: id.clone() };
     let stats = async || {
         let stats = node.cri.runtime.clone().container_stats(request.clone()).await.expect("stats").into_inner().stats;
@@ -135,6 +142,7 @@ async fn linux_container_survives_runtime_restart_and_crash() {
     };
     let (memory, written) = stats().await;
     assert!(memory > 0);
+
     let write = ["busybox", "dd", "if=/dev/zero", "of=/more", "bs=1024", "count=1024"];
     assert_eq!(exec(&node, &write).await.expect("run").exit_code, 0);
     assert!(stats().await.1 >= written + (1 << 20), "writes count towards the writable layer");
@@ -142,6 +150,7 @@ async fn linux_container_survives_runtime_restart_and_crash() {
     assert_eq!(node.status(&id).await.expect("it exists").exit_code, 9);
     node.remove_sandbox(&sandbox).await;
     assert_eq!(fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count(), 0);
+
     let mounted = fs::read_to_string("/proc/self/mountinfo").expect("a table");
     assert!(!mounted.contains(node.path("runtime").to_str().expect("a path")), "nothing is mounted any more");
 }
@@ -158,6 +167,7 @@ async fn image_config_cannot_mount_host_paths_or_set_labels() {
         let keys = [labels::POD_UID, labels::CONTAINER_NAME, labels::IMPORT_FILE, "io.containerd.image.pinned"];
         HashMap::from(keys.map(|key| (key.to_owned(), value.to_owned())))
     };
+
     let defaults = serde_json::json!({
         "Cmd": ["/bin/sh", "-c", format!("cat {outside}; cat /proc/1/root{outside}; echo end")],
         "Volumes": {outside.clone(): {}, "/proc": {}, "/dev/null": {}}, "Labels": reserved_labels("the image"),
@@ -171,8 +181,10 @@ async fn image_config_cannot_mount_host_paths_or_set_labels() {
         v1::ContainerConfig { labels: kubelet_labels.clone(), annotations: kubelet_labels.clone(), ..plain.clone() };
     let status = node.run_to_completion(&sandbox, config).await;
     assert_eq!((&status.labels, &status.annotations, status.mounts.len()), (&kubelet_labels, &kubelet_labels, 0));
+
     let output = node.log(&status).join("\n");
     assert!(output.contains("end") && !output.contains("the node's"), "{output}");
+
     // The control: a mount from the kubelet is honoured.
     let (container_path, host_path) = (node.path("secret").display().to_string(), node.path("secret"));
     let mount = v1::Mount { container_path, host_path: host_path.display().to_string(), ..Default::default() };

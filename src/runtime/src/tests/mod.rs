@@ -86,6 +86,7 @@ impl Node {
             clock: Arc::new(SystemClock),
             entropy: Arc::new(OsEntropy),
         });
+
         let process =
             tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().expect("threads");
         let stop = CancellationToken::new();
@@ -101,6 +102,7 @@ impl Node {
         if is_ready.await.is_err() {
             panic!("the runtime does not start: {:?}", serving.await);
         }
+
         let cri = cri::connect(root.join("cri.sock"));
         Self { dir, cidr, config: adapt, cri, stop, process: Some(process), serving }
     }
@@ -123,6 +125,7 @@ impl Node {
         let process = self.process.take().expect("taken here only");
         let shutdown = tokio::task::spawn_blocking(move || process.shutdown_timeout(DEADLINE));
         shutdown.await.expect("no panic");
+
         // A child forked by another test may briefly hold copies of the sockets, which a real exit would not leave
         // behind.
         for socket in ["runtime/cri.sock", "runtime/handoff.sock"].map(|name| self.path(name)) {

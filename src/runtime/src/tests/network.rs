@@ -19,6 +19,7 @@ async fn pods_listen_on_same_port_at_own_ips() {
         let mut echo = vec![0; name.len()];
         stream.read_exact(&mut echo).expect("an echo");
         assert_eq!(echo, name.as_bytes());
+
         let status = node.status(&id).await.expect("a status");
         assert_eq!(node.log(&status), [format!("stdout listening on {address}")]);
     }
@@ -44,6 +45,7 @@ async fn guest_resolves_and_reaches_service_name() {
         searches: vec!["default.svc.cluster.local".to_owned()],
         options: vec!["ndots:5".to_owned()],
     });
+
     let sandbox = node.run_sandbox(config).await.expect("a sandbox");
     let client = node.sandbox_status(&sandbox).await.expect("a status").network.expect("a network").ip;
     node.run(&sandbox, container("client", &image, &[])).await;
@@ -52,6 +54,7 @@ async fn guest_resolves_and_reaches_service_name() {
     assert_eq!(get(client, "/resolve/web").await, Some((200, format!("{server}\n"))));
     assert_eq!(get(client, "/resolve/none").await.map(|(code, _)| code), Some(502));
     assert_eq!(get(client, "/fetch/http/localhost:8080/").await, Some((200, "probe\n".to_owned())));
+
     let (code, output) = get(client, "/fetch/http/web:81/").await.expect("a response");
     assert!(code == 502 && output.contains("ConnectionRefused"), "{output}");
 }
@@ -68,6 +71,7 @@ pub fn serve_dns(socket: &UdpSocket, address: IpAddr) {
         let mut response = query.to_vec();
         // An authoritative response, with NXDOMAIN for unknown names.
         (response[2], response[3]) = (0x85, if known { 0 } else { 3 });
+
         if known && is_a {
             response[7] = 1;
             response.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 5, 0, 4]);

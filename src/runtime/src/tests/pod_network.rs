@@ -33,21 +33,25 @@ async fn wasm_and_linux_containers_share_pod_ip_and_localhost() {
     let node = Node::start().await;
     let wasm = node.image("probe-http").await;
     let linux = image(&node, "mixed", SERVE).await;
+
     // Either kind of container may start first.
     for (name, wasm_first) in [("guest-first", true), ("process-first", false)] {
         let (sandbox, ip) = sandbox_with_images(&node, name, &[&wasm, &linux]).await;
         if wasm_first {
             node.run(&sandbox, container("wasm", &wasm, &[])).await;
         }
+
         node.run(&sandbox, container("linux", &linux, &[])).await;
         if !wasm_first {
             node.run(&sandbox, container("wasm", &wasm, &[])).await;
         }
+
         let at = |port| SocketAddr::new(ip, port);
         let linux_response = until("httpd serves", || get(at(9090), "/")).await;
         assert_eq!(linux_response, (200, "linux\n".to_owned()));
         assert_eq!(get(at(8080), "/").await, Some((200, "probe\n".to_owned())));
         assert_eq!(get(at(8080), "/fetch/http/localhost:9090/").await, Some((200, "linux\n".to_owned())));
+
         let commands = format!(
             "wget -q -O - http://localhost:8080/; wget -q -O - http://{name}:8080/; busybox hostname; cat /etc/hostname"
         );
@@ -78,6 +82,7 @@ async fn wasm_and_linux_pods_reach_each_other_by_ip_and_name() {
         searches: vec!["default.svc.cluster.local".to_owned()],
         options: vec!["ndots:5".to_owned()],
     });
+
     let process = node.run_sandbox(config).await.expect("a sandbox");
     let process_ip = node.sandbox_status(&process).await.expect("a status").network.expect("a network").ip;
     node.run(&process, container("web", &linux, &[])).await;
@@ -101,12 +106,14 @@ async fn host_port_forwards_to_wasm_and_linux_pods() {
         let mapping = v1::PortMapping { container_port: port, host_port: host_port.into(), ..Default::default() };
         v1::PodSandboxConfig { port_mappings: vec![mapping], ..node.sandbox_config(name) }
     };
+
     let at = |port| SocketAddr::from(([127, 0, 0, 1], port));
     let wasm = node.image("probe-http").await;
     let port = free();
     let sandbox = node.run_sandbox(mapped("guest", port, 8080)).await.expect("a sandbox");
     node.run(&sandbox, container("guest", &wasm, &[])).await;
     assert_eq!(get(at(port), "/").await, Some((200, "probe\n".to_owned())));
+
     let taken = node.run_sandbox(mapped("other", port, 8080)).await.expect_err("it is taken");
     assert!(taken.message().contains(&port.to_string()), "{taken}");
     let node = node.crash().await;
@@ -136,13 +143,16 @@ async fn pod_network_survives_runtime_crash_and_is_removed_with_pod() {
     let at = |port| SocketAddr::new(ip, port);
     until("httpd serves", || get(at(9090), "/")).await;
     assert_eq!(links(&node.cidr), 1);
+
     let node = node.crash().await;
     assert_eq!(get(at(9090), "/").await, Some((200, "linux\n".to_owned())));
+
     // A Wasm container started now joins the recovered network namespace.
     node.run(&sandbox, container("wasm", &wasm, &[])).await;
     assert_eq!(get(at(8080), "/fetch/http/localhost:9090/").await, Some((200, "linux\n".to_owned())));
     node.remove_sandbox(&sandbox).await;
     assert_eq!(links(&node.cidr), 0);
+
     // The IP is local to the node again, for Wasm-only Pods.
     let listener = TcpListener::bind(at(9090)).expect("the IP is local");
     assert!(TcpStream::connect(at(9090)).is_ok());
@@ -153,6 +163,7 @@ async fn pod_network_survives_runtime_crash_and_is_removed_with_pod() {
 fn with_plugins(config: Config) -> Config {
     let dir = config.root.with_file_name("net.d");
     std::fs::create_dir_all(&dir).expect("a directory");
+
     let list = serde_json::json!({
         "cniVersion": "1.0.0",
         "name": "test",
@@ -175,20 +186,24 @@ fn with_plugins(config: Config) -> Config {
 async fn cni_plugins_set_up_pod_networks() {
     test_support::require_root!();
     assert!(Path::new("/usr/lib/cni/bridge").exists(), "containernetworking-plugins is installed");
+
     let node = Node::start_with(with_plugins).await;
     let wasm = node.image("probe-http").await;
     let linux = image(&node, "plugged", SERVE).await;
     let (sandbox, ip) = node.sandbox("plugged").await;
     assert!(ip.to_string().starts_with("10.88.7."), "{ip} is not from the plugin's range");
+
     node.run(&sandbox, container("wasm", &wasm, &[])).await;
     node.run(&sandbox, container("linux", &linux, &[])).await;
     let at = |port| SocketAddr::new(ip, port);
     assert_eq!(until("httpd serves", || get(at(9090), "/")).await, (200, "linux\n".to_owned()));
     assert_eq!(get(at(8080), "/fetch/http/localhost:9090/").await, Some((200, "linux\n".to_owned())));
+
     let status = node.run_to_completion(&sandbox, script("ttl", &linux, "cat /proc/sys/net/ipv4/ip_default_ttl")).await;
     assert_eq!(node.log(&status), ["stdout 77"], "every plugin in the chain ran");
     let node = node.crash().await;
     assert_eq!(get(at(9090), "/").await, Some((200, "linux\n".to_owned())));
+
     node.run(
         &sandbox,
         v1::ContainerConfig {
@@ -198,6 +213,7 @@ async fn cni_plugins_set_up_pod_networks() {
     )
     .await;
     assert_eq!(get(at(8080), "/").await, Some((200, "probe\n".to_owned())));
+
     let lease_file = || node.path("net.d/test").join(ip.to_string());
     assert!(lease_file().exists());
     node.remove_sandbox(&sandbox).await;

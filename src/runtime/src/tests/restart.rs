@@ -21,6 +21,7 @@ async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     assert_eq!(status.network.map(|network| network.ip), Some(ip.to_string()));
     let status = node.sandbox_status(&stopped).await.expect("it exists");
     assert_eq!(status.state(), v1::PodSandboxState::SandboxNotready);
+
     let status = node.status(&served).await.expect("it exists");
     assert_eq!((status.state(), status.exit_code), (ContainerState::ContainerExited, 137));
     assert_eq!(status.reason, "ContainerStatusUnknown");
@@ -38,6 +39,7 @@ async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     // A ready sandbox's IP is not allocated again.
     let (_, other) = node.sandbox("other").await;
     assert_ne!(other, ip);
+
     let node = node.restart().await;
     let status = node.status(&next).await.expect("it exists");
     assert_eq!((status.exit_code, status.reason.as_str()), (0, "Completed"), "it was stopped gracefully");
@@ -45,6 +47,7 @@ async fn runtime_crash_keeps_sandboxes_and_marks_wasm_containers_exited() {
     node.remove_sandbox(&stopped).await;
     let list = node.cri.runtime.clone().list_containers(v1::ListContainersRequest::default()).await.expect("a list");
     assert!(list.into_inner().containers.is_empty());
+
     let left = std::fs::read_dir(node.path("runtime/sandboxes")).expect("a directory").count();
     assert_eq!(left, 1, "only the other sandbox is left");
 }
@@ -61,8 +64,10 @@ async fn pod_cidr_from_kubelet_is_persisted() {
         }
     };
     assert!(!ready(&node).await);
+
     let error = node.run_sandbox(node.sandbox_config("early")).await.expect_err("no range yet");
     assert_eq!(error.code(), Code::Unavailable);
+
     let set_cidr = |node: &Node, cidr: &str| {
         let network_config = Some(v1::NetworkConfig { pod_cidr: cidr.to_owned() });
         let mut runtime = node.cri.runtime.clone();
@@ -70,21 +75,26 @@ async fn pod_cidr_from_kubelet_is_persisted() {
         async move { runtime.update_runtime_config(v1::UpdateRuntimeConfigRequest { runtime_config }).await }
     };
     assert_eq!(set_cidr(&node, "nonsense").await.expect_err("no range").code(), Code::InvalidArgument);
+
     set_cidr(&node, &node.cidr).await.expect("updated");
     assert!(ready(&node).await);
+
     let (first, ip) = node.sandbox("first").await;
     let node = node.restart().await;
     assert!(ready(&node).await);
     let (_, next) = node.sandbox("second").await;
     assert_ne!(next, ip);
+
     // A new CIDR applies to new Pods. Existing Pods keep their IPs, which are still reserved when the old CIDR returns.
     let other = node.cidr.replace(".0/24", ".128/25");
     set_cidr(&node, &other).await.expect("updated");
     let (_, third) = node.sandbox("third").await;
     assert!(third.to_string().ends_with(".130"), "{third}");
+
     set_cidr(&node, &node.cidr).await.expect("updated");
     let (_, fourth) = node.sandbox("fourth").await;
     assert!(![ip, next, third].contains(&fourth), "{fourth}");
+
     let status = node.sandbox_status(&first).await.expect("it exists");
     assert_eq!(status.network.map(|network| network.ip), Some(ip.to_string()));
 }

@@ -32,16 +32,19 @@ async fn wasm_and_linux_containers_agree_on_file_ownership() {
         let [container_path, host_path] = [destination.to_owned(), host.to_string_lossy().into_owned()];
         id_mapped(v1::Mount { container_path, host_path, ..Default::default() })
     };
+
     let spec = v1::ImageSpec { image: linux.clone(), ..Default::default() };
     let files = v1::Mount { image: Some(spec), ..volume("/image", Path::new("")) };
     let with = |config| v1::ContainerConfig { mounts: vec![volume("/data", &data), files.clone()], ..config };
     let status =
         node.run_to_completion(&sandbox, with(container("guest", &guest, &["write", "/data/guests", "x"]))).await;
     assert_eq!(status.exit_code, 0, "{:?}", node.log(&status));
+
     let script = "busybox stat -c %u / /bin/busybox /data/guests /image/bin/busybox; echo > /data/own; \
                   busybox rm /bin/cat; busybox mkdir /new; busybox stat -c %u /new";
     let status = node.run_to_completion(&sandbox, with(container("process", &linux, &[script]))).await;
     assert_eq!(node.log(&status), ["stdout 0"; 5]);
+
     for name in ["guests", "own"] {
         assert_eq!(std::fs::metadata(data.join(name)).expect("it exists").uid(), 0, "{name}");
     }

@@ -18,12 +18,14 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
         .filter_map(|container| container.image.as_deref())
         .map(normalized_image_name)
         .collect();
+
     let total = i64::try_from(cycle.nodes.len().max(1)).unwrap_or(i64::MAX);
     let spread: Vec<i64> = containers
         .iter()
         .map(|image| cycle.nodes.iter().filter(|node| node.images.contains_key(image)).count())
         .map(|node_count| i64::try_from(node_count).unwrap_or(i64::MAX))
         .collect();
+
     let max_threshold = MAX_CONTAINER_THRESHOLD.saturating_mul(i64::try_from(containers.len().max(1)).unwrap_or(1));
     let score_node = |node: &&NodeInfo| {
         let bytes: i64 = containers

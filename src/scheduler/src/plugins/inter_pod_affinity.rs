@@ -49,6 +49,7 @@ pub fn pre_filter(pod: &PodInfo, nodes: &[&NodeInfo], cache: &Cache) -> PreFilte
             state.existing_anti_affinity.extend(existing_terms.filter_map(|term| domain(&term.topology_key, node)));
         }
     }
+
     state.only_matches_self =
         state.affinity.is_empty() && pod.affinity().iter().all(|term| term_matches(term, pod, pod, cache));
     state
@@ -121,6 +122,7 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
             *weights.entry(topology).or_default() += weight;
         }
     };
+
     for node in &cycle.nodes {
         for other in node.pods.values() {
             for preferred in pod.preferred_affinity() {
@@ -129,12 +131,14 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
             for preferred in pod.preferred_anti_affinity() {
                 add(&preferred.pod_affinity_term, pod, other, node, -i64::from(preferred.weight));
             }
+
             if !other.has_pod_affinity() {
                 continue;
             }
             for term in other.affinity() {
                 add(term, other, pod, node, HARD_POD_AFFINITY_WEIGHT);
             }
+
             for preferred in other.preferred_affinity() {
                 add(&preferred.pod_affinity_term, other, pod, node, preferred.weight.into());
             }
@@ -143,9 +147,11 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
             }
         }
     }
+
     if weights.is_empty() {
         return vec![0; nodes.len()];
     }
+
     let sum = |node: &&NodeInfo| -> i64 {
         weights.iter().filter(|((key, value), _)| node.labels.get(key) == Some(value)).map(|(_, weight)| weight).sum()
     };

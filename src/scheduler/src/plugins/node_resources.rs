@@ -15,6 +15,7 @@ pub fn filter(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     if insufficient.is_empty() {
         return Ok(());
     }
+
     let (pod_limit, others): (Vec<_>, Vec<_>) =
         insufficient.into_iter().partition(|insufficient| insufficient.name == "pods");
     let unresolvable = others.iter().any(|insufficient| insufficient.requested > insufficient.capacity);
@@ -39,6 +40,7 @@ pub fn least_allocated(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
                 });
             }
         }
+
         scores.iter().sum::<i64>() / i64::try_from(scores.len().max(1)).unwrap_or(1)
     };
     nodes.iter().map(score_node).collect()
@@ -50,6 +52,7 @@ pub fn balanced_allocation(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     if SCORED.iter().all(|name| requests.get(name) == 0) {
         return vec![0; nodes.len()];
     }
+
     #[expect(clippy::cast_precision_loss, clippy::cast_possible_truncation, reason = "scores are approximate")]
     let score_node = |node: &&NodeInfo| {
         let fractions: Vec<f64> = SCORED

@@ -145,6 +145,7 @@ pub fn count(pod: &PodInfo, nodes: &[&NodeInfo]) -> Vec<ConstraintCounts> {
                 *per_domain.entry(domain.clone()).or_insert(0) += constraint.matching(pod, node);
             }
         }
+
         ConstraintCounts {
             self_match: matches_selector(Some(&constraint.selector), &pod.labels),
             constraint,
@@ -177,6 +178,7 @@ fn preferred(cycle: &Cycle<'_>) -> (Vec<Constraint>, bool) {
         let soft = pod.spread().iter().filter(|constraint| constraint.when_unsatisfiable != "DoNotSchedule");
         return (soft.map(|constraint| Constraint::new(constraint, pod)).collect(), true);
     }
+
     let Some(selector) = cycle.cache.default_selectors.selector(pod) else { return (Vec::new(), false) };
     let defaults = DEFAULTS.map(|(key, max_skew)| Constraint {
         key: key.to_owned(),
@@ -194,6 +196,7 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
     if soft.is_empty() {
         return vec![0; nodes.len()];
     }
+
     // Explicit constraints apply only to nodes that have all the topology keys.
     let is_eligible =
         |node: &NodeInfo| !explicit || soft.iter().all(|constraint| node.labels.contains_key(&constraint.key));
@@ -211,6 +214,7 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
                 }
             }
         }
+
         let domains = if constraint.key == HOST { candidates.len() } else { pods.len() };
         (constraint, ((domains + 2) as f64).ln(), pods)
     });
@@ -271,10 +275,12 @@ mod tests {
         cache.add_pod("a", Arc::new(pod("first", "set", &json!([]))));
         let next = pod("next", "set", &json!([]));
         assert_eq!(scores(&cache, &next), [0, 0], "no selector groups the Pods yet");
+
         let labels: Labels = [("app".to_owned(), "w".to_owned())].into();
         cache.default_selectors.services.insert(("n".into(), "s".into()), labels.clone());
         let spread = scores(&cache, &next);
         assert!(spread[0] < spread[1], "{spread:?}");
+
         cache.default_selectors.services.clear();
         let selector = LabelSelector { match_labels: Some(labels), match_expressions: None };
         cache.default_selectors.replica_sets.insert("set".into(), selector);

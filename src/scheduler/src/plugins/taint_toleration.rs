@@ -20,6 +20,7 @@ pub fn score(cycle: &Cycle<'_>, nodes: &[&NodeInfo]) -> Vec<i64> {
         .iter()
         .filter(|toleration| matches!(toleration.effect.as_deref().unwrap_or_default(), "" | "PreferNoSchedule"))
         .collect();
+
     let count = |node: &&NodeInfo| {
         let untolerated = node.taints.iter().filter(|taint| {
             taint.effect == "PreferNoSchedule" && !preferred.iter().any(|toleration| tolerates(toleration, taint))

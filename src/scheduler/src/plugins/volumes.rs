@@ -199,11 +199,13 @@ pub fn pre_filter(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
         if claim.metadata.deletion_timestamp.is_some() {
             return Some(format!("persistentvolumeclaim {name:?} is being deleted"));
         }
+
         let lost = claim.status.as_ref().and_then(|status| status.phase.as_deref()) == Some("Lost");
         if lost {
             let volume = volume_name(claim).unwrap_or_default();
             return Some(format!("persistentvolumeclaim {name:?} bound to non-existent persistentvolume {volume:?}"));
         }
+
         if ephemeral && !claim.owner_references().iter().any(|owner| owner.uid == pod.uid) {
             let (namespace, pod) = (&pod.namespace, &pod.name);
             return Some(format!(
@@ -211,6 +213,7 @@ pub fn pre_filter(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
             ));
         }
     }
+
     let unbound = claim_names(pod).into_iter().any(|(name, _)| {
         let claim = volumes.claim(&pod.namespace, &name);
         // A pre-bound PVC counts as immediate, whatever the binding mode of its class.
@@ -219,6 +222,7 @@ pub fn pre_filter(pod: &PodInfo, volumes: &Volumes) -> Option<String> {
     if unbound {
         return Some("pod has unbound immediate PersistentVolumeClaims".to_owned());
     }
+
     let own = claim_names(pod).into_iter().filter(|(_, ephemeral)| !ephemeral);
     let mut bound = own.filter_map(|(name, _)| volume_name(volumes.claim(&pod.namespace, &name)?).map(str::to_owned));
     let missing = bound.find(|volume| !volumes.volumes.contains_key(volume))?;
@@ -232,6 +236,7 @@ pub fn restrictions(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection>
             return Err(Rejection::resolvable("node(s) had no available disk"));
         }
     }
+
     let single_pod_claims: BTreeSet<String> = claim_names(cycle.pod)
         .into_iter()
         .map(|(name, _)| name)
@@ -243,6 +248,7 @@ pub fn restrictions(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection>
     if single_pod_claims.is_empty() {
         return Ok(());
     }
+
     let others = cycle.nodes.iter().flat_map(|node| node.pods.values());
     let in_use = others
         .filter(|other| other.namespace == cycle.pod.namespace && other.uid != cycle.pod.uid)
@@ -267,6 +273,7 @@ fn disk(volume: &Volume) -> Option<(&'static str, Vec<&str>, bool)> {
     if let Some(disk) = &volume.iscsi {
         return Some(("iscsi", vec![&disk.iqn], disk.read_only == Some(true)));
     }
+
     let disk = volume.rbd.as_ref()?;
     let pool = disk.pool.as_deref().unwrap_or("rbd");
     Some(("rbd", vec![pool, &disk.image], disk.read_only == Some(true)))
@@ -301,8 +308,10 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Rejection> 
     let claims = claim_names(cycle.pod).into_iter();
     let mut claims: Vec<_> =
         claims.filter_map(|(name, _)| Some((volumes.claim(&cycle.pod.namespace, &name)?, name))).collect();
+
     // Match the smallest requests first, so that each PVC gets the smallest sufficient PV.
     claims.sort_by_cached_key(|(claim, _)| requested(claim));
+
     for (claim, name) in claims {
         if is_bound(claim) {
             let Some(volume) = volume_name(claim).and_then(|volume| volumes.volumes.get(volume)) else {
@@ -314,6 +323,7 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Rejection> 
             }
             continue;
         }
+
         let selected = claim.annotations().get(SELECTED_NODE);
         let found = if selected.is_none() { find_matching_volume(volumes, claim, node, &chosen) } else { None };
         if let Some(volume) = found {
@@ -321,6 +331,7 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Rejection> 
             steps.push(Step::Bind { volume: volume.to_owned(), claim: name });
             continue;
         }
+
         let elsewhere = selected.is_some_and(|selected| *selected != node.name);
         match volumes.class_of(claim).filter(|class| !elsewhere && can_provision(class, node)) {
             None => reasons.push("node(s) didn't find available persistent volumes to bind"),
@@ -330,6 +341,7 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Step>, Rejection> 
             Some(_) => steps.push(Step::Provision { claim: name }),
         }
     }
+
     if reasons.is_empty() {
         return Ok(steps);
     }
@@ -357,6 +369,7 @@ fn find_matching_volume<'v>(
         let spec = volume.spec.as_ref();
         parse_quantity(spec.and_then(|spec| spec.capacity.as_ref()).and_then(|capacity| capacity.get("storage")))
     };
+
     let is_prebound = |volume: &PersistentVolume| {
         let Some(reference) = &volume.spec.as_ref()?.claim_ref else {
             let (pod, name) = volumes.assumed.get(volume.metadata.name.as_ref()?)?;
@@ -367,6 +380,7 @@ fn find_matching_volume<'v>(
             && reference.uid.as_ref().is_none_or(|uid| claim.metadata.uid.as_ref() == Some(uid));
         Some(same)
     };
+
     let fits = |volume: &&PersistentVolume| {
         let Some(own) = volume.spec.as_ref() else { return false };
         let own_modes = own.access_modes.as_deref().unwrap_or_default();
@@ -401,6 +415,7 @@ pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     if !ZONES.iter().any(|key| node.labels.contains_key(*key)) {
         return Ok(());
     }
+
     let volumes = &cycle.cache.volumes;
     let claims = claim_names(cycle.pod);
     let bound = claims.iter().filter_map(|(name, _)| volumes.claim(&cycle.pod.namespace, name));
@@ -414,6 +429,7 @@ pub fn zones(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
             }
         }
     }
+
     Ok(())
 }
 
@@ -442,6 +458,7 @@ pub fn limits(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<(), Rejection> {
     if required.is_empty() {
         return Ok(());
     }
+
     let present: BTreeSet<(String, String)> = node.pods.values().flat_map(|pod| used_by(pod)).collect();
     for driver in csi.spec.drivers.iter() {
         let Some(limit) = driver.allocatable.as_ref().and_then(|allocatable| allocatable.count) else { continue };
@@ -471,6 +488,7 @@ mod tests {
             let labels = json!({"kubernetes.io/hostname": name});
             cache.set_node(&from_value(json!({"metadata": {"name": name, "labels": labels}})).unwrap());
         }
+
         let class = json!({"metadata": {"name": "k"}, "provisioner": NO_PROVISIONER, "volumeBindingMode": mode});
         cache.volumes.classes.insert("k".into(), from_value(class).unwrap());
         let claim = json!({"metadata": {"name": "c", "namespace": "n"}, "spec": {"accessModes": ["ReadWriteOnce"],
@@ -541,6 +559,7 @@ mod tests {
             Some("v".into());
         let labels = cache.volumes.volumes.get_mut("v").unwrap().labels_mut();
         labels.insert("failure-domain.beta.kubernetes.io/zone".into(), "z1__z2".into());
+
         let pod = pod();
         let mut allows = |labels: Value| {
             cache.set_node(&from_value(json!({"metadata": {"name": "a", "labels": labels}})).unwrap());
@@ -561,6 +580,7 @@ mod tests {
             let capacity = json!({"metadata": {"name": name}, "storageClassName": "k", "capacity": size, "nodeTopology": topology});
             cache.volumes.capacities.insert(("n".into(), name.into()), from_value(capacity).unwrap());
         }
+
         let pod = pod();
         let plan_on = |cache: &Cache, name: &str| {
             let cycle = Cycle::new(&pod, cache, cache.nodes().collect());
@@ -568,6 +588,7 @@ mod tests {
         };
         assert_eq!(plan_on(&cache, "a"), Err(vec!["node(s) did not have enough free storage".to_owned()]));
         assert_eq!(plan_on(&cache, "b"), Ok(vec![Step::Provision { claim: "c".into() }]));
+
         let claim = cache.volumes.claims.get_mut(&("n".into(), "c".into())).unwrap();
         let free = claim.clone();
         claim.annotations_mut().insert(SELECTED_NODE.into(), "a".into());
@@ -588,6 +609,7 @@ mod tests {
             cache.set_node(&node(json!({local_volumes::DIRECTORY: "/volumes"}))),
             "the annotation triggers a requeue"
         );
+
         let pod = pod();
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         assert_eq!(plan(&cycle, cache.node("b").unwrap()), Ok(vec![Step::Provision { claim: "c".into() }]));

@@ -46,6 +46,7 @@ impl Command {
                 writer.bool(*raised);
             }
         }
+
         *bytes = writer.finish();
     }
 
@@ -67,6 +68,7 @@ impl Command {
             },
             found => return Err(CodecError::Unknown { what: "command", found }),
         };
+
         reader.finish()?;
         Ok(command)
     }
@@ -104,12 +106,14 @@ fn write_compare(writer: &mut Writer, compare: &Compare) {
         }
     };
     writer.u8(target);
+
     writer.u8(match relation {
         CompareOp::Equal => 1,
         CompareOp::NotEqual => 2,
         CompareOp::Greater => 3,
         CompareOp::Less => 4,
     });
+
     writer.bytes(compare.key());
     match compare {
         Compare::ModRevision { value, .. } | Compare::CreateRevision { value, .. } | Compare::Version { value, .. } => {
@@ -140,6 +144,7 @@ fn read_single(reader: &mut Reader, target: u8) -> Result<Compare, CodecError> {
         4 => CompareOp::Less,
         found => return Err(CodecError::Unknown { what: "comparison operator", found }),
     };
+
     let key = reader.bytes()?;
     Ok(match target {
         1 => Compare::ModRevision { key, op, value: reader.u64()? },

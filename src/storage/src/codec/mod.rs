@@ -154,11 +154,13 @@ mod tests {
             Command::Alarm { alarm: Alarm { member: 3, kind: AlarmKind::NoSpace }, raised: true },
             Command::Alarm { alarm: Alarm::CLUSTER_CORRUPT, raised: false },
         ];
+
         for command in commands {
             assert_eq!(Command::decode(&command.encode()), Ok(command.clone()));
             let json = serde_json::to_string(&command).unwrap();
             assert_eq!(serde_json::from_str::<Command>(&json).unwrap(), command);
         }
+
         let kv =
             KeyValue { key: "k".into(), value: "v".into(), create_revision: 1, mod_revision: 2, version: 3, lease: 4 };
         let range = RangeResponse { revision: 5, kvs: vec![kv.clone()], more: true, count: 6 };
@@ -169,6 +171,7 @@ mod tests {
             OpResponse::Range(range),
             OpResponse::Txn(TxnResponse { succeeded: false, revision: 7, responses: vec![] }),
         ];
+
         let outcomes = [
             Outcome::Done { revision: 1 },
             Outcome::Granted(Lease { id: 3, ttl_seconds: 5 }),

@@ -26,6 +26,7 @@ impl Outcome {
                 writer.u64(lease.ttl_seconds);
             }
         }
+
         writer.finish()
     }
 

@@ -111,6 +111,7 @@ impl Checksums {
             }
             cursor.next();
         }
+
         view.check_status(&cursor)?;
         for lease in leases::all(view)? {
             checksums.grant(&lease);

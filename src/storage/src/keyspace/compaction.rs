@@ -36,6 +36,7 @@ impl Keyspace {
         if reclaimed >= compacted {
             return Ok(false);
         }
+
         let mut deletions = ReclaimBatch {
             database,
             families: view.families(),
@@ -45,6 +46,7 @@ impl Keyspace {
         };
         let mut visited = 0;
         let mut upto = compacted;
+
         // The previous compaction retained the tombstones at its revision, so start there.
         let mut cursor = view.changes(Position::first(reclaimed));
         while let Some((key, value)) = cursor.item() {
@@ -52,11 +54,13 @@ impl Keyspace {
             if position.revision > compacted {
                 break;
             }
+
             // Stop only between revisions, so that a revision number can record the progress.
             if visited >= at_most && position.number == 0 {
                 upto = position.revision - 1;
                 break;
             }
+
             let change = Change::decode(position.revision, value)?;
             if let Some(previous) = view.version(&change.kv.key, position.revision - 1)? {
                 deletions.delete(previous.position, || view.value(previous.position))?;
@@ -64,10 +68,12 @@ impl Keyspace {
             if change.deleted && position.revision < compacted {
                 deletions.delete(position, || Ok(change))?;
             }
+
             // Changes retained by the previous batch do not count, so that every batch makes progress.
             visited += usize::from(position.revision > reclaimed);
             cursor.next();
         }
+
         view.check_status(&cursor)?;
         let family = database.family(deletions.families.state);
         deletions.batch.put_cf(family, state::RECLAIMED, upto.to_be_bytes());

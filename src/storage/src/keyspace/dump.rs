@@ -68,6 +68,7 @@ impl Keyspace {
                 files += file.metadata().map_or(0, |data| data.len());
             }
         }
+
         let mut in_use = 0;
         for name in self.families().all() {
             for property in ["rocksdb.estimate-live-data-size", "rocksdb.cur-size-all-mem-tables"] {
@@ -106,6 +107,7 @@ impl Dump<'_> {
             if position.revision > until {
                 break;
             }
+
             let change = Change::decode(position.revision, value).map_err(StoreError::from)?;
             let visible = || {
                 let newest = self.view.version(&change.kv.key, visible_at)?;
@@ -116,6 +118,7 @@ impl Dump<'_> {
             }
             cursor.next();
         }
+
         Ok(self.view.check_status(&cursor)?)
     }
 

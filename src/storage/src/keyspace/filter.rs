@@ -41,6 +41,7 @@ impl BloomFilter {
             }
             cursor.next();
         }
+
         view.check_status(&cursor)?;
         Ok(filter)
     }

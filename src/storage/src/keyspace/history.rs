@@ -26,6 +26,7 @@ impl Keyspace {
         if from < compacted {
             return Err(StoreError::Compacted { requested: from, compacted });
         }
+
         let mut batcher = Batcher { batches: Vec::new(), revision: 0, events: Vec::new() };
         let (mut changes, mut bytes, mut next) = (0, 0, until + 1);
         let mut cursor = view.changes(Position::first(from));
@@ -34,11 +35,13 @@ impl Keyspace {
             if position.revision > until {
                 break;
             }
+
             let full = changes >= MAX_CHANGES_PER_STEP || bytes >= MAX_BYTES_PER_STEP;
             if full && position.number == 0 {
                 next = position.revision;
                 break;
             }
+
             let change = super::layout::Change::decode(position.revision, value)?;
             changes += 1;
             if range.contains(&change.kv.key) {
@@ -51,6 +54,7 @@ impl Keyspace {
             }
             cursor.next();
         }
+
         cursor.status().map_err(|error| self.inner.database.map_error(&error))?;
         batcher.flush();
         Ok(Replay { batches: batcher.batches, next: next.max(from) })

@@ -80,6 +80,7 @@ fn clear_generation(database: &Database, families: &Families) -> Result<bool, St
         }
         cursor.status().map_err(|error| database.map_error(&error))?;
     }
+
     let any = !batch.is_empty();
     if any {
         database.write(batch)?;
@@ -113,6 +114,7 @@ impl Keyspace {
         let database = &inner.database;
         let inactive = 1 - inner.generation.load(Ordering::Acquire);
         let families = &GENERATIONS[inactive];
+
         // Set this first, so that a failed installation is cleaned up too.
         inner.inactive_dirty.store(true, Ordering::Release);
         clear_generation(database, families)?;
@@ -124,6 +126,7 @@ impl Keyspace {
         after(Step::Written)?;
         tables.ingest(families)?;
         after(Step::Ingested)?;
+
         let view = View::with_families(database, families);
         let StoredState { revision, compacted, alarms, checksums, reclaimed } = StoredState::read(&view)?;
         let (checksums, reclaimed) = match checksums {
@@ -164,6 +167,7 @@ impl Keyspace {
         if !self.inner.inactive_dirty.load(Ordering::Acquire) {
             return Ok(());
         }
+
         let database = &self.inner.database;
         let inactive = &GENERATIONS[1 - self.inner.generation.load(Ordering::Acquire)];
         if clear_generation(database, inactive)? {
@@ -171,6 +175,7 @@ impl Keyspace {
                 database.raw().compact_range_cf(database.family(name), None::<&[u8]>, None::<&[u8]>);
             }
         }
+
         // Reset the flag last, so that a failure on a full disk is retried. An installation cannot race with this: it
         // takes the reclaim lock too.
         self.inner.inactive_dirty.store(false, Ordering::Release);
@@ -219,6 +224,7 @@ impl<'a> StagedTables<'a> {
         {
             return Err(SnapshotError::Corrupt("records out of order"));
         }
+
         let new_family = self.last_record.as_ref().is_none_or(|(last_family, _)| *last_family != family);
         if new_family || self.writer.file_size() > TABLE_BYTES {
             self.finish()?;
@@ -227,6 +233,7 @@ impl<'a> StagedTables<'a> {
             self.open = true;
             self.tables[family].push(path);
         }
+
         self.writer.put(key, value).map_err(|error| self.database.map_error(&error))?;
         self.last_record = Some((family, key.to_vec()));
         Ok(())

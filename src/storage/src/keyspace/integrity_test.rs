@@ -37,8 +37,10 @@ fn scrub_detects_records_modified_on_disk() {
             keyspace.pin(Vec::new()).write_to(&mut snapshot).unwrap();
             keyspace.restore(&snapshot[..], |_, _| Ok(())).unwrap();
         }
+
         let before = scrub(&keyspace).unwrap();
         assert!(before.records > 10 && before.bytes > 100);
+
         let database = keyspace.database().clone();
         let newest = get(&keyspace, "a").unwrap();
         let tamper = |family: &str, key: &[u8], value: &[u8]| {
@@ -50,14 +52,17 @@ fn scrub_detects_records_modified_on_disk() {
             assert_eq!(scrub(&keyspace), Ok(before));
             found.what
         };
+
         let position = Position { revision: newest.mod_revision, number: 0 };
         let mut value = database.raw().get_cf(database.family(families.revisions), position.key()).unwrap().unwrap();
         *value.last_mut().unwrap() ^= 1;
         assert_eq!(tamper(families.revisions, &position.key(), &value), "key versions");
+
         let key = layout::version_key(b"a", newest.mod_revision);
         let mut value = database.raw().get_cf(database.family(families.index), &key).unwrap().unwrap();
         value[12] ^= 1;
         assert_eq!(tamper(families.index, &key, &value), "index records");
+
         let lease = [&b"L"[..], &7_u64.to_be_bytes()].concat();
         let value = [7_u64.to_be_bytes(), 61_u64.to_be_bytes()].concat();
         assert_eq!(tamper(families.leases, &lease, &value), "leases");
@@ -75,11 +80,13 @@ fn digest_reflects_content_but_not_reclaim_progress() {
         apply(keyspace, &Command::Compact { revision: 6 });
     }
     assert_eq!(one.digest(), two.digest());
+
     let before = *one.size_changes().borrow();
     while one.reclaim(2).unwrap() {}
     assert!(*one.size_changes().borrow() < before);
     assert_eq!(one.digest(), two.digest());
     assert!(scrub(&one).is_ok() && scrub(&two).is_ok());
+
     drop(one);
     let one = reopen(one_directory.path());
     assert_eq!(one.digest(), two.digest());
@@ -87,6 +94,7 @@ fn digest_reflects_content_but_not_reclaim_progress() {
     txn(&one, vec![put("a", "other")]);
     txn(&two, vec![put("a", "values")]);
     assert_ne!(one.digest(), two.digest());
+
     // A difference in history alone does not affect the digest.
     for keyspace in [&one, &two] {
         txn(keyspace, vec![put("a", "same")]);
@@ -103,12 +111,14 @@ fn undetected_corruption_changes_digest_when_key_is_overwritten() {
     for keyspace in [&one, &two] {
         fill(keyspace);
     }
+
     let position = Position { revision: get(&one, "a").unwrap().mod_revision, number: 0 };
     let family = one.database().family(GENERATIONS[0].revisions);
     let mut value = one.database().raw().get_cf(family, position.key()).unwrap().unwrap();
     *value.last_mut().unwrap() ^= 1;
     one.database().raw().put_cf(family, position.key(), value).unwrap();
     assert_eq!(one.digest(), two.digest());
+
     for keyspace in [&one, &two] {
         txn(keyspace, vec![put("a", "new")]);
     }
@@ -126,6 +136,7 @@ fn missing_checksums_are_computed_on_open() {
     for name in [layout::state::CHECKSUMS, layout::state::RECLAIM_TOTALS] {
         keyspace.database().raw().delete_cf(family, name).unwrap();
     }
+
     drop(keyspace);
     for _ in 0..2 {
         let keyspace = reopen(directory.path());
@@ -142,6 +153,7 @@ fn stale_checksums_from_older_version_are_recomputed() {
     fill(&keyspace);
     let digest = keyspace.digest();
     keyspace.database().raw().put_cf(family, layout::state::CHECKSUMS, old).unwrap();
+
     let generation = keyspace.database().family(layout::GENERATION);
     keyspace.database().raw().delete_cf(generation, layout::CURRENT).unwrap();
     drop(keyspace);
@@ -160,6 +172,7 @@ fn resetting_checksums_accepts_corrupt_data() {
     *value.last_mut().unwrap() ^= 1;
     keyspace.database().raw().put_cf(family, position.key(), value).unwrap();
     assert!(scrub(&keyspace).is_err());
+
     keyspace.reset_checksums().unwrap();
     scrub(&keyspace).unwrap();
     drop(keyspace);
@@ -190,14 +203,17 @@ fn nospace_alarm_rejects_puts_but_allows_deletes() {
     drop(keyspace);
     let keyspace = reopen(directory.path());
     assert!(keyspace.is_alarmed(alarm));
+
     let create = Txn { failure: vec![put("new", "1")], ..Txn::default() };
     let nested = Txn { success: vec![Op::Txn(create.clone())], ..Txn::default() };
     for command in [Command::Txn(create), Command::Txn(nested), Command::LeaseGrant { id: 0, ttl_seconds: 9 }] {
         assert!(matches!(keyspace.check_alarms(&command), Err(StoreError::NoSpace)));
         assert_eq!(apply(&keyspace, &command), Outcome::Rejected(Rejection::NoSpace));
     }
+
     txn(&keyspace, vec![Op::DeleteRange { range: KeyRange::key("a") }]);
     assert!(matches!(apply(&keyspace, &Command::LeaseRevoke { id: 7 }), Outcome::Done { .. }));
+
     let revision = keyspace.revision();
     assert!(matches!(apply(&keyspace, &Command::Compact { revision }), Outcome::Done { .. }));
     while keyspace.reclaim(100).unwrap() {}
@@ -210,6 +226,7 @@ fn nospace_alarm_rejects_puts_but_allows_deletes() {
 fn cluster_corrupt_alarm_rejects_all_writes() {
     let (_directory, keyspace) = open();
     fill(&keyspace);
+
     // A single member's alarm does not block writes.
     let member_alarm = Alarm { member: 2, kind: AlarmKind::Corrupt };
     apply(&keyspace, &Command::Alarm { alarm: member_alarm, raised: true });
@@ -219,6 +236,7 @@ fn cluster_corrupt_alarm_rejects_all_writes() {
     for command in [Command::Txn(delete), Command::Compact { revision }, Command::LeaseRevoke { id: 7 }] {
         assert_eq!(apply(&keyspace, &command), Outcome::Rejected(Rejection::ClusterCorrupt));
     }
+
     assert_eq!(list(&keyspace, "a", None), [pair("a", "1")]);
     apply(&keyspace, &Command::Alarm { alarm: Alarm::CLUSTER_CORRUPT, raised: false });
     assert_eq!(keyspace.alarms().into_iter().collect::<Vec<_>>(), [member_alarm]);
@@ -231,6 +249,7 @@ fn interrupted_snapshot_install_is_atomic() {
     fill(&source);
     let mut snapshot = Vec::new();
     source.pin(b"meta".to_vec()).write_to(&mut snapshot).unwrap();
+
     for step in [Step::Emptied, Step::Written, Step::Ingested, Step::Switched] {
         let (directory, mut keyspace) = open();
         txn(&keyspace, vec![put("old", "1")]);
@@ -242,6 +261,7 @@ fn interrupted_snapshot_install_is_atomic() {
         );
         assert!(matches!(result, Err(SnapshotError::Store(_))), "{result:?}");
         let expected = if step == Step::Switched { source.digest() } else { old };
+
         // Check once as after a crash, and again after the leftovers have been reclaimed.
         for _ in 0..2 {
             drop(keyspace);
@@ -251,6 +271,7 @@ fn interrupted_snapshot_install_is_atomic() {
             while keyspace.reclaim(100).unwrap() {}
         }
         assert!(!directory.path().join("installing").exists());
+
         // Leftovers do not interfere with the next installation.
         for _ in 0..3 {
             keyspace.restore(&snapshot[..], |_, _| Ok(())).unwrap();
@@ -270,6 +291,7 @@ fn snapshot_of_corrupt_keyspace_is_rejected() {
     let mut value = source.database().raw().get_cf(family, position.key()).unwrap().unwrap();
     *value.last_mut().unwrap() ^= 1;
     source.database().raw().put_cf(family, position.key(), value).unwrap();
+
     let mut snapshot = Vec::new();
     source.pin(Vec::new()).write_to(&mut snapshot).unwrap();
     let (_directory, keyspace) = open();
@@ -285,12 +307,14 @@ fn reads_during_snapshot_install_see_old_or_new_keyspace() {
     for n in 0..300 {
         txn(&source, vec![put(&format!("new/{n:03}"), &"y".repeat(2000))]);
     }
+
     let mut snapshot = Vec::new();
     source.pin(Vec::new()).write_to(&mut snapshot).unwrap();
     let (_directory, keyspace) = open();
     for n in 0..300 {
         txn(&keyspace, vec![put(&format!("old/{n:03}"), "x")]);
     }
+
     let stop = std::sync::atomic::AtomicBool::new(false);
     std::thread::scope(|scope| {
         let reader = scope.spawn(|| {
@@ -301,6 +325,7 @@ fn reads_during_snapshot_install_see_old_or_new_keyspace() {
                 read += 1;
             }
         });
+
         for _ in 0..3 {
             let mut input = &snapshot[..];
             keyspace.restore(input.by_ref(), |_, _| Ok(())).unwrap();

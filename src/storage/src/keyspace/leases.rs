@@ -131,6 +131,7 @@ impl LeaseChanges {
             Some(last) => last,
             None => view.number(state::LAST_LEASE)?.unwrap_or(0),
         };
+
         loop {
             last += 1;
             self.last = Some(last);
@@ -169,12 +170,14 @@ impl LeaseChanges {
         if let Some(last) = self.last {
             batch.put_cf(database.family(families.state), state::LAST_LEASE, last.to_be_bytes());
         }
+
         for (id, lease) in &self.leases {
             match lease {
                 Some(lease) => batch.put_cf(family, lease_key(*id), encode(lease)),
                 None => batch.delete_cf(family, lease_key(*id)),
             }
         }
+
         for ((id, key), attached) in &self.attached {
             let record = attached_key(*id, key);
             if *attached { batch.put_cf(family, record, []) } else { batch.delete_cf(family, record) }

@@ -40,6 +40,7 @@ fn large_keyspace() -> (TempDir, Keyspace) {
             .collect();
         txn(&keyspace, vec![put(&format!("{n}"), &value)]);
     }
+
     (directory, keyspace)
 }
 
@@ -77,6 +78,7 @@ fn read_limited_ranges() {
         RangeRequest { keys_only: true, ..all() },
         RangeRequest { limit: 1, ..all() },
     ];
+
     // The put comes last, so the ranges are served directly from disk.
     let result = txn(&keyspace, requests.into_iter().map(Op::Range).chain([put("x", "1")]).collect());
     for response in &result.responses[..3] {

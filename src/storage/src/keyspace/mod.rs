@@ -117,6 +117,7 @@ impl Keyspace {
         };
         let filter = BloomFilter::build(&view)?;
         drop(view);
+
         let inner = Inner {
             database,
             generation: AtomicUsize::new(generation),
@@ -135,6 +136,7 @@ impl Keyspace {
         if recomputed {
             keyspace.persist_checksums(checksums)?;
         }
+
         install::clear_staging_dir(&keyspace.inner.database)?;
         Ok(keyspace)
     }
@@ -206,6 +208,7 @@ impl Keyspace {
             if requested > revision {
                 return Err(StoreError::FutureRevision { requested, current: revision });
             }
+
             // Versions are deleted only after `compacted` has advanced. If it has not advanced once the view is taken,
             // the view contains them all.
             let view = View::new(self);
@@ -350,6 +353,7 @@ impl ReadTxn<'_> {
                 Some(range) => compare.holds_for_all(&self.view.range(&RangeRequest::new(range), self.revision)?.kvs),
             };
         }
+
         branches.0.push(succeeded);
         for op in txn.branch(succeeded) {
             if let Op::Txn(inner) = op {

@@ -63,6 +63,7 @@ impl Model {
             let within: Vec<_> = self.present().values().filter(|kv| range.contains(&kv.key)).cloned().collect();
             compare.holds_for_all(&within)
         });
+
         for op in if succeeded { &txn.success } else { &txn.failure } {
             match op {
                 Op::Put { key, value, lease } => self.put(next, key, value.clone(), *lease, changed),
@@ -82,6 +83,7 @@ impl Model {
                 Op::Range(_) => {}
             }
         }
+
         succeeded
     }
 
@@ -139,6 +141,7 @@ fn txn() -> impl Strategy<Value = Txn> {
             failure,
         })
     };
+
     (flat(), proptest::option::weighted(0.2, (flat(), any::<bool>()))).prop_map(|(mut outer, inner)| {
         match inner {
             Some((inner, true)) => outer.success.insert(0, Op::Txn(inner)),
@@ -191,6 +194,7 @@ fn apply(keyspace: &Keyspace, command: &Command) -> Outcome {
 fn assert_same_history(keyspace: &Keyspace, model: &Model, range: &KeyRange) {
     assert_eq!(keyspace.revision(), model.revision());
     assert_eq!(keyspace.compacted_revision(), model.compacted);
+
     for revision in 1..=model.revision() {
         let request = RangeRequest { revision: Some(revision), ..RangeRequest::new(range.clone()) };
         let found = keyspace.range(&request);
@@ -204,6 +208,7 @@ fn assert_same_history(keyspace: &Keyspace, model: &Model, range: &KeyRange) {
         assert_eq!(found.kvs, expected, "revision {revision}");
         assert_eq!(found.count, expected.len() as u64);
     }
+
     let future = RangeRequest { revision: Some(model.revision() + 1), ..RangeRequest::new(range.clone()) };
     assert!(matches!(keyspace.range(&future), Err(StoreError::FutureRevision { .. })));
 }
@@ -218,6 +223,7 @@ fn assert_same_events(keyspace: &Keyspace, model: &Model) {
     while revision < model.revision() {
         let batch = watch.next().now_or_never().expect("replay does not block").unwrap().unwrap();
         assert_eq!(batch.revision, revision + 1);
+
         for event in batch.events.iter() {
             let has_history = batch.revision > model.compacted;
             assert_eq!(event.prev_kv.as_ref(), keys.get(&event.kv.key[..]).filter(|_| has_history), "prev_kv");
@@ -226,9 +232,11 @@ fn assert_same_events(keyspace: &Keyspace, model: &Model) {
                 EventKind::Delete => keys.remove(&event.kv.key[..]),
             };
         }
+
         revision = batch.revision;
         assert_eq!(keys, model.states[usize::try_from(revision).unwrap()], "after revision {revision}");
     }
+
     let progress = watch.next().now_or_never().expect("a progress notification follows").unwrap().unwrap();
     assert!(progress.events.is_empty() && progress.revision == model.revision());
 }
@@ -276,16 +284,20 @@ proptest! {
                     keyspace = reopen(directory.path());
                 }
             }
+
             prop_assert_eq!(keyspace.leases().unwrap(), leases.values().copied().collect::<Vec<_>>());
         }
+
         prop_assert!(keyspace.scrub(|_| true).unwrap().unwrap().is_ok());
         assert_same_history(&keyspace, &model, &range);
         assert_same_history(&keyspace, &model, &KeyRange::all());
         assert_same_events(&keyspace, &model);
+
         while keyspace.reclaim(2).unwrap() {}
         assert_same_history(&keyspace, &model, &KeyRange::all());
         assert_same_events(&keyspace, &model);
         prop_assert!(keyspace.scrub(|_| true).unwrap().unwrap().is_ok());
+
         // The incremental checksums equal freshly computed ones.
         let digest = keyspace.digest();
         keyspace.reset_checksums().unwrap();

@@ -136,6 +136,7 @@ fn scrub<P: FnMut(ScrubStats) -> bool>(
             .wrapping_add(checksums::hash_record(&layout::version_key(&change.kv.key, position.revision), &expected));
         cursor.next();
     }
+
     view.check_status(&cursor)?;
 
     let (mut index, mut expected_attached) = (0_u128, 0_u128);
@@ -144,6 +145,7 @@ fn scrub<P: FnMut(ScrubStats) -> bool>(
     while let Some((key, value)) = cursor.item() {
         progress.record(key, value)?;
         index = index.wrapping_add(checksums::hash_record(key, value));
+
         let (escaped_key, revision) = layout::split_version_key(key)?;
         if escaped_key != newest {
             newest = escaped_key.to_vec();
@@ -155,6 +157,7 @@ fn scrub<P: FnMut(ScrubStats) -> bool>(
         }
         cursor.next();
     }
+
     view.check_status(&cursor)?;
 
     let (mut granted, mut attached) = (0_u128, 0_u128);

@@ -108,6 +108,7 @@ impl<'a> Session<'a> {
         if let Some(rejection) = crate::alarm::rejection(&self.alarms, command) {
             return Ok(Outcome::Rejected(rejection));
         }
+
         let outcome = match command {
             Command::Txn(txn) => self.txn(txn)?.map(Outcome::Txn),
             Command::Compact { revision } => self.compact(*revision),
@@ -142,23 +143,28 @@ impl<'a> Session<'a> {
         if !self.changed.is_empty() {
             self.batch.put_cf(family, state::REVISION, self.revision.to_be_bytes());
         }
+
         let compacts = self.compacted > self.keyspace.compacted_revision();
         if compacts {
             self.batch.put_cf(family, state::COMPACTED, self.compacted.to_be_bytes());
         }
+
         self.leases.write(database, families, &mut self.batch);
         if self.checksums != *inner.checksums.lock() {
             self.batch.put_cf(family, state::CHECKSUMS, self.checksums.encode());
         }
+
         let alarms_changed = self.alarms != *inner.alarms.borrow();
         if alarms_changed {
             self.batch.put_cf(family, state::ALARMS, crate::alarm::encode(&self.alarms));
         }
+
         if sync {
             database.write_synced(self.batch)?
         } else {
             database.write(self.batch)?
         }
+
         inner.revision.store(self.revision, Ordering::Release);
         *inner.checksums.lock() = self.checksums;
         self.keyspace.publish_size();
@@ -168,6 +174,7 @@ impl<'a> Session<'a> {
         if compacts {
             inner.compacted.send_replace(self.compacted);
         }
+
         inner.hub.publish(&self.changed);
         Ok(())
     }
@@ -223,6 +230,7 @@ impl<'a> Session<'a> {
     fn txn(&mut self, txn: &Txn) -> Result<Result<TxnResponse, Rejection>, StoreError> {
         let mut branches = Branches::default();
         self.evaluate(txn, &mut branches)?;
+
         // Run all checks before the first change, so that a rejected transaction has no effect. As in etcd, writes are
         // checked before reads.
         for check in [Self::check_write, Self::check_read] {
@@ -230,6 +238,7 @@ impl<'a> Session<'a> {
                 return Ok(Err(rejection));
             }
         }
+
         let mut changes = self.begin();
         let mut response = self.run(txn, &mut branches.walk(), &mut changes)?;
         self.end(changes);
@@ -246,6 +255,7 @@ impl<'a> Session<'a> {
                 Some(range) => compare.holds_for_all(&self.get_range(&range)?),
             };
         }
+
         branches.0.push(succeeded);
         for op in txn.branch(succeeded) {
             if let Op::Txn(inner) = op {
@@ -341,6 +351,7 @@ impl<'a> Session<'a> {
                 Op::Txn(inner) => OpResponse::Txn(self.run(inner, branches, changes)?),
             });
         }
+
         Ok(TxnResponse { succeeded, revision: 0, responses })
     }
 
@@ -360,6 +371,7 @@ impl<'a> Session<'a> {
         if range.end.is_none() {
             return Ok(self.get(&range.start)?.into_iter().collect());
         }
+
         let before = self.view.range(&RangeRequest::new(range.clone()), u64::MAX)?;
         let mut kvs: BTreeMap<Bytes, KeyValue> = before.kvs.into_iter().map(|kv| (kv.key.clone(), kv)).collect();
         for (key, present) in &self.present {
@@ -397,6 +409,7 @@ impl<'a> Session<'a> {
             let found = self.view.range(request, request.revision.unwrap_or(u64::MAX))?;
             return Ok(RangeResponse { revision, ..found });
         }
+
         let mut kvs = match request.revision {
             None => self.get_range(&request.range)?,
             Some(revision) => self.get_range_at(&request.range, revision)?,
@@ -407,6 +420,7 @@ impl<'a> Session<'a> {
         } else if request.limit > 0 {
             kvs.truncate(request.limit);
         }
+
         if request.keys_only {
             kvs.iter_mut().for_each(|kv| kv.value = Bytes::new());
         }
@@ -452,6 +466,7 @@ impl<'a> Session<'a> {
     fn record(&mut self, changes: &mut Changes, event: Event) {
         let (database, families) = (self.view.database(), self.view.families());
         let deleted = event.kind == EventKind::Delete;
+
         // The operations of a transaction are limited to far fewer than `u32::MAX`, and its deletions to the existing
         // keys.
         let number = u32::try_from(changes.events.len()).unwrap_or(u32::MAX);
@@ -460,11 +475,13 @@ impl<'a> Session<'a> {
         let encoded = Change::encode(&event.kv, deleted);
         self.checksums.change(&event.kv, deleted, &encoded, event.prev_kv.as_ref());
         self.batch.put_cf(database.family(families.revisions), position.key(), encoded);
+
         let index_key = layout::version_key(&event.kv.key, changes.revision);
         self.batch.put_cf(database.family(families.index), index_key, version.encode());
         if let Some(previous) = &event.prev_kv {
             self.leases.detach(previous.lease, &previous.key);
         }
+
         self.leases.attach(event.kv.lease, &event.kv.key);
         self.filter.add(&event.kv.key);
         self.present.insert(event.kv.key.clone(), (!deleted).then(|| event.kv.clone()));

@@ -73,6 +73,7 @@ impl PinnedSnapshot {
         let mut out = HashingStream { inner: to, hasher: Sha256::new() };
         out.write_all(MAGIC)?;
         out.write_block(&self.meta)?;
+
         let mut count = 0_u64;
         for (number, name) in (0_u8..).zip(self.families.all()) {
             let mut options = ReadOptions::default();
@@ -80,6 +81,7 @@ impl PinnedSnapshot {
             options.fill_cache(false);
             let mut cursor = self.snapshot.raw_iterator_cf_opt(self.database.family(name), options);
             cursor.seek_to_first();
+
             while let Some((key, value)) = cursor.item() {
                 out.write_all(&[number])?;
                 out.write_block(key)?;
@@ -87,8 +89,10 @@ impl PinnedSnapshot {
                 count += 1;
                 cursor.next();
             }
+
             cursor.status().map_err(|error| self.database.map_error(&error))?;
         }
+
         out.write_all(&[END])?;
         out.write_all(&count.to_be_bytes())?;
         let checksum = out.hasher.finalize();
@@ -179,6 +183,7 @@ pub(super) fn read_records(
     if &input.read_array::<16>()? != MAGIC {
         return Err(SnapshotError::Corrupt("bad magic number"));
     }
+
     let meta = input.read_block()?;
     let mut count = 0_u64;
     loop {
@@ -186,10 +191,12 @@ pub(super) fn read_records(
         if number == END {
             break;
         }
+
         let number = usize::from(number);
         if number >= FAMILIES {
             return Err(SnapshotError::Corrupt("unknown column family"));
         }
+
         let key = input.read_block()?;
         let value = input.read_block()?;
         // Ignore decoding errors: corruption in transit is reported by the SHA-256 check below.
@@ -197,9 +204,11 @@ pub(super) fn read_records(
         visit(number, key, value)?;
         count += 1;
     }
+
     if u64::from_be_bytes(input.read_array()?) != count {
         return Err(SnapshotError::Corrupt("record count mismatch"));
     }
+
     let expected = input.hasher.clone().finalize();
     if input.read_array::<32>()? != *expected {
         return Err(SnapshotError::Corrupt("checksum mismatch"));

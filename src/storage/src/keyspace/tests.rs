@@ -88,6 +88,7 @@ fn operations_share_a_revision_and_see_earlier_ones() {
     let read = Op::Range(RangeRequest::new(KeyRange::all()));
     let response = txn(&keyspace, vec![read.clone(), put("a", "1"), delete("b"), put("c", "2"), read]);
     assert_eq!(response.revision, 3);
+
     let keys = |index: usize| match &response.responses[index] {
         OpResponse::Range(range) => range.kvs.iter().map(|kv| (kv.key.clone(), kv.mod_revision)).collect::<Vec<_>>(),
         other => panic!("{other:?}"),
@@ -157,11 +158,13 @@ fn compaction_rejects_old_revisions_and_keeps_visible_versions() {
     txn(&keyspace, vec![put("a", "2"), delete("gone")]);
     txn(&keyspace, vec![put("a", "3")]);
     assert_eq!(apply(&keyspace, &Command::Compact { revision: 3 }), Outcome::Done { revision: 4 });
+
     while keyspace.reclaim(1).unwrap() {}
     let old = RangeRequest { revision: Some(2), ..RangeRequest::new(KeyRange::all()) };
     assert!(matches!(keyspace.range(&old), Err(StoreError::Compacted { requested: 2, compacted: 3 })));
     assert_eq!(list(&keyspace, "", Some(3)), [pair("a", "2")]);
     assert_eq!(list(&keyspace, "", None), [pair("a", "3")]);
+
     let again = apply(&keyspace, &Command::Compact { revision: 3 });
     assert_eq!(again, Outcome::Rejected(Rejection::Compacted { requested: 3, compacted: 3 }));
     let future = apply(&keyspace, &Command::Compact { revision: 9 });
@@ -175,6 +178,7 @@ fn compaction_leaves_one_version_of_each_key_on_disk() {
         txn(&keyspace, vec![put("a", &round.to_string()), put("b", "x")]);
     }
     txn(&keyspace, vec![delete("b")]);
+
     let assert_records_after_compaction = |expected: usize| {
         apply(&keyspace, &Command::Compact { revision: keyspace.revision() });
         while keyspace.reclaim(3).unwrap() {}
@@ -184,6 +188,7 @@ fn compaction_leaves_one_version_of_each_key_on_disk() {
             assert_eq!(records, expected, "{family}");
         }
     };
+
     // The tombstone is retained while a watch can still start at its revision.
     assert_records_after_compaction(2);
     txn(&keyspace, vec![put("a", "last")]);
@@ -198,6 +203,7 @@ fn dump_is_independent_of_reclaim_progress() {
     apply(&keyspace, &Command::LeaseGrant { id: 70, ttl_seconds: 9 });
     txn(&keyspace, vec![leased("a", "3", 70), put("c", "1"), put("gone", "y")]);
     apply(&keyspace, &Command::Compact { revision: 3 });
+
     for reclaimed in [false, true] {
         let dump = keyspace.dump();
         let mut found = Vec::new();
@@ -211,9 +217,11 @@ fn dump_is_independent_of_reclaim_progress() {
         assert_eq!(dump.leases().unwrap(), [Lease { id: 70, ttl_seconds: 9 }]);
         while keyspace.reclaim(1).unwrap() {}
     }
+
     keyspace.defragment();
     let size = keyspace.size().unwrap();
     assert!(size.files > 0 && size.in_use > 0, "{size:?}");
+
     // The ballast does not count towards the size.
     let ballast = std::fs::File::create(keyspace.database().path().join(crate::ballast::NAME)).unwrap();
     ballast.set_len(64 << 20).unwrap();
@@ -228,11 +236,13 @@ fn update_preserves_unset_fields_and_requires_existing_key() {
     let run = |op: Op| apply(&keyspace, &Command::Txn(Txn { success: vec![put("other", "x"), op], ..Txn::default() }));
     assert_eq!(run(update(Some("1"), None)), Outcome::Rejected(Rejection::KeyNotFound("a".to_owned())));
     assert_eq!(get(&keyspace, "other"), None);
+
     apply(&keyspace, &Command::LeaseGrant { id: 5, ttl_seconds: 9 });
     txn(&keyspace, vec![leased("a", "1", 5)]);
     run(update(Some("2"), None));
     let kv = get(&keyspace, "a").unwrap();
     assert_eq!((&kv.value[..], kv.lease, kv.version), (&b"2"[..], 5, 2));
+
     run(update(None, Some(0)));
     let kv = get(&keyspace, "a").unwrap();
     assert_eq!((&kv.value[..], kv.lease, kv.version), (&b"2"[..], 0, 3));
@@ -243,6 +253,7 @@ fn update_preserves_unset_fields_and_requires_existing_key() {
 fn nested_transaction_compares_against_state_before_outer() {
     let (_directory, keyspace) = open();
     txn(&keyspace, vec![put("a", "old")]);
+
     let is = |key: &'static str, value: &'static str| Compare::Value {
         key: key.into(),
         op: CompareOp::Equal,
@@ -254,11 +265,13 @@ fn nested_transaction_compares_against_state_before_outer() {
     let response = txn(&keyspace, vec![put("a", "new"), Op::Txn(inner)]);
     let OpResponse::Txn(inner) = &response.responses[1] else { panic!("{response:?}") };
     assert!(inner.succeeded && inner.revision == 3 && response.revision == 3);
+
     let seen = |index: usize| match &inner.responses[index] {
         OpResponse::Range(range) => range.kvs[0].value.clone(),
         other => panic!("{other:?}"),
     };
     assert_eq!((seen(0), seen(1)), ("new".into(), "old".into()));
+
     let future = Op::Range(RangeRequest { revision: Some(9), ..RangeRequest::new(KeyRange::key("a")) });
     let deep = Op::Txn(Txn { success: vec![future], ..Txn::default() });
     let outcome = apply(&keyspace, &Command::Txn(Txn { success: vec![put("c", "1"), deep], ..Txn::default() }));
@@ -277,6 +290,7 @@ fn session_reads_its_own_uncommitted_revisions() {
     };
     run(vec![put("a", "2")]);
     run(vec![delete("a"), put("b", "1")]);
+
     for (revision, expected) in [(2, vec!["1"]), (3, vec!["2"]), (4, vec!["1"])] {
         let read = RangeRequest { revision: Some(revision), ..RangeRequest::new(KeyRange::all()) };
         let response = run(vec![put("z", "later"), Op::Range(read)]);
@@ -294,10 +308,12 @@ fn range_comparison_must_hold_for_every_key() {
         end: end.into(),
         each: Box::new(Compare::Value { key: "a/".into(), op: CompareOp::Equal, value: value.into() }),
     };
+
     let none = Compare::Range {
         end: "c".into(),
         each: Box::new(Compare::Lease { key: "b".into(), op: CompareOp::Equal, value: 0 }),
     };
+
     for (compare, expected) in [(all("x", "a0"), true), (all("y", "a0"), false), (all("x", "a/"), false), (none, true)]
     {
         let request = Txn { compare: vec![compare], ..Txn::default() };
@@ -316,6 +332,7 @@ fn lease_revoke_deletes_keys_in_one_revision() {
     let missing = apply(&keyspace, &Command::Txn(Txn { success: vec![leased("a", "1", 1)], ..Txn::default() }));
     assert_eq!(missing, Outcome::Rejected(Rejection::LeaseNotFound(1)));
     assert_eq!(apply(&keyspace, &Command::LeaseGrant { id: 0, ttl_seconds: 9 }), Outcome::Granted(lease));
+
     txn(&keyspace, vec![leased("a", "1", 1), leased("b", "1", 1), leased("c", "1", 1)]);
     txn(&keyspace, vec![put("b", "kept")]);
     txn(&keyspace, vec![delete("c")]);
@@ -333,11 +350,13 @@ fn lease_ids_are_never_reused() {
     for id in 1..=2 {
         assert_eq!(session.apply(&grant).unwrap(), Outcome::Granted(Lease { id, ttl_seconds: 9 }));
     }
+
     session.commit().unwrap();
     apply(&keyspace, &Command::LeaseRevoke { id: 2 });
     drop(keyspace);
     let keyspace = reopen(directory.path());
     assert_eq!(apply(&keyspace, &grant), Outcome::Granted(Lease { id: 3, ttl_seconds: 9 }));
+
     // IDs that clients chose are skipped.
     for id in [4, 5] {
         let chosen = Command::LeaseGrant { id, ttl_seconds: 9 };
@@ -345,6 +364,7 @@ fn lease_ids_are_never_reused() {
         assert_eq!(apply(&keyspace, &chosen), Outcome::Rejected(Rejection::LeaseExists(id)));
     }
     assert_eq!(apply(&keyspace, &grant), Outcome::Granted(Lease { id: 6, ttl_seconds: 9 }));
+
     let endless = apply(&keyspace, &Command::LeaseGrant { id: 0, ttl_seconds: u64::MAX });
     assert!(matches!(endless, Outcome::Rejected(Rejection::Invalid(_))), "{endless}");
 }
@@ -375,6 +395,7 @@ fn snapshot_replaces_keyspace_unless_corrupt() {
     for cut in [0, 10, 40, snapshot.len() - 1] {
         assert!(other.restore(&snapshot[..cut], |_, _| Ok(())).is_err(), "cut at {cut}");
     }
+
     let mut flipped = snapshot.clone();
     let middle = flipped.len() / 2;
     flipped[middle] ^= 1;

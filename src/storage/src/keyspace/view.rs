@@ -120,6 +120,7 @@ impl<'a> View<'a> {
             }
             Ok(())
         })?;
+
         let more = !request.count_only && count > kvs.len() as u64;
         Ok(RangeResponse { revision, kvs, more, count })
     }
@@ -142,6 +143,7 @@ impl<'a> View<'a> {
                 cursor.next();
                 continue;
             }
+
             if key == last_key {
                 steps += 1;
                 if steps < STEPS_BEFORE_SEEK {
@@ -155,15 +157,18 @@ impl<'a> View<'a> {
                 }
                 continue;
             }
+
             let version = Version::decode(at, value)?;
             if !version.deleted {
                 visit(key, version)?;
             }
+
             last_key.clear();
             last_key.extend_from_slice(key);
             steps = 0;
             cursor.next();
         }
+
         cursor.status().map_err(|error| self.database.map_error(&error))
     }
 

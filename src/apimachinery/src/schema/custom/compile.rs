@@ -22,6 +22,7 @@ pub fn compile(definition: &Value, preserves_unknown: bool) -> Schema {
     if let Some(rules) = schema.rules.as_mut().and_then(Arc::get_mut) {
         rules.meta_schemas = meta_schemas(definition);
     }
+
     if let Kind::Struct(StructRef::Custom(structure)) = &schema.kind {
         let mut root = Struct {
             name: "".into(),
@@ -34,6 +35,7 @@ pub fn compile(definition: &Value, preserves_unknown: bool) -> Schema {
         add_meta_fields(&mut root);
         schema.kind = Kind::Struct(StructRef::Custom(Arc::new(root)));
     }
+
     schema
 }
 
@@ -99,6 +101,7 @@ fn compile_node(definition: &Value) -> Schema {
         // A schema without a type allows any value, but its declared properties are still tracked as fields.
         _ => structure(definition, &rules, preserves_unknown || string("type").is_empty()),
     };
+
     let merge = match (string("x-kubernetes-list-type"), string("x-kubernetes-map-type")) {
         ("set", _) => Merge::Set,
         ("map", _) => {
@@ -122,6 +125,7 @@ fn structure(definition: &Value, rules: &Rules, preserves_unknown: bool) -> Kind
     if let (Some(values), true, false) = (&rest, properties.is_empty(), preserves_unknown || rules.is_embedded) {
         return Kind::Map(values.clone());
     }
+
     let is_required = |name: &str| rules.required.iter().any(|required| required == name);
     let fields =
         properties.iter().map(|(name, definition)| field(name, compile_node(definition), is_required(name))).collect();
@@ -141,6 +145,7 @@ fn rules(definition: &Value) -> Rules {
         let list = definition.get(name).and_then(Value::as_array).into_iter().flatten();
         list.map(compile_node).collect::<Vec<_>>()
     };
+
     let types = match string("type") {
         _ if flag("x-kubernetes-int-or-string") => vec!["integer", "string"],
         Some("boolean") => vec!["boolean"],

@@ -118,6 +118,7 @@ fn is_hostname(text: &str) -> bool {
         let rest = rest.strip_prefix('-').unwrap_or(rest);
         return is_label(first) && (rest.is_empty() || is_label(rest));
     };
+
     let is_inner = |label: &str| is_label(&label.replace('-', "")) && !label.starts_with('-') && !label.ends_with('-');
     text.len() <= 255
         && labels.split('.').all(is_inner)

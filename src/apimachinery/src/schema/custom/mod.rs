@@ -137,6 +137,7 @@ fn prune_at(schema: &Schema, value: &mut Value, path: &mut String, problems: &mu
                 if length > 0 {
                     path.push('.');
                 }
+
                 path.push_str(name);
                 let known = schema.field(name);
                 match known {
@@ -144,6 +145,7 @@ fn prune_at(schema: &Schema, value: &mut Value, path: &mut String, problems: &mu
                     None if preserves => {}
                     None => problems.push(format!("unknown field {}", crate::gotext::quote(path))),
                 }
+
                 path.truncate(length);
                 known.is_some() || preserves
             });
@@ -171,6 +173,7 @@ pub fn fill_defaults(schema: &Schema, value: &mut Value) {
                     fields.insert(field.name.to_string(), default.clone());
                 }
             }
+
             for (name, value) in fields {
                 if let Some(child) = schema.field(name) {
                     replace_null(child, value);
@@ -288,6 +291,7 @@ mod tests {
         ] {
             assert_eq!(error_messages(&widget(), &object(spec.clone()), None), [expected], "{spec}");
         }
+
         let valid = json!({"size": 2, "either": "50%", "maybe": null, "when": "2024-05-06T07:08:09Z", "template": {"kind": "X", "any": 1}});
         assert!(error_messages(&widget(), &object(valid), None).is_empty());
     }
@@ -349,6 +353,7 @@ mod tests {
         );
         let errors = |spec: Value| error_messages(&schema, &object(spec), None).join("; ");
         assert_eq!(errors(json!({"a": 1})), "");
+
         let one_of = "<nil>: Invalid value: \"\": \"spec\" must validate one and only one schema (oneOf).";
         assert_eq!(errors(json!({"a": 1, "b": 2})), format!("{one_of} Found 2 valid alternatives"));
         assert_eq!(errors(json!({})), format!("{one_of} Found none valid; spec.a: Required value"));

@@ -106,12 +106,14 @@ impl Validator {
                 Value::Array(items) => self.check_array(schema, rules, items, old, location, &mut outcome),
                 _ => {}
             }
+
             self.check_enum(rules, value, location, &mut outcome);
             if value.is_object() {
                 self.check_object(schema, rules, value, old, location, &mut outcome);
             }
             outcome.passed += 3;
         }
+
         if old == Some(value) {
             outcome.errors.clear();
         }
@@ -122,13 +124,16 @@ impl Validator {
         if rules.types.is_empty() && rules.format.is_none() {
             return;
         }
+
         let (kind, format) = json_type(value);
         let has = |expected: &str| rules.types.contains(&expected);
+
         // A number with no fractional part is an integer, even if written as `1.0`.
         let is_integer = value.as_f64().is_some_and(|number| number.fract() == 0.0);
         let fits = has(kind) || kind == "number" && is_integer && has("integer") || kind == "integer" && has("number");
         let is_textual = value.is_string() || value.is_array();
         outcome.passed += 1;
+
         match &rules.format {
             Some(expected) if !is_textual && !fits && expected != format => {
                 outcome.push(self.wrong_type(location, expected, format))
@@ -167,12 +172,14 @@ impl Validator {
                 outcome.push(self.root_error(format!("Checked value must be of type integer {which} in {location}")));
             }
         }
+
         let float = |number: &Number| number.as_f64().unwrap_or_default();
         // For an integer value, upstream prints the bound truncated to an integer.
         let format_bound = |bound: &Number| match number.is_f64() {
             true => gotext::float(float(bound)),
             false => format!("{:.0}", float(bound).trunc()),
         };
+
         if let Some(factor) = &rules.multiple_of {
             let times = actual / float(factor);
             if (times - times.round()).abs() > f64::EPSILON * times.abs().max(1.0) {
@@ -183,12 +190,14 @@ impl Validator {
                 ));
             }
         }
+
         if let Some((bound, exclusive)) = &rules.minimum
             && (actual < float(bound) || *exclusive && actual <= float(bound))
         {
             let than = if *exclusive { "greater than" } else { "greater than or equal to" };
             outcome.push(self.invalid(location, value.clone(), &format!("should be {than} {}", format_bound(bound))));
         }
+
         if let Some((bound, exclusive)) = &rules.maximum
             && (actual > float(bound) || *exclusive && actual >= float(bound))
         {
@@ -208,6 +217,7 @@ impl Validator {
         } else if let Some((_, pattern)) = rules.pattern.as_ref().filter(|(regex, _)| !regex.is_match(text)) {
             outcome.push(self.invalid(location, text, &format!("should match '{pattern}'")));
         }
+
         if let Some(format) = &rules.format {
             outcome.passed += 1;
             if !has_format(text, format) {
@@ -236,6 +246,7 @@ impl Validator {
                 ));
             }
         }
+
         let size = items.len();
         if let Some(min) = rules.min_items.filter(|min| size < *min) {
             outcome.push(self.invalid(location, size, &format!("should have at least {min} items")));
@@ -266,6 +277,7 @@ impl Validator {
         if let Some(max) = rules.max_properties.filter(|max| size > *max) {
             outcome.push(FieldError::too_many(&self.path(location), size, max));
         }
+
         for (name, value) in fields {
             let meta_schema =
                 rules.meta_schemas.iter().find(|(meta_field, _)| meta_field == name).map(|(_, schema)| schema);
@@ -276,12 +288,14 @@ impl Validator {
             let Some(child) = declared.or_else(|| schema.field(name)) else { continue };
             let child_path =
                 if location.is_empty() && declared.is_some() { name.clone() } else { format!("{location}.{name}") };
+
             // The `apiVersion` and `kind` that the old object was written with are unknown, so they are never
             // ratcheted.
             let skip_ratcheting = location.is_empty() && matches!(name.as_str(), "apiVersion" | "kind");
             let old = old.filter(|_| !skip_ratcheting).and_then(|old| old.get(name));
             outcome.merge(self.check_value(child, value, old, &child_path));
         }
+
         for name in rules.required.iter().filter(|name| !fields.contains_key(*name)) {
             outcome.push(FieldError::required(&self.path(&format!("{location}.{name}")), ""));
         }
@@ -298,6 +312,7 @@ impl Validator {
             }
             outcome.merge(best);
         }
+
         if !rules.one_of.is_empty() {
             let (valid, best) = pick_alternative(rules.one_of.iter().map(run), false);
             if valid != 1 {
@@ -310,15 +325,18 @@ impl Validator {
                 outcome.merge(best);
             }
         }
+
         let mut valid = 0;
         for one in rules.all_of.iter().map(run) {
             valid += usize::from(one.errors.is_empty());
             outcome.merge(one);
         }
+
         if valid < rules.all_of.len() {
             let more = if valid == 0 { ". None validated" } else { "" };
             outcome.push(self.root_error(format!("{quoted} must validate all the schemas (allOf){more}")));
         }
+
         if rules.not.as_ref().is_some_and(|not| run(not).errors.is_empty()) {
             outcome.push(self.root_error(format!("{quoted} must not validate the schema (not)")));
         }
@@ -343,6 +361,7 @@ fn pick_alternative(alternatives: impl Iterator<Item = Outcome>, first_is_enough
             best = Some(one);
         }
     }
+
     (valid, best.unwrap_or_default())
 }
 
@@ -356,6 +375,7 @@ fn check_lists(schema: &Schema, value: &Value, path: &Path, errors: &mut ErrorLi
     if schema.rules.is_none() {
         return;
     }
+
     match value {
         Value::Object(fields) => {
             for (name, value) in fields {
@@ -395,6 +415,7 @@ fn check_duplicates(merge: &Merge, items: &[Value], path: &Path, errors: &mut Er
         }
         _ => return,
     };
+
     for (index, identity) in identities.iter().enumerate() {
         if identities[..index].iter().filter(|earlier| *earlier == identity).count() == 1 {
             errors.push(FieldError::duplicate(&path.index(index), identity.clone()));

@@ -42,6 +42,7 @@ fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
     if kind.is_empty() {
         errors.push(FieldError::required(&field_path, "must specify a metric source type"));
     }
+
     checks::one_of(errors, &field_path, kind, SOURCES);
     let mut present: Vec<&str> = Vec::new();
     for (_, name) in FIELDS.iter().filter(|(_, name)| has(metric, name)) {
@@ -50,6 +51,7 @@ fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
             check_source(name, field(metric, name), &path.child(name), errors);
         }
     }
+
     let expected = FIELDS.iter().find(|(source, _)| *source == kind).map(|(_, name)| *name);
     match expected {
         None => errors.push(FieldError::not_supported(&field_path, kind, SOURCES)),
@@ -59,6 +61,7 @@ fn check_metric(metric: &Value, path: &Path, errors: &mut ErrorList) {
         }
         Some(_) => {}
     }
+
     if present.len() != 1 {
         present.sort_unstable();
         for name in present.into_iter().filter(|name| expected != Some(name)) {
@@ -76,8 +79,10 @@ fn check_source(name: &str, source: &Value, path: &Path, errors: &mut ErrorList)
         "external" | "pods" => check_identifier(source, path, errors),
         _ => check_resource(name, source, path, errors),
     }
+
     let (path, target) = (path.child("target"), field(source, "target"));
     check_target(target, &path, errors);
+
     let mut require = |name: &str, detail: &str| errors.push(FieldError::required(&path.child(name), detail));
     let (value, average, utilization) =
         (has(target, "value"), has(target, "averageValue"), has(target, "averageUtilization"));
@@ -120,6 +125,7 @@ fn check_resource(kind: &str, source: &Value, path: &Path, errors: &mut ErrorLis
     } else if kind == "containerResource" {
         check_container_name(errors, &path.child("name"), name);
     }
+
     if kind == "containerResource" {
         let (path, container) = (path.child("container"), text(source, "container"));
         if container.is_empty() {
@@ -138,6 +144,7 @@ fn check_target(target: &Value, path: &Path, errors: &mut ErrorList) {
     if !matches!(kind, "Utilization" | "Value" | "AverageValue") {
         errors.push(FieldError::invalid(&field_path, kind, "must be either Utilization, Value, or AverageValue"));
     }
+
     for name in ["value", "averageValue"] {
         let quantity = field(target, name);
         if !quantity.is_null() && !is_positive(quantity) {
@@ -146,6 +153,7 @@ fn check_target(target: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&path.child(name), rendered, "must be positive"));
         }
     }
+
     if let Some(utilization) = int(target, "averageUtilization").filter(|utilization| *utilization < 1) {
         errors.push(FieldError::invalid(&path.child("averageUtilization"), utilization, "must be greater than 0"));
     }

@@ -92,6 +92,7 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
         let detail = format!("must be greater than or equal to {REPLICAS_MIN}");
         errors.push(FieldError::invalid(&path.child("minReplicas"), min, detail));
     }
+
     let field_path = path.child("maxReplicas");
     if max < 1 {
         errors.push(FieldError::required(&field_path, "must be set and greater than 0"));
@@ -99,6 +100,7 @@ fn validate(spec: &Value, errors: &mut ErrorList) {
     if min.is_some_and(|min| max < min) {
         errors.push(FieldError::invalid(&field_path, max, "must be greater than or equal to `minReplicas`"));
     }
+
     let (field_path, target) = (path.child("scaleTargetRef"), field(spec, "scaleTargetRef"));
     check_reference(target, &field_path, errors);
     check_version(text(target, "apiVersion"), &field_path.child("apiVersion"), errors);
@@ -142,15 +144,18 @@ fn check_rules(rules: &Value, path: &Path, errors: &mut ErrorList) {
         let field_path = path.child("stabilizationWindowSeconds");
         check_range(errors, &field_path, seconds, (0, "greater than or equal to zero"), WINDOW_SECONDS_MAX);
     }
+
     if has(rules, "selectPolicy") {
         let policy = text(rules, "selectPolicy");
         checks::one_of(errors, &path.child("selectPolicy"), policy, &["Disabled", "Max", "Min"]);
     }
+
     let field_path = path.child("policies");
     let policies = list(rules, "policies");
     if policies.is_empty() {
         errors.push(FieldError::required(&field_path, "must specify at least one Policy"));
     }
+
     for (index, policy) in policies.iter().enumerate() {
         let path = field_path.index(index);
         checks::one_of(errors, &path.child("type"), text(policy, "type"), &["Percent", "Pods"]);
@@ -159,6 +164,7 @@ fn check_rules(rules: &Value, path: &Path, errors: &mut ErrorList) {
         let seconds = int(policy, "periodSeconds").unwrap_or_default();
         check_range(errors, &path.child("periodSeconds"), seconds, (1, "greater than zero"), PERIOD_SECONDS_MAX);
     }
+
     if has(rules, "tolerance")
         && let Ok(quantity) = Quantity::from_json(field(rules, "tolerance"))
         && quantity.sign() < 0
@@ -206,11 +212,13 @@ mod tests {
             errors_for(|spec| spec["behavior"] = json!({"scaleUp": {"policies": []}})),
             ["spec.behavior.scaleUp.policies: Required value"]
         );
+
         let pods = json!({"type": "Pods", "pods": {"metric": {"name": "m"}, "target": {"type": "AverageValue"}}});
         assert_eq!(
             errors_for(|spec| spec["metrics"] = json!([pods])),
             ["spec.metrics[0].pods.target.averageValue: Required value"]
         );
+
         let two = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 1}}, "pods": {}});
         assert!(
             errors_for(|spec| spec["metrics"] = json!([two])).contains(&"spec.metrics[0].pods: Forbidden".to_owned())

@@ -71,6 +71,7 @@ impl Kind for PersistentVolume {
         if subresource == Some("status") {
             return;
         }
+
         let (path, spec, old_spec) = (Path::new("spec"), field(new, "spec"), field(old, "spec"));
         // kube-apiserver validates the spec twice on update, so each error appears twice.
         check_spec(spec, Some(meta::name(new)), &path, errors);
@@ -81,12 +82,14 @@ impl Kind for PersistentVolume {
             // The expand secret may be added after creation.
             with_field(&mut compared, "csi", |csi| remove_field(csi, EXPAND_SECRET));
         }
+
         let (new_source, old_source) = (golang::SOURCE.render(&compared), golang::SOURCE.render(old_spec));
         if new_source != old_source {
             let changes = diff::diff_json(&old_source, &new_source);
             let detail = format!("spec.persistentvolumesource is immutable after creation\n{changes}");
             errors.push(FieldError::forbidden(&path.child("persistentvolumesource"), detail));
         }
+
         checks::immutable(errors, &Path::new("volumeMode"), spec, old_spec, "volumeMode");
         if has(old_spec, "nodeAffinity") && field(spec, "nodeAffinity") != field(old_spec, "nodeAffinity") {
             let rendered = NODE_SELECTOR.render_pointer(field(field(spec, "nodeAffinity"), "required"));
@@ -99,6 +102,7 @@ impl Kind for PersistentVolume {
                 checks::IMMUTABLE,
             ));
         }
+
         if has(old_spec, "volumeAttributesClassName") && !has(spec, "volumeAttributesClassName") {
             let detail = "update from non-nil value to nil is forbidden";
             errors.push(FieldError::forbidden(&path.child("volumeAttributesClassName"), detail));
@@ -108,6 +112,7 @@ impl Kind for PersistentVolume {
     fn warnings(&self, object: &Value, _old: Option<&Value>, warnings: &mut Vec<String>) {
         const CLASS: &str = "volume.beta.kubernetes.io/storage-class";
         const OPTIONS: &str = "volume.beta.kubernetes.io/mount-options";
+
         for (name, since, field) in [(CLASS, "v1.8", "storageClassName"), (OPTIONS, "v1.31", "mountOptions")] {
             if meta::annotation(object, name).is_some() {
                 warnings.push(format!(
@@ -115,6 +120,7 @@ impl Kind for PersistentVolume {
                 ));
             }
         }
+
         let spec = field(object, "spec");
         if text(spec, "persistentVolumeReclaimPolicy") == "Recycle" {
             warnings.push(
@@ -123,6 +129,7 @@ impl Kind for PersistentVolume {
                     .into(),
             );
         }
+
         for (name, warning_path, since) in REMOVED_PLUGINS {
             if has(spec, name) {
                 warnings.push(format!("{warning_path}: {since}"));
@@ -140,6 +147,7 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
             default_string(source, name, value);
         }
     });
+
     with_field(spec, "azureDisk", |source| {
         default(source, "cachingMode", "ReadWrite");
         default(source, "kind", "Shared");
@@ -168,10 +176,12 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
             errors.push(FieldError::required(&path.child("csi"), detail));
         }
     }
+
     check_access_modes(list(spec, "accessModes"), &path.child("accessModes"), errors);
     if !inline {
         check_capacity(spec, &path.child("capacity"), errors);
     }
+
     check_reclaim_policy(spec, inline, &path.child("persistentVolumeReclaimPolicy"), errors);
     if inline && has(spec, "nodeAffinity") {
         errors.push(FieldError::forbidden(&path.child("nodeAffinity"), INLINE));
@@ -183,6 +193,7 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
             errors.push(FieldError::required(&field_path, "must specify required node constraints"));
         }
     }
+
     source::check(spec, name.unwrap_or_default(), path, errors);
     let is_root = field(spec, "hostPath").get("path").and_then(Value::as_str).is_some_and(|host_path| {
         !host_path.is_empty() && host_path.starts_with('/') && host_path.split('/').all(|part| matches!(part, "" | "."))
@@ -191,6 +202,7 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
         let detail = "may not be 'recycle' for a hostPath mount of '/'";
         errors.push(FieldError::forbidden(&path.child("persistentVolumeReclaimPolicy"), detail));
     }
+
     let (field_path, class) = (path.child("storageClassName"), text(spec, "storageClassName"));
     if !class.is_empty() {
         if inline {
@@ -199,6 +211,7 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
             checks::dns_subdomain(errors, &field_path, class);
         }
     }
+
     if has(spec, "volumeMode") {
         let (field_path, mode) = (path.child("volumeMode"), text(spec, "volumeMode"));
         if !inline {
@@ -208,6 +221,7 @@ pub(crate) fn check_spec(spec: &Value, name: Option<&str>, path: &Path, errors: 
             errors.push(FieldError::forbidden(&field_path, detail));
         }
     }
+
     if has(spec, "volumeAttributesClassName") {
         check_attributes_class(spec, path, errors);
     }
@@ -244,6 +258,7 @@ fn check_capacity(spec: &Value, path: &Path, errors: &mut ErrorList) {
     if capacity.is_none_or(|capacity| capacity.len() > 1 || !capacity.contains_key("storage")) {
         errors.push(FieldError::not_supported(path, field(spec, "capacity").clone(), &["storage"]));
     }
+
     for (name, quantity) in entries(spec, "capacity") {
         let Ok(quantity) = Quantity::from_json(quantity) else { continue };
         let path = path.key(name);
@@ -299,11 +314,13 @@ mod tests {
             errors_for(|spec| spec["hostPath"] = json!({"path": "/a/.."})),
             ["spec.hostPath.path: Invalid value"]
         );
+
         let local = |spec: &mut Value| {
             spec["hostPath"] = Value::Null;
             spec["local"] = json!({"path": "/a"});
         };
         assert_eq!(errors_for(local), ["spec.nodeAffinity: Required value"]);
+
         let csi = |spec: &mut Value| {
             spec["hostPath"] = Value::Null;
             spec["csi"] = json!({"driver": "a", "nodePublishSecretRef": {"name": "s"}});

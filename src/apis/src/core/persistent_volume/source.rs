@@ -21,18 +21,21 @@ pub(super) fn check(spec: &Value, volume: &str, path: &Path, errors: &mut ErrorL
     for (name, error_name) in SOURCES {
         let Some(source) = non_null(spec, name) else { continue };
         count += 1;
+
         // Kubernetes accepts `flexVolume` alongside another source.
         if count > 1 && *name != "flexVolume" {
             let field_path = path.child(duplicate_source_name(name));
             errors.push(FieldError::forbidden(&field_path, "may not specify more than 1 volume type"));
             continue;
         }
+
         check_source(name, source, volume, &path.child(error_name), errors);
         if *name == "local" && !has(spec, "nodeAffinity") {
             let field_path = path.child("nodeAffinity");
             errors.push(FieldError::required(&field_path, "Local volume requires node affinity"));
         }
     }
+
     if count == 0 {
         errors.push(FieldError::required(path, "must specify a volume type"));
     }
@@ -160,6 +163,7 @@ fn check_iscsi(source: &Value, volume: &str, path: &Path, errors: &mut ErrorList
 fn check_csi(source: &Value, path: &Path, errors: &mut ErrorList) {
     plugin::check_driver_name(errors, &path.child("driver"), text(source, "driver"));
     checks::required(errors, &path.child("volumeHandle"), text(source, "volumeHandle"));
+
     // Kubernetes does not validate `nodeStageSecretRef`.
     for name in
         ["controllerPublishSecretRef", "controllerExpandSecretRef", "nodePublishSecretRef", "nodeExpandSecretRef"]

@@ -25,6 +25,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, affinity: &Value) {
             check_node_term(errors, &path.child("preference"), field(term, "preference"), false);
         }
     }
+
     for kind in ["podAffinity", "podAntiAffinity"] {
         let Some(pods) = non_null(affinity, kind) else { continue };
         let path = path.child(kind);
@@ -92,6 +93,7 @@ fn check_node_expression(errors: &mut ErrorList, path: &Path, expression: &Value
         "In" | "NotIn" | "Exists" | "DoesNotExist" | "Gt" | "Lt" => {}
         other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
     }
+
     checks::label_name(errors, &path.child("key"), text(expression, "key"));
     if validate_values {
         for (index, value) in values.iter().enumerate() {
@@ -112,11 +114,13 @@ fn check_node_field(errors: &mut ErrorList, path: &Path, expression: &Value) {
         "In" | "NotIn" => {}
         other => errors.push(FieldError::invalid(&path.child("operator"), other, "not a valid selector operator")),
     }
+
     let key = text(expression, "key");
     if key != "metadata.name" {
         errors.push(FieldError::invalid(&path.child("key"), key, "not a valid field selector key"));
         return;
     }
+
     for (index, value) in values.iter().enumerate() {
         checks::dns_subdomain(errors, &values_path.index(index), value.as_str().unwrap_or_default());
     }
@@ -129,10 +133,12 @@ fn check_pod_term(errors: &mut ErrorList, path: &Path, term: &Value) {
     for name in list(term, "namespaces") {
         checks::dns_label(errors, &path.child("namespace"), name.as_str().unwrap_or_default());
     }
+
     let keys = ["matchLabelKeys", "mismatchLabelKeys"];
     for name in keys {
         check_label_keys(errors, &path.child(name), list(term, name), selector);
     }
+
     let mismatched = list(term, keys[1]);
     for (index, key) in list(term, keys[0]).iter().enumerate() {
         for _ in mismatched.iter().filter(|other| *other == key) {
@@ -140,6 +146,7 @@ fn check_pod_term(errors: &mut ErrorList, path: &Path, term: &Value) {
             errors.push(FieldError::invalid(&path.child(keys[0]).index(index), key.clone(), detail));
         }
     }
+
     let topology = text(term, "topologyKey");
     if topology.is_empty() {
         errors.push(FieldError::required(&path.child("topologyKey"), "can not be empty"));

@@ -21,21 +21,25 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, annotations: &Value, sp
         let detail = "must set spec.nodeName if mirror pod annotation is set";
         errors.push(FieldError::invalid(&path.key(MIRROR), value, detail));
     }
+
     if let Some(cost) = non_null(annotations, DELETION_COST).and_then(Value::as_str)
         && !is_deletion_cost(cost)
     {
         errors.push(FieldError::invalid(&path.key(DELETION_COST), cost, "must be a 32bit integer"));
     }
+
     for (key, value) in annotations.as_object().into_iter().flatten() {
         let value = value.as_str().unwrap_or_default();
         if key == SECCOMP || key.starts_with(SECCOMP_CONTAINER) {
             check_seccomp(errors, &path.child(key), value);
         }
+
         let Some(container) = key.strip_prefix(APP_ARMOR) else { continue };
         if !CONTAINERS.iter().any(|name| list(spec, name).iter().any(|candidate| text(candidate, "name") == container))
         {
             errors.push(FieldError::invalid(&path.key(key), container, "container not found"));
         }
+
         let is_valid = matches!(value, "" | "runtime/default" | "unconfined") || value.starts_with("localhost/");
         if !is_valid {
             let detail = format!("invalid AppArmor profile name: {}", apimachinery::gotext::quote(value));
@@ -63,6 +67,7 @@ pub(crate) fn migrate_app_armor(pod: &mut Value, warnings: &mut Vec<String>) {
     if profiles.is_empty() || text(field(field(pod, "spec"), "os"), "name") == "windows" {
         return;
     }
+
     let pod_profile = field(field(field(pod, "spec"), "securityContext"), "appArmorProfile").clone();
     with_field(pod, "spec", |spec| {
         for name in CONTAINERS {
@@ -72,6 +77,7 @@ pub(crate) fn migrate_app_armor(pod: &mut Value, warnings: &mut Vec<String>) {
                 if has(field(container, "securityContext"), "appArmorProfile") {
                     return;
                 }
+
                 if !profile.is_null() {
                     if *profile == pod_profile {
                         return;
@@ -80,6 +86,7 @@ pub(crate) fn migrate_app_armor(pod: &mut Value, warnings: &mut Vec<String>) {
                         set(context, "appArmorProfile", profile.clone());
                     }
                 }
+
                 let annotation_path =
                     Path::new("metadata").child("annotations").key(&format!("{APP_ARMOR}{container_name}"));
                 warnings.push(format!("{annotation_path}: {}", super::warnings::APP_ARMOR));
@@ -117,6 +124,7 @@ pub(crate) fn check_profiles_match_annotations(errors: &mut ErrorList, path: &Pa
     if annotations.is_null() {
         return;
     }
+
     let pod_profile = |name: &str| field(field(spec, "securityContext"), name);
     let annotation = text(annotations, SECCOMP);
     check_profile_matches(
@@ -126,6 +134,7 @@ pub(crate) fn check_profiles_match_annotations(errors: &mut ErrorList, path: &Pa
         pod_profile("seccompProfile"),
         "seccomp",
     );
+
     for (kind, prefix, name) in
         [("seccomp", SECCOMP_CONTAINER, "seccompProfile"), ("apparmor", APP_ARMOR, "appArmorProfile")]
     {
@@ -149,12 +158,14 @@ fn check_profile_matches(errors: &mut ErrorList, path: &Path, annotation: &str, 
     if annotation.is_empty() || profile.is_null() {
         return;
     }
+
     let same_type = match text(profile, "type") {
         "Unconfined" => annotation == "unconfined",
         "RuntimeDefault" => annotation == "runtime/default" || kind == "seccomp" && annotation == "docker/default",
         "Localhost" => annotation.starts_with("localhost/"),
         _ => return,
     };
+
     if !same_type {
         let detail = format!("{kind} type in annotation and field must match");
         errors.push(FieldError::forbidden(&path.child("type"), detail));
@@ -171,6 +182,7 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     let path = Path::new("metadata").child("annotations");
     let spec = field(new, "spec");
     let (new, old) = (field(field(new, "metadata"), "annotations"), field(field(old, "metadata"), "annotations"));
+
     let mut reject = |key: &str, verb: &str| {
         let subject = match key {
             MIRROR => "mirror pod annotation",
@@ -182,6 +194,7 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     for (key, _) in old.as_object().into_iter().flatten().filter(|(key, value)| field(new, key) != *value) {
         reject(key, "remove or update");
     }
+
     for (key, _) in new.as_object().into_iter().flatten().filter(|(key, _)| !has(old, key)) {
         reject(key, "add");
     }

@@ -18,6 +18,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, pod_
     if checks::required(errors, &path.child("name"), name) {
         checks::dns_label(errors, &path.child("name"), name);
     }
+
     checks::required(errors, &path.child("image"), text(container, "image"));
     let policy = text(container, "terminationMessagePolicy");
     checks::required_one_of(
@@ -26,6 +27,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, pod_
         policy,
         &["File", "FallbackToLogsOnError"],
     );
+
     ports::check(errors, &path.child("ports"), list(container, "ports"));
     env::check(errors, &path.child("env"), list(container, "env"));
     env::check_env_from(errors, &path.child("envFrom"), list(container, "envFrom"));

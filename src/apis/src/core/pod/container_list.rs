@@ -27,6 +27,7 @@ pub(crate) fn check_regular(errors: &mut ErrorList, path: &Path, containers: &[V
         errors.push(FieldError::required(path, ""));
         return;
     }
+
     let mut names = HashSet::new();
     for (index, container) in containers.iter().enumerate() {
         let path = path.index(index);
@@ -54,12 +55,14 @@ pub(crate) fn check_init(errors: &mut ErrorList, path: &Path, spec: &Value, pod_
         } else if !name.is_empty() {
             names.insert(name);
         }
+
         // Init containers run sequentially, so host ports conflict only within one container.
         ports::check_host_port_conflicts(errors, path, [(index, container)]);
         if restart_rules::is_sidecar(container) {
             check_hooks_and_probes(errors, &field_path, container, pod_context);
             continue;
         }
+
         for name in ["lifecycle", "livenessProbe", "readinessProbe", "startupProbe"] {
             if non_null(container, name).is_some() {
                 let detail = "may not be set for init containers without restartPolicy=Always";
@@ -90,10 +93,12 @@ pub(crate) fn check_ephemeral(errors: &mut ErrorList, path: &Path, spec: &Value,
         if !all.insert(name) {
             errors.push(FieldError::duplicate(&field_path.child("name"), name));
         }
+
         let target = text(container, "targetContainerName");
         if !target.is_empty() && !others.contains(target) {
             errors.push(FieldError::not_found(&field_path.child("targetContainerName"), target));
         }
+
         for name in FORBIDDEN_IN_EPHEMERAL {
             // In Go an empty struct is the zero value, but an empty slice is not.
             let is_set =
@@ -102,6 +107,7 @@ pub(crate) fn check_ephemeral(errors: &mut ErrorList, path: &Path, spec: &Value,
                 errors.push(FieldError::forbidden(&field_path.child(name), "cannot be set for an Ephemeral Container"));
             }
         }
+
         for (index, mount) in list(container, "volumeMounts").iter().enumerate() {
             for name in ["subPath", "subPathExpr"] {
                 if !text(mount, name).is_empty() {

@@ -19,12 +19,14 @@ pub(crate) fn spec_defaults(spec: &mut Value) {
             for_each_item(spec, name, default_host_ports);
         }
     }
+
     default(spec, "securityContext", json!({}));
     default(spec, "terminationGracePeriodSeconds", 30);
     default_string(spec, "schedulerName", "default-scheduler");
     for name in CONTAINERS {
         for_each_item(spec, name, container_defaults);
     }
+
     for_each_item(spec, "volumes", volume_defaults);
     with_field(spec, "overhead", round_quantities);
     with_field(spec, "resources", resources_defaults);
@@ -70,6 +72,7 @@ fn default_pod_requests(spec: &mut Value) {
     if !has(resources, "limits") && !has(resources, "requests") {
         return;
     }
+
     let supported = |name: &str| matches!(name, "cpu" | "memory") || is_huge_page(name);
     let sums = container_totals(spec, "requests").into_iter().filter(|(name, _)| supported(name));
     let mut requests: Map<String, Value> = sums.map(|(name, sum)| (name, sum.canonical().into())).collect();
@@ -78,6 +81,7 @@ fn default_pod_requests(spec: &mut Value) {
             requests.insert(name.clone(), limit.clone());
         }
     }
+
     with_field(spec, "resources", |resources| {
         if let Some(pod_level_requests) = object_at(resources, "requests") {
             for (name, value) in requests {
@@ -107,11 +111,13 @@ fn container_defaults(container: &mut Value) {
     for name in super::probe::PROBES {
         with_field(container, name, probe_defaults);
     }
+
     with_field(container, "lifecycle", |lifecycle| {
         for name in ["postStart", "preStop"] {
             with_field(lifecycle, name, |handler| with_field(handler, "httpGet", http_defaults));
         }
     });
+
     for_each_item(container, "env", |variable| {
         with_field(variable, "valueFrom", |source| {
             with_field(source, "fieldRef", field_defaults);
@@ -138,6 +144,7 @@ fn is_image_name(name: &str) -> bool {
     let first = parts.next().unwrap_or_default();
     let rest: Vec<_> = parts.collect();
     let is_host = !rest.is_empty() && (first.contains(['.', ':']) || first == "localhost");
+
     let component = |part: &str| {
         let alphanumeric = |c: u8| c.is_ascii_lowercase() || c.is_ascii_digit();
         let bytes = part.as_bytes();
@@ -189,9 +196,11 @@ fn volume_defaults(volume: &mut Value) {
     for source in ["configMap", "secret", "projected", "downwardAPI"] {
         with_field(volume, source, |source| default(source, "defaultMode", 0o644));
     }
+
     with_field(volume, "downwardAPI", |source| {
         for_each_item(source, "items", |file| with_field(file, "fieldRef", field_defaults))
     });
+
     with_field(volume, "projected", |projected| {
         for_each_item(projected, "sources", |source| {
             with_field(source, "serviceAccountToken", |token| default(token, "expirationSeconds", 3600));
@@ -201,11 +210,13 @@ fn volume_defaults(volume: &mut Value) {
             });
         });
     });
+
     plugin_defaults(volume);
     with_field(volume, "image", |image| {
         let policy = pull_policy(text(image, "reference"));
         default_string(image, "pullPolicy", policy);
     });
+
     with_field(volume, "ephemeral", |ephemeral| {
         with_field(ephemeral, "volumeClaimTemplate", |template| with_field(template, "spec", claim_defaults));
     });
@@ -231,6 +242,7 @@ pub(crate) fn plugin_defaults(volume: &mut Value) {
             default_string(rbd, name, value);
         }
     });
+
     with_field(volume, "azureDisk", |disk| {
         default(disk, "cachingMode", "ReadWrite");
         default(disk, "kind", "Shared");

@@ -36,6 +36,7 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
             return;
         }
     }
+
     if servers.len() > SERVERS_MAX {
         let detail = format!("must not have more than {SERVERS_MAX} nameservers");
         errors.push(FieldError::invalid(&path.child("nameservers"), servers.to_vec(), detail));
@@ -43,18 +44,21 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
     for (index, server) in servers.iter().enumerate() {
         ip::check_legacy(errors, &path.child("nameservers").index(index), server.as_str().unwrap_or_default(), &[]);
     }
+
     let searches = list(config, "searches");
     let searches_path = path.child("searches");
     if searches.len() > SEARCHES_MAX {
         let detail = format!("must not have more than {SEARCHES_MAX} search paths");
         errors.push(FieldError::invalid(&searches_path, searches.to_vec(), detail));
     }
+
     let length: usize = searches.iter().filter_map(Value::as_str).map(|search| search.len() + 1).sum();
     if length.saturating_sub(1) > SEARCH_CHARACTERS_MAX {
         let detail =
             format!("must not have more than {SEARCH_CHARACTERS_MAX} characters (including spaces) in the search list");
         errors.push(FieldError::invalid(&searches_path, searches.to_vec(), detail));
     }
+
     for (index, search) in searches.iter().enumerate() {
         let search = search.as_str().unwrap_or_default();
         let name = search.strip_suffix('.').unwrap_or(search);
@@ -63,6 +67,7 @@ pub(crate) fn check_config(errors: &mut ErrorList, path: &Path, spec: &Value) {
             checks::invalid(errors, &searches_path.index(index), name, problems);
         }
     }
+
     for (index, option) in list(config, "options").iter().enumerate() {
         if text(option, "name").is_empty() {
             errors.push(FieldError::required(&path.child("options").index(index), "must not be empty"));

@@ -76,6 +76,7 @@ fn check_source(errors: &mut ErrorList, path: &Path, source: &Value, value: &str
     if let Some(reference) = non_null(source, "resourceFieldRef") {
         check_resource(errors, &path.child("resourceFieldRef"), reference, false);
     }
+
     for name in ["configMapKeyRef", "secretKeyRef"] {
         if let Some(reference) = non_null(source, name) {
             let path = path.child(name);
@@ -83,9 +84,11 @@ fn check_source(errors: &mut ErrorList, path: &Path, source: &Value, value: &str
             check_key(errors, &path.child("key"), text(reference, "key"));
         }
     }
+
     if let Some(reference) = non_null(source, "fileKeyRef") {
         check_file(errors, &path.child("fileKeyRef"), reference);
     }
+
     let detail = match SOURCES.iter().filter(|name| has(source, name)).count() {
         0 => "must specify one of: `fieldRef`, `resourceFieldRef`, `configMapKeyRef`, `secretKeyRef` or `fileKeyRef`",
         _ if !value.is_empty() => "may not be specified when `value` is not empty",
@@ -107,10 +110,12 @@ fn check_file(errors: &mut ErrorList, path: &Path, reference: &Value) {
         let key = text(reference, "key");
         checks::invalid(errors, &path.child("key"), key, names::is_relaxed_env_var_name(key));
     }
+
     let volume = text(reference, "volumeName");
     if checks::required(errors, &path.child("volumeName"), volume) {
         checks::dns_label(errors, &path.child("volumeName"), volume);
     }
+
     let file = text(reference, "path");
     if checks::required(errors, &path.child("path"), file) {
         super::volume::check_no_backsteps(errors, &path.child("path"), file);
@@ -144,6 +149,7 @@ pub(crate) fn check_env_from(errors: &mut ErrorList, path: &Path, sources: &[Val
         if !prefix.is_empty() {
             checks::invalid(errors, &field_path.child("prefix"), prefix, names::is_relaxed_env_var_name(prefix));
         }
+
         let mut count = 0;
         for name in ["configMapRef", "secretRef"] {
             if let Some(reference) = non_null(source, name) {
@@ -155,6 +161,7 @@ pub(crate) fn check_env_from(errors: &mut ErrorList, path: &Path, sources: &[Val
                 }
             }
         }
+
         if count != 1 {
             let detail = if count == 0 {
                 "must specify one of: `configMapRef` or `secretRef`"
@@ -173,6 +180,7 @@ pub(crate) fn check_field(errors: &mut ErrorList, path: &Path, reference: &Value
     if !checks::required(errors, &path.child("apiVersion"), version) || !checks::required(errors, &label_path, label) {
         return;
     }
+
     let subscripted =
         label.strip_suffix("']").and_then(|rest| rest.split_once("['")).filter(|(name, _)| !name.is_empty());
     let problem = match subscripted {
@@ -186,6 +194,7 @@ pub(crate) fn check_field(errors: &mut ErrorList, path: &Path, reference: &Value
         errors.push(FieldError::invalid(&label_path, label, format!("error converting fieldPath: {problem}")));
         return;
     }
+
     match subscripted {
         Some((name, key)) => {
             let lower = key.to_lowercase();
@@ -209,12 +218,14 @@ pub(crate) fn check_resource(errors: &mut ErrorList, path: &Path, reference: &Va
     } else if !RESOURCES.contains(&resource) && !is_huge_page(resource) {
         errors.push(FieldError::not_supported(&path.child("resource"), resource, RESOURCES));
     }
+
     let divisor = field(reference, "divisor");
     let Ok(divisor) = Quantity::from_json(divisor) else { return };
     if divisor.is_zero() {
         return;
     }
     const SIZES: &[&str] = &["1", "1k", "1M", "1G", "1T", "1P", "1E", "1Ki", "1Mi", "1Gi", "1Ti", "1Pi", "1Ei"];
+
     let (allowed, resource_kind): (&[&str], _) = match resource {
         "limits.cpu" | "requests.cpu" => (&["1m", "1"], "cpu"),
         "limits.memory" | "requests.memory" => (SIZES, "memory"),
@@ -222,6 +233,7 @@ pub(crate) fn check_resource(errors: &mut ErrorList, path: &Path, reference: &Va
         other if is_huge_page(other) => (SIZES, "hugepages"),
         _ => return,
     };
+
     if !allowed.contains(&divisor.canonical().as_str()) {
         let list = if resource_kind == "cpu" { "1m and 1".to_owned() } else { SIZES.join(", ") };
         let detail = format!("only divisor's values {list} are supported with the {resource_kind} resource");

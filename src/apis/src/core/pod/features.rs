@@ -13,6 +13,7 @@ pub(crate) fn drop_disabled(spec: &mut Value, old: Option<&Value>) {
     if !old_has(|old| has(old, "schedulingGroup")) {
         remove_field(spec, "schedulingGroup");
     }
+
     if !old_has(has_stop_signal) {
         for name in CONTAINER_LISTS {
             for_each_item(spec, name, |container| {
@@ -23,6 +24,7 @@ pub(crate) fn drop_disabled(spec: &mut Value, old: Option<&Value>) {
             });
         }
     }
+
     for name in ["clusterTrustBundle", "podCertificate"] {
         if !old.is_some_and(|old| has_projection(old, name)) {
             for_each_item(spec, "volumes", |volume| {

@@ -23,6 +23,7 @@ pub(crate) fn render(spec: &Value) -> String {
             set(context, name, value);
         }
     }
+
     if !has(&spec, "securityContext") {
         set(&mut spec, "securityContext", json!({}));
     }

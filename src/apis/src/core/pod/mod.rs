@@ -93,6 +93,7 @@ impl Kind for Pod {
                 set(spec, "terminationGracePeriodSeconds", 1);
             }
         });
+
         scheduling::merge_match_label_keys(object);
         if !list(field(object, "spec"), "schedulingGates").is_empty() {
             let condition = scheduling::scheduling_gated_condition(object);
@@ -118,6 +119,7 @@ impl Kind for Pod {
         if !list(spec, "ephemeralContainers").is_empty() {
             errors.push(FieldError::forbidden(&path.child("ephemeralContainers"), "cannot be set on create"));
         }
+
         if !text(spec, "nodeName").is_empty() && !list(spec, "schedulingGates").is_empty() {
             let detail = "cannot be set until all schedulingGates have been cleared";
             errors.push(FieldError::forbidden(&path.child("nodeName"), detail));
@@ -171,6 +173,7 @@ fn check(errors: &mut ErrorList, object: &Value, options: &Options) {
     annotations::check(errors, &Path::new("metadata").child("annotations"), field(metadata, "annotations"), spec);
     let path = Path::new("spec");
     check_spec(errors, &path, spec, Some(metadata), options);
+
     // The remaining checks apply only to Pods. Templates predate them and are exempt.
     if text(spec, "serviceAccountName").is_empty() {
         for (index, volume) in list(spec, "volumes").iter().enumerate() {
@@ -184,6 +187,7 @@ fn check(errors: &mut ErrorList, object: &Value, options: &Options) {
             }
         }
     }
+
     for name in ["containers", "initContainers"] {
         container_list::check_images(errors, &path.child(name), list(spec, name));
     }

@@ -86,6 +86,7 @@ fn check_windows(errors: &mut ErrorList, path: &Path, spec: &Value) {
             errors.push(FieldError::forbidden(&path.child(name), LINUX_ONLY));
         }
     }
+
     for (path, context) in each_context(path, spec) {
         for name in LINUX_CONTAINER_FIELDS.iter().filter(|name| has(context, name)) {
             errors.push(FieldError::forbidden(&path.child(name), LINUX_ONLY));
@@ -110,11 +111,13 @@ pub(crate) fn check_host_process(errors: &mut ErrorList, path: &Path, spec: &Val
             let detail = format!("pod hostProcess value must be identical if both are specified, was {pod_value}");
             errors.push(FieldError::invalid(&path.child("hostProcess"), container_value, detail));
         }
+
         match container_value.or(pod_value) {
             Some(true) => has_host_process = true,
             _ => has_regular = true,
         }
     }
+
     if !has_host_process || count == 0 {
         return;
     }
@@ -122,6 +125,7 @@ pub(crate) fn check_host_process(errors: &mut ErrorList, path: &Path, spec: &Val
         let detail = "If pod contains any hostProcess containers then all containers must be HostProcess containers";
         errors.push(FieldError::invalid(path, "", detail));
     }
+
     if !flag(spec, "hostNetwork") {
         let detail = "hostNetwork must be true if pod contains any hostProcess containers";
         errors.push(FieldError::invalid(&path.child("hostNetwork"), false, detail));
@@ -134,11 +138,13 @@ pub(crate) fn check_host_users(errors: &mut ErrorList, path: &Path, spec: &Value
         return;
     }
     const DETAIL: &str = "when `hostUsers` is false";
+
     for (name, error_name) in [("hostNetwork", "hostNetwork"), ("hostPID", "HostPID"), ("hostIPC", "HostIPC")] {
         if flag(spec, name) {
             errors.push(FieldError::forbidden(&path.child(error_name), DETAIL));
         }
     }
+
     for (path, container) in super::each_container(path, spec) {
         if !list(container, "volumeDevices").is_empty() {
             errors.push(FieldError::forbidden(&path.child("volumeDevices"), DETAIL));

@@ -29,10 +29,12 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, ports: &[Value]) {
             }
             checks::invalid(errors, &path.child("name"), name, problems);
         }
+
         match int(port, "containerPort").unwrap_or_default() {
             0 => errors.push(FieldError::required(&path.child("containerPort"), "")),
             number => checks::port_number(errors, &path.child("containerPort"), number),
         }
+
         match int(port, "hostPort").unwrap_or_default() {
             0 => {}
             number => checks::port_number(errors, &path.child("hostPort"), number),
@@ -70,6 +72,7 @@ pub(crate) fn check_host_network(errors: &mut ErrorList, path: &Path, spec: &Val
     if !flag(spec, "hostNetwork") {
         return;
     }
+
     for (index, container) in list(spec, "containers").iter().enumerate() {
         for (port_index, port) in list(container, "ports").iter().enumerate() {
             let [container_port, host_port] =

@@ -22,11 +22,13 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, container: &Value, name
     for name in ["initialDelaySeconds", "timeoutSeconds", "periodSeconds", "successThreshold", "failureThreshold"] {
         checks::non_negative(errors, &path.child(name), int(probe, name));
     }
+
     let grace_path = path.child("terminationGracePeriodSeconds");
     let seconds = int(probe, "terminationGracePeriodSeconds");
     if let Some(seconds) = seconds.filter(|seconds| *seconds <= 0) {
         errors.push(FieldError::invalid(&grace_path, seconds, "must be greater than 0"));
     }
+
     if name == "readinessProbe" {
         if let Some(seconds) = seconds {
             errors.push(FieldError::invalid(&grace_path, seconds, "must not be set for readinessProbes"));
@@ -59,6 +61,7 @@ fn check_handler(errors: &mut ErrorList, path: &Path, handler: &Value, grace_sec
             errors.push(FieldError::forbidden(&path, "may not specify more than 1 handler type"));
             continue;
         }
+
         first = false;
         match kind {
             "exec" => {
@@ -79,6 +82,7 @@ fn check_handler(errors: &mut ErrorList, path: &Path, handler: &Value, grace_sec
             }
         }
     }
+
     if !kinds.iter().any(|kind| has(handler, kind)) {
         errors.push(FieldError::required(path, "must specify a handler type"));
     }

@@ -10,6 +10,7 @@ pub fn object_reference(pod: &Value) -> Option<&'static str> {
     if !text(spec, "serviceAccountName").is_empty() {
         return Some("serviceaccounts");
     }
+
     let containers =
         || ["initContainers", "containers", "ephemeralContainers"].iter().flat_map(|name| list(spec, name));
     let env_refers_to = |reference: &str| {
@@ -20,6 +21,7 @@ pub fn object_reference(pod: &Value) -> Option<&'static str> {
             list(container, "env").iter().any(has_key_ref) || list(container, "envFrom").iter().any(has_source_ref)
         })
     };
+
     // The order matches kube-apiserver: Secrets and ConfigMaps, from any source, come before other volume references.
     let volumes = list(spec, "volumes");
     let sources = || volumes.iter().flat_map(|volume| list(field(volume, "projected"), "sources"));
@@ -30,12 +32,14 @@ pub fn object_reference(pod: &Value) -> Option<&'static str> {
         let names = ["secretRef", "nodePublishSecretRef"];
         fields.clone().any(|plugin| names.iter().any(|name| non_null(plugin, name).is_some()))
     };
+
     let has_secrets = !list(spec, "imagePullSecrets").is_empty()
         || env_refers_to("secret")
         || any("secret")
         || any("azureFile")
         || projected("secret")
         || volumes.iter().any(has_plugin_secret);
+
     let references = [
         (has_secrets, "secrets"),
         (env_refers_to("configMap") || any("configMap") || projected("configMap"), "configmaps"),
@@ -67,6 +71,7 @@ mod tests {
             first_reference(json!({"containers": [{"env": [variable, {"name": "w", "value": "1"}]}]})),
             "configmaps"
         );
+
         assert_eq!(
             first_reference(json!({"initContainers": [{"envFrom": [{"secretRef": {"name": "s"}}]}]})),
             "secrets"
@@ -76,6 +81,7 @@ mod tests {
             "serviceaccounts"
         );
         assert_eq!(volume(json!({"persistentVolumeClaim": {"claimName": "c"}})), "persistentvolumeclaims");
+
         let token = json!({"projected": {"sources": [{"downwardAPI": {}}, {"serviceAccountToken": {"path": "t"}}]}});
         assert_eq!(volume(token), "serviceaccounts (via projected volumes)");
         assert_eq!(volume(json!({"downwardAPI": {}})), "");

@@ -135,6 +135,7 @@ fn check_covers_containers(errors: &mut ErrorList, path: &Path, spec: &Value, re
             errors.push(FieldError::invalid(&path.child("requests").key(&name), pod_request.canonical(), detail));
         }
     }
+
     for (index, container) in list(spec, "containers").iter().enumerate() {
         for (name, value) in entries(field(container, "resources"), "limits") {
             let (Some(container_limit), Some(pod_limit)) =
@@ -170,10 +171,12 @@ pub(crate) fn check(
         has_cpu_or_memory |= matches!(name.as_str(), "cpu" | "memory");
         check_huge_page(errors, &path, name, value);
     }
+
     for (name, value) in entries(resources, "requests") {
         let path = requests_path.key(name);
         check_name(errors, &path, name);
         check_quantity(errors, &path, name, value);
+
         match (parse_quantity(value), non_null(limits, name).and_then(parse_quantity)) {
             (Some(request), Some(limit)) => {
                 let order = request.cmp(&limit);
@@ -191,10 +194,12 @@ pub(crate) fn check(
             }
             _ => {}
         }
+
         has_huge_pages |= is_huge_page(name);
         has_cpu_or_memory |= matches!(name.as_str(), "cpu" | "memory");
         check_huge_page(errors, &path, name, value);
     }
+
     if has_huge_pages && !has_cpu_or_memory {
         errors.push(FieldError::forbidden(path, "HugePages require cpu or memory"));
     }
@@ -233,6 +238,7 @@ fn check_claims(errors: &mut ErrorList, path: &Path, references: &[Value], claim
                     errors.push(FieldError::duplicate(&path, format!("{name}/{request}")));
                 }
             }
+
             seen.insert((name, request));
             if !claims.contains(name) {
                 let mut error = FieldError::not_found(&path, name);

@@ -27,10 +27,12 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, container: &V
             }
         }
     }
+
     let path = path.child("restartPolicyRules");
     if rules.len() > RULES_MAX {
         errors.push(FieldError::too_many(&path, rules.len(), RULES_MAX));
     }
+
     for (index, rule) in rules.iter().enumerate() {
         let path = path.index(index);
         checks::one_of(errors, &path.child("action"), text(rule, "action"), &["Restart", "RestartAllContainers"]);
@@ -40,6 +42,7 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, container: &V
             continue;
         };
         checks::one_of(errors, &codes_path.child("operator"), text(codes, "operator"), &["In", "NotIn"]);
+
         let values = list(codes, "values");
         let values_path = codes_path.child("values");
         if values.len() > CODES_MAX {

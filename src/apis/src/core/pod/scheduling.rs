@@ -27,10 +27,12 @@ pub(crate) fn check_tolerations(errors: &mut ErrorList, path: &Path, tolerations
             let detail = "operator must be Exists when `key` is empty, which means \"match all values and all keys\"";
             errors.push(FieldError::invalid(&operator_path, operator, detail));
         }
+
         if has(toleration, "tolerationSeconds") && effect != "NoExecute" {
             let detail = "effect must be 'NoExecute' when `tolerationSeconds` is set";
             errors.push(FieldError::invalid(&path.child("effect"), effect, detail));
         }
+
         match operator {
             "Equal" | "" => {
                 let problems = names::is_label_value(value);
@@ -48,6 +50,7 @@ pub(crate) fn check_tolerations(errors: &mut ErrorList, path: &Path, tolerations
             "Exists" => {}
             other => errors.push(FieldError::not_supported(&operator_path, other, &["Equal", "Exists"])),
         }
+
         if !effect.is_empty() {
             checks::one_of(errors, &path.child("effect"), effect, &["NoSchedule", "PreferNoSchedule", "NoExecute"]);
         }
@@ -62,12 +65,14 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
         if skew <= 0 {
             errors.push(FieldError::invalid(&path.child("maxSkew"), skew, "must be greater than zero"));
         }
+
         let topology = text(constraint, "topologyKey");
         if topology.is_empty() {
             errors.push(FieldError::required(&path.child("topologyKey"), "can not be empty"));
         } else {
             checks::label_name(errors, &path.child("topologyKey"), topology);
         }
+
         let action = text(constraint, "whenUnsatisfiable");
         checks::one_of(errors, &path.child("whenUnsatisfiable"), action, &["DoNotSchedule", "ScheduleAnyway"]);
         let is_duplicate =
@@ -76,6 +81,7 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
             let path = path.child("{topologyKey, whenUnsatisfiable}");
             errors.push(FieldError::duplicate(&path, format!("{{{topology}, {action}}}")));
         }
+
         if let Some(domains) = int(constraint, "minDomains") {
             let path = path.child("minDomains");
             if domains <= 0 {
@@ -86,11 +92,13 @@ pub(crate) fn check_spread(errors: &mut ErrorList, path: &Path, constraints: &[V
                 errors.push(FieldError::invalid(&path, domains, detail));
             }
         }
+
         for name in ["nodeAffinityPolicy", "nodeTaintsPolicy"] {
             if let Some(policy) = non_null(constraint, name).and_then(Value::as_str) {
                 checks::one_of(errors, &path.child(name), policy, &["Honor", "Ignore"]);
             }
         }
+
         let selector = field(constraint, "labelSelector");
         check_label_keys(errors, &path.child("matchLabelKeys"), list(constraint, "matchLabelKeys"), selector);
         labels::check_selector(errors, &path.child("labelSelector"), selector);
@@ -136,6 +144,7 @@ pub(crate) fn merge_match_label_keys(pod: &mut Value) {
     if !has(spec, "affinity") && !has(spec, "topologySpreadConstraints") {
         return;
     }
+
     let pod_labels = meta::labels(pod);
     let merge = |term: &mut Value| {
         for (keys, operator) in [("matchLabelKeys", "In"), ("mismatchLabelKeys", "NotIn")] {
@@ -149,6 +158,7 @@ pub(crate) fn merge_match_label_keys(pod: &mut Value) {
             if requirements.is_empty() {
                 continue;
             }
+
             with_field(term, "labelSelector", |selector| {
                 default(selector, "matchExpressions", json!([]));
                 if let Some(expressions) = selector.get_mut("matchExpressions").and_then(Value::as_array_mut) {
@@ -157,6 +167,7 @@ pub(crate) fn merge_match_label_keys(pod: &mut Value) {
             });
         }
     };
+
     with_field(pod, "spec", |spec| {
         for_each_item(spec, "topologySpreadConstraints", merge);
         with_field(spec, "affinity", |affinity| {

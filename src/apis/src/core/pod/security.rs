@@ -72,6 +72,7 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, context: &Val
     if context.is_null() {
         return;
     }
+
     check_id(errors, path, context, "runAsUser");
     check_id(errors, path, context, "runAsGroup");
     if let Some(mount) = non_null(context, "procMount").and_then(Value::as_str) {
@@ -81,6 +82,7 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, context: &Val
             errors.push(FieldError::invalid(&path, mount, "`hostUsers` must be false to use `Unmasked`"));
         }
     }
+
     check_seccomp(errors, &path.child("seccompProfile"), field(context, "seccompProfile"));
     if non_null(context, "allowPrivilegeEscalation") == Some(&Value::Bool(false)) {
         let mut reject =
@@ -92,6 +94,7 @@ pub(crate) fn check_container(errors: &mut ErrorList, path: &Path, context: &Val
             reject("cannot set `allowPrivilegeEscalation` to false and `capabilities.Add` CAP_SYS_ADMIN");
         }
     }
+
     check_windows(errors, &path.child("windowsOptions"), field(context, "windowsOptions"));
     check_app_armor(errors, &path.child("appArmorProfile"), field(context, "appArmorProfile"));
 }
@@ -103,19 +106,23 @@ pub(crate) fn check_pod(errors: &mut ErrorList, path: &Path, spec: &Value) {
     for name in ["fsGroup", "runAsUser", "runAsGroup"] {
         check_id(errors, path, context, name);
     }
+
     for (index, group) in list(context, "supplementalGroups").iter().enumerate() {
         let group = group.as_i64().unwrap_or_default();
         let problems = names::is_valid_user_id(group);
         checks::invalid(errors, &path.child("supplementalGroups").index(index), group, problems);
     }
+
     if flag(spec, "shareProcessNamespace") && flag(spec, "hostPID") {
         let detail = "ShareProcessNamespace and HostPID cannot both be enabled";
         errors.push(FieldError::invalid(&path.child("shareProcessNamespace"), true, detail));
     }
+
     check_sysctls(errors, &path.child("sysctls"), list(context, "sysctls"), spec);
     if let Some(policy) = non_null(context, "fsGroupChangePolicy").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("fsGroupChangePolicy"), policy, &["Always", "OnRootMismatch"]);
     }
+
     check_seccomp(errors, &path.child("seccompProfile"), field(context, "seccompProfile"));
     check_windows(errors, &path.child("windowsOptions"), field(context, "windowsOptions"));
     check_app_armor(errors, &path.child("appArmorProfile"), field(context, "appArmorProfile"));
@@ -140,6 +147,7 @@ fn check_sysctls(errors: &mut ErrorList, path: &Path, sysctls: &[Value], spec: &
         } else if seen.contains(name) {
             errors.push(FieldError::duplicate(&path, name));
         }
+
         // In a host namespace, these sysctls would change the node's settings.
         let dotted = name.replace('/', ".");
         for (host_field, prefixes) in
@@ -158,12 +166,14 @@ fn check_seccomp(errors: &mut ErrorList, path: &Path, profile: &Value) {
     if profile.is_null() {
         return;
     }
+
     let kind = text(profile, "type");
     if kind.is_empty() {
         errors.push(FieldError::required(&path.child("type"), "type is required when seccompProfile is set"));
     } else {
         checks::one_of(errors, &path.child("type"), kind, PROFILES);
     }
+
     let path = path.child("localhostProfile");
     match non_null(profile, "localhostProfile").and_then(Value::as_str) {
         None if kind == "Localhost" => {
@@ -184,6 +194,7 @@ pub(super) fn check_app_armor(errors: &mut ErrorList, path: &Path, profile: &Val
         return;
     }
     const REQUIRED_DETAIL: &str = "must be set when AppArmor type is Localhost";
+
     let name_path = path.child("localhostProfile");
     let name = non_null(profile, "localhostProfile").and_then(Value::as_str);
     match (text(profile, "type"), name) {
@@ -213,6 +224,7 @@ fn check_windows(errors: &mut ErrorList, path: &Path, options: &Value) {
     if let Some(name) = non_null(options, "gmsaCredentialSpecName").and_then(Value::as_str) {
         checks::dns_subdomain(errors, &path.child("gmsaCredentialSpecName"), name);
     }
+
     if let Some(spec) = non_null(options, "gmsaCredentialSpec").and_then(Value::as_str) {
         let detail = match spec.len() {
             0 => Some("gmsaCredentialSpec cannot be an empty string"),
@@ -221,6 +233,7 @@ fn check_windows(errors: &mut ErrorList, path: &Path, options: &Value) {
         };
         errors.extend(detail.map(|detail| FieldError::invalid(&path.child("gmsaCredentialSpec"), spec, detail)));
     }
+
     if let Some(user) = non_null(options, "runAsUserName").and_then(Value::as_str) {
         let path = path.child("runAsUserName");
         let problems = windows_user_problems(user);
@@ -236,6 +249,7 @@ fn windows_user_problems(name: &str) -> Vec<&'static str> {
     if name.chars().any(char::is_control) {
         problems.push("runAsUserName cannot contain control characters");
     }
+
     let parts: Vec<_> = name.split('\\').collect();
     let (domain, user) = match parts[..] {
         [user] => (None, user),
@@ -245,6 +259,7 @@ fn windows_user_problems(name: &str) -> Vec<&'static str> {
             return problems;
         }
     };
+
     if let Some(domain) = domain {
         if domain.len() >= 256 {
             problems.push("runAsUserName's Domain length must be under 256 characters");
@@ -253,11 +268,13 @@ fn windows_user_problems(name: &str) -> Vec<&'static str> {
             problems.push("runAsUserName's Domain doesn't match the NetBios nor the DNS format");
         }
     }
+
     if user.is_empty() {
         problems.push("runAsUserName's User cannot be empty");
     } else if user.len() > 104 {
         problems.push("runAsUserName's User length must not be longer than 104 characters");
     }
+
     if user.contains(['"', '/', '\\', ':', ';', '|', '=', ',', '+', '*', '?', '<', '>', '@', '[', ']']) {
         problems.push(r#"runAsUserName's User cannot contain the following characters: "/\:;|=,+*?<>@[]"#);
     }

@@ -59,6 +59,7 @@ pub(crate) fn check_spec(
     if grace.is_none() {
         errors.push(FieldError::required(&path.child("terminationGracePeriodSeconds"), ""));
     }
+
     let volumes = volume::check(errors, &path.child("volumes"), list(spec, "volumes"), name, options);
     let claims = list(spec, "resourceClaims");
     let pod_context = PodContext {
@@ -68,6 +69,7 @@ pub(crate) fn check_spec(
         restart_policy: text(spec, "restartPolicy"),
         host_users: non_null(spec, "hostUsers") != Some(&Value::Bool(false)),
     };
+
     check_claims(errors, &path.child("resourceClaims"), claims, metadata.unwrap_or(&Value::Null));
     container_list::check_regular(errors, &path.child("containers"), list(spec, "containers"), &pod_context);
     container_list::check_init(errors, &path.child("initContainers"), spec, &pod_context);
@@ -82,6 +84,7 @@ pub(crate) fn check_spec(
     dns::check_config(errors, &path.child("dnsConfig"), spec);
     scheduling::check_readiness_gates(errors, &path.child("readinessGates"), list(spec, "readinessGates"));
     scheduling::check_gates(errors, &path.child("schedulingGates"), list(spec, "schedulingGates"));
+
     let spread = list(spec, "topologySpreadConstraints");
     scheduling::check_spread(errors, &path.child("topologySpreadConstraints"), spread);
     platform::check_host_process(errors, path, spec);
@@ -97,6 +100,7 @@ pub(crate) fn check_spec(
     if let Some(policy) = non_null(spec, "preemptionPolicy").and_then(Value::as_str) {
         checks::required_one_of(errors, &path.child("preemptionPolicy"), policy, &["PreemptLowerPriority", "Never"]);
     }
+
     if has(spec, "overhead") {
         let path = path.child("overhead").child("limits");
         for (name, value) in entries(spec, "overhead") {
@@ -104,6 +108,7 @@ pub(crate) fn check_spec(
             resources::check_quantity(errors, &path.key(name), name, value);
         }
     }
+
     platform::check(errors, path, spec);
     env::check_file_volumes(errors, path, spec);
 }
@@ -135,6 +140,7 @@ fn check_hostname_override(errors: &mut ErrorList, path: &Path, spec: &Value) {
         let detail = "may not be specified when setHostnameAsFQDN is true";
         errors.push(FieldError::forbidden(&path, detail));
     }
+
     if crate::json::flag(spec, "hostNetwork") {
         errors.push(FieldError::forbidden(&path, "may not be specified when hostNetwork is true"));
     }
@@ -152,6 +158,7 @@ fn check_claims(errors: &mut ErrorList, path: &Path, claims: &[Value], metadata:
             errors.push(forbidden_without_path("static pods do not support resource claims"));
             continue;
         }
+
         let path = path.index(index);
         let name = text(claim, "name");
         let (by_name, by_template) =
@@ -163,6 +170,7 @@ fn check_claims(errors: &mut ErrorList, path: &Path, claims: &[Value], metadata:
         } else {
             checks::dns_label(errors, &path.child("name"), name);
         }
+
         let mut reject = |detail| {
             errors.push(checks::rendered_error(ErrorKind::Invalid, &path, &RESOURCE_CLAIM.render(claim), detail))
         };
@@ -173,6 +181,7 @@ fn check_claims(errors: &mut ErrorList, path: &Path, claims: &[Value], metadata:
             (None, None) => reject("must specify one of: `resourceClaimName`, `resourceClaimTemplateName`"),
             _ => {}
         }
+
         for field in ["resourceClaimName", "resourceClaimTemplateName"] {
             if let Some(name) = non_null(claim, field).and_then(Value::as_str) {
                 checks::dns_subdomain(errors, &path.child(field), name);

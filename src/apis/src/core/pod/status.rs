@@ -29,22 +29,26 @@ pub(crate) fn prepare(new: &mut Value, old: &Value) {
         // A status update must not start a deletion.
         copy_field(metadata, field(old, "metadata"), "deletionTimestamp");
     }
+
     let qos_class = text(field(old, "status"), "qosClass").to_owned();
     with_field(new, "status", |status| {
         if text(status, "qosClass").is_empty() && !qos_class.is_empty() {
             set(status, "qosClass", qos_class);
         }
         sync_pod_ips(status);
+
         // `volumeStatus` is not supported.
         for name in STATUSES {
             for_each_item(status, name, |container| {
                 for_each_item(container, "volumeMounts", |mount| remove_field(mount, "volumeStatus"));
             });
         }
+
         let old_status = field(old, "status");
         if !has(old_status, "nodeAllocatableResourceClaimStatuses") {
             remove_field(status, "nodeAllocatableResourceClaimStatuses");
         }
+
         // Old kubelets drop fields that they do not know.
         for name in ["resourceClaimStatuses", "extendedResourceClaimStatus", "nodeAllocatableResourceClaimStatuses"] {
             if !has(status, name) {
@@ -62,6 +66,7 @@ fn preserve_observed_generations(status: &mut Value, old: &Value) {
     if !is_set(status) {
         copy_field(status, old, OBSERVED_GENERATION);
     }
+
     let mut old_conditions: Vec<&Value> = list(old, "conditions").iter().collect();
     for_each_item(status, "conditions", |condition| {
         let position = old_conditions.iter().position(|other| text(other, "type") == text(condition, "type"));
@@ -93,15 +98,18 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     if text(spec, "nodeName") != text(old_spec, "nodeName") {
         errors.push(FieldError::forbidden(&path.child("nodeName"), "may not be changed directly"));
     }
+
     let nominated = text(status, "nominatedNodeName");
     if nominated != text(old_status, "nominatedNodeName") && !nominated.is_empty() {
         checks::dns_subdomain(errors, &path.child("nominatedNodeName"), nominated);
     }
+
     check_generation(errors, &path, status);
     checks::immutable_string(errors, &path.child("qosClass"), status, old_status, "qosClass");
     for name in STATUSES {
         check_transition(errors, &path.child(name), list(status, name), list(old_status, name), old_spec, name);
     }
+
     check_claims(errors, &path.child("resourceClaimStatuses"), status, spec);
     check_extended_claim(errors, &path.child("extendedResourceClaimStatus"), status, spec);
     check_ips(errors, &path.child("podIPs"), list(status, "podIPs"), list(old_status, "podIPs"), false);
@@ -111,6 +119,7 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
         let path = host_path.index(0).child("ip");
         errors.push(FieldError::invalid(&path, text(first, "ip"), "must be equal to `hostIP`"));
     }
+
     check_ips(errors, &host_path, host, list(old_status, "hostIPs"), true);
     for name in STATUSES {
         check_users(errors, &path.child(name), list(status, name), spec);
@@ -118,6 +127,7 @@ pub(crate) fn check_update(errors: &mut ErrorList, new: &Value, old: &Value) {
     for (name, spec_list) in [("containerStatuses", "containers"), ("initContainerStatuses", "initContainers")] {
         check_devices(errors, &path.child(name), list(status, name), list(spec, spec_list));
     }
+
     for (index, container) in list(status, STATUSES[2]).iter().enumerate() {
         if !list(container, "allocatedResourcesStatus").is_empty() {
             let path = path.child(STATUSES[2]).index(index).child("allocatedResourcesStatus");
@@ -150,6 +160,7 @@ fn check_transition(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[V
     if policy == "Always" && list_name == "containerStatuses" || list_name == "ephemeralContainerStatuses" {
         return;
     }
+
     let spec_list = if list_name == "containerStatuses" { "containers" } else { "initContainers" };
     for (index, old_status) in old.iter().enumerate() {
         let name = text(old_status, "name");
@@ -168,6 +179,7 @@ fn check_transition(errors: &mut ErrorList, path: &Path, new: &[Value], old: &[V
         if may_restart {
             continue;
         }
+
         for new_status in new.iter().filter(|new_status| text(new_status, "name") == name) {
             if !has(field(new_status, "state"), "terminated") {
                 let detail = "may not be transitioned to non-terminated state";
@@ -186,6 +198,7 @@ fn check_claims(errors: &mut ErrorList, path: &Path, status: &Value, spec: &Valu
             let detail = "must match the name of an entry in `spec.resourceClaims`";
             errors.push(FieldError::invalid(&path, name, detail));
         }
+
         if !seen.insert(name) {
             errors.push(FieldError::duplicate(&path, name));
         }
@@ -202,6 +215,7 @@ fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spe
     if mappings.is_empty() {
         errors.push(FieldError::required(&mappings_path, "at least one request mapping is required"));
     }
+
     for (index, mapping) in mappings.iter().enumerate() {
         let name = text(mapping, "containerName");
         let mut all = ["initContainers", "containers"].into_iter().flat_map(|name| list(spec, name));
@@ -211,6 +225,7 @@ fn check_extended_claim(errors: &mut ErrorList, path: &Path, status: &Value, spe
         }
         checks::dns_label(errors, &path.child("requestName"), text(mapping, "requestName"));
     }
+
     let name = text(claim, "resourceClaimName");
     if checks::required(errors, &path.child("resourceClaimName"), name) {
         checks::invalid(errors, &path.child("resourceClaimName"), name, names::is_dns1123_subdomain(name));
@@ -226,6 +241,7 @@ fn check_ips(errors: &mut ErrorList, path: &Path, addresses: &[Value], stored: &
     if addresses.len() < 2 {
         return;
     }
+
     let check_duplicates = |errors: &mut ErrorList| {
         let mut seen = HashSet::new();
         for (index, address) in addresses.iter().enumerate() {
@@ -238,12 +254,14 @@ fn check_ips(errors: &mut ErrorList, path: &Path, addresses: &[Value], stored: &
     if is_host_ips {
         check_duplicates(errors);
     }
+
     let ipv6_count = addresses.iter().filter(|address| ip::is_v6(text(address, "ip"))).count();
     if ipv6_count != 1 || addresses.len() > 2 {
         let rendered: Vec<_> = addresses.iter().map(|address| json!({"IP": text(address, "ip")})).collect();
         let detail = "may specify no more than one IP for each IP family";
         errors.push(FieldError::invalid(path, rendered, detail));
     }
+
     if !is_host_ips {
         check_duplicates(errors);
     }
@@ -259,10 +277,12 @@ fn check_users(errors: &mut ErrorList, path: &Path, containers: &[Value], spec: 
             errors.push(FieldError::forbidden(&path, "cannot be set for a windows pod"));
             continue;
         }
+
         for name in ["uid", "gid"] {
             let id = int(user, name).unwrap_or_default();
             checks::invalid(errors, &path.child(name), id, names::is_valid_user_id(id));
         }
+
         for (index, group) in list(user, "supplementalGroups").iter().enumerate() {
             let group = group.as_i64().unwrap_or_default();
             let problems = names::is_valid_user_id(group);
@@ -281,6 +301,7 @@ fn check_devices(errors: &mut ErrorList, path: &Path, statuses: &[Value], contai
             if let Some(container) = container {
                 check_device_name(errors, &path.child("name"), text(resource, "name"), field(container, "resources"));
             }
+
             let mut seen = HashSet::new();
             for (index, device) in list(resource, "resources").iter().enumerate() {
                 let path = path.child("resources").index(index);

@@ -39,6 +39,7 @@ fn pod_defaults_are_applied_and_idempotent() {
         ("/spec/volumes/1/emptyDir", json!({})),
         ("/status/qosClass", json!("Burstable")),
     ];
+
     let container = json!({
         "ports": [{"containerPort": 80}],
         "resources": {"limits": {"cpu": "1"}},
@@ -47,10 +48,12 @@ fn pod_defaults_are_applied_and_idempotent() {
     let mut spec = with_container(container);
     spec["hostNetwork"] = true.into();
     spec["volumes"] = json!([{"name": "a", "configMap": {"name": "c"}}, {"name": "b"}]);
+
     let object = pod(spec);
     for (pointer, value) in cases {
         assert_eq!(object.pointer(pointer), Some(&value), "{pointer}");
     }
+
     let mut defaulted_twice = object.clone();
     crate::set_defaults("", "v1", "Pod", &mut defaulted_twice);
     assert_eq!(object, defaulted_twice, "defaulting is idempotent");
@@ -110,6 +113,7 @@ fn pod_errors_match_kubernetes_messages_and_order() {
     for (spec, expected) in cases {
         assert_eq!(errors_for(spec.clone()), expected, "{spec}");
     }
+
     let mut spec = with_container(json!({}));
     spec["tolerations"] = json!([{"tolerationSeconds": 1}]);
     spec["volumes"] = json!([{"name": "v", "emptyDir": {}, "hostPath": {"path": "/a"}}]);
@@ -135,6 +139,7 @@ fn app_armor_annotation_is_copied_to_field() {
     };
     let (profile, warnings) = create("localhost/mine");
     assert_eq!(profile, json!({"type": "Localhost", "localhostProfile": "mine"}));
+
     let expected =
         format!("metadata.annotations[{key}]: deprecated since v1.30; use the \"appArmorProfile\" field instead");
     assert_eq!(warnings, [expected]);
@@ -208,11 +213,13 @@ fn pod_spec_is_immutable_except_for_allowed_fields() {
         messages(&crate::validate_update("", "Pod", subresource, &new, &old))
     };
     assert!(change(|pod| pod["spec"]["containers"][0]["image"] = "j".into(), None).is_empty());
+
     let errors = change(|pod| pod["spec"]["hostname"] = "h".into(), None);
     assert_eq!(errors.len(), 1);
     assert!(errors[0].starts_with("spec: Forbidden: pod updates may not change fields other than"), "{errors:?}");
     let errors = change(|pod| pod["spec"]["containers"].as_array_mut().unwrap().clear(), None);
     assert_eq!(errors[1], "spec.containers: Forbidden: pod updates may not add or remove containers");
+
     // A subresource update ignores changes to other fields.
     let added = |pod: &mut Value| {
         pod["spec"]["hostname"] = "h".into();
@@ -220,6 +227,7 @@ fn pod_spec_is_immutable_except_for_allowed_fields() {
             json!([{"name": "d", "image": "i", "imagePullPolicy": "Always", "terminationMessagePolicy": "File"}]);
     };
     assert!(change(added, Some("ephemeralcontainers")).is_empty());
+
     let resized = |pod: &mut Value| pod["spec"]["containers"][0]["resources"] = json!({"requests": {"cpu": "1"}});
     let errors = change(resized, Some("resize"));
     assert_eq!(errors, ["spec: Invalid value: \"BestEffort\": Pod QOS Class may not change as a result of resizing"]);
@@ -238,6 +246,7 @@ fn pod_level_resources_can_be_resized_but_not_removed() {
     };
     let (errors, resources) = resize(|spec| spec["resources"]["limits"]["cpu"] = "3".into());
     assert_eq!((errors, &resources["limits"]["cpu"]), (vec![], &json!("3")));
+
     let (errors, _) = resize(|spec| drop(spec.as_object_mut().unwrap().remove("resources")));
     assert_eq!(errors.last().unwrap(), "spec.resources: Forbidden: pod-level resources cannot be removed");
     let (errors, _) = resize(|spec| drop(spec["resources"]["limits"].as_object_mut().unwrap().remove("memory")));
@@ -251,6 +260,7 @@ fn terminated_container_without_restart_stays_terminated() {
     let mut old = pod(spec);
     let status = |state: Value| json!({"qosClass": "BestEffort", "containerStatuses": [{"name": "c", "state": state}]});
     old["status"] = status(json!({"terminated": {"exitCode": 0}}));
+
     let mut new = old.clone();
     new["status"] = status(json!({"running": {}}));
     crate::prepare_for_update("", "Pod", Some("status"), &mut new, &old);
@@ -279,6 +289,7 @@ fn discouraged_fields_are_accepted_with_warnings() {
     spec["nodeSelector"] = json!({"beta.kubernetes.io/os": "linux"});
     let object = pod(spec);
     assert!(crate::validate_create("", "Pod", &object).is_empty());
+
     assert_eq!(
         crate::warnings("", "Pod", &object),
         [
@@ -315,12 +326,14 @@ proptest::proptest! {
             let Some(next) = next else { break };
             target = target.pointer_mut(&format!("/{}", next.replace('~', "~0").replace('/', "~1"))).unwrap();
         }
+
         *target = values[value].clone();
         crate::set_defaults("", "v1", "Pod", &mut object);
         let mut created = object.clone();
         if created.is_object() {
             crate::prepare_for_create("", "Pod", &mut created);
         }
+
         crate::validate_create("", "Pod", &created);
         crate::warnings("", "Pod", &created);
         for subresource in [None, Some("status"), Some("resize"), Some("ephemeralcontainers")] {

@@ -26,6 +26,7 @@ pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
             errors.push(FieldError::forbidden(&path, "pod updates may not add or remove containers"));
             return;
         }
+
         for (index, container) in list(new, name).iter().enumerate() {
             let path = path.index(index).child("image");
             let image = text(container, "image");
@@ -37,19 +38,23 @@ pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
             }
         }
     }
+
     if !check_deadline(errors, &path.child("activeDeadlineSeconds"), new, old) {
         return;
     }
+
     check_tolerations(errors, &path.child("tolerations"), list(new, "tolerations"), list(old, "tolerations"));
     check_gates(errors, &path.child("schedulingGates"), list(new, "schedulingGates"), list(old, "schedulingGates"));
     if new == old {
         return;
     }
+
     let mut ignored = vec!["activeDeadlineSeconds", "tolerations", "schedulingGates"];
     let grace = |spec| int(spec, "terminationGracePeriodSeconds");
     if grace(old).is_some_and(|seconds| seconds < 0) && grace(new) == Some(1) {
         ignored.push("terminationGracePeriodSeconds");
     }
+
     if !list(old, "schedulingGates").is_empty() {
         check_node_selector(
             errors,
@@ -60,6 +65,7 @@ pub(crate) fn check(errors: &mut ErrorList, new: &Value, old: &Value) {
         ignored.push("nodeSelector");
         check_node_affinity(errors, &path.child("affinity").child("nodeAffinity"), new, old);
     }
+
     let gated = ignored.contains(&"nodeSelector");
     let diff = diff_spec(new, old, &ignored, gated);
     if !diff.is_empty() {
@@ -125,6 +131,7 @@ fn check_node_affinity(errors: &mut ErrorList, path: &Path, new: &Value, old: &V
     if old.is_null() || new == old {
         return;
     }
+
     let path = path.child(REQUIRED);
     let path = path.child("nodeSelectorTerms");
     let (terms, before) = (list(new, "nodeSelectorTerms"), list(old, "nodeSelectorTerms"));
@@ -133,6 +140,7 @@ fn check_node_affinity(errors: &mut ErrorList, path: &Path, new: &Value, old: &V
         errors.push(FieldError::invalid(&path, terms.to_vec(), detail));
         return;
     }
+
     for (index, (term, before)) in terms.iter().zip(before).enumerate() {
         let is_empty_term =
             |term: &Value| ["matchExpressions", "matchFields"].iter().all(|name| list(term, name).is_empty());
@@ -167,6 +175,7 @@ fn diff_spec(new: &Value, old: &Value, ignored: &[&str], gated: bool) -> String 
             _ => diff_field(&mut out, &format!("spec.{name}"), before, after),
         }
     }
+
     out
 }
 

@@ -34,6 +34,7 @@ pub(crate) fn keep_all_but_resources(new: &mut Value, old: &Value) {
     reset_to_stored(new, old);
     let Some(spec) = new.get_mut("spec") else { return };
     copy_field(spec, &requested, "resources");
+
     for name in ["containers", "initContainers"] {
         for container in spec.get_mut(name).and_then(Value::as_array_mut).into_iter().flatten() {
             let container_name = text(container, "name").to_owned();
@@ -106,9 +107,11 @@ pub(crate) fn check_resize(errors: &mut ErrorList, new: &Value, old: &Value) {
         let rendered = text(field(new, "status"), "qosClass");
         errors.push(FieldError::invalid(&path, rendered, "Pod QOS Class may not change as a result of resizing"));
     }
+
     if !node_supports_resize(old) {
         errors.push(FieldError::forbidden(&path, "Pod running on node without support for resize"));
     }
+
     check_pod_level(errors, &path, field(spec, "resources"), field(old_spec, "resources"));
     let pairs = |name| list(spec, name).iter().zip(list(old_spec, name)).enumerate();
     for name in ["initContainers", "containers"] {
@@ -119,12 +122,14 @@ pub(crate) fn check_resize(errors: &mut ErrorList, new: &Value, old: &Value) {
             }
         }
     }
+
     let mut reject = |detail| errors.push(FieldError::forbidden(&path, detail));
     for (_, (after, before)) in pairs("containers") {
         if !differs_only_in_resizable(field(after, "resources"), field(before, "resources")) {
             reject("only cpu and memory resources are mutable");
         }
     }
+
     for (_, (after, before)) in pairs("initContainers") {
         if !restart_rules::is_sidecar(before) {
             if after != before {

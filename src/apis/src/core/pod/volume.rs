@@ -70,6 +70,7 @@ pub(crate) fn check<'a>(
         .filter(|volume| !pod.is_empty() && has(volume, "ephemeral"))
         .map(|volume| format!("{pod}-{}", text(volume, "name")))
         .collect();
+
     for (index, volume) in volumes.iter().enumerate() {
         let path = path.index(index);
         let name = text(volume, "name");
@@ -84,6 +85,7 @@ pub(crate) fn check<'a>(
         if errors.len() == before {
             valid.insert(name, volume);
         }
+
         let claim = text(field(volume, "persistentVolumeClaim"), "claimName");
         if has(volume, "persistentVolumeClaim") && ephemeral_claims.contains(claim) {
             let detail = "must not reference a PVC that gets created for an ephemeral volume";
@@ -91,6 +93,7 @@ pub(crate) fn check<'a>(
             errors.push(FieldError::invalid(&path, claim, detail));
         }
     }
+
     valid
 }
 
@@ -106,14 +109,17 @@ fn check_source(errors: &mut ErrorList, path: &Path, volume: &Value, pod: &str, 
             check(errors, &path.child(error_name), source, options);
         }
     }
+
     if count == 0 {
         errors.push(FieldError::required(path, "must specify a volume type"));
     }
+
     let name = text(volume, "name");
     let iscsi = field(volume, "iscsi");
     if has(iscsi, "initiatorName") && is_iscsi_name_too_long(name, iscsi) {
         errors.push(FieldError::invalid(&path.child("name"), name, ISCSI_NAME_TOO_LONG));
     }
+
     if count == 1 && has(volume, "ephemeral") && !pod.is_empty() && !name.is_empty() {
         let claim = format!("{pod}-{name}");
         let quoted = apimachinery::gotext::quote(&claim);
@@ -192,6 +198,7 @@ pub(crate) fn check_downward_file(errors: &mut ErrorList, path: &Path, file: &Va
     let file_path = text(file, "path");
     checks::required(errors, &path.child("path"), file_path);
     check_local_path(errors, &path.child("path"), file_path);
+
     match (non_null(file, "fieldRef"), non_null(file, "resourceFieldRef")) {
         (Some(reference), other) => {
             env::check_field(errors, &path.child("fieldRef"), reference, env::VOLUME_FIELDS);
@@ -203,6 +210,7 @@ pub(crate) fn check_downward_file(errors: &mut ErrorList, path: &Path, file: &Va
         (None, Some(reference)) => env::check_resource(errors, &path.child("resourceFieldRef"), reference, true),
         (None, None) => errors.push(FieldError::required(path, "one of fieldRef and resourceFieldRef is required")),
     }
+
     check_mode(errors, &path.child("mode"), int(file, "mode"));
 }
 
@@ -257,12 +265,14 @@ fn check_ephemeral(errors: &mut ErrorList, path: &Path, source: &Value, _: &Opti
     let meta_path = path.child("metadata");
     metadata::check_annotations(field(meta, "annotations"), &meta_path.child("annotations"), errors);
     metadata::check_labels(field(meta, "labels"), &meta_path.child("labels"), errors);
+
     for (name, error_name) in FORBIDDEN_TEMPLATE_METADATA {
         let is_zero = |value: &Value| value == "" || *name == "generation" && value == 0;
         if non_null(meta, name).is_some_and(|value| !is_zero(value)) {
             errors.push(FieldError::forbidden(&meta_path.child(error_name), "cannot be set"));
         }
     }
+
     crate::core::claim_spec::check(errors, &path.child("spec"), field(template, "spec"));
 }
 

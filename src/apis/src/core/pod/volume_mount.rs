@@ -22,10 +22,12 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
         if !volumes.contains_key(name) {
             errors.push(FieldError::not_found(&field_path.child("name"), name));
         }
+
         checks::required(errors, &field_path.child("mountPath"), mount_path);
         if !seen.insert(mount_path) {
             errors.push(FieldError::invalid(&field_path.child("mountPath"), mount_path, "must be unique"));
         }
+
         if devices.iter().any(|device| text(device, "name") == name) {
             errors.push(FieldError::invalid(
                 &field_path.child("name"),
@@ -33,14 +35,17 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
                 "must not already exist in volumeDevices",
             ));
         }
+
         if devices.iter().any(|device| text(device, "devicePath") == mount_path) {
             let detail = "must not already exist as a path in volumeDevices";
             errors.push(FieldError::invalid(&field_path.child("mountPath"), mount_path, detail));
         }
+
         let (sub_path, expression) = (text(mount, "subPath"), text(mount, "subPathExpr"));
         if !sub_path.is_empty() {
             check_descending_path(errors, &path.child("subPath"), sub_path);
         }
+
         if !expression.is_empty() {
             if !sub_path.is_empty() {
                 let detail = "subPathExpr and subPath are mutually exclusive";
@@ -48,6 +53,7 @@ pub(crate) fn check_mounts(errors: &mut ErrorList, path: &Path, container: &Valu
             }
             check_descending_path(errors, &path.child("subPathExpr"), expression);
         }
+
         check_propagation(errors, &path.child("mountPropagation"), mount, container);
         check_recursive_read_only(errors, &path.child("recursiveReadOnly"), mount);
     }
@@ -90,6 +96,7 @@ pub(crate) fn check_devices(errors: &mut ErrorList, path: &Path, container: &Val
         if !name.is_empty() && !names.insert(name) {
             errors.push(FieldError::invalid(&name_path, name, "must be unique"));
         }
+
         match volumes.get(name) {
             Some(volume) if !has(volume, "persistentVolumeClaim") && !has(volume, "ephemeral") => {
                 let detail = "can only use volume source type of PersistentVolumeClaim or Ephemeral for block mode";
@@ -98,15 +105,18 @@ pub(crate) fn check_devices(errors: &mut ErrorList, path: &Path, container: &Val
             Some(_) => {}
             None => errors.push(FieldError::not_found(&name_path, name)),
         }
+
         checks::required(errors, &device_field, device_path);
         if device_paths.contains(device_path) {
             errors.push(FieldError::invalid(&device_field, device_path, "must be unique"));
         }
+
         if has_backsteps(device_path) {
             errors.push(FieldError::invalid(&device_field, device_path, "can not contain backsteps ('..')"));
         } else {
             device_paths.insert(device_path);
         }
+
         if mounts.iter().any(|mount| text(mount, "name") == name) {
             errors.push(FieldError::invalid(&name_path, name, "must not already exist in volumeMounts"));
         }

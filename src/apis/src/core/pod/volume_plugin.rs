@@ -152,6 +152,7 @@ pub(crate) fn check_fc(errors: &mut ErrorList, path: &Path, source: &Value, _: &
         let detail = "must specify either targetWWNs or wwids, but not both";
         errors.push(FieldError::required(&targets_path, detail));
     }
+
     if !targets.is_empty() && !ids.is_empty() {
         let detail = "targetWWNs and wwids can not be specified simultaneously";
         errors.push(FieldError::invalid(&targets_path, targets.to_vec(), detail));
@@ -159,6 +160,7 @@ pub(crate) fn check_fc(errors: &mut ErrorList, path: &Path, source: &Value, _: &
     if targets.is_empty() {
         return;
     }
+
     match int(source, "lun") {
         None => {
             errors.push(FieldError::required(&path.child("lun"), "lun is required if targetWWNs is specified"));
@@ -188,8 +190,10 @@ pub(crate) fn check_azure_disk(errors: &mut ErrorList, path: &Path, source: &Val
     if let Some(mode) = non_null(source, "cachingMode").and_then(Value::as_str) {
         checks::one_of(errors, &path.child("cachingMode"), mode, &["None", "ReadOnly", "ReadWrite"]);
     }
+
     let Some(kind) = non_null(source, "kind").and_then(Value::as_str) else { return };
     checks::one_of(errors, &path.child("kind"), kind, &["Dedicated", "Managed", "Shared"]);
+
     let (prefix, example) = if kind == "Managed" {
         let disks = "/subscriptions/{sub-id}/resourcegroups/{group-name}/providers/microsoft.compute/disks/{disk-id}";
         ("/subscriptions/", disks)
@@ -242,6 +246,7 @@ pub(crate) fn check_quobyte(errors: &mut ErrorList, path: &Path, source: &Value,
             errors.push(FieldError::invalid(&path.child("registry"), registry, REGISTRY_DETAIL));
         }
     }
+
     require(errors, path, source, &["volume"]);
 }
 

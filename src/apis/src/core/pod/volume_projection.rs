@@ -29,6 +29,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, source: &Value, _: &Opt
             let source_path = source_path.child(name);
             let object_name = text(object, "name");
             checks::required(errors, &source_path.child("name"), object_name);
+
             for (index, item) in list(object, "items").iter().enumerate() {
                 check_key_to_path(errors, &source_path.child("items").index(index), item);
                 let file = text(item, "path");
@@ -37,6 +38,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, source: &Value, _: &Opt
                 }
             }
         }
+
         if let Some(downward) = non_null(source, "downwardAPI") {
             count += 1;
             let source_path = source_path.child("downwardAPI");
@@ -48,6 +50,7 @@ pub(crate) fn check(errors: &mut ErrorList, path: &Path, source: &Value, _: &Opt
                 }
             }
         }
+
         if let Some(token) = non_null(source, "serviceAccountToken") {
             count += 1;
             check_token(errors, path, &source_path.child("serviceAccountToken"), token);

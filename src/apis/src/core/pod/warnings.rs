@@ -60,6 +60,7 @@ pub(crate) fn pod_warnings(pod: &Value, old: Option<&Value>, warnings: &mut Vec<
     if old.is_some() {
         return;
     }
+
     let name = text(field(pod, "metadata"), "name");
     let problems = names::is_dns1123_label(name);
     if !name.is_empty() && !problems.is_empty() {
@@ -95,6 +96,7 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
             warnings.push(format!("{}: {message}", path.child("nodeSelector").key(key)));
         }
     }
+
     node_affinity_warnings(&path.child("affinity").child("nodeAffinity"), field(spec, "affinity"), warnings);
     for (index, constraint) in list(spec, "topologySpreadConstraints").iter().enumerate() {
         let path = path.child("topologySpreadConstraints").index(index);
@@ -104,29 +106,35 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
         }
         warn_null_selector(&path, constraint, warnings);
     }
+
     for (key, message) in DEPRECATED_ANNOTATIONS.iter().filter(|(key, _)| has(annotations, key)) {
         warnings.push(format!("{}: {message}", annotations_path.key(key)));
     }
+
     volume_warnings(&path.child("volumes"), list(spec, "volumes"), warnings);
     let aliases = list(spec, "hostAliases");
     for (index, address) in duplicates(aliases, "ip") {
         let path = path.child("hostAliases").index(index).child("ip");
         warnings.push(format!("{path}: duplicate ip {}", gotext::quote(address)));
     }
+
     let secrets = list(spec, "imagePullSecrets");
     let secret_path = |index| path.child("imagePullSecrets").index(index).child("name");
     for (index, name) in duplicates(secrets, "name") {
         warnings.push(format!("{}: duplicate name {}", secret_path(index), gotext::quote(name)));
     }
+
     for (index, _) in secrets.iter().enumerate().filter(|(_, secret)| text(secret, "name").is_empty()) {
         warnings.push(format!("{}: invalid empty name \"\"", secret_path(index)));
     }
     for name in BYTE_RESOURCES {
         warn_fractional_bytes(&path.child("overhead"), field(spec, "overhead"), name, warnings);
     }
+
     let profiles =
         ProfileAnnotations { annotations, path: &annotations_path, pod: field(spec, "securityContext"), is_template };
     profiles.warn_for_pod(warnings);
+
     let containers: Vec<_> = ["initContainers", "containers", "ephemeralContainers"]
         .into_iter()
         .flat_map(|name| {
@@ -138,16 +146,19 @@ pub(crate) fn spec_warnings(path: &Path, pod: &Value, warnings: &mut Vec<String>
         profiles.warn_for_container(container, warnings);
         container_warnings(path, container, warnings);
     }
+
     port_warnings(&containers, warnings);
     if int(spec, "terminationGracePeriodSeconds").is_some_and(|seconds| seconds < 0) {
         let path = path.child("terminationGracePeriodSeconds");
         warnings.push(format!("{path}: must be >= 0; negative values are invalid and will be treated as 1"));
     }
+
     pod_affinity_warnings(&path.child("affinity"), field(spec, "affinity"), warnings);
     for (index, server) in list(field(spec, "dnsConfig"), "nameservers").iter().enumerate() {
         let path = path.child("dnsConfig").child("nameservers").index(index);
         ip::warn(&path, server.as_str().unwrap_or_default(), warnings);
     }
+
     for (index, alias) in aliases.iter().enumerate() {
         ip::warn(&path.child("hostAliases").index(index).child("ip"), text(alias, "ip"), warnings);
     }
@@ -219,6 +230,7 @@ fn volume_warnings(path: &Path, volumes: &[Value], warnings: &mut Vec<String>) {
         let claim_path = path.child("ephemeral").child("volumeClaimTemplate").child("spec");
         claim_warnings(&claim_path, claim, warnings);
     }
+
     for volume in volumes {
         for source in list(field(volume, "projected"), "sources") {
             if source.as_object().is_none_or(|source| source.values().all(Value::is_null)) {
@@ -260,6 +272,7 @@ impl ProfileAnnotations<'_> {
         if self.annotations.is_null() {
             return;
         }
+
         let (context, name) = (field(container, "securityContext"), text(container, "name"));
         let mut warn = |prefix: &str, message: &str| {
             let key = format!("{prefix}{name}");
@@ -283,6 +296,7 @@ fn container_warnings(path: &Path, container: &Value, warnings: &mut Vec<String>
             warn_fractional_bytes(&path.child("resources").child(kind), field(resources, kind), name, warnings);
         }
     }
+
     let variables = list(container, "env");
     for (index, name) in duplicates(variables, "name") {
         let variable = &variables[index];
@@ -321,6 +335,7 @@ fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
                      Protocol:{protocol} HostIP:{address}}}"
                 ));
             }
+
             let others = seen.entry((container_port, protocol)).or_default();
             for (other_path, other) in others.iter() {
                 let (other_host, other_address) = (number(other, "hostPort"), text(other, "hostIP"));
@@ -335,6 +350,7 @@ fn port_warnings(containers: &[(Path, &Value)], warnings: &mut Vec<String>) {
                 };
                 warnings.push(format!("{path}: {conflict} port definition with {other_path}"));
             }
+
             others.push((path, port));
         }
     }

@@ -22,6 +22,7 @@ pub(super) fn preserve_allocations(new: &mut Value, old: &Value) {
             default(new, "ipFamilyPolicy", policy.clone());
         }
     }
+
     if needs_node_ports(new) && needs_node_ports(old) {
         preserve_node_ports(new, old);
     }
@@ -71,6 +72,7 @@ pub(super) fn drop_unneeded(new: &mut Value, old: &Value) {
             }
         }
     }
+
     // Ports may be added, removed and reordered, as long as none requests a new node port.
     let number = |port: &Value| int(port, "nodePort").filter(|number| *number != 0);
     let allocated_ports: Vec<i64> = list(old, "ports").iter().filter_map(number).collect();
@@ -82,9 +84,11 @@ pub(super) fn drop_unneeded(new: &mut Value, old: &Value) {
             remove_field(port, "nodePort");
         }
     }
+
     if needs_health_check(old) && !needs_health_check(new) && same(new, "healthCheckNodePort") {
         remove_field(new, "healthCheckNodePort");
     }
+
     if spec_type(old) == "LoadBalancer" && spec_type(new) != "LoadBalancer" {
         for name in ["allocateLoadBalancerNodePorts", "loadBalancerClass"] {
             if same(new, name) {
@@ -92,6 +96,7 @@ pub(super) fn drop_unneeded(new: &mut Value, old: &Value) {
             }
         }
     }
+
     if is_externally_accessible(old) && !is_externally_accessible(new) && same(new, "externalTrafficPolicy") {
         remove_field(new, "externalTrafficPolicy");
     }

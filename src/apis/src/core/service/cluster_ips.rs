@@ -24,6 +24,7 @@ pub(super) fn infer(spec: &mut Value) {
     if !cluster_ip.is_empty() && list(spec, "clusterIPs").is_empty() {
         spec["clusterIPs"] = json!([cluster_ip]);
     }
+
     if is_headless(spec)
         && spec.get("selector").is_none_or(|selector| selector.as_object().is_none_or(serde_json::Map::is_empty))
     {
@@ -55,6 +56,7 @@ pub(super) fn check(spec: &Value, old: &Value) -> ErrorList {
         }
         return errors;
     }
+
     check_syntax(spec, old, &path, &mut errors);
     if errors.is_empty() && !is_headless_without_selector(spec) {
         check_cluster_families(spec, &path, &mut errors);
@@ -82,6 +84,7 @@ fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) 
         }
         _ => {}
     }
+
     let mut seen = HashSet::new();
     for (index, family) in list(spec, "ipFamilies").iter().enumerate() {
         let family = family.as_str().unwrap_or_default();
@@ -91,9 +94,11 @@ fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) 
             errors.push(FieldError::duplicate(&field_path, family));
         }
     }
+
     if has(spec, "ipFamilyPolicy") {
         checks::one_of(errors, &path.child("ipFamilyPolicy"), text(spec, "ipFamilyPolicy"), POLICIES);
     }
+
     let stored: Vec<&str> = list(old, "clusterIPs").iter().filter_map(Value::as_str).collect();
     let mut all_valid = true;
     for (index, address) in addresses.iter().enumerate() {
@@ -108,12 +113,14 @@ fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) 
         }
         all_valid &= errors.len() == before;
     }
+
     if addresses.len() > 2 {
         errors.push(invalid_list("may only hold up to 2 values"));
     }
     if !all_valid {
         return;
     }
+
     let is_v6 = |address: &Value| ip::is_v6(address.as_str().unwrap_or_default());
     if addresses.len() > 1 && addresses.iter().all(is_v6) | !addresses.iter().any(is_v6) {
         errors.push(invalid_list("may specify no more than one IP for each IP family"));
@@ -121,6 +128,7 @@ fn check_syntax(spec: &Value, old: &Value, path: &Path, errors: &mut ErrorList) 
     if is_headless(spec) {
         return;
     }
+
     for (index, (address, family)) in addresses.iter().zip(list(spec, "ipFamilies")).enumerate() {
         if (family == "IPv4" || family == "IPv6") && is_v6(address) != (family == "IPv6") {
             let family = family.as_str().unwrap_or_default();
@@ -163,12 +171,14 @@ fn check_list_update(new: &Value, old: &Value, name: &str, singular: &str, error
     if new_values.is_empty() && !old_values.is_empty() {
         reject(0, &format!("primary {singular} can not be unset"));
     }
+
     let compared = if new_values.len() == old_values.len() { new_values.len() } else { 1 };
     for (index, (new_value, old_value)) in new_values.iter().zip(old_values).enumerate().take(compared) {
         if new_value != old_value {
             reject(index, SET_ONCE);
         }
     }
+
     if old_values.len() == 2 && new_values.len() == 1 && text(new, "ipFamilyPolicy") != "SingleStack" {
         let detail = format!("must be set to 'SingleStack' when releasing the secondary {singular}");
         errors.push(FieldError::invalid(&path.child("ipFamilyPolicy"), field(new, "ipFamilyPolicy").clone(), detail));

@@ -84,11 +84,13 @@ impl Kind for Service {
             validate::check_load_balancer_status(status, old_status, Some(text(spec, "type")), &path, errors);
             return;
         }
+
         let ip_errors = cluster_ips::check(spec, old_spec);
         if !ip_errors.is_empty() {
             *errors = ip_errors;
             return;
         }
+
         cluster_ips::check_update(spec, old_spec, errors);
         validate::check_load_balancer_class_update(spec, old_spec, errors);
         validate::check_health_check_port_update(spec, old_spec, errors);
@@ -102,6 +104,7 @@ impl Kind for Service {
                 "annotation {HINTS} is deprecated, please use service.kubernetes.io/topology-mode instead"
             ));
         }
+
         let (path, spec) = (Path::new("spec"), field(object, "spec"));
         let strings = |name: &'static str| list(spec, name).iter().filter_map(Value::as_str).enumerate();
         if spec_type(spec) != "ExternalName" && !matches!(text(spec, "clusterIP"), "" | "None") {
@@ -109,9 +112,11 @@ impl Kind for Service {
                 ip::warn(&path.child("clusterIPs").index(index), address, warnings);
             }
         }
+
         for (index, address) in strings("externalIPs") {
             ip::warn(&path.child("externalIPs").index(index), address, warnings);
         }
+
         ip::warn(&path.child("loadBalancerIP"), text(spec, "loadBalancerIP"), warnings);
         for (index, cidr) in strings("loadBalancerSourceRanges") {
             ip::warn_cidr(&path.child("loadBalancerSourceRanges").index(index), cidr, warnings);
@@ -119,6 +124,7 @@ impl Kind for Service {
         if spec_type(spec) == "ExternalName" && has(spec, "externalIPs") {
             warnings.push("spec.externalIPs is ignored when spec.type is \"ExternalName\"".into());
         }
+
         if is_headless(spec) {
             if !text(spec, "loadBalancerIP").is_empty() {
                 warnings.push("spec.loadBalancerIP is ignored for headless services".into());
@@ -145,6 +151,7 @@ fn spec_defaults(spec: &mut Value) {
         }
         _ => {}
     }
+
     default_string(spec, "type", "ClusterIP");
     let exposed = is_externally_accessible(spec);
     let kind = text(spec, "type").to_owned();
@@ -157,6 +164,7 @@ fn spec_defaults(spec: &mut Value) {
     if kind == "LoadBalancer" {
         default(spec, "allocateLoadBalancerNodePorts", true);
     }
+
     for_each_item(spec, "ports", |port| {
         default_string(port, "protocol", "TCP");
         if matches!(field(port, "targetPort"), Value::Null) || port["targetPort"] == 0 || port["targetPort"] == "" {
@@ -228,6 +236,7 @@ mod tests {
             (&json!("ClusterIP"), &json!("Cluster"))
         );
         assert!(cluster_ip.get("externalTrafficPolicy").is_none());
+
         let load_balancer = spec(json!({"type": "LoadBalancer", "sessionAffinity": "ClientIP"}));
         assert_eq!(load_balancer["externalTrafficPolicy"], "Cluster");
         assert_eq!(load_balancer["allocateLoadBalancerNodePorts"], true);
@@ -248,11 +257,13 @@ mod tests {
         crate::prepare_for_update("", "Service", None, &mut new, &old);
         assert!(new["spec"]["ports"][0].get("nodePort").is_none());
         assert_eq!(new["status"], json!({"loadBalancer": {}}));
+
         let mut moved = old.clone();
         moved["spec"]["ports"] = json!([{"name": "a", "port": 8080}, {"name": "c", "port": 81}]);
         crate::prepare_for_update("", "Service", None, &mut moved, &old);
         assert_eq!(moved["spec"]["ports"][0]["nodePort"], 30000);
         assert!(moved["spec"]["ports"][1].get("nodePort").is_none());
+
         let cluster_ip = service(json!({"clusterIP": "10.0.0.1", "clusterIPs": ["10.0.0.1"], "ports": [{"port": 80}]}));
         let mut external_name = cluster_ip.clone();
         external_name["spec"]["type"] = "ExternalName".into();
@@ -303,9 +314,11 @@ mod tests {
         let mut new = service(json!({"type": "NodePort", "ports": [{"port": 80}]}));
         crate::prepare_for_update("", "Service", None, &mut new, &old);
         assert_eq!(new["spec"], old["spec"]);
+
         new["spec"]["type"] = "ClusterIP".into();
         crate::prepare_for_update("", "Service", None, &mut new, &old);
         assert!(new["spec"]["ports"][0].get("nodePort").is_none(), "{new}");
+
         new["metadata"]["resourceVersion"] = "1".into();
         new["spec"]["clusterIP"] = "10.0.0.2".into();
         new["spec"]["clusterIPs"] = json!(["10.0.0.2"]);
@@ -326,6 +339,7 @@ mod tests {
         };
         let errors = crate::validate_update("", "Service", None, &load_balancer(30001), &load_balancer(30002));
         assert_eq!(errors.to_string(), "spec.healthCheckNodePort: Forbidden: field is immutable");
+
         let mut object = service(json!({"ports": [{"port": 80}]}));
         object["metadata"]["annotations"] = json!({
             "service.kubernetes.io/topology-mode": "Auto", "service.kubernetes.io/topology-aware-hints": "Disabled"});

@@ -44,11 +44,13 @@ pub(super) fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
     if ports.is_empty() && !is_headless(spec) && spec_type(spec) != "ExternalName" {
         errors.push(FieldError::required(&path.child("ports"), ""));
     }
+
     check_type_specific(spec, &path, errors);
     let mut seen = HashSet::new();
     for (index, port) in ports.iter().enumerate() {
         check_port(port, ports.len() > 1, &mut seen, &path.child("ports").index(index), errors);
     }
+
     labels::check(errors, &path.child("selector"), field(spec, "selector"));
     check_session_affinity(spec, &path, errors);
     let stored: Vec<&str> = list(old, "externalIPs").iter().filter_map(Value::as_str).collect();
@@ -60,6 +62,7 @@ pub(super) fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
             ip::check_not_special(errors, &field_path, address);
         }
     }
+
     required_one_of(errors, &path.child("type"), spec_type(spec), TYPES);
     check_port_conflicts(spec, &path, errors);
     check_source_ranges(object, spec, old, &path, errors);
@@ -69,6 +72,7 @@ pub(super) fn validate(object: &Value, old: &Value, errors: &mut ErrorList) {
         (false, true) => errors.push(FieldError::required(&Path::new("allocateLoadBalancerNodePorts"), "")),
         _ => {}
     }
+
     if has(spec, "loadBalancerClass") {
         let field_path = path.child("loadBalancerClass");
         if spec_type(spec) == "LoadBalancer" {
@@ -101,10 +105,12 @@ fn check_type_specific(spec: &Value, path: &Path, errors: &mut ErrorList) {
             }
         }
     }
+
     if matches!(kind, "LoadBalancer" | "NodePort") && is_headless(spec) {
         let detail = format!("may not be set to 'None' for {kind} services");
         errors.push(FieldError::invalid(&path.child("clusterIPs").index(0), "None", detail));
     }
+
     if kind == "ExternalName" {
         let field_path = path.child("externalName");
         let name = text(spec, "externalName");
@@ -131,6 +137,7 @@ fn check_port<'a>(
     } else if requires_name {
         errors.push(FieldError::required(&path.child("name"), ""));
     }
+
     checks::port_number(errors, &path.child("port"), int(port, "port").unwrap_or_default());
     required_one_of(errors, &path.child("protocol"), text(port, "protocol"), PROTOCOLS);
     checks::port_number_or_name(errors, &path.child("targetPort"), field(port, "targetPort"));
@@ -142,6 +149,7 @@ fn check_port<'a>(
 fn check_session_affinity(spec: &Value, path: &Path, errors: &mut ErrorList) {
     let affinity = text(spec, "sessionAffinity");
     required_one_of(errors, &path.child("sessionAffinity"), affinity, &["ClientIP", "None"]);
+
     let field_path = path.child("sessionAffinityConfig");
     if affinity == "None" {
         if has(spec, "sessionAffinityConfig") {
@@ -180,11 +188,13 @@ fn check_port_conflicts(spec: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::forbidden(&field_path.index(index).child("nodePort"), detail));
         }
     }
+
     for (index, port) in ports.iter().enumerate().filter(|(_, port)| number(port) != 0) {
         if !seen_node_ports.insert((text(port, "protocol"), number(port))) {
             errors.push(FieldError::duplicate(&field_path.index(index).child("nodePort"), number(port)));
         }
     }
+
     for (index, port) in ports.iter().enumerate() {
         if !seen_ports.insert((text(port, "protocol"), int(port, "port").unwrap_or_default())) {
             errors.push(checks::rendered_error(ErrorKind::Duplicate, &field_path.index(index), &PORT.render(port), ""));
@@ -225,6 +235,7 @@ fn check_traffic_policies(spec: &Value, path: &Path, errors: &mut ErrorList) {
     } else if !policy.is_empty() {
         errors.push(FieldError::invalid(&field_path, policy, "may only be set for externally-accessible services"));
     }
+
     let (field_path, port) = (path.child("healthCheckNodePort"), int(spec, "healthCheckNodePort").unwrap_or_default());
     if port != 0 {
         if needs_health_check(spec) {
@@ -234,12 +245,14 @@ fn check_traffic_policies(spec: &Value, path: &Path, errors: &mut ErrorList) {
             errors.push(FieldError::invalid(&field_path, port, detail));
         }
     }
+
     let field_path = path.child("internalTrafficPolicy");
     if has(spec, "internalTrafficPolicy") {
         one_of(errors, &field_path, text(spec, "internalTrafficPolicy"), POLICIES);
     } else if matches!(spec_type(spec), "NodePort" | "LoadBalancer" | "ClusterIP") {
         errors.push(FieldError::required(&field_path, ""));
     }
+
     if has(spec, "trafficDistribution") {
         let allowed = ["PreferClose", "PreferSameZone", "PreferSameNode"];
         one_of(errors, &path.child("trafficDistribution"), text(spec, "trafficDistribution"), &allowed);
@@ -280,6 +293,7 @@ pub(crate) fn check_load_balancer_status(
         errors.push(FieldError::forbidden(&path, "may only be used when `spec.type` is 'LoadBalancer'"));
         return;
     }
+
     let stored: Vec<&str> = list(old, "ingress").iter().map(|entry| text(entry, "ip")).collect();
     for (index, entry) in ingress.iter().enumerate() {
         let field_path = path.index(index);
@@ -287,6 +301,7 @@ pub(crate) fn check_load_balancer_status(
         if !address.is_empty() {
             ip::check_legacy(errors, &field_path.child("ip"), address, &stored);
         }
+
         if kind.is_some() {
             let mode = field_path.child("ipMode");
             match (has(entry, "ipMode"), !address.is_empty()) {
@@ -296,6 +311,7 @@ pub(crate) fn check_load_balancer_status(
                 (false, false) => {}
             }
         }
+
         let name = text(entry, "hostname");
         if !name.is_empty() {
             let field_path = field_path.child("hostname");

@@ -48,6 +48,7 @@ fn unpacking_matches_gnu_tar() {
     test_support::require_root!();
     let fixture = Fixture::new();
     let [source, gnu_dir] = ["source", "theirs"].map(|name| fixture.dir.path().join(name));
+
     let script = r#"
         mkdir -p usr/bin usr/lib var/tmp empty && ln -s usr/lib lib && ln -s /usr/bin bin && ln -s ../../outside away
         echo hello > usr/bin/hello && chown 12:34 usr/bin/hello && chmod 4755 usr/bin/hello
@@ -58,9 +59,11 @@ fn unpacking_matches_gnu_tar() {
         truncate -s 5M sparse && echo x >> sparse && echo 'ü and
 newline' > "$(printf 'odd\nnäme')" && chmod 0 usr/lib/large empty
     "#;
+
     fs::create_dir(&source).expect("a directory");
     let status = Command::new("sh").args(["-ec", script]).current_dir(&source).status().expect("a shell");
     assert!(status.success());
+
     // File capabilities (CAP_NET_BIND_SERVICE and two others) containing a newline, which breaks line-based PAX
     // parsers.
     let capability = b"\x01\0\0\x02\x0a\x04\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
@@ -68,6 +71,7 @@ newline' > "$(printf 'odd\nnäme')" && chmod 0 usr/lib/large empty
         let file = source.join("usr/lib/large");
         rustix::fs::setxattr(file, name, value, rustix::fs::XattrFlags::empty()).expect("an attribute");
     }
+
     let attributes = ["--xattrs", "--xattrs-include=*"];
     let posix = [&["--format=posix"][..], &attributes].concat();
     for options in [&["--format=gnu"][..], &posix, &[&posix[..], &["--sparse"]].concat()] {
@@ -80,10 +84,12 @@ newline' > "$(printf 'odd\nnäme')" && chmod 0 usr/lib/large empty
         run(&source, &[options, &["--create"]].concat());
         fs::create_dir(&gnu_dir).expect("a directory");
         run(&gnu_dir, &[&attributes[..], &["--extract", "--preserve-permissions", "--numeric-owner"]].concat());
+
         let ours = fixture.unpack(&fs::read(&archive).expect("an archive")).expect("unpacked");
         ours.finalize(&[]).expect("settled");
         let (ours, expected) = (listing(ours.dir.path()), listing(&gnu_dir));
         assert!(expected.len() > 20);
+
         for (path, what) in &expected {
             assert_eq!(ours.get(path), Some(what), "{path} {options:?}");
         }
@@ -99,6 +105,7 @@ fn malicious_layers_are_rejected_or_confined() {
     let canary = fixture.dir.path().join("canary");
     fs::create_dir(&canary).expect("a directory");
     fs::write(canary.join("file"), "sings").expect("written");
+
     let before = listing(&canary);
     let outside = canary.to_str().expect("text");
     let into = format!("{outside}/new");
@@ -160,6 +167,7 @@ fn malicious_layers_are_rejected_or_confined() {
 fn ambiguous_archives_cannot_smuggle_entries() {
     test_support::require_root!();
     let fixture = Fixture::new();
+
     let entry = |kind: EntryType, path: &str, size: u64| {
         let mut header = header(kind, path);
         header.set_size(size);
@@ -170,6 +178,7 @@ fn ambiguous_archives_cannot_smuggle_entries() {
         let text = [records.as_bytes(), &vec![0; 512 - records.len()]].concat();
         [entry(kind, "pax", records.len() as u64), text].concat()
     };
+
     let smuggled = entry(EntryType::Regular, "smuggled", 0);
     let long_name = [entry(EntryType::GNULongName, "long", 5), b"long".to_vec(), vec![0; 508]].concat();
     let (file, dir) = (|size| entry(EntryType::Regular, "file", size), entry(EntryType::Directory, "dir", 512));
@@ -181,6 +190,7 @@ fn ambiguous_archives_cannot_smuggle_entries() {
         (vec![dir, smuggled.clone()], "has a size and no content"),
         (vec![pax(EntryType::XHeader, "12 path=pax\n"), long_name, file(0)], "both a GNU long name and a PAX path"),
     ];
+
     for (number, (parts, expected_error)) in cases.into_iter().enumerate() {
         let archive = [parts.concat(), vec![0; 1024]].concat();
         match fixture.unpack(&archive) {
@@ -228,6 +238,7 @@ fn overlay_xattrs_are_dropped() {
     archive
         .append_pax_extensions(names.iter().map(String::as_str).zip(attributes.iter().map(|(_, value)| *value)))
         .expect("attributes");
+
     let mut header = header(EntryType::Directory, "dir");
     header.set_cksum();
     archive.append(&header, io::empty()).expect("an entry");
@@ -248,6 +259,7 @@ fn implied_directory_inherits_lower_metadata() {
     header.set_mtime(99);
     header.set_cksum();
     below.append(&header, io::empty()).expect("an entry");
+
     let above = layer(&[
         TarEntry::File("home/user/file", ""),
         TarEntry::File("home/user/.wh.gone", ""),
@@ -280,6 +292,7 @@ fn apply(files: &mut Files, number: usize, changes: &[Change]) {
             Change::File(_) | Change::Directory(_) => {}
         }
     }
+
     for change in changes {
         let (path, content) = match change {
             Change::File(path) => (path.as_str(), Some(format!("{path} of {number}"))),
@@ -290,6 +303,7 @@ fn apply(files: &mut Files, number: usize, changes: &[Change]) {
         if path.is_empty() {
             continue;
         }
+
         for (slash, _) in path.match_indices('/') {
             files.insert(path[..slash].to_owned(), None);
         }
@@ -330,6 +344,7 @@ fn changes() -> impl Strategy<Value = Vec<Change>> {
         3 => "(d[01]/){0,2}[dfm][01]?".prop_map(Change::Remove),
         1 => "(d[01](/d[01])?)?".prop_map(Change::RemoveAll),
     ];
+
     // Each path occurs once per archive.
     prop::collection::vec(change, 0..8).prop_map(|changes| {
         let mut seen = BTreeSet::new();
@@ -351,6 +366,7 @@ fn stacked_layers_match_oci_model() {
         for (number, changes) in layers.iter().enumerate() {
             apply(&mut model, number, changes);
         }
+
         let fixture = Fixture::new();
         let archives: Vec<_> = layers.iter().enumerate().map(|(number, changes)| encode_layer(number, changes)).collect();
         let mut stack = fixture.stack(&archives);
@@ -360,6 +376,7 @@ fn stacked_layers_match_oci_model() {
         stack.insert(0, empty);
         let paths: Vec<&Path> = stack.iter().map(PathBuf::as_path).collect();
         mount_overlay(&paths, [&upper, &work], &target).expect("mounted");
+
         let seen: Files = listing(&target)
             .into_keys()
             .map(|path| {
@@ -367,6 +384,7 @@ fn stacked_layers_match_oci_model() {
                 (path, content)
             })
             .collect();
+
         // Detach, because a child process forked by another test may hold a descriptor into the mount.
         nix::mount::umount2(&target, nix::mount::MntFlags::MNT_DETACH).expect("unmounted");
         prop_assert_eq!(seen, model);

@@ -59,11 +59,13 @@ async fn import_resolve_and_remove_keep_shared_layers() {
     shop.write_to(&dir.path().join("shop"));
     let record = store.import(&dir.path().join("shop"), Some("a.b/shop:v1")).await.expect("imported").remove(0);
     assert_eq!((record.id, record.layout), (Digest::of(&shop.manifest), Layout::Linux));
+
     let resolved = resolve(&store, "a.b/shop:v1").await;
     let config = &resolved.config;
     assert_eq!((config.entrypoint.join(" "), config.cmd.join(" ")), ("/bin/sh".to_owned(), "-c true".to_owned()));
     assert_eq!((config.user.as_str(), config.working_dir.as_str()), ("1000:7", "/srv"));
     assert_eq!((config.env.join(" "), config.stop_signal.as_deref()), ("A=b".to_owned(), Some("SIGINT")));
+
     let [below, above] = resolved.layers.as_slice() else { panic!("{:?}", resolved.layers) };
     assert_eq!(fs::read_to_string(below.join("etc/motd")).expect("a file"), "old");
     assert_eq!(fs::read_to_string(above.join("etc/motd")).expect("a file"), "hi");
@@ -73,6 +75,7 @@ async fn import_resolve_and_remove_keep_shared_layers() {
     other.write_to(&dir.path().join("other"));
     store.import(&dir.path().join("other"), Some("a.b/other:v1")).await.expect("imported");
     assert_eq!(resolve(&store, "a.b/other:v1").await.layers[0], *below);
+
     let files: u64 = store.usage().inodes;
     store.remove("a.b/shop:v1", |_| None).expect("removed");
     assert!(below.is_dir() && !above.exists());
@@ -107,12 +110,14 @@ fn write_archive(path: &Path, files: &[(String, Vec<u8>)], links: &[(&str, &str)
         header.set_mode(0o644);
         builder.append_data(&mut header, name, content.as_slice()).expect("an entry");
     }
+
     for (link, target) in links {
         let mut header = tar::Header::new_ustar();
         header.set_entry_type(tar::EntryType::Symlink);
         header.set_size(0);
         builder.append_link(&mut header, link, target).expect("an entry");
     }
+
     builder.into_inner().expect("an archive").finish().expect("an archive");
     path.to_owned()
 }
@@ -127,6 +132,7 @@ async fn docker_archive_is_imported_by_embedded_or_given_name() {
         {"Config": "shop.json", "RepoTags": ["shop:v1", "a.b/shop:v2"], "Layers": ["0/layer.tar", "1/layer.tar"]},
         {"Config": "base.json", "RepoTags": null, "Layers": ["2/layer.tar"]},
     ]);
+
     let base = image(&shop.layers[..1], serde_json::json!({}));
     let files = [
         ("0/layer.tar".to_owned(), shop.layers[0].clone()),
@@ -138,11 +144,13 @@ async fn docker_archive_is_imported_by_embedded_or_given_name() {
     ];
     let archive = write_archive(&dir.path().join("saved.tar"), &files, &[("2/layer.tar", "../0/layer.tar")]);
     assert_eq!(store.import(&archive, None).await.expect("imported").len(), 2);
+
     let first = resolve(&store, "shop:v1").await;
     assert_eq!((first.layers.len(), first.record.id), (2, resolve(&store, "a.b/shop:v2").await.record.id));
     store.import(&archive, Some("docker.io/library/shop:v1")).await.expect("imported");
     let unknown = store.import(&archive, Some("x.y/z:v1")).await.expect_err("must be rejected").to_string();
     assert!(unknown.contains("2 images"), "{unknown}");
+
     store.remove("shop:v1", |_| None).expect("removed");
     store.remove("a.b/shop:v2", |_| None).expect("removed");
     assert_eq!(stored_content(&store), Vec::<String>::new());
@@ -158,8 +166,10 @@ async fn invalid_images_fail_and_leave_nothing() {
         let diffs: Vec<Digest> = diffs.iter().map(|diff| Digest::of(diff)).collect();
         serde_json::json!({"os": "linux", "architecture": architecture, "rootfs": {"diff_ids": diffs}})
     };
+
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     io::Write::write_all(&mut gzip, &good).expect("compressed");
+
     let gzip = gzip.finish().expect("compressed");
     let cut = gzip[..gzip.len() / 2].to_vec();
     let escaping = layer(&[TarEntry::File("../../a", "")]);
@@ -189,6 +199,7 @@ async fn invalid_images_fail_and_leave_nothing() {
         assert!(store.list().is_empty());
         assert_eq!(stored_content(&store), Vec::<String>::new(), "{name}");
     }
+
     // The failed imports do not block a valid one.
     image_with_config(&[gzip], config("", &[&good])).write_to(&dir.path().join("good"));
     store.import(&dir.path().join("good"), Some("a.b/c:v1")).await.expect("imported");

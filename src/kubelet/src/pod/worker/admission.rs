@@ -24,9 +24,11 @@ impl Worker {
             self.rejected = true;
             self.failure = Some((reason, format!("Pod was rejected: {message}")));
         }
+
         if predecessors.is_empty() {
             return;
         }
+
         self.awaits_predecessors = true;
         self.spawn(async move {
             for mut other in predecessors {

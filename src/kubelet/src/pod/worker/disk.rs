@@ -30,6 +30,7 @@ impl Worker {
         if let Some(deadline) = self.disk.not_before.filter(|deadline| *deadline > Instant::now()) {
             return next_sync.at(deadline);
         }
+
         self.disk.busy = true;
         let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
         self.spawn(async move {

@@ -29,6 +29,7 @@ pub(super) fn mask_starting<'o>(
     if hooked.is_empty() {
         return Cow::Borrowed(observed);
     }
+
     let mut masked = observed.clone();
     for container in &mut masked.containers {
         if container.phase == Phase::Running && hooked.contains(&container.name.as_str()) {
@@ -60,12 +61,14 @@ mod tests {
         for name in ["a", "proxy"] {
             observed.merge_container(container(name, "s", 0, Phase::Running));
         }
+
         let starting = HashSet::from(["a", "proxy"].map(str::to_owned));
         let phase = |observed: &ObservedPod, name| observed.current(name).map(|container| container.phase);
         let while_starting = mask_starting(&pod, &observed, &starting);
         assert_eq!(phase(&while_starting, "a"), Some(Phase::Running));
         assert_eq!(phase(&while_starting, "proxy"), Some(Phase::Created));
         assert_eq!(phase(&mask_starting(&pod, &observed, &HashSet::new()), "proxy"), Some(Phase::Running));
+
         let blocked = |index| is_blocked(&pod, index, |name| starting.contains(name));
         assert_eq!([0, 1, 2].map(blocked), [false, false, true]);
         assert!(!is_blocked(&pod, 2, |name| name == "a"));

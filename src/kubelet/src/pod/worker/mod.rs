@@ -170,6 +170,7 @@ impl Worker {
         if !observed.is_empty() && !pod.is_terminal() {
             context.allocations.allocate(&pod);
         }
+
         let snapshot = Snapshot { pod: pod.clone(), observed: Arc::new(observed.clone()) };
         let first_seen = context.config.clock.now();
         let mut worker = Self {
@@ -228,12 +229,14 @@ impl Worker {
             if matches!(self.stage, Stage::Removed) {
                 return;
             }
+
             let sleeping = async {
                 match next_sync.0 {
                     Some(deadline) => tokio::time::sleep_until(deadline).await,
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 () = self.mailbox.arrived() => {}
                 Some(result) = self.operations.join_next() => match result {
@@ -276,15 +279,18 @@ impl Worker {
         if let Some(pod) = mail.pod {
             self.update_pod(pod);
         }
+
         self.deleted |= mail.deleted;
         if mail.manifest_removed {
             let now = self.context.config.clock.now();
             Arc::make_mut(&mut self.pod).metadata.deletion_timestamp.get_or_insert(Time(now));
         }
+
         self.reclaim_requested |= mail.reclaim_disk;
         if let Some(eviction) = mail.eviction {
             self.evict(eviction);
         }
+
         for update in mail.runtime_updates {
             match update {
                 RuntimeUpdate::Event(event) => self.observed.merge_event(&event, self.stage_is_running()),
@@ -296,6 +302,7 @@ impl Worker {
                 }
             }
         }
+
         self.abandoned.iter().for_each(|id| self.observed.forget_container(id));
         if mail.objects_changed {
             self.volumes.stale = true;
@@ -311,6 +318,7 @@ impl Worker {
         {
             return;
         }
+
         let pod = self.with_allocated_resources(pod);
         let metadata_changed = pod.metadata.labels != self.pod.metadata.labels
             || pod.metadata.annotations != self.pod.metadata.annotations;
@@ -320,6 +328,7 @@ impl Worker {
             self.watch_references();
             self.resize.record_allocation(&self.pod);
         }
+
         let uses_downward_api = |pod: &Pod| {
             let volumes = pod.pod_spec().and_then(|spec| spec.volumes.as_deref()).unwrap_or_default();
             volumes.iter().any(|volume| {
@@ -341,12 +350,14 @@ impl Worker {
         if references == self.references {
             return;
         }
+
         let namespace = self.pod.namespace();
         let wake = || {
             let mailbox = self.mailbox.clone();
             let wake: crate::object_cache::Wake = Arc::new(move || mailbox.objects_changed());
             wake
         };
+
         let (maps, secrets) = (&self.context.config_maps, &self.context.secrets);
         self.watched = Arc::new(ObjectWatches {
             config_maps: references
@@ -360,8 +371,10 @@ impl Worker {
                 .map(|name| (name.clone(), secrets.subscribe(namespace, name, wake())))
                 .collect(),
         });
+
         self.references = references;
         self.volumes.stale = self.volumes.busy;
+
         // The next container to start may need the new objects.
         self.volumes.ready = None;
     }
@@ -421,6 +434,7 @@ impl Worker {
             if new_observed {
                 snapshot.observed = Arc::new(self.observed.clone());
             }
+
             let status = self.status.last.as_ref();
             let new_pod = status.is_some() && snapshot.pod.status.as_ref() != status
                 || snapshot.pod.metadata != self.pod.metadata

@@ -57,12 +57,14 @@ impl Worker {
             self.probes.remove(&id);
             self.results.forget(&id);
         }
+
         let Some(sandbox) = self.observed.sandbox().filter(|_| matches!(self.stage, Stage::Running)) else { return };
         let ip = if self.pod.is_host_network() {
             self.context.config.node_ip.to_string()
         } else {
             sandbox.ips.first().cloned().unwrap_or_default()
         };
+
         let sidecars = self.pod.init_containers().iter().filter(|container| is_sidecar(container));
         for container in self.pod.containers().iter().chain(sidecars) {
             let probes = [
@@ -73,6 +75,7 @@ impl Worker {
             if probes.iter().all(|(_, probe)| probe.is_none()) {
                 continue;
             }
+
             let Some(current) = self.observed.current(&container.name) else { continue };
             if current.phase != Phase::Running
                 || self.starting.contains(&container.name)
@@ -81,17 +84,20 @@ impl Worker {
             {
                 continue;
             }
+
             let now = i64::try_from(self.context.config.clock.now().as_nanosecond()).unwrap_or(i64::MAX);
             let running_for = Duration::from_nanos(u64::try_from(now - current.started_at).unwrap_or(0));
             let tasks = probes.into_iter().filter_map(|(kind, probe)| {
                 let started = kind == ProbeKind::Startup
                     && self.results.get(&current.id, ProbeKind::Startup) == Some(Outcome::Success);
                 let probe = probe.clone().filter(|_| !started)?;
+
                 // Without an API server there may be no previous result. The Pod gets no Service traffic until there is
                 // one, so the first probe must not be delayed.
                 let is_known = kind == ProbeKind::Liveness || self.results.get(&current.id, kind).is_some();
                 let mut random = [0];
                 self.context.config.entropy.fill(&mut random);
+
                 let config = ProbeConfig {
                     pod: self.pod.clone(),
                     container: container.name.clone(),
@@ -103,6 +109,7 @@ impl Worker {
                     jitter_start: is_known && self.adopted.contains(&current.id),
                     jitter: f64::from(random[0]) / 256.0,
                 };
+
                 let mailbox = self.mailbox.clone();
                 let changed: Arc<dyn Fn() + Send + Sync> = Arc::new(move || mailbox.wake());
                 let context = &self.context;

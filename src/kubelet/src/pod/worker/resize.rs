@@ -101,6 +101,7 @@ impl Worker {
             self.context.allocations.allocate(&pod);
             self.resize.state.pending = None;
         }
+
         let Some(allocated) = allocated else { return pod };
         self.resize.desired = Some(pod);
         allocated
@@ -120,6 +121,7 @@ impl Worker {
             if self.killing.contains(&running.id) {
                 continue;
             }
+
             let (id, name) = (running.id.clone(), name.clone());
             match resize_action(container, applied, &inherited(&pod, &container.resources.clone().unwrap_or_default()))
             {
@@ -132,6 +134,7 @@ impl Worker {
                 }
             }
         }
+
         let pod_resize = self.pod_resize_for(is_waiting);
         if !changes.is_empty() || pod_resize.is_some() {
             self.apply(pod_resize, changes, next_sync);
@@ -232,6 +235,7 @@ impl Worker {
             (self.resize.not_before, self.resize.failures) = (None, 0);
             return;
         };
+
         self.resize.not_before = Some(Instant::now() + operations::retry_delay(self.resize.failures));
         self.resize.failures += 1;
         let progress = self.resize.state.progress.get_or_insert_default();

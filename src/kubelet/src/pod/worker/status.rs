@@ -53,27 +53,32 @@ impl Worker {
         if self.deleted {
             return;
         }
+
         let status = self.current_status();
         if matches!(status.phase.as_deref(), Some("Succeeded" | "Failed")) {
             // Release before reporting, because a replacement Pod may arrive right after.
             self.context.allocations.release(self.pod.uid());
         }
+
         let api_pod = self.api_pod();
         let patch = api_pod.as_ref().and_then(|api_pod| status_patch(api_pod, &status));
         if self.pod.is_static() && self.pod.status.as_ref() != Some(&status) {
             // A static Pod's previous status is not stored anywhere else.
             Arc::make_mut(&mut self.pod).status = Some(status.clone());
         }
+
         self.status.last = Some(status);
         let (Some(api_pod), Some(patch)) = (api_pod, patch) else { return };
         if self.status.busy {
             return;
         }
+
         let now = Instant::now();
         let failed = self.status.not_before.filter(|deadline| *deadline > now);
         if let Some(deadline) = failed.or_else(|| self.status.write_backoff.blocked_until(&patch, now)) {
             return next_sync.at(deadline);
         }
+
         self.status.busy = true;
         self.status.sent = Some((patch.clone(), api_pod.status.clone()));
         tracing::debug!(pod = self.pod.display(), %patch, "patching pod status");
@@ -100,6 +105,7 @@ impl Worker {
                         Instant::now(),
                     );
                 }
+
                 if self.pod.is_static() {
                     self.context.mirrors.update_from_response(pod);
                 } else {

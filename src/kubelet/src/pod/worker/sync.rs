@@ -40,9 +40,11 @@ impl Worker {
         if self.awaits_predecessors {
             return;
         }
+
         self.prepare_volumes(next_sync);
         self.check_disk_limits(next_sync);
         self.sync_resize(next_sync);
+
         let results = self.results.clone();
         let probe = move |id: &str, kind| results.get(id, kind);
         let observed = hooks::mask_starting(&self.pod, &self.observed, &self.starting);
@@ -60,22 +62,26 @@ impl Worker {
             }
             return;
         }
+
         if actions.kill_pod {
             return self.begin_termination();
         }
         for kill in actions.to_kill {
             self.kill(kill);
         }
+
         for index in actions.ephemeral_to_start {
             if let Some(container) = self.pod.ephemeral_containers().get(index).map(as_container) {
                 self.start(&container, next_sync);
             }
         }
+
         for index in actions.init_to_start {
             if let Some(container) = self.container_at(true, index) {
                 self.start(&container, next_sync);
             }
         }
+
         for index in actions.to_start {
             let Some(container) = self.container_at(false, index) else { continue };
             let is_starting =
@@ -118,6 +124,7 @@ impl Worker {
         if let Some(deadline) = self.sandbox.not_before.filter(|deadline| *deadline > Instant::now()) {
             return next_sync.at(deadline);
         }
+
         self.sandbox.busy = true;
         self.resize.pod_resources = PodResources::of(&self.pod);
         let (context, pod, observed) = (self.context.clone(), self.pod.clone(), self.observed.clone());
@@ -127,6 +134,7 @@ impl Worker {
             let message = "Pod sandbox changed, it will be killed and re-created.";
             self.context.recorder.pod(&pod, Severity::Normal, "SandboxChanged", message);
         }
+
         self.spawn(async move {
             if has_running_sandbox {
                 let grace = pod.termination_grace_seconds();
@@ -144,18 +152,21 @@ impl Worker {
             let remaining = renew_at.duration_since(now);
             if remaining.is_positive() { next_sync.after(remaining.unsigned_abs()) } else { self.volumes.stale = true }
         }
+
         if self.volumes.busy || self.volumes.ready.is_some() && !self.volumes.stale {
             return;
         }
         if let Some(deadline) = self.volumes.not_before.filter(|deadline| *deadline > Instant::now()) {
             return next_sync.at(deadline);
         }
+
         self.volumes.stale = false;
         let has_volumes = self.pod.pod_spec().is_some_and(|spec| spec.volumes.as_ref().is_some_and(|v| !v.is_empty()));
         if self.watched.is_empty() && !has_volumes {
             self.volumes.ready = Some(Arc::default());
             return;
         }
+
         self.volumes.busy = true;
         let (context, pod, watched) = (self.context.clone(), self.pod.clone(), self.watched.clone());
         self.spawn(async move {
@@ -171,10 +182,12 @@ impl Worker {
     ) {
         self.volumes.busy = false;
         self.objects = objects;
+
         // Retry containers that failed on a missing ConfigMap or Secret, which may exist now.
         self.retries.retain(|name, _| {
             self.waiting.get(name).is_none_or(|waiting| waiting.reason != "CreateContainerConfigError")
         });
+
         match outcome {
             Ok(volumes) => {
                 self.volumes.failures = 0;
@@ -200,6 +213,7 @@ impl Worker {
         if kill.probe == Some(ProbeKind::Liveness) || kill.probe == Some(ProbeKind::Startup) {
             self.probes.remove(&kill.id);
         }
+
         let own_grace = self.pod.find_container(&kill.name).and_then(|(container, _)| {
             let probe = match kill.probe? {
                 ProbeKind::Liveness => container.liveness_probe.as_ref()?,
@@ -227,6 +241,7 @@ impl Worker {
         if self.starting.contains(name) || self.resize.busy {
             return;
         }
+
         let latest = self.observed.latest(name).cloned();
         if let Some(current) = self.observed.current(name) {
             match current.phase {
@@ -236,6 +251,7 @@ impl Worker {
                 Phase::Exited => {}
             }
         }
+
         let now = self.context.config.clock.now();
         let key = format!("{}/{name}/{}", self.pod.uid(), container_hash(container));
         let finished = latest.as_ref().and_then(failed_at);
@@ -248,9 +264,11 @@ impl Worker {
                 return next_sync.after(remaining);
             }
         }
+
         if let Some((deadline, _)) = self.retries.get(name).filter(|(deadline, _)| *deadline > Instant::now()) {
             return next_sync.at(*deadline);
         }
+
         let image = self.ensure_image(container, next_sync);
         let sandbox = self.observed.sandbox().filter(|sandbox| sandbox.ready).cloned();
         let (Some(image), Some(sandbox), Some(volumes)) = (image, sandbox, self.volumes.ready.clone()) else { return };
@@ -260,6 +278,7 @@ impl Worker {
         if let Some(finished) = finished {
             self.context.restarts.lock().next(key, finished, now);
         }
+
         self.images.remove(name);
         self.starting.insert(name.clone());
         let resources = inherited(&self.pod, &container.resources.clone().unwrap_or_default());
@@ -268,12 +287,14 @@ impl Worker {
             Some(latest) => latest.restart_count + 1,
             None => self.restart_count_from_logs(name),
         };
+
         let target_id = self.pod.ephemeral_containers().iter().find(|ephemeral| ephemeral.name == *name);
         let target_id = target_id.and_then(|ephemeral| ephemeral.target_container_name.clone());
         let target_id = target_id.filter(|target| !target.is_empty()).map(|target| {
             let found = self.observed.current(&target).map(|target| target.id.clone());
             found.ok_or_else(|| format!("unable to find target container {target}"))
         });
+
         let start = StartRequest {
             pod: self.pod.clone(),
             container: name.clone(),
@@ -284,6 +305,7 @@ impl Worker {
             volumes,
             objects: self.objects.clone(),
         };
+
         let context = self.context.clone();
         let name = name.clone();
         self.spawn(async move { OperationResult::Started(name, start::start(&context, start).await) });
@@ -309,16 +331,19 @@ impl Worker {
             Some(Image::Busy) => return None,
             None => {}
         }
+
         if let Some((deadline, _)) =
             self.retries.get(&container.name).filter(|(deadline, _)| *deadline > Instant::now())
         {
             next_sync.at(*deadline);
             return None;
         }
+
         let pulls_with_secrets = self
             .pod
             .pod_spec()
             .is_some_and(|spec| spec.image_pull_secrets.as_ref().is_some_and(|list| !list.is_empty()));
+
         self.images.insert(container.name.clone(), Image::Busy);
         let (context, pod, container) = (self.context.clone(), self.pod.clone(), container.clone());
         let watched = self.watched.clone();
@@ -331,6 +356,7 @@ impl Worker {
             };
             OperationResult::Image(container.name, outcome)
         });
+
         None
     }
 
@@ -403,6 +429,7 @@ impl Worker {
         self.observed.forget_container(&container.id);
         self.abandoned.insert(container.id.clone());
         self.starting.insert(container.name.clone());
+
         let (context, name) = (self.context.clone(), container.name.clone());
         self.spawn(async move {
             let mut failures = 0;
@@ -438,6 +465,7 @@ impl Worker {
                 self.discard(container);
             }
         }
+
         let occupied = |id: &str| self.observed.containers.iter().any(|container| container.sandbox_id == id);
         let empty: Vec<String> = self
             .observed
@@ -447,6 +475,7 @@ impl Worker {
             .filter(|sandbox| !sandbox.ready && !occupied(&sandbox.id))
             .map(|sandbox| sandbox.id.clone())
             .collect();
+
         for id in empty {
             self.observed.forget_sandbox(&id);
             let context = self.context.clone();

@@ -89,6 +89,7 @@ impl Worker {
     pub(super) fn on_pod_killed(&mut self, outcome: Result<ObservedPod, tonic::Status>) {
         let Stage::Stopping { calls, not_before, .. } = &mut self.stage else { return };
         *calls = calls.saturating_sub(1);
+
         match outcome {
             Ok(observed) => {
                 self.observed.replace(observed);
@@ -127,6 +128,7 @@ impl Worker {
                     self.stage = Stage::Removing { busy: false, not_before: None };
                     return self.sync_terminating(next_sync);
                 }
+
                 if *deleting {
                     return;
                 }
@@ -136,6 +138,7 @@ impl Worker {
                 if !due(*not_before) {
                     return next_sync.at(not_before.unwrap_or_else(Instant::now));
                 }
+
                 // Report the final status before deleting the Pod.
                 if self.status.busy || self.has_unreported() {
                     return;
@@ -143,6 +146,7 @@ impl Worker {
                 if let Stage::Stopped { deleting, .. } = &mut self.stage {
                     *deleting = true;
                 }
+
                 let (context, pod) = (self.context.clone(), self.pod.clone());
                 self.spawn(async move { OperationResult::Deleted(operations::delete(&context, &pod).await) });
             }
@@ -153,6 +157,7 @@ impl Worker {
                 if !due(*not_before) {
                     return next_sync.at(not_before.unwrap_or_else(Instant::now));
                 }
+
                 *busy = true;
                 let (context, pod) = (self.context.clone(), self.pod.clone());
                 let logs = log_directory(&self.context.config.root_dir, &self.pod);

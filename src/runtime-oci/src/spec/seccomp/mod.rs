@@ -34,6 +34,7 @@ fn read(path: &str) -> Result<Value, String> {
     if !Path::new(path).is_absolute() {
         return Err(format!("seccomp profile {path:?} is not an absolute path"));
     }
+
     let failed = |error: &dyn std::fmt::Display| format!("seccomp profile {path}: {error}");
     let file = File::open(path).map_err(|error| failed(&error))?;
     let mut text = String::new();
@@ -54,6 +55,7 @@ fn default(capabilities: &[String]) -> Value {
             names.extend(syscalls.split_whitespace());
         }
     }
+
     let allow = |names: Value| json!({"names": names, "action": "SCMP_ACT_ALLOW"});
     let only = |name: &str, operator: &str, value: u64, second: u64| {
         let argument = json!({"index": 0, "op": operator, "value": value, "valueTwo": second});
@@ -62,6 +64,7 @@ fn default(capabilities: &[String]) -> Value {
     let mut syscalls = vec![allow(json!(names))];
     // `PER_LINUX`, `PER_LINUX32`, both with `UNAME26`, and the query value.
     syscalls.extend([0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff].map(|kind| only("personality", "SCMP_CMP_EQ", kind, 0)));
+
     // All address families except `AF_ALG` (38) and `AF_VSOCK` (40).
     let families = [("SCMP_CMP_LT", 38), ("SCMP_CMP_EQ", 39), ("SCMP_CMP_GT", 40)];
     syscalls.extend(families.map(|(operator, family)| only("socket", operator, family, 0)));
@@ -71,6 +74,7 @@ fn default(capabilities: &[String]) -> Value {
         syscalls.push(only("clone", "SCMP_CMP_MASKED_EQ", NEW_NAMESPACES, 0));
         syscalls.push(json!({"names": ["clone3"], "action": "SCMP_ACT_ERRNO", "errnoRet": ENOSYS}));
     }
+
     let architectures: &[&str] = match std::env::consts::ARCH {
         "x86_64" => &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"],
         "aarch64" => &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"],
@@ -134,12 +138,14 @@ mod tests {
             let profile_type = ProfileType::Localhost as i32;
             filter(Some(&SecurityProfile { profile_type, localhost_ref: path.to_owned() }), &[])
         };
+
         let path = path.to_str().expect("a path");
         for wrong in ["", "profile.json", path] {
             assert!(of(wrong).is_err(), "{wrong:?}");
         }
         std::fs::write(path, "{}").expect("written");
         assert!(of(path).expect_err("no filter").contains("defaultAction"));
+
         let masked = r#"{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["clone"], "action": "SCMP_ACT_ERRNO",
             "args": [{"index": 0, "value": 7, "op": "SCMP_CMP_MASKED_EQ"}]}]}"#;
         std::fs::write(path, masked).expect("written");

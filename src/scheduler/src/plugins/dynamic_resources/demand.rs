@@ -87,10 +87,12 @@ impl<'a> Demand<'a> {
         if claims.is_empty() {
             return None;
         }
+
         let (allocated, pending): (Vec<_>, Vec<_>) = claims.into_iter().partition(|claim| allocation(claim).is_some());
         if pending.is_empty() {
             return Some(Self { claims: Vec::new(), allocated, pools: Vec::new(), used: HashSet::new() });
         }
+
         let persisted = devices.claims.values().filter_map(allocation);
         let assumed = devices.assumed.values().map(|(_, allocation)| allocation);
         let used: HashSet<_> = persisted.chain(assumed).flat_map(exclusive_devices).collect();
@@ -131,6 +133,7 @@ impl<'a> PendingClaim<'a> {
                 .filter_map(|(name, fields)| fields.resolve(name, &request.name, claim, devices))
                 .collect()
         });
+
         let constraints = spec.and_then(|spec| spec.constraints.as_deref()).unwrap_or_default();
         Self { claim, requests: choices.collect(), constraints }
     }
@@ -181,6 +184,7 @@ impl<'a> RequestFields<'a> {
         let mut selectors =
             compile(&format!("class {}", self.class), class.spec.selectors.as_deref().unwrap_or_default());
         selectors.extend(compile(&format!("claim {}", key_of(claim)), self.selectors.unwrap_or_default()));
+
         let count = usize::try_from(self.count.unwrap_or(1)).unwrap_or(usize::MAX);
         Some(Alternative {
             name,
@@ -250,6 +254,7 @@ impl<'a> Pool<'a> {
                 }
             }
         }
+
         pool
     }
 }

@@ -101,6 +101,7 @@ fn names(pod: &PodInfo) -> Option<Vec<&str>> {
             (None, None) => return None,
         }
     }
+
     Some(names)
 }
 
@@ -119,12 +120,14 @@ pub fn pre_filter(pod: &PodInfo, devices: &Devices) -> Option<String> {
         if claim.metadata.deletion_timestamp.is_some() {
             return Some(format!("resourceclaim {name:?} is being deleted"));
         }
+
         if allocation(claim).is_some() {
             if consumers(claim).count() >= RESERVED_MAX && !is_reserved(claim, pod) {
                 return Some("resourceclaim in use".to_owned());
             }
             continue;
         }
+
         if devices.assumed.contains_key(uid(claim)) {
             return Some(format!("resource claim {}/{name} is in the process of being allocated", pod.namespace));
         }
@@ -133,6 +136,7 @@ pub fn pre_filter(pod: &PodInfo, devices: &Devices) -> Option<String> {
             return Some(format!("request {request}: device class {class} does not exist"));
         }
     }
+
     None
 }
 
@@ -151,6 +155,7 @@ pub fn plan(cycle: &Cycle<'_>, node: &NodeInfo) -> Result<Vec<Reservation>, Reje
     if demand.allocated.iter().any(|claim| !is_accessible(claim, node)) {
         return Err(Rejection::unresolvable("resourceclaim not available on the node"));
     }
+
     let reservation = |claim: &ResourceClaim, allocation| Reservation {
         claim: claim.metadata.name.clone().unwrap_or_default(),
         uid: uid(claim).to_owned(),
@@ -201,6 +206,7 @@ mod tests {
             let slice = json!({"metadata": {"name": name}, "spec": spec});
             cache.devices.slices.insert(name.into(), from_value(slice).unwrap());
         }
+
         let selector = json!({"cel": {"expression": "device.driver == 'd.test'"}});
         let class = json!({"metadata": {"name": "k"}, "spec": {"selectors": [selector]}});
         cache.devices.classes.insert("k".into(), from_value(class).unwrap());
@@ -253,6 +259,7 @@ mod tests {
         claim(&mut cache, "same", json!({"requests": pair, "constraints": same}));
         let together = Ok(vec![vec!["r=d1".to_owned(), "s=d2".to_owned()]]);
         assert_eq!(allocate_on(&cache, &pod(&["same"]), "a"), together);
+
         let sub = |name: &str, count: i64| {
             let mut sub = exactly(&json!({"count": count}));
             sub["name"] = name.into();
@@ -261,6 +268,7 @@ mod tests {
         let either = json!([{"name": "r", "firstAvailable": [sub("many", 9), sub("few", 1)]}]);
         claim(&mut cache, "either", json!({"requests": either}));
         assert_eq!(allocate_on(&cache, &pod(&["either"]), "a"), Ok(vec![vec!["r/few=d0".to_owned()]]));
+
         let all = json!({"deviceClassName": "k", "allocationMode": "All"});
         claim(&mut cache, "all", json!({"requests": [{"name": "r", "exactly": all}]}));
         assert_eq!(allocate_on(&cache, &pod(&["all"]), "a").map(|all| all[0].len()), Ok(3));
@@ -282,11 +290,13 @@ mod tests {
         let slice = json!({"metadata": {"name": "c"}, "spec": spec});
         cache.devices.slices.insert("c".into(), from_value(slice).unwrap());
         cache.devices.slices.get_mut("b").unwrap().spec.pool.resource_slice_count = 2;
+
         let request = |overrides: Value| json!({"requests": [{"name": "r", "exactly": exactly(&overrides)}]});
         claim(&mut cache, "plain", request(json!({})));
         claim(&mut cache, "brave", request(json!({"tolerations": [{"key": "broken", "operator": "Exists"}]})));
         assert!(allocate_on(&cache, &pod(&["plain"]), "a").is_err());
         assert!(allocate_on(&cache, &pod(&["brave"]), "a").is_ok());
+
         claim(&mut cache, "two", request(json!({"count": 2})));
         claim(&mut cache, "three", request(json!({"count": 3})));
         assert!(allocate_on(&cache, &pod(&["two"]), "b").is_ok());
@@ -301,6 +311,7 @@ mod tests {
         claim(&mut cache, "other", one);
         let pod = pod(&["c"]);
         assert_eq!(pre_filter(&pod, &cache.devices), None);
+
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         let reservations = plan(&cycle, cache.node("b").unwrap()).unwrap();
         cache.devices.assume("another", &reservations);
@@ -308,6 +319,7 @@ mod tests {
         assert_eq!(reason.as_deref(), Some("resource claim n/c is in the process of being allocated"));
         let other = self::pod(&["other"]);
         assert!(allocate_on(&cache, &other, "a").is_ok() && allocate_on(&cache, &other, "b").is_err());
+
         let mut claim = cache.devices.claims[&("n".to_owned(), "c".to_owned())].clone();
         claim.status.get_or_insert_default().allocation.clone_from(&reservations[0].allocation);
         cache.devices.set_claim(("n".into(), "c".into()), claim);
@@ -325,11 +337,13 @@ mod tests {
         let cycle = Cycle::new(&pod, &cache, cache.nodes().collect());
         let rejection = plan(&cycle, cache.node("a").unwrap()).unwrap_err();
         assert!(rejection.is_failure);
+
         assert_eq!(
             rejection.reasons,
             ["running \"DynamicResources\" filter plugin: claim n/c: selector #0 on device d.test/a/d0: \
               CEL runtime error: no such key: model"]
         );
+
         drop(cycle);
         cache.devices.classes.clear();
         assert_eq!(pre_filter(&pod, &cache.devices).as_deref(), Some("request r: device class k does not exist"));

@@ -39,6 +39,7 @@ pub fn allocate(demand: &Demand<'_>, node: &NodeInfo) -> Result<Vec<AllocationRe
     if search.request(0, 0)? {
         return Ok((0..demand.claims.len()).map(|claim| search.result(claim)).collect());
     }
+
     let invalid = search.pools.iter().any(|pool| !pool.is_valid);
     Err(Rejection::unresolvable(if invalid {
         "invalid resource pools were encountered"
@@ -80,6 +81,7 @@ impl<'d> Search<'d> {
                 devices.filter(move |device| is_accessible(slice, device, node)).map(move |device| (slice, device))
             });
             let before = candidates.len();
+
             candidates.extend(accessible.map(|(slice, device)| Candidate {
                 id: (pool.driver, pool.name, device.name.as_str()),
                 device,
@@ -87,6 +89,7 @@ impl<'d> Search<'d> {
                 pool,
                 value: OnceCell::new(),
             }));
+
             if candidates.len() > before {
                 pools.push(pool);
             }
@@ -94,6 +97,7 @@ impl<'d> Search<'d> {
                 candidates.truncate(before);
             }
         }
+
         // Consumable capacity and binding conditions are not supported yet.
         candidates.retain(|candidate| {
             candidate.device.allow_multiple_allocations != Some(true)
@@ -121,6 +125,7 @@ impl<'d> Search<'d> {
                 return Ok(true);
             }
         }
+
         Ok(false)
     }
 
@@ -132,11 +137,13 @@ impl<'d> Search<'d> {
         if self.allocated_to(index.0).count().saturating_add(remaining) > DEVICES_MAX {
             return Ok(false);
         }
+
         for position in from..self.candidates.len() {
             self.steps += 1;
             if self.steps > STEPS_MAX {
                 return Err(Rejection::unresolvable("timed out trying to allocate devices"));
             }
+
             let fits = self.is_free(index, position)
                 && self.matches(index, position)?
                 && self.is_usable(index, position)
@@ -144,12 +151,14 @@ impl<'d> Search<'d> {
             if !fits {
                 continue;
             }
+
             self.allocated.push((index, position));
             if self.allocate_count(index, remaining - 1, position + 1)? {
                 return Ok(true);
             }
             self.allocated.pop();
         }
+
         Ok(false)
     }
 
@@ -164,21 +173,25 @@ impl<'d> Search<'d> {
                 pool.driver, pool.name
             )));
         }
+
         let mut matching = Vec::new();
         for position in 0..self.candidates.len() {
             if self.matches(index, position)? {
                 matching.push(position);
             }
         }
+
         let before = self.allocated.len();
         if matching.is_empty() || self.allocated_to(index.0).count() + matching.len() > DEVICES_MAX {
             return Ok(false);
         }
+
         for position in matching {
             if !self.is_free(index, position) || !self.is_usable(index, position) {
                 self.allocated.truncate(before);
                 return Ok(false);
             }
+
             if !self.satisfies_constraints(index, position) {
                 let (driver, pool, device) = self.candidates[position].id;
                 return Err(failure(format!(
@@ -188,6 +201,7 @@ impl<'d> Search<'d> {
             }
             self.allocated.push((index, position));
         }
+
         if self.request(index.0, index.1 + 1)? {
             return Ok(true);
         }
@@ -214,6 +228,7 @@ impl<'d> Search<'d> {
         if let Some(known) = self.matching.get(&(index, position)) {
             return Ok(*known);
         }
+
         let candidate = &self.candidates[position];
         let (driver, pool, device) = candidate.id;
         let value = candidate.value.get_or_init(|| cel::device::value(driver, &json!(candidate.device)));
@@ -232,6 +247,7 @@ impl<'d> Search<'d> {
                 break;
             }
         }
+
         self.matching.insert((index, position), matches);
         Ok(matches)
     }
@@ -246,6 +262,7 @@ impl<'d> Search<'d> {
         if candidate.device.taints.iter().flatten().any(is_untolerated) {
             return false;
         }
+
         consumed(candidate.device).all(|(counter, mut needed)| {
             let others = self.allocated.iter().map(|(_, position)| &self.candidates[*position]);
             let same_pool = others.filter(|other| (other.id.0, other.id.1) == (candidate.id.0, candidate.id.1));
@@ -263,6 +280,7 @@ impl<'d> Search<'d> {
             let applies_to = |choice: &Alternative<'_>| {
                 requests.is_empty() || requests.iter().any(|name| *name == choice.name || name == choice.request)
             };
+
             let (name, same) = match (&constraint.match_attribute, &constraint.distinct_attribute) {
                 (Some(name), _) => (name, true),
                 (None, Some(name)) => (name, false),
@@ -271,6 +289,7 @@ impl<'d> Search<'d> {
             if !applies_to(choice) {
                 return true;
             }
+
             let Some(own) = attribute(&self.candidates[position], name) else { return false };
             let mut others = self.allocated_to(index.0).filter(|(choice, _)| applies_to(choice));
             others.all(|(_, candidate)| (attribute(candidate, name) == Some(own)) == same)
@@ -307,6 +326,7 @@ impl<'d> Search<'d> {
         for (index, _) in self.allocated.iter().filter(|(index, _)| index.0 == claim) {
             chosen.insert(index.1, self.choice(*index));
         }
+
         let mut classes: Vec<(&Alternative<'_>, Vec<String>)> = Vec::new();
         for choice in chosen.values().copied() {
             match classes.iter_mut().find(|(known, _)| known.class.metadata.name == choice.class.metadata.name) {
@@ -314,11 +334,13 @@ impl<'d> Search<'d> {
                 None => classes.push((choice, vec![choice.name.clone()])),
             }
         }
+
         let from_classes = classes.iter().flat_map(|(choice, requests)| {
             choice.class.spec.config.iter().flatten().map(move |config| ("FromClass", requests.clone(), &config.opaque))
         });
         let own = pending.claim.spec.devices.iter().flat_map(|devices| devices.config.iter().flatten());
         let own = own.map(|config| ("FromClaim", config.requests.clone().unwrap_or_default(), &config.opaque));
+
         let applies_to = |requests: &[String]| {
             let names =
                 |choice: &Alternative<'_>| requests.iter().any(|name| *name == choice.name || name == choice.request);
@@ -344,12 +366,14 @@ impl<'d> Search<'d> {
                 }
             }
         };
+
         for (_, Candidate { device, slice, .. }) in self.allocated_to(claim) {
             let (name, selector) = if slice.spec.per_device_node_selection == Some(true) {
                 (&device.node_name, &device.node_selector)
             } else {
                 (&slice.spec.node_name, &slice.spec.node_selector)
             };
+
             if name.is_some() || device.binds_to_node == Some(true) {
                 let only = NodeSelectorRequirement {
                     key: "metadata.name".to_owned(),
@@ -359,12 +383,14 @@ impl<'d> Search<'d> {
                 let term = NodeSelectorTerm { match_fields: Some(vec![only]), match_expressions: None };
                 return Some(NodeSelector { node_selector_terms: vec![term] });
             }
+
             // Validation allows at most one term.
             if let Some(extra) = selector.as_ref().and_then(|selector| selector.node_selector_terms.first()) {
                 add(&mut term.match_fields, &extra.match_fields);
                 add(&mut term.match_expressions, &extra.match_expressions);
             }
         }
+
         (term != NodeSelectorTerm::default()).then(|| NodeSelector { node_selector_terms: vec![term] })
     }
 }
