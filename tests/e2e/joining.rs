@@ -112,11 +112,11 @@ fn rejected_join_reports_the_cause() {
     ]);
 
     for (file, expected) in [
-        (&wrong, "does not take the token"),
-        (&foreign, "is no server of the token's cluster"),
-        (&server, "is none for agents"),
+        (&wrong, "rejected the token"),
+        (&foreign, "is not a server of the token's cluster"),
+        (&server, "is not an agent token"),
         (&garbage, "invalid join token"),
-        (&short, "does not take the token"),
+        (&short, "rejected the token"),
     ] {
         let error = join_error_with(file);
         assert!(error.contains(expected), "{expected:?} is not in {error:?}");
@@ -125,7 +125,7 @@ fn rejected_join_reports_the_cause() {
     // Deleting a token revokes it.
     let deleted = coracle().args(["token", "delete", &parts[1], "--data-dir"]).arg(cluster.data()).output();
     assert!(deleted.expect("run command").status.success());
-    assert!(join_error_with(&good).contains("does not take the token"));
+    assert!(join_error_with(&good).contains("rejected the token"));
 
     let again = coracle().args(["token", "delete", &parts[1], "--data-dir"]).arg(cluster.data()).output();
     assert!(
